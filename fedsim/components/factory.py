@@ -62,17 +62,20 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
     at = at or (section,)
     if is_dataclass(spec) and not isinstance(spec, type):
         return spec
+    # Some sections accept a plain list, as a short form of one kind with this list under one key.
     if isinstance(spec, list | tuple) and section in registry.LISTS:
         kind, key = registry.LISTS[section]
         spec = {"kind": kind, key: spec}
     if not isinstance(spec, Mapping | str):
         raise refusal([(at, f"got {quoted(spec)}. Write a section with keys")])
     values = {"kind": spec} if isinstance(spec, str) else dict(spec)
-    kind = as_data(values.pop("kind", None))
-    if _is_object(section, kind, base) and not values:
+    kind = as_data(values.pop("kind", None))  # A class or an object is replaced by a name for it.
+    # An object that a Python script has already built is only looked up, unless keys are given for it.
+    if _names_script_instance(section, kind, base) and not values:
         return registry.find(section, str(kind), base)
     values |= _keys_of_alias(section, str(kind), values, at)
-    return make(chosen(section, kind, base, at), values, base, at)
+    component_class = chosen(section, kind, base, at)
+    return make(component_class, values, base, at)
 
 
 def _keys_of_alias(section: str, kind: str, given: Collection[str], at: Key) -> dict[str, Any]:
@@ -87,22 +90,30 @@ def _keys_of_alias(section: str, kind: str, given: Collection[str], at: Key) -> 
     return keys
 
 
-def _is_object(section: str, kind: Any, base: Path) -> bool:
-    """Return whether a kind stands for a finished component of a script, and not for a class."""
-    if not str(kind).startswith(registry.OF_SCRIPT) or section not in registry.BASES:
+def _names_script_instance(section: str, kind: Any, scenario_folder: Path) -> bool:
+    """Return whether `kind` names a component that the user's Python script has built, and not a class.
+
+    Classes and objects that a script passes to fedsim get generated names with the prefix `OF_SCRIPT`.
+    """
+    is_from_script = str(kind).startswith(registry.OF_SCRIPT)
+    has_base_class = section in registry.BASES
+    if not is_from_script or not has_base_class:
         return False
     with suppress(InputError):
-        value = registry.find(section, kind, base)
-        return isinstance(value, registry.base_of(section)) and not isinstance(value, type)
+        value = registry.find(section, kind, scenario_folder)
+        base_class = registry.base_of(section)
+        return isinstance(value, base_class) and not isinstance(value, type)
     return False
 
 
 def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value))) -> Any:
-    """Return a value as a file would have it. Functions and custom components get names (`registry.name_of`).
+    """Convert a value to the dictionaries, lists and scalars that a scenario file could contain.
+
+    Functions, classes and custom components are replaced by generated names, under which the registry finds them again.
 
     Args:
         value: any value of a section.
-        mark: returns a text that distinguishes an object from others.
+        mark: returns the suffix of an object's generated name, which keeps the names of different objects apart.
     """
     if isinstance(value, Mapping):
         return {key: as_data(inner, mark) for key, inner in value.items()}
@@ -110,25 +121,30 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
         return [as_data(inner, mark) for inner in value]
     if isinstance(value, type) or not is_dataclass(value):
         return registry.name_of(value, mark(value)) if callable(value) else value
-    # A custom component is referred to by its name. Other dataclasses are written as their keys.
-    has_base = any(cls.__module__.startswith("fedsim.") for cls in type(value).__mro__)
-    if not registry.comes_with_fedsim(value) and (has_base or callable(value)):
+    # A user's dataclass is a component if it extends a class of fedsim or can be called. Others only hold settings.
+    extends_fedsim = any(cls.__module__.startswith("fedsim.") for cls in type(value).__mro__)
+    is_custom_component = not registry.comes_with_fedsim(value) and (extends_fedsim or callable(value))
+    if is_custom_component:
         return {"kind": registry.name_of(value, mark(value))}
     return _as_section(value, mark)
 
 
 def _as_section(value: Any, mark: Callable[[Any], str]) -> dict[str, Any]:
-    """Return the kind and the keys of a dataclass as plain data, without optional keys that are not set."""
-    keys = {}
+    """Return a dataclass object as a section of a scenario: its kind and its fields, without unset optional ones.
+
+    Functions and custom components in the fields are replaced by names. `mark` returns the unique suffix of such a
+    name.
+    """
+    section = {}
     if kind := vars(type(value)).get("kind"):
-        keys["kind"] = kind
-    for key, argument in zip(_keys(type(value)), _arguments(value), strict=True):
-        given: Any = getattr(value, argument.name)
-        if given is None and argument.default is None:
+        section["kind"] = kind
+    for key, init_field in zip(_scenario_keys(type(value)), _init_fields(value), strict=True):
+        field_value: Any = getattr(value, init_field.name)
+        if field_value is None and init_field.default is None:
             continue
-        is_array = given is not None and hasattr(given, "tolist")
-        keys[key] = given.tolist() if is_array else as_data(given, mark)  # pyright: ignore[reportOptionalMemberAccess]
-    return keys
+        is_array = field_value is not None and hasattr(field_value, "tolist")
+        section[key] = field_value.tolist() if is_array else as_data(field_value, mark)  # pyright: ignore[reportOptionalMemberAccess]
+    return section
 
 
 def chosen(section: str, kind: Any, base: Path, at: Key = ()) -> Any:
@@ -173,18 +189,25 @@ def _unusable(cls: Any, base: type) -> str:
 def make(cls: type, values: Mapping[str, Any], base: Path = Path(), at: Key = ()) -> Any:
     """Return `cls(**values)` with its nested components. Every value is checked against its annotation.
 
+    The values pass through JSON, because pydantic's strict mode for JSON builds dataclasses from dictionaries, but
+    accepts no texts or truth values as numbers.
+
+    Args:
+        base: folder that contains the files of custom classes.
+        at: path of the values in the scenario, for error messages.
+
     Raises:
         InputError: as `build`.
     """
     from pydantic import ValidationError
 
-    # The values are wrapped in a list, because the adapter validates a tuple with one item.
+    # The adapter expects a list of one item, since pydantic takes no settings for a bare dataclass.
     as_json = json.dumps([_with_whole_numbers(as_data(values))], default=str)
-    try:  # For JSON, pydantic has a strict mode, which does not accept texts or truth values as numbers.
+    try:
         component = adapter(cls).validate_json(as_json, context={"base": base})[0]
     except ValidationError as error:
         raise refusal(_mistakes(error, cls, json.loads(as_json), at)) from None
-    # JSON only had the names of functions, so put the functions themselves back.
+    # JSON cannot hold functions, so `as_data` has replaced them by names. The component gets the functions back.
     for key, value in values.items():
         if callable(value) and isinstance(getattr(component, key, None), str):
             object.__setattr__(component, key, value)
@@ -192,7 +215,10 @@ def make(cls: type, values: Mapping[str, Any], base: Path = Path(), at: Key = ()
 
 
 def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
-    """Build the components and schedules that a Python object contains as dictionaries or lists. Return them by key.
+    """Build the components that the object `made` still holds as plain data. Return the new values by field name.
+
+    For example, a script may pass `compress={"kind": "top_k", ...}` to a constructor, or a list as a schedule. `at` is
+    the path of the object in the scenario, for error messages.
 
     Raises:
         InputError: as `build`.
@@ -200,32 +226,41 @@ def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
     if not is_dataclass(made):
         return {}
     values = {argument.name: getattr(made, argument.name, None) for argument in fields(made)}
-    return _completed_components(values, at) | _built_descriptions(made, values, at)
+    return _rebuilt_nested_components(values, at) | _components_from_plain_data(made, values, at)
 
 
-def _completed_components(values: Mapping[str, Any], at: Key) -> dict[str, Any]:
-    """Return copies of those components among the values that contain descriptions, with these descriptions built."""
-    completed = {}
+def _rebuilt_nested_components(values: Mapping[str, Any], at: Key) -> dict[str, Any]:
+    """Find the components in `values` that hold plain data in place of an inner component. Return repaired copies.
+
+    In each copy, the inner component has been built from its dictionary or list. The copies are returned by name.
+    """
+    copies = {}
     for name, value in values.items():
         is_component = is_dataclass(value) and not isinstance(value, type)
-        if is_component and (built_parts := described_in(value, (*at, name))):
-            # Components are frozen, so the built parts are set in a copy.
-            completed[name] = copy(value)
-            for key, part in built_parts.items():
-                object.__setattr__(completed[name], key, part)
-    return completed
+        built_fields = described_in(value, (*at, name)) if is_component else {}
+        if built_fields:
+            # Components are frozen, so the built fields are set in a copy.
+            copies[name] = copy(value)
+            for field_name, built in built_fields.items():
+                object.__setattr__(copies[name], field_name, built)
+    return copies
 
 
-def _built_descriptions(owner: Any, values: Mapping[str, Any], at: Key) -> dict[str, Any]:
-    """Build those of an object's values that are dictionaries or lists, although their fields take components."""
-    described = {name: value for name, value in values.items() if isinstance(value, dict) or _is_list_of_numbers(value)}
-    hints = _hints_of(owner, described)
-    to_build = {name: value for name, value in described.items() if _takes_components(hints.get(name))}
+def _components_from_plain_data(owner: Any, values: Mapping[str, Any], at: Key) -> dict[str, Any]:
+    """Build a component for each field of `owner` that expects one but holds plain data. Return them by field name.
+
+    Plain data is a dictionary such as `{"kind": "top_k", ...}`, or a list of numbers, which stands for a schedule.
+    """
+    plain_data = {
+        name: value for name, value in values.items() if isinstance(value, dict) or _is_list_of_numbers(value)
+    }
+    hints = _hints_of(owner, plain_data)
+    to_build = {name: value for name, value in plain_data.items() if _takes_components(hints.get(name))}
     if not to_build:
         return {}
     # A class with only these fields lets `make` check and build them.
-    keys = make_dataclass("Keys", [(name, hints[name]) for name in to_build], frozen=True)
-    return vars(make(keys, to_build, at=at))
+    holder_class = make_dataclass("Keys", [(name, hints[name]) for name in to_build], frozen=True)
+    return vars(make(holder_class, to_build, at=at))
 
 
 def _is_list_of_numbers(value: Any) -> bool:
@@ -263,7 +298,7 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
     cls = type(component)
     if not is_dataclass(cls):
         raise refusal([(at, f"{cls.__name__} has no keys that a sweep can change. Sweep over a list of objects")])
-    field_of_key = {key: argument.name for key, argument in zip(_keys(cls), _arguments(cls), strict=True)}
+    field_of_key = {key: argument.name for key, argument in zip(_scenario_keys(cls), _init_fields(cls), strict=True)}
     values = {}
     for key in dict.fromkeys(dotted.partition(".")[0] for dotted in changes):
         if key not in field_of_key:
@@ -344,7 +379,10 @@ def _with_whole_numbers(value: Any) -> Any:
 
 @cache
 def adapter(cls: type) -> TypeAdapter[tuple[Any]]:
-    """Return a validator for a dataclass and its nested dataclasses."""
+    """Return a validator for the dataclass `cls` and its nested dataclasses, wrapped in a tuple of one item.
+
+    The tuple is necessary, because pydantic refuses `config` for a bare dataclass.
+    """
     from pydantic import ConfigDict, TypeAdapter
 
     settings = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
@@ -352,38 +390,67 @@ def adapter(cls: type) -> TypeAdapter[tuple[Any]]:
 
 
 def _mistakes(error: ValidationError, cls: type, given: Any, at: Key) -> list[Mistake]:
-    """Return the errors of pydantic by key."""
-    # The inner dictionaries serve as ordered sets of messages.
-    texts_by_key: dict[Key, dict[str, None]] = {}
+    """Convert pydantic's errors for the input `given` to one `(path of a key, message)` for each wrong key.
+
+    `at` is the path in the scenario of the section that should have become a `cls`.
+    """
+    texts_by_path: dict[Key, list[str]] = {}
     for item in _closest([dict(item) for item in error.errors()], given):
-        path = _path(given, item["loc"], item["type"] == "missing")
-        if item["type"] == "value_error":  # raised by the component or by a nested one
-            cause: Any = item["ctx"]["error"]  # pyright: ignore[reportTypedDictNotRequiredAccess]
-            raised = [((), str(cause))]
-            if isinstance(cause, InputError) and cause.mistakes:
-                raised = cause.mistakes
-        else:
-            raised = [_described(item, path, cls)]
-        for inner, text in raised:
-            texts_by_key.setdefault((*at, *path, *inner), {})[text] = None
-    return [(path, "; or ".join(texts)) for path, texts in texts_by_key.items()]
+        path_in_section = _path(given, item["loc"], is_missing_key=item["type"] == "missing")
+        for inner_path, text in _mistakes_of_item(item, path_in_section, cls):
+            texts = texts_by_path.setdefault((*at, *path_in_section, *inner_path), [])
+            if text not in texts:
+                texts.append(text)
+    return [(path, "; or ".join(texts)) for path, texts in texts_by_path.items()]
+
+
+def _mistakes_of_item(item: dict[str, Any], path: Key, cls: type) -> Sequence[Mistake]:
+    """Return `(inner path, message)` for each mistake in one pydantic error, `item`, at the key `path` of `cls`.
+
+    Inner paths continue `path`. An empty one means the key at `path` itself.
+    """
+    is_raised_by_component = item["type"] == "value_error"
+    if not is_raised_by_component:
+        return [_described(item, path, cls)]
+    cause = item["ctx"]["error"]
+    if isinstance(cause, InputError) and cause.mistakes:
+        return cause.mistakes
+    return [((), str(cause))]
 
 
 def _closest(items: list[dict[str, Any]], given: Any) -> list[dict[str, Any]]:
-    """Return the relevant errors. If several types are allowed, these are the errors for the most similar type."""
+    """Drop those of pydantic's errors that concern a type which the user probably did not mean.
+
+    For a union such as `float | Schedule`, pydantic tries every member type and reports errors for each. Only the
+    errors of the types that fit the input `given` best are kept. Errors outside of unions are all kept.
+    """
     attempts = [_attempt_of(item, given) for item in items]
-    # For each union and each of its types, the distance of the value: its worst mismatch, and its wrong keys.
-    distances: dict[tuple[Any, ...], dict[Any, tuple[int, int]]] = {}
-    for attempt in filter(None, attempts):
-        by_member = distances.setdefault(attempt.union, {})
-        mismatch, wrong_keys = by_member.get(attempt.member, (0, 0))
-        by_member[attempt.member] = max(mismatch, attempt.mismatch), wrong_keys + attempt.is_wrong_key
+    distances_by_union = _distances_by_union(attempts)
 
     def is_closest(attempt: _Attempt) -> bool:
-        by_member = distances[attempt.union]
-        return by_member[attempt.member] == min(by_member.values())
+        distance_of_type = distances_by_union[attempt.union]
+        return distance_of_type[attempt.member] == min(distance_of_type.values())
 
     return [item for item, attempt in zip(items, attempts, strict=True) if attempt is None or is_closest(attempt)]
+
+
+def _distances_by_union(attempts: Sequence[_Attempt | None]) -> dict[tuple[Any, ...], dict[Any, tuple[int, int]]]:
+    """Return how badly the input fits each member type of each union, as `distances[union][member]`.
+
+    A distance is `(worst type mismatch, number of missing or unknown keys)` over all errors for that member type.
+    """
+    distances: dict[tuple[Any, ...], dict[Any, tuple[int, int]]] = {}
+    for attempt in filter(None, attempts):
+        distance_of_type = distances.setdefault(attempt.union, {})
+        worst_mismatch, n_wrong_keys = distance_of_type.get(attempt.member, (0, 0))
+        worst_mismatch = max(worst_mismatch, attempt.mismatch)
+        if attempt.is_wrong_key:
+            n_wrong_keys += 1
+        distance_of_type[attempt.member] = worst_mismatch, n_wrong_keys
+    return distances
+
+
+_SAME_TYPE, _OTHER_SCALAR_TYPE, _OTHER_STRUCTURE = range(3)  # the values of `_Attempt.mismatch`
 
 
 class _Attempt(NamedTuple):
@@ -403,19 +470,24 @@ class _Attempt(NamedTuple):
 
 
 def _attempt_of(item: dict[str, Any], given: Any) -> _Attempt | None:
-    """Return which type of which union an error of pydantic concerns, or None if it lies in no union."""
+    """Return the member of a union type that pydantic was trying when it reported the error `item`.
+
+    The result also says how badly the input `given` fits that member. It is None for an error outside of any union.
+    """
     error_type = item["type"]
     loc = item["loc"][:-1] if error_type == "missing" else item["loc"]
-    depth, value = _follow(given, loc)
-    if depth == len(loc):
+    # The location lists keys of the input. Its first part that is no such key names the member of a union.
+    n_input_keys, value = _follow(given, loc)
+    if n_input_keys == len(loc):
         return None
-    # The first part of the location that is no key of the input names a type of a union.
-    has_other_type = len(loc) == depth + 1 and error_type.endswith(("_type", "literal_error"))
-    mismatch = 0
+    is_about_whole_value = len(loc) == n_input_keys + 1
+    has_other_type = is_about_whole_value and error_type.endswith(("_type", "literal_error"))
+    mismatch = _SAME_TYPE
     if has_other_type:
-        mismatch = 2 if error_type in NESTED or isinstance(value, dict | list) else 1
+        expects_collection = error_type in NESTED
+        mismatch = _OTHER_STRUCTURE if expects_collection or isinstance(value, dict | list) else _OTHER_SCALAR_TYPE
     is_wrong_key = error_type in ("missing", "unexpected_keyword_argument")
-    return _Attempt(union=loc[:depth], member=loc[depth], mismatch=mismatch, is_wrong_key=is_wrong_key)
+    return _Attempt(union=loc[:n_input_keys], member=loc[n_input_keys], mismatch=mismatch, is_wrong_key=is_wrong_key)
 
 
 def _follow(value: Any, loc: Sequence[str | int]) -> tuple[int, Any]:
@@ -431,24 +503,33 @@ def _holds(given: Any, part: str | int) -> bool:
     return (isinstance(given, Mapping) and part in given) or (isinstance(given, list) and isinstance(part, int))
 
 
-def _path(given: Any, loc: Sequence[str | int], missing: bool) -> Key:
-    """Return the keys of a location. pydantic's locations also contain the types that it has tried."""
-    path = []
-    existing = loc[:-1] if missing else loc
-    for part in existing:
-        if _holds(given, part):
+def _path(given: Any, loc: Sequence[str | int], is_missing_key: bool) -> Key:
+    """Convert the location `loc` of a pydantic error to the path of keys that the user wrote.
+
+    Args:
+        given: the input that pydantic has checked, which is a section wrapped in a list of one item.
+        loc: the index in that list, followed by keys and by names of the types that pydantic has tried.
+        is_missing_key: whether the last part of `loc` is a required key that the input lacks.
+    """
+    keys = []
+    existing_parts = loc[:-1] if is_missing_key else loc
+    for part in existing_parts:
+        is_key_of_input = _holds(given, part)  # The other parts are names of types.
+        if is_key_of_input:
             given = given[part]
-            path.append(str(part))
-    # The first part is the index in the list into which `make` has put the values.
-    if not missing:
-        return tuple(path[1:])
-    return (*path[1:], str(loc[-1]))
+            keys.append(str(part))
+    without_list_index = tuple(keys[1:])
+    return (*without_list_index, str(loc[-1])) if is_missing_key else without_list_index
 
 
 def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
-    """Return the position of an error relative to `path`, and its message."""
+    """Translate one pydantic error, `item`, for the key at `path` in the dataclass `cls`. Return (inner path, message).
+
+    The inner path is `()` if the message concerns the key at `path` itself, and `("kind",)` if it concerns its kind.
+    """
     error_type = item["type"]
     value = item["input"]
+    # Unlike `path`, pydantic's location also names the types tried. It starts with the index in a wrapping list.
     loc = item["loc"][1:]
     if error_type == "missing":
         return (), MISSING
@@ -467,19 +548,28 @@ def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
 
 
 def _unknown_key_message(key: str, loc: tuple[Any, ...], cls: type) -> str:
-    """Return the message for a key that a section does not have, with a reason or the keys that it has."""
-    if len(loc) == 1 and key in getattr(cls, "lacks", ()):
+    """Return the message for an unknown `key`, which lies at the location `loc` in the dataclass `cls`."""
+    # In `lacks`, a class explains why it does not have some options of similar methods.
+    is_top_level_key = len(loc) == 1
+    if is_top_level_key and key in getattr(cls, "lacks", ()):
         return f"{getattr(cls, 'kind', cls.__name__)} has no such option, because {cls.lacks[key]}. Remove it"
-    known = list(dict.fromkeys(name for one in _dataclasses_at(cls, loc[:-1]) for name in _keys(one)))
-    hint = FORMER.get(key) or did_you_mean(key, known)
+    section_classes = _dataclasses_at(cls, loc[:-1])
+    all_keys = [name for section_class in section_classes for name in _scenario_keys(section_class)]
+    known = list(dict.fromkeys(all_keys))
+    hint_for_obsolete_key = FORMER.get(key)
+    hint = hint_for_obsolete_key or did_you_mean(key, known)
     return f"unknown key{hint}; known: {', '.join(known) or 'none'}"
 
 
 def _example_section(given: Any, path: Key, classes: list[type]) -> str:
-    """Return the end of a sentence that shows a section around a single value, or an empty string."""
+    """Return a hint like ", such as batch: {size: 32}" for a user who gave a single value in place of a section.
+
+    A text is suggested as the kind, and a number as the first key of the `classes` that the section may have. Otherwise
+    the hint is empty. `path` leads to the section. It is only empty at the top level, where `given` is never a number.
+    """
     if path and isinstance(given, str) and any(map(kinds_of, classes)):
         return f", such as {path[-1]}: {{kind: {given}}}"
-    keys = [key for one in classes for key in _keys(one)]
+    keys = [key for one in classes for key in _scenario_keys(one)]
     if isinstance(given, int | float) and keys:
         return f", such as {path[-1]}: {{{keys[0]}: {given}}}"
     return ""
@@ -498,29 +588,34 @@ def _wrong_value_message(item: dict[str, Any]) -> str:
     return text
 
 
-def _keys(cls: type) -> Iterator[str]:
+def _scenario_keys(cls: type) -> Iterator[str]:
     """Yield the keys of a dataclass with their names in scenarios."""
     hints = _annotations(cls)
-    for argument in _arguments(cls):
+    for argument in _init_fields(cls):
         marks = [part for part in get_args(hints[argument.name]) if isinstance(part, FieldInfo)]
         aliases = [mark.alias for mark in marks if mark.alias]
         yield from aliases or [argument.name]
 
 
-def _arguments(dataclass_or_object: Any) -> list[Any]:
+def _init_fields(dataclass_or_object: Any) -> list[Any]:
     """Return the fields that the constructor of a dataclass takes."""
     return [one for one in fields(dataclass_or_object) if one.init]
 
 
 def _dataclasses_at(cls: type, loc: Sequence[str | int]) -> list[type]:
-    """Return the dataclasses to which the last key of a location may refer."""
+    """Return the dataclasses that may be found by following the location `loc` of a pydantic error from `cls`.
+
+    Each part of `loc` is the name of a field, the class name or kind of a member of a union, or a list index.
+    """
     classes = [cls]
     for part in loc:
-        hints = [_annotations(candidate).get(str(part)) for candidate in classes]
-        inner = [inner_class for hint in hints for inner_class in dataclasses_in(hint)]
-        # In a union, the location also has the name or the kind of the member.
-        members = [candidate for candidate in classes if part in (candidate.__name__, *kinds_of(candidate))]
-        classes = inner or members or classes
+        field_types = [_annotations(candidate).get(str(part)) for candidate in classes]
+        classes_of_field = [inner_class for hint in field_types for inner_class in dataclasses_in(hint)]
+        named_members = [candidate for candidate in classes if part in (candidate.__name__, *kinds_of(candidate))]
+        if classes_of_field:
+            classes = classes_of_field
+        elif named_members:
+            classes = named_members
     return classes
 
 

@@ -43,9 +43,11 @@ class _Forwarder:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
+        """Make the old name of a module refer to the module at its new path."""
         name = module.__name__
         if name == "fedsim.laws":
-            # With the path of the new package, Python would load its files a second time, under the old names.
+            # This is the only moved package, and it stays empty, so that its submodules reach this finder.
+            # As an alias of the new package, it would make Python load their files again, under the old names.
             module.__path__ = []
         else:
             sys.modules[name] = import_module(MOVED[name])

@@ -14,7 +14,7 @@ import yaml
 from fedsim.errors import InputError
 from fedsim.formats.text import decoded
 
-MOST = 1_000_000  # largest number of keys and values: nested anchors can grow exponentially
+MAX_VALUES_PER_FILE = 1_000_000  # largest number of keys and values: nested anchors can grow exponentially
 DIGITS = 400  # largest number of digits, which is more than the largest float has
 
 # YAML 1.2's numbers: `1e-3` is one, which PyYAML alone reads as a string, and `010` is ten, not eight.
@@ -73,12 +73,12 @@ class Lines:
 def read_yaml(
     file: Path, most: Mapping[str, int] | None = None, otherwise: str = NO_SCENARIO
 ) -> tuple[dict[str, Any], Lines]:
-    """Return the mapping in a file, and the lines of its keys.
+    """Return the mapping in a YAML file, and the lines of its keys.
 
     Args:
         file: the file.
-        most: largest number of entries of some sections.
-        otherwise: the message if the file has no mapping.
+        most: for some top-level sections, by name, the largest allowed number of entries.
+        otherwise: the error message for a file that does not contain a mapping.
 
     Raises:
         InputError: there is no such file, it cannot be read, it is too long, not UTF-8, not YAML, or not a mapping.
@@ -86,9 +86,10 @@ def read_yaml(
     text = _text(file)
     lines = Lines()
     # Each of these marks starts at most one value. Counting them is much faster than parsing.
-    most_values = sum(map(text.count, ",:[{\n"))
-    lowest_limit = min([MOST, *(most or {}).values()])
-    if most_values > lowest_limit and yaml.__with_libyaml__:
+    estimated_values = sum(map(text.count, ",:[{\n"))
+    lowest_limit = min([MAX_VALUES_PER_FILE, *(most or {}).values()])
+    # The exact count parses the text an extra time, which is only fast enough with libyaml, the parser in C.
+    if estimated_values > lowest_limit and yaml.__with_libyaml__:
         _refuse_long(text, str(file), most or {})
     content = _read(text, str(file), lines)
     if not isinstance(content, dict):
@@ -97,54 +98,65 @@ def read_yaml(
 
 
 def read_written_yaml(file: Path) -> dict[str, Any]:
-    """Return the mapping in a file that fedsim has written. A study may have thousands of them.
+    """Return the mapping in a file that fedsim has written, quickly, because a study may have thousands of them.
 
     Raises:
         InputError: as `read_yaml`.
     """
     text = _text(file)
-    # Deep nesting would crash the parser in C, and aliases need the checks of `read_yaml`.
-    if len(text) < 4000 and "*" not in text:
-        with suppress(Exception):
-            return {**yaml.load(text, _QuickLoader)}
-    return read_yaml(file)[0]
+    is_too_short_for_deep_nesting = len(text) < 4000  # Deep nesting would crash the quick parser in C.
+    may_have_aliases = "*" in text  # Aliases need the checks of `read_yaml`.
+    if is_too_short_for_deep_nesting and not may_have_aliases:
+        with suppress(Exception):  # `read_yaml` below reports any error with a better message.
+            loaded = yaml.load(text, _QuickLoader)
+            if isinstance(loaded, dict):
+                return loaded
+    content, _ = read_yaml(file)
+    return content
 
 
-def _refuse_long(text: str, name: str, most: Mapping[str, int]) -> None:
-    """Raise if a file has too many values, before they take time and memory.
+def _refuse_long(text: str, name: str, max_entries_by_section: Mapping[str, int]) -> None:
+    """Raise an InputError if the YAML text of the file `name` is too large, before it takes time and memory.
 
+    Entries are the direct children of one top-level section. Values are all keys and values in the file, at any depth.
     The parser in C reads a million values in a few seconds. Making Python objects of them takes a minute.
     """
     with suppress(yaml.YAMLError):  # It is reported with better words when the file is read.
         for n_values, (event, section, n_entries) in enumerate(_values_in(text), 1):
-            limit = most.get(section, MOST)
+            limit = max_entries_by_section.get(section, MAX_VALUES_PER_FILE)
             if n_entries > limit:
                 problem = f"more than {limit:,} entries. Use several scenarios"
-            elif n_values > MOST:
-                problem = f"more than {MOST:,} values in this file. Put long lists into other files (.npy, .csv)"
+            elif n_values > MAX_VALUES_PER_FILE:
+                advice = "Put long lists into other files (.npy, .csv)"
+                problem = f"more than {MAX_VALUES_PER_FILE:,} values in this file. {advice}"
             else:
                 continue
             raise InputError(f"{name}:{event.start_mark.line + 1}: {section}: {problem}")
 
 
 def _values_in(text: str) -> Iterator[tuple[Any, str, float]]:
-    """Yield the event of each key and value in a YAML text, its section, and the entries of that section so far."""
+    """Walk through a YAML text, and count the entries of each top-level section.
+
+    Yields:
+        For every key and value: its parser event, the name of its section, and that section's entries so far.
+    """
     section = ""
-    expects_name = True
+    follows_section_name = False
     entries_per_node = 1.0
     n_entries = 0.0
     for event, depth in _nodes_in(text):
-        # At depth 1, the names of sections alternate with their contents. Their entries are at depth 2.
-        if depth == 1 and expects_name:
+        # At depth 1, the name of a section is followed by its body. The entries of the body are at depth 2.
+        is_section_name = depth == 1 and not follows_section_name
+        is_section_body = depth == 1 and follows_section_name
+        if is_section_name:
             section = event.value if isinstance(event, yaml.ScalarEvent) else ""
             n_entries = 0.0
-        elif depth == 1:
-            # An entry of a mapping consists of a key and a value.
+        elif is_section_body:
+            # An entry of a mapping has two nodes, a key and a value, so each counts as half an entry.
             entries_per_node = 0.5 if isinstance(event, yaml.MappingStartEvent) else 1.0
         elif depth == 2:
             n_entries += entries_per_node
-        was_name = depth == 1 and expects_name
-        expects_name = not was_name
+        follows_section_name = is_section_name
         yield event, section, n_entries
 
 
@@ -166,7 +178,11 @@ def read_value(text: str) -> Any:
 
 
 def _read(text: str, name: str, lines: Lines) -> Any:
-    """Parse a text. Aliases are expanded first, so that exponential growth is detected."""
+    """Return the value of a YAML text, and turn any parsing error into an InputError that begins with `name`.
+
+    `lines` is filled with the line of every key and with the number of values. That number includes expanded aliases,
+    so that exponential growth is detected.
+    """
     try:
         return _construct(text, name, lines)
     except InputError:
@@ -239,9 +255,11 @@ def _record_lines(node: yaml.Node, path: tuple[str, ...], lines: Lines, name: st
             f"{name}:{node.start_mark.line + 1}: {'.'.join(path)} contains itself. Remove the alias *{path[-1]}"
         )
     lines.values += 1
-    if lines.values > MOST:
+    if lines.values > MAX_VALUES_PER_FILE:
         line = lines.nearest(path[:1]) or 1
-        raise InputError(f"{name}:{line}: {path[0]}: more than {MOST:,} values in this file. Check for nested anchors")
+        raise InputError(
+            f"{name}:{line}: {path[0]}: more than {MAX_VALUES_PER_FILE:,} values in this file. Check for nested anchors"
+        )
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
             place = (*path, str(key.value))

@@ -23,22 +23,25 @@ Code = tuple[str, Path]  # a name such as `file.py:Class`, a command or an app, 
 def distrusting(folder: str | Path, allowed: Iterable[Code] = ()) -> Iterator[None]:
     """Reject all code except for the `allowed` one in this context, because it may come from this folder."""
     state = {"folder": str(folder), "allowed": [[name, str(base.resolve())] for name, base in allowed]}
-    with _state(json.dumps(state)):
+    with _restrictions_in_environment(json.dumps(state)):
         yield
 
 
 @contextmanager
 def trusting() -> Iterator[None]:
     """Allow all code in this context, whose names come from the user."""
-    with _state(""):
+    with _restrictions_in_environment(""):
         yield
 
 
 @contextmanager
-def _state(text: str) -> Iterator[None]:
-    """Store the state of distrust in the environment during this context, so that child processes inherit it."""
+def _restrictions_in_environment(restrictions: str) -> Iterator[None]:
+    """Set the environment variable that restricts which code may run, for a while. Child processes inherit it.
+
+    `restrictions` is JSON with the folder that is not trusted and the code that is allowed. An empty text allows all.
+    """
     before = os.environ.get(UNTRUSTED, "")
-    os.environ[UNTRUSTED] = text
+    os.environ[UNTRUSTED] = restrictions
     try:
         yield
     finally:

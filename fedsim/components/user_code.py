@@ -31,21 +31,27 @@ Sources = Mapping[Path, bytes]
 OF_FILE = "_fedsim_user_"  # the beginning of the names of modules that scenarios name as files
 
 _pinned: dict[Path, bytes] = {}
-_pinners = 0  # number of active contexts of `pinning`
-_bases: list[str] = []  # the folders of scenarios that fedsim has added to `sys.path`
-_imported: dict[str, tuple[Path, str]] = {}  # file and hash of the modules that `_Loader` has run
-_of_script: dict[str, str] = {}  # hash of the modules that the script had imported, when fedsim first saw them
-_foreseen: set[Path] = set()  # files that scenarios name, or that import statements reach
-_importing_by_name: set[str] = set()  # hashes of the loaded files that call a function to import a module
+_n_pinning_contexts = 0  # number of active contexts of `pinning`
+_added_scenario_folders: list[str] = []  # the folders of scenarios that fedsim has added to `sys.path`
+_loaded_by_fedsim: dict[str, tuple[Path, str]] = {}  # file and hash of the modules that `_Loader` has run
+_first_hashes_of_script_modules: dict[
+    str, str
+] = {}  # hash of the modules that the script had imported, when fedsim first saw them
+_statically_known_files: set[Path] = set()  # files that scenarios name, or that import statements reach
+_hashes_with_dynamic_imports: set[str] = set()  # hashes of the loaded files that call a function to import a module
 
 
 def source_of(file: Path) -> bytes:
-    """Return the text of a file of code, as it was pinned."""
+    """Return the text of a file of code.
+
+    Inside a `pinning` context, the first text that is read is kept ("pinned"), so later edits of the file have no
+    effect.
+    """
     file = file.resolve()
     if file in _pinned:
         return _pinned[file]
     source = file.read_bytes()
-    if _pinners:
+    if _n_pinning_contexts:
         _pinned[file] = source
     return source
 
@@ -65,19 +71,23 @@ def exists(file: Path) -> bool:
 @contextmanager
 def pinning() -> Iterator[Sources]:
     """Read each file of code only once in this context. Yield the texts that have been read."""
-    global _pinners
-    _pinners += 1
+    global _n_pinning_contexts
+    _n_pinning_contexts += 1
     try:
         yield _pinned
     finally:
-        _pinners -= 1
-        if not _pinners:
+        _n_pinning_contexts -= 1
+        if not _n_pinning_contexts:
             _pinned.clear()
 
 
 @contextmanager
 def pinned_as(sources: Sources) -> Iterator[None]:
-    """Use the texts that another process has pinned in this context."""
+    """Inside the `with` block, read files of code from `sources`, a snapshot of their texts by another process.
+
+    Afterwards, the texts that this process had kept before apply again. Texts of other files stay until the outermost
+    `pinning` ends and clears them all.
+    """
     with pinning():
         before = dict(_pinned)
         _pinned.clear()
@@ -92,12 +102,17 @@ class _Loader(SourceFileLoader):
     """Runs the text that is hashed. Python's cached byte code misses edits within the same second."""
 
     def get_code(self, fullname: str) -> CodeType:
+        """Compile the source text of a module, and record which version of its file has run.
+
+        The recorded hash later shows whether the module is outdated. Files that may import dynamically are noted too,
+        because their import statements do not show all the files that they need.
+        """
         file = Path(self.path).resolve()
         source = source_of(file)
         source_hash = hashlib.sha256(source).hexdigest()
-        _imported[fullname] = file, source_hash
+        _loaded_by_fedsim[fullname] = file, source_hash
         if b"import_module" in source or b"__import__" in source:
-            _importing_by_name.add(source_hash)
+            _hashes_with_dynamic_imports.add(source_hash)
         return compile(source, self.path, "exec", dont_inherit=True)
 
 
@@ -142,42 +157,50 @@ def _named_file(module: str, base: Path) -> Path | None:
 
 
 def _search_in(base: Path) -> None:
-    """Let Python find the modules of a folder, before those of other scenarios."""
+    """Let Python find the modules of the scenario folder `base`, before those of other scenarios."""
+    # This import hook records the hash of each module of the user that is loaded.
     if _Finder not in sys.meta_path:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder)  # pyright: ignore[reportArgumentType]
-    here = str(base.resolve())
-    if here not in sys.path and here not in _bases:
-        _bases.append(here)
-    if here in _bases:
-        sys.path[:] = _search_path(base)
+    folder = str(base.resolve())
+    is_new = folder not in _added_scenario_folders
+    if is_new and folder in sys.path:
+        return  # Python or the user has put the folder on the path, so it keeps its place.
+    if is_new:
+        _added_scenario_folders.append(folder)
+    sys.path[:] = _search_path(base)
 
 
 def _search_path(base: Path) -> list[str]:
     """Return the usual folders of Python, then the scenario's folder, and then those of other scenarios."""
     here = str(base.resolve())
-    path = [folder for folder in sys.path if folder not in _bases]
+    path = [folder for folder in sys.path if folder not in _added_scenario_folders]
     if here not in path:
         path.append(here)
-    return path + [folder for folder in sys.path if folder in _bases and folder != here]
+    return path + [folder for folder in sys.path if folder in _added_scenario_folders and folder != here]
 
 
 def _forget_outdated(module: str, base: Path) -> None:
     """Remove outdated modules from `sys.modules`, together with those that import them."""
     files = files_of(module, base)
-    outdated = (_outdated_of_fedsim(base) | _outdated_of_script(files)) - {"__main__"}
+    outdated = (_outdated_among_loaded(base) | _outdated_of_script(files)) - {"__main__"}
     if not outdated:
         return
-    importers = {name for name in files if not outdated.isdisjoint(_reached([name], base))}
+    importers = {name for name in files if not outdated.isdisjoint(_reachable_files([name], base))}
     for name in outdated | importers:
         _forget_module(name)
 
 
-def _outdated_of_fedsim(base: Path) -> set[str]:
-    """Return the user's modules that fedsim has imported, and that have changed or whose name means another file."""
+def _outdated_among_loaded(base: Path) -> set[str]:
+    """Return the names of the user's modules that fedsim has loaded and that must be loaded again.
+
+    A module is outdated if its file has changed, or if importing its name from the scenario folder `base` would now
+    find a different file.
+    """
     specs: dict[str, ModuleSpec | None] = {}
     outdated = set()
-    for name, (file, file_hash) in list(_imported.items()):
-        spec = None if name.startswith(OF_FILE) else _spec(name, base, specs)
+    for name, (file, file_hash) in list(_loaded_by_fedsim.items()):
+        was_loaded_by_path = name.startswith(OF_FILE)  # A module given as `file.py` has a generated name.
+        spec = None if was_loaded_by_path else _spec(name, base, specs)
         is_elsewhere = spec is not None and spec.origin is not None and Path(spec.origin).resolve() != file
         if is_elsewhere or not _has_hash(file, file_hash):
             outdated.add(name)
@@ -185,12 +208,16 @@ def _outdated_of_fedsim(base: Path) -> set[str]:
 
 
 def _outdated_of_script(files: Mapping[str, Path]) -> set[str]:
-    """Return those of these modules that the script has imported, and that have changed since fedsim first saw them."""
-    imported_by_script = (files.keys() & sys.modules.keys()) - _imported.keys()
+    """Return the modules in `files` that the user's own program has imported, and whose files have changed since.
+
+    fedsim has not loaded these modules, so it has no hash from their import. The first call that sees a module records
+    its hash, and later calls compare with that.
+    """
+    imported_by_script = (files.keys() & sys.modules.keys()) - _loaded_by_fedsim.keys()
     outdated = set()
     for name in imported_by_script:
         current_hash = hash_of(files[name])
-        first_hash = _of_script.setdefault(name, current_hash)
+        first_hash = _first_hashes_of_script_modules.setdefault(name, current_hash)
         if current_hash != first_hash:
             outdated.add(name)
     return outdated
@@ -198,7 +225,7 @@ def _outdated_of_script(files: Mapping[str, Path]) -> set[str]:
 
 def _forget_module(name: str) -> None:
     """Remove all traces of a module, so that the next import runs its file again."""
-    for table in (sys.modules, _imported, _of_script):
+    for table in (sys.modules, _loaded_by_fedsim, _first_hashes_of_script_modules):
         table.pop(name, None)
     # `from package import module` would still find the old attribute.
     package, _, child = name.rpartition(".")
@@ -211,15 +238,20 @@ def _has_hash(file: Path, known: str) -> bool:
 
 
 def files_of(module: str, base: Path) -> dict[str, Path]:
-    """Return the user's modules that `file.py` or `package.module` may import, by name. No code runs."""
+    """Return the files of the user's modules that `file.py` or `package.module` may import, by name. No code runs.
+
+    The files are also recorded, so that `unforeseen` can tell them from files that only dynamic imports load.
+    """
     file = _named_file(module, base)
     if file is None:
-        return _reached([module], base)
+        return _reachable_files([module], base)
     if not exists(file):
         return {}
-    _foreseen.add(file.resolve())
-    itself = {} if module.endswith(".py") else {module: file.resolve()}
-    return _reached(_imports(source_of(file), ""), base) | itself
+    _statically_known_files.add(file.resolve())
+    # A path such as `file.py` is no module name, so it has no entry in the result.
+    own_entry = {} if module.endswith(".py") else {module: file.resolve()}
+    imported_names = _imports(source_of(file), package="")
+    return _reachable_files(imported_names, base) | own_entry
 
 
 def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
@@ -229,16 +261,21 @@ def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
 
 
 def unforeseen(base: Path, own: Collection[str] = ()) -> dict[str, str]:
-    """Return path and hash of the user's files that this process has loaded, although no import statement names them.
+    """Return the hash, by path, of the user's files that a run may have imported dynamically, as by `import_module`.
 
-    The paths of files in `base` are relative to it. `own` are the hashes of the files that a run is known to need. If
-    one of them imports by name, it may get the files of other runs, which Python does not load again.
+    These are the loaded files that no import statement reaches. A dynamic import may also get a module that an earlier
+    run has loaded, which leaves no trace. So if the run's code has dynamic imports, all other loaded files count too.
+
+    Args:
+        base: the scenario's folder. Paths of files inside it are relative to it.
+        own: hashes of the files that the run is already known to need.
     """
     base = base.resolve()
-    may_use_others = not _importing_by_name.isdisjoint(own)
+    has_dynamic_imports = any(file_hash in _hashes_with_dynamic_imports for file_hash in own)
     hashes = {}
-    for file, file_hash in sorted(_imported.values()):
-        if file not in _foreseen or (may_use_others and file_hash not in own):
+    for file, file_hash in sorted(_loaded_by_fedsim.values()):
+        may_be_reused_from_other_run = has_dynamic_imports and file_hash not in own
+        if file not in _statically_known_files or may_be_reused_from_other_run:
             path = file.relative_to(base) if file.is_relative_to(base) else file
             hashes[str(path)] = file_hash
     return hashes
@@ -249,14 +286,17 @@ def changed(hashes: Mapping[str, str], base: Path) -> list[str]:
     return [file for file, known in hashes.items() if not _has_hash(base / file, known)]
 
 
-def _reached(names: Iterable[str], base: Path) -> dict[str, Path]:
-    """Return the files of these modules of the user, of their packages, and of all that they import."""
+def _reachable_files(names: Iterable[str], base: Path) -> dict[str, Path]:
+    """Return the files of the user's modules `names`, of their packages, and of all that they import, by module name.
+
+    The files are also recorded, so that `unforeseen` can tell them from files that only dynamic imports load.
+    """
     files: dict[str, Path] = {}
-    specs: dict[str, ModuleSpec | None] = {}
+    spec_cache: dict[str, ModuleSpec | None] = {}
     waiting = list(names)
     while waiting:
         name = waiting.pop()
-        spec = _spec(name, base, specs)
+        spec = _spec(name, base, spec_cache)
         package = name.rpartition(".")[0]
         if package:
             waiting.append(package)
@@ -264,9 +304,10 @@ def _reached(names: Iterable[str], base: Path) -> dict[str, Path]:
             continue
         file = Path(spec.origin).resolve()
         files[name] = file
-        _foreseen.add(file)
+        _statically_known_files.add(file)
         if file.suffix == ".py":
-            waiting += _imports(source_of(file), name if file.stem == "__init__" else package)
+            package_of_relative_imports = name if file.stem == "__init__" else package
+            waiting += _imports(source_of(file), package_of_relative_imports)
     return files
 
 
@@ -280,7 +321,7 @@ def _spec(name: str, base: Path, known: dict[str, ModuleSpec | None]) -> ModuleS
 
 def _locate(name: str, base: Path, known: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
     """Return where Python would find a module, without running any code. `known` caches the specs of packages."""
-    if name in sys.modules and name not in _imported:
+    if name in sys.modules and name not in _loaded_by_fedsim:
         return _spec_of_loaded(name)
     package, _, child = name.rpartition(".")
     if package:

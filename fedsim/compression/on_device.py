@@ -97,38 +97,58 @@ def support_lengths(places: torch.Tensor, dim: int) -> Ints:
 def levels_packet(
     v: torch.Tensor, drawn: torch.Tensor, blocks: tuple[int, ...], s: int, factor: float, by_largest: bool
 ) -> Body:
-    """Return `floor(s |v| / norm + drawn)` with the signs of v. The norm of a block is its largest magnitude or l2."""
+    """Quantise `v [rows, dim]` to the signed levels `floor(s |v| / norm + drawn)`, and return them as a packet.
+
+    Args:
+        drawn: numbers in [0, 1) that decide whether each entry is rounded up or down.
+        blocks: sizes of the consecutive blocks of a row. Each block has its own norm.
+        s: the highest level.
+        factor: multiplies the decoded values.
+        by_largest: whether the norm of a block is its largest magnitude. Otherwise it is the Euclidean norm.
+    """
     magnitude = v.double().abs()
     if by_largest:
-        norms = _rounded_up([part.amax(dim=2) for part in _alike_blocks(magnitude, blocks)])
+        norms = _joined_float32_ceiling([part.amax(dim=2) for part in _equal_size_groups(magnitude, blocks)])
     else:
-        norms = _rounded_up([part.square().sum(dim=2).sqrt() for part in _alike_blocks(magnitude, blocks)])
-    steps = _in_steps(magnitude, norms, blocks, s).add_(drawn).floor_().clamp_(max=s).int()
+        norms = _joined_float32_ceiling(
+            [part.square().sum(dim=2).sqrt() for part in _equal_size_groups(magnitude, blocks)]
+        )
+    steps = _in_level_units(magnitude, norms, blocks, s).add_(drawn).floor_().clamp_(max=s).int()
     levels = torch.where(v < 0, -steps, steps)
-    dense = _of_levels(levels, norms, blocks, s, factor).to(v.dtype)
-    return _packet(partial(LevelsPacket, s=s, sizes=blocks, factor=factor), dense, levels=levels, norms=norms)
+    dense = _decoded_levels(levels, norms, blocks, s, factor).to(v.dtype)
+    return _device_packet(partial(LevelsPacket, s=s, sizes=blocks, factor=factor), dense, levels=levels, norms=norms)
 
 
 def few_bits_packet(v: torch.Tensor, kept: tuple[tuple[int, int], ...], s: int) -> Body:
-    """Return the largest entries of every block `(size, k)`, rounded to the nearest of the levels -s..s."""
+    """Return a packet of the largest entries of `v [rows, dim]`, rounded to the nearest of the levels -s..s.
+
+    `kept` has the size and the number of kept entries of each block. Level s is the block's largest magnitude.
+    """
     places = largest_places(v, kept)
     chosen = v.gather(1, places).double()
     counts = [k for _, k in kept]
-    norms = _rounded_up([part.abs().amax(dim=2) for part in _alike_blocks(chosen, counts)])
-    levels = _in_steps(chosen, norms, counts, s).round_().int()
-    dense = torch.zeros_like(v).scatter_(1, places, _of_levels(levels, norms, counts, s, 1.0).to(v.dtype))
-    return _packet(partial(BlockPacket, s=s, kept=kept), dense, places=places, levels=levels, norms=norms)
+    # Each group has the shape `[rows, blocks, kept entries]`.
+    maxima = _joined_float32_ceiling([group.abs().amax(dim=2) for group in _equal_size_groups(chosen, counts)])
+    levels = _in_level_units(chosen, maxima, counts, s).round_().int()
+    dense = torch.zeros_like(v).scatter_(1, places, _decoded_levels(levels, maxima, counts, s, factor=1.0).to(v.dtype))
+    make_packet = partial(BlockPacket, s=s, kept=kept)
+    return _device_packet(make_packet, dense, places=places, levels=levels, norms=maxima)
 
 
 def powers_packet(v: torch.Tensor, drawn: torch.Tensor) -> Body:
-    """Return v rounded to powers of two. `2^e (1 + m)` is rounded up if its random number is below m."""
+    """Round `v` to powers of two, and return them as a packet of signs and exponent codes.
+
+    `2^e (1 + m)` is rounded up if its uniform random number in `drawn` is below m. The code of `2^e` is `e + 127`. The
+    code 0 stands for zero, which gets no sign, and 255 for nan.
+    """
     codes = _exponent_codes(v, drawn)
     all_codes = np.arange(256, dtype=np.uint8)
+    # This is a table of the magnitude that each of the 256 codes stands for.
     power_of_code = torch.from_numpy(of_powers(all_codes, negative=np.zeros(256, bool))).to(v)
     powers = power_of_code[codes]
     negative = v < 0
     dense = torch.where(negative & (codes > 0), -powers, powers)
-    return _packet(PowersPacket, dense, codes=codes.to(torch.uint8), negative=negative)
+    return _device_packet(PowersPacket, dense, codes=codes.to(torch.uint8), negative=negative)
 
 
 def _exponent_codes(v: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
@@ -148,26 +168,33 @@ def _exponent_codes(v: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
 
 
 def sign_packet(v: torch.Tensor, sizes: tuple[int, ...]) -> Body:
-    """Return the signs of v, and the mean magnitude of each block."""
-    means = [part.abs().mean(dim=2, dtype=torch.float64) for part in _alike_blocks(v, sizes)]
+    """Return a packet with the signs of `v [rows, dim]`, and the mean magnitude of each block of these `sizes`."""
+    # Consecutive blocks of one size form a group of the shape `[rows, blocks, size]`.
+    means = [group.abs().mean(dim=2, dtype=torch.float64) for group in _equal_size_groups(v, sizes)]
     scales = torch.cat(means, dim=1).float()
-    magnitude = _spread(scales.to(v.dtype), sizes)
+    magnitude = _repeated_per_entry(scales.to(v.dtype), sizes)
     negative = v < 0
     dense = torch.where(negative, -magnitude, magnitude)
-    return _packet(partial(SignPacket, sizes=sizes), dense, negative=negative, scales=scales)
+    make_packet = partial(SignPacket, sizes=sizes)
+    return _device_packet(make_packet, dense, negative=negative, scales=scales)
 
 
-def _packet(kind: Callable[..., Body], dense: torch.Tensor, **fields: torch.Tensor) -> DevicePacket:
-    """Return a packet whose arrays `[rows, ...]` stay on the device. Its lengths must only depend on their shapes."""
+def _device_packet(make_packet: Callable[..., Body], dense: torch.Tensor, **fields: torch.Tensor) -> DevicePacket:
+    """Return the packet `make_packet(dense, **fields)` in a form whose `fields [rows, ...]` stay on the device.
 
-    def of_row(row: int) -> Body:
+    The encoded length of a row must only depend on the shapes of the fields, so that no values are copied for it.
+    """
+
+    def cpu_packet_of_row(row: int) -> Body:
         arrays = {name: rows[row : row + 1].numpy(force=True) for name, rows in fields.items()}
-        return kind(blank_row(dense), **arrays)
+        # Encoding only needs the shape and the type of the dense row, so a blank one will do.
+        return make_packet(blank_row(dense), **arrays)
 
-    return DevicePacket(dense, kind(dense, **fields).lengths(), of_row)
+    bytes_per_row = make_packet(dense, **fields).lengths()
+    return DevicePacket(dense, bytes_per_row, cpu_packet_of_row)
 
 
-def _alike_blocks(v: torch.Tensor, sizes: Sequence[int]) -> Iterator[torch.Tensor]:
+def _equal_size_groups(v: torch.Tensor, sizes: Sequence[int]) -> Iterator[torch.Tensor]:
     """Yield consecutive blocks of equal size together, `[rows, blocks, size]`, because each call launches a kernel."""
     begin = 0
     for size, alike in groupby(sizes):
@@ -176,27 +203,29 @@ def _alike_blocks(v: torch.Tensor, sizes: Sequence[int]) -> Iterator[torch.Tenso
         begin += size * count
 
 
-def _spread(values: torch.Tensor, sizes: Sequence[int]) -> torch.Tensor:
+def _repeated_per_entry(values: torch.Tensor, sizes: Sequence[int]) -> torch.Tensor:
     """Return the value of each block `[rows, blocks]` for each of its entries, or one column for a single block."""
     if len(sizes) == 1:
         return values
     return values.repeat_interleave(torch.tensor(sizes).to(values.device), dim=1, output_size=sum(sizes))
 
 
-def _rounded_up(parts: Sequence[torch.Tensor]) -> torch.Tensor:
+def _joined_float32_ceiling(parts: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the norms of all blocks as float32, rounded up, so that no level exceeds s."""
     norms = torch.cat(list(parts), dim=1)
     short = norms.float()
     return torch.where(short < norms, short.nextafter(torch.full_like(short, torch.inf)), short)
 
 
-def _in_steps(v: torch.Tensor, norms: torch.Tensor, sizes: Sequence[int], s: int) -> torch.Tensor:
+def _in_level_units(v: torch.Tensor, norms: torch.Tensor, sizes: Sequence[int], s: int) -> torch.Tensor:
     """Return `s v / norm`, or 0 in blocks whose norm is 0 or not finite."""
     # A number divided by a tensor would be rounded twice.
     ratios = torch.full_like(norms, s, dtype=torch.float64) / norms
-    return (v * _spread(ratios, sizes)).nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
+    return (v * _repeated_per_entry(ratios, sizes)).nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
 
 
-def _of_levels(levels: torch.Tensor, norms: torch.Tensor, sizes: Sequence[int], s: int, factor: float) -> torch.Tensor:
+def _decoded_levels(
+    levels: torch.Tensor, norms: torch.Tensor, sizes: Sequence[int], s: int, factor: float
+) -> torch.Tensor:
     """Return `factor * norm * level / s` in float64, or nan if the norm is not finite."""
-    return levels * _spread(factor * norms.double() / torch.full_like(norms, s), sizes)
+    return levels * _repeated_per_entry(factor * norms.double() / torch.full_like(norms, s), sizes)

@@ -28,10 +28,11 @@ class TooFewClients(Exception):
 
 
 def exceeded_at_start(bound: str, limit: str | float | None) -> InputError:
-    """Return the error of a run whose algorithm exceeds a bound before round 0.
+    """Return the error for an algorithm whose initialisation already uses up a budget, before round 0.
 
     Args:
-        limit: value of the bound; None: only the section of the feature contains it.
+        bound: name of the budget: a key of `stop`, or a feature with a separate limit.
+        limit: size of the budget. If it is None, the message quotes no number.
     """
     key = f"stop.{bound}" if bound in CONDITIONS else bound
     if limit is None:

@@ -44,18 +44,22 @@ Work = Callable[[Any, ClientData | None, np.random.Generator], Any]
 
 
 def train_rows(oracle: Block, work: Work, x: torch.Tensor, metrics: Sequence[str]) -> Worked:
-    """Have `work` train the models of a block's rows, which all start at `x [1, dim]`."""
+    """Train the clients of a block with the user's function `work`, starting from the model `x [1, dim]`.
+
+    Return the trained models `[clients, dim]` in the field `rows`, with the numbers of samples and the `metrics` that
+    the function reports. The new buffers and personal layers are stored in `oracle`.
+    """
     problem = oracle.problem
     nodes = oracle.nodes
-    rows = torch.cat([oracle.with_layers(x), oracle.buffers.to(x)], dim=1).cpu()
+    models_with_buffers = torch.cat([oracle.with_layers(x), oracle.buffers.to(x)], dim=1).cpu()
     seeds = oracle.streams.seeds("client", nodes, oracle.next_draws())
-    done = delegate(work, problem, nodes, rows, seeds, metrics)
-    # The work of a user's function is timed, but its gradients are unknown.
-    oracle.spend(slice(None), 1, np.ceil(done.samples.numpy()).astype(np.int64))
-    oracle.keep_buffers(done.rows[:, problem.dim :].to(oracle.buffers))
-    models = done.rows[:, : problem.dim].to(x.device)
+    trained = delegate(work, problem, nodes, models_with_buffers, seeds, metrics)
+    # The work of a user's function is timed as one pass of each client, but its gradients are unknown.
+    oracle.spend(rows=slice(None), passes=1, records=np.ceil(trained.samples.numpy()).astype(np.int64))
+    oracle.keep_buffers(trained.rows[:, problem.dim :].to(oracle.buffers))
+    models = trained.rows[:, : problem.dim].to(x.device)
     oracle.keep_layers(models)
-    return done._replace(rows=models)
+    return trained._replace(rows=models)
 
 
 def delegate(
@@ -87,11 +91,14 @@ def delegate(
 
 
 def _train_client(work: Work, problem: Problem, node: int, row: torch.Tensor, seed: int) -> Any:
-    """Call the user's function with the model and the records of one client, and return its unchecked answer."""
+    """Call the user's training function `work` for one client, and return its unchecked answer.
+
+    `row` holds the client's parameters and buffers as one vector. An error names the line in the user's code.
+    """
     rng = np.random.Generator(np.random.Philox(key=seed))
-    # The seed is set twice, so that the function gets the same numbers whatever the copy of the model has drawn.
+    # Copying the model may consume random numbers. So the generators are seeded again before the user's function.
     with seeded(seed):
-        model = _model(problem, row)
+        model = _copy_of_model(problem, row)
         records = _records(problem, node)
     try:
         with seeded(seed):
@@ -121,18 +128,19 @@ def _client_error(node: int, reason: str) -> RunError:
     return RunError(f"algorithm.client: client {node}: {reason}")
 
 
-def _model(problem: Problem, row: torch.Tensor) -> Any:
+def _copy_of_model(problem: Problem, row: torch.Tensor) -> Any:
     """Return a row as the user's function gets it: a copy of the module with these values, or else a vector."""
     if problem.module is None:
         return row.clone()
-    module = copied(problem.module)[0]
-    tensors, _ = problem.tensors()
-    values = {}
-    for tensor in tensors:
-        if "begin" in tensor:
-            numbers = row[tensor["begin"] : tensor["end"]]
-            values[tensor["name"]] = from_row(numbers, tensor["shape"], getattr(torch, tensor["dtype"]))
-    module.load_state_dict(values, strict=False)
+    module, _ = copied(problem.module)
+    layout, _ = problem.tensors()  # a dictionary that describes each tensor of the module
+    state_dict = {}
+    for entry in layout:
+        has_place_in_row = "begin" in entry  # The other tensors are the same for all nodes, so the copy has them.
+        if has_place_in_row:
+            numbers = row[entry["begin"] : entry["end"]]
+            state_dict[entry["name"]] = from_row(numbers, entry["shape"], getattr(torch, entry["dtype"]))
+    module.load_state_dict(state_dict, strict=False)
     return module
 
 
@@ -157,11 +165,15 @@ def _row_of_state_dict(problem: Problem, state_dict: Mapping[str, Any], like: to
 
 
 def _records(problem: Any, node: int) -> ClientData | None:
-    """Return the records of a node as arrays, or None if the problem has none."""
+    """Return the records of a node as arrays, or None if the problem has none.
+
+    If the problem has `client_records`, that method prepares the records as its model gets them. Text data, and the
+    data of other problems, are selected from the data set itself.
+    """
     data = getattr(problem, "data", None)
     if data is None:
         return None
-    if hasattr(problem, "client_records") and not data.vocabulary:
+    if hasattr(problem, "client_records") and not data.vocabulary:  # Only text data have a vocabulary.
         records = problem.client_records(node)
         features, labels = tree_map_only(torch.Tensor, lambda values: values.numpy(force=True), records)
     else:

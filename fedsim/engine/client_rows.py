@@ -62,7 +62,10 @@ class Kept(NamedTuple):
         return cls(at[part] - begin, saved[f"state.{name}"][part], saved[f"others.{name}"])
 
     def whole(self, count: int) -> NDArray:
-        """Return all `count` rows."""
+        """Return the full array of `count` rows.
+
+        The saved `rows` go to the indices `at`. Every remaining index gets the single default row `others`.
+        """
         if len(self.at) == count:
             return self.rows
         rows = np.repeat(self.others, count, axis=0)
@@ -78,21 +81,34 @@ class ClientRows:
     """
 
     def __init__(self, store: Store, version: int, rows: Ints, latest: Sequence[torch.Tensor]) -> None:
+        """Represent the clients' rows after a round as a store plus that round's changes, which may not be in it yet.
+
+        Args:
+            store: the rows of all clients, as of this round or the one before.
+            version: the version that the store has once it contains this round's changes.
+            rows: numbers of the rows that this round changed.
+            latest: the new values of those rows, in the same order, with one tensor for each block of clients.
+        """
         self._store = store
         self._version = version
-        self._rows = rows
+        self._latest_row_numbers = rows
         self.latest = latest
 
     @staticmethod
     def of(parts: Sequence[torch.Tensor]) -> ClientRows:
-        """Return the field of all nodes, given by block. If all rows are the same expanded row, it takes no memory."""
+        """Wrap one variable of all clients, given as a tensor `[clients, ...]` for each block of clients.
+
+        If all clients have the same row, broadcast by `expand`, only that row is stored, so the others take no memory.
+        """
         nodes = sum(map(len, parts))
         first = parts[0][:1]
+        # A stride of 0 means that a tensor is a single row, broadcast by `expand`.
         is_one_row = all(part.stride(0) == 0 and torch.equal(part[:1], first) for part in parts)
         # A store without written rows returns its initial row for every node, so this one row is the whole field.
         if nodes == 1 or is_one_row:
             return ClientRows(Store(nodes, _frugal_copy(first)), version=0, rows=np.empty(0, np.int64), latest=[])
-        # Otherwise the parts count as a first round that has returned every row. They enter the store when needed.
+        # Otherwise the store starts as zeros, at version 0. The parts are changes of every row, which make version 1.
+        # They are only written to the store when necessary.
         return ClientRows(
             Store(nodes, _frugal_copy(torch.zeros_like(first))), version=1, rows=np.arange(nodes), latest=parts
         )
@@ -109,20 +125,29 @@ class ClientRows:
         return self._store.device
 
     def after(self, rows: Ints, latest: Sequence[torch.Tensor]) -> ClientRows:
-        """Return the field after a round that changed some rows. This object stays valid until the next one exists."""
+        """Return the clients' rows after a round that set the rows `rows` to `latest` (a tensor per block).
+
+        The new values are not written to the store yet. So this object can still be read, until `after` is called on
+        the result.
+        """
         replaces_all_rows = len(rows) == self._store.nodes
         if replaces_all_rows and self._store.is_in_memory:
+            # No old row is needed any more. A new store is at version 0, and this round is its first change.
             return ClientRows(self._store.emptied(), version=1, rows=rows, latest=latest)
-        return ClientRows(self._updated_store(), version=self._version + 1, rows=rows, latest=latest)
+        return ClientRows(self._store_with_latest_rows(), version=self._version + 1, rows=rows, latest=latest)
 
     def take(self, rows: Ints) -> torch.Tensor:
         """Return some rows `[rows, ...]`, to be read."""
         return self.by_block(rows, [slice(None)])[0]
 
     def by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
-        """Return the given rows for each block, to be read."""
+        """Return the values of the row numbers `rows`, as a read-only tensor for each slice in `blocks`.
+
+        The last round's results wait in `self.latest` ("pending") until they are written to the store. If other rows
+        than exactly those are wanted, they are written first.
+        """
         if not self._are_pending_rows(rows):
-            taken = self._updated_store().take(rows)
+            taken = self._store_with_latest_rows().take(rows)
             return [taken[block] for block in blocks]
         # The last round returned exactly these rows, so they are read from its blocks, without the store.
         pending_sizes = [len(part) for part in self.latest]
@@ -134,28 +159,32 @@ class ClientRows:
 
     def _are_pending_rows(self, rows: Ints) -> bool:
         """Return whether these are exactly the rows that the last round returned and that are not stored yet."""
-        return self._is_pending and np.array_equal(rows, self._rows)
+        return self._is_pending and np.array_equal(rows, self._latest_row_numbers)
 
     def kept(self) -> Kept:
-        """Return all rows that were written. They are valid until the next round has ended."""
-        are_all_rows_pending = self._is_pending and len(self._rows) >= self._store.nodes
-        if not are_all_rows_pending:
-            return self._updated_store().kept()
-        rows = self._pending_rows_in_order()
-        return Kept(at=np.arange(len(rows)), rows=rows, others=self._store.first_like(rows))
+        """Return the rows for a checkpoint: the indices and values of all written rows, and the default of the others.
+
+        The arrays are valid until the next round has ended.
+        """
+        # If the last round changed every row, and its results are not in the store yet, they are saved directly.
+        bypasses_store = self._is_pending and len(self._latest_row_numbers) >= self._store.nodes
+        if not bypasses_store:
+            return self._store_with_latest_rows().kept()
+        values = self._pending_rows_in_order()
+        return Kept(at=np.arange(len(values)), rows=values, others=self._store.padded_initial_row(values))
 
     def _pending_rows_in_order(self) -> NDArray:
         """Return the blocks of a round in which all clients took part as one array, sorted by row number."""
         joined = torch.cat(list(self.latest)) if len(self.latest) > 1 else self.latest[0]
         rows = joined.detach().cpu().numpy()
-        is_sorted = np.array_equal(self._rows, np.arange(len(rows)))
-        return rows if is_sorted else rows[np.argsort(self._rows)]
+        is_sorted = np.array_equal(self._latest_row_numbers, np.arange(len(rows)))
+        return rows if is_sorted else rows[np.argsort(self._latest_row_numbers)]
 
     def blocks(self) -> list[torch.Tensor]:
         """Return all rows in their order, without a copy. They are valid until the next round has ended."""
-        if self._is_pending and np.array_equal(self._rows, np.arange(self._store.nodes)):
+        if self._is_pending and np.array_equal(self._latest_row_numbers, np.arange(self._store.nodes)):
             return list(self.latest)
-        return self._updated_store().blocks()
+        return self._store_with_latest_rows().blocks()
 
     @property
     def row_bytes(self) -> int:
@@ -166,13 +195,14 @@ class ClientRows:
     def _is_pending(self) -> bool:
         return self._store.version != self._version
 
-    def _updated_store(self) -> Store:
+    def _store_with_latest_rows(self) -> Store:
         """Return the store, after writing the rows of the last round into it."""
         store = self._store
         if self._is_pending:
+            # Pending means that the versions differ. The store must lack exactly this one round.
             assert store.version == self._version - 1, "a state was read after a later one"
-            store.write(self._rows, self.latest)
-            store.version = self._version
+            store.write(self._latest_row_numbers, self.latest)
+            store.version = self._version  # This makes `_is_pending` false.
             self.latest = []  # The store has them now.
         return store
 
@@ -225,8 +255,8 @@ class Store:
         other.version = 0
         return other
 
-    def first_like(self, rows: NDArray) -> NDArray:
-        """Return the value of rows that were never written, extended by zeros to the length of other rows."""
+    def padded_initial_row(self, rows: NDArray) -> NDArray:
+        """Return the default row of unwritten clients, padded with zeros to the size of a row of `rows`."""
         shape = tuple(max(pair) for pair in zip(self._shape, rows.shape[1:], strict=True))
         if shape == self._shape:
             return self._initial_row
@@ -253,28 +283,38 @@ class Store:
         self._widen(numpy_type)
 
     def take(self, rows: Ints) -> torch.Tensor:
-        """Return copies of rows, or one expanded row as long as none was written."""
+        """Return copies of the rows with these numbers. While the store is empty, broadcast its default row instead."""
         if len(rows) and not self._written.any():
             return repeated(torch.from_numpy(self._initial_row).to(self.device), len(rows))
-        written = self._written[rows]
-        if written.all():
-            values = self._space.array[(rows, *self._used_columns)]
-        else:  # Reading the others could take space on disk, too.
+        is_written = self._written[rows]
+        without_spare_capacity = self._used_columns  # a slice for each axis of a row
+        if is_written.all():
+            values = self._space.array[(rows, *without_spare_capacity)]
+        else:
+            # The array may map a sparse file, in which even reading an unwritten row could allocate disk space.
             values = np.repeat(self._initial_row, len(rows), axis=0)
-            values[written] = self._space.array[(rows[written], *self._used_columns)]
+            values[is_written] = self._space.array[(rows[is_written], *without_spare_capacity)]
         return torch.from_numpy(values).to(self.device)
 
     def kept(self) -> Kept:
-        """Return the rows that were written: the memory itself if these are all rows, or else a copy."""
+        """Return the rows that a checkpoint must list: the written ones, or the only row of a store for one node.
+
+        If all rows were written, the result is the store's own memory. Otherwise the written rows are copied.
+        """
         if self.nodes == 1 and not self._written[0]:
-            # A checkpoint contains the value of other rows only once, and this row may differ from it.
+            # A store for one node keeps that node's own value as its default row. A checkpoint has just one default
+            # row for all ranks, so this value would be lost unless it is listed as written.
             return Kept(at=np.zeros(1, np.int64), rows=self._initial_row, others=self._initial_row)
         written = np.flatnonzero(self._written)
         rows = self._all_rows if len(written) == self.nodes else self._copy_of_rows(written)
         return Kept(at=written, rows=rows, others=self._initial_row)
 
     def _copy_of_rows(self, rows: Ints) -> NDArray:
-        """Return a copy of some rows. It is filled row by row, because it may be too large for the memory."""
+        """Return a copy of some rows, which may be too large for the memory.
+
+        In that case `zeros` returns an array that maps a file. It is filled row by row, to avoid a large temporary
+        array.
+        """
         all_rows = self._all_rows
         copied_rows = zeros((len(rows), *self._shape), all_rows.dtype)
         for place, row in enumerate(rows):

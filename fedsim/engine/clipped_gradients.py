@@ -35,15 +35,16 @@ def clipped_means(
     weights: NDArray[np.float64] | None,
     rows: NDArray[np.bool_] | None,
 ) -> torch.Tensor:
-    """Return every node's mean of clipped gradients of single records at `x [rows, dim]`, `[rows, dim]`.
+    """Return every node's mean of clipped gradients of single records, `[nodes, dim]`, at the points `x [nodes, dim]`.
 
     Terms of the objective that do not depend on a record (l2) are left out.
 
     Args:
-        clip: radii; `clip.radius` may hold one per row, `[rows, 1]`.
-        before: `[rows, dim]`; if given, differences of gradients between `x` and `before` are clipped.
-        weights: of the records, `[rows, longest]` (0: not evaluated); None: a mean over all of them.
-        rows: the nodes that compute, a mask by node number; None: all of them.
+        clip: radii; `clip.radius` may hold one per node of the block, `[nodes, 1]`.
+        before: `[nodes, dim]`; if given, differences of gradients between `x` and `before` are clipped.
+        weights: the weight of each record in its node's mean, `[nodes, most records of a node]`. Records of weight 0
+            are skipped. None: all records of a node have the same weight.
+        rows: a mask of the nodes that compute, indexed by their number in the whole problem. None: all compute.
 
     Raises:
         Unsupported: the problem has no gradients of single records.
@@ -62,5 +63,6 @@ def clipped_means(
         earlier_point = None if before is None else before[row]
         means[row] = clipped_sum(gradients, node, records, weight[records], x[row], clip.of_row(row), earlier_point)
         samples = np.array([evaluations * len(records)])
-        oracle.spend(slice(row, row + 1), evaluations, samples, gradients=evaluations, samples=samples)
+        # Passes and records determine the simulated time. Gradients and samples are the costs that are counted.
+        oracle.spend(slice(row, row + 1), passes=evaluations, records=samples, gradients=evaluations, samples=samples)
     return means

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -33,6 +33,21 @@ if TYPE_CHECKING:
 Ints = NDArray[np.int64]
 # Number of columns that are summed at a time, so that those of all rows fit into a cache.
 COLUMNS = 1024
+
+
+class _Tile(NamedTuple):
+    """A complete subtree of the binary tree in which nodes are summed, all of whose clients run on one rank.
+
+    Attributes:
+        height: the tile covers `2**height` positions.
+        number: its place among the subtrees of this height, from the left.
+        begin, end: the range of its participating clients among all members, sorted by position.
+    """
+
+    height: int
+    number: int
+    begin: int
+    end: int
 
 
 class Cohort:
@@ -54,34 +69,45 @@ class Cohort:
     """
 
     def __init__(self, layout: Layout, members: Ints, work: Ints | None = None, shared: bool = False) -> None:
+        """Decide which of the participating clients, `members`, this rank runs, and in which order.
+
+        Each rank stores the state of a range of positions in the topology. Usually it also runs those clients. If
+        `shared` is set and each member's amount of `work` is known, ranks run ranges of equal work instead. `moves`
+        then says whether rows of the state must travel between ranks.
+        """
         self._layout = layout
         self.members = members
         # The members are sorted by their positions, which the ranks divide into ranges.
         positions = layout.topology.position[members]
         by_position = np.argsort(positions, kind="stable")
-        self._positions = positions[by_position]
+        self._member_positions = positions[by_position]
         sorted_work = None if work is None else work[by_position]
 
         self._ranges = layout.ranges
         if shared and layout.size > 1 and sorted_work is not None and len(members):
-            self._ranges = _ranges_of_equal_work(self._positions, sorted_work, layout)
+            self._ranges = _ranges_of_equal_work(self._member_positions, sorted_work, layout)
         # Among the sorted members, where each rank's clients begin: those that it stores, and those that it runs.
-        self._stored_bounds = np.searchsorted(self._positions, layout.ranges)
-        self._running_bounds = np.searchsorted(self._positions, self._ranges)
+        self._stored_bounds = np.searchsorted(self._member_positions, layout.ranges)
+        self._running_bounds = np.searchsorted(self._member_positions, self._ranges)
         self.moves = not np.array_equal(self._stored_bounds, self._running_bounds)
 
         run_here = slice(self._running_bounds[layout.rank], self._running_bounds[layout.rank + 1])
         self._first_member = run_here.start
-        self._order = _most_work_first(sorted_work, run_here)
-        self.nodes: Ints = members[by_position][run_here][self._order]
+        self._work_order = _most_work_first(sorted_work, run_here)
+        members_run_here = members[by_position][run_here]
+        self.nodes: Ints = members_run_here[self._work_order]
         self.rows = self._rows_of_stored_members()
 
     def _rows_of_stored_members(self) -> Ints:
-        """Return the rows of the members that this rank stores. If no row moves between ranks, they follow `nodes`."""
+        """Return the indices, in this rank's part of the state, of the participating clients that it stores.
+
+        If every rank runs just the clients that it stores (`moves` is false), the indices are in running order, most
+        work first. Otherwise they are in the order of positions, in which rows are sent to other ranks.
+        """
         rank = self._layout.rank
         stored_here = slice(self._stored_bounds[rank], self._stored_bounds[rank + 1])
-        rows = self._positions[stored_here] - self._layout.lo
-        return rows if self.moves else rows[self._order]
+        rows = self._member_positions[stored_here] - self._layout.lo
+        return rows if self.moves else rows[self._work_order]
 
     @property
     def is_everybody(self) -> bool:
@@ -92,81 +118,116 @@ class Cohort:
         """Return the rows of the clients that this rank runs, given those that it holds (`self.rows`)."""
         if not self.moves:
             return rows
-        return self._moved(rows, self._stored_bounds, self._running_bounds)[torch.from_numpy(self._order)]
+        return self._redistributed(rows, self._stored_bounds, self._running_bounds)[torch.from_numpy(self._work_order)]
 
     def returned(self, parts: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
-        """Return the rows of the clients that this rank holds, given those that it has run, by block."""
+        """Send the clients' new rows back from the ranks that ran them to the ranks that store their state.
+
+        `parts` has the results of this rank, with a tensor for each block and the clients with the most work first. The
+        result has the rows that this rank stores. If no client ran on another rank (`moves` is false), nothing is sent.
+        """
         if not self.moves:
             return parts
-        by_position = torch.from_numpy(np.argsort(self._order))
-        return [self._moved(torch.cat(list(parts))[by_position], self._running_bounds, self._stored_bounds)]
+        undo_work_order = torch.from_numpy(np.argsort(self._work_order))
+        return [self._redistributed(torch.cat(list(parts))[undo_work_order], self._running_bounds, self._stored_bounds)]
 
-    def _moved(self, rows: torch.Tensor, here: Ints, there: Ints) -> torch.Tensor:
-        """Move rows: rank r has those of members `here[r]..here[r + 1]`, and gets `there[r]..there[r + 1]`."""
+    def _redistributed(self, rows: torch.Tensor, old_bounds: Ints, new_bounds: Ints) -> torch.Tensor:
+        """Exchange rows between all ranks, and return the rows that this rank has afterwards.
+
+        There is one row for each participating client, sorted by position. Rank r has the rows from `old_bounds[r]` up
+        to `old_bounds[r + 1]` before the exchange, and the corresponding range of `new_bounds` after it.
+        """
         rank = self._layout.rank
         array = np.ascontiguousarray(rows.detach().cpu().numpy())
         row_shape = array.shape[1:]
         row_bytes = array.itemsize * math.prod(row_shape)
-        sent_bytes = _overlaps(here, rank, there) * row_bytes
-        received_bytes = _overlaps(there, rank, here) * row_bytes
+        # A rank gets the part of this rank's old range that lies in its new range, and vice versa.
+        sent_bytes = _overlaps(old_bounds, rank, new_bounds) * row_bytes
+        received_bytes = _overlaps(new_bounds, rank, old_bounds) * row_bytes
         received = self._layout.transport.all_to_all(as_bytes(array), sent_bytes.tolist(), received_bytes.tolist())
-        n_received = int(there[rank + 1] - there[rank])
+        n_received = int(new_bounds[rank + 1] - new_bounds[rank])
         new_rows = received.view(array.dtype).reshape(n_received, *row_shape)
         return torch.from_numpy(new_rows).to(rows.device)
 
     @cached_property
-    def _tiles(self) -> list[list[tuple[tuple[int, int], int, int]]]:
+    def _tiles(self) -> list[list[_Tile]]:
         """The tiles of every rank; see `_tiles_of`."""
         return [self._tiles_of(rank) for rank in range(self._layout.size)]
 
-    def _tiles_of(self, rank: int) -> list[tuple[tuple[int, int], int, int]]:
-        """Return a rank's whole subtrees as `((height, index), begin, end)`, with the sorted members `begin..end`."""
+    def _tiles_of(self, rank: int) -> list[_Tile]:
+        """Split the positions that a rank runs into tiles, which it can sum without other ranks.
+
+        Sums follow a fixed binary tree over the positions of all nodes. A tile is a complete subtree of it: block
+        `number` among the blocks of `2**height` consecutive positions.
+        """
         low, high = int(self._ranges[rank]), int(self._ranges[rank + 1])
-        tiles = intervals(low, high, self._layout.n)
-        first_positions = [index << height for height, index in tiles]
-        cuts = np.searchsorted(self._positions, [*first_positions, high]).tolist()
-        return list(zip(tiles, cuts[:-1], cuts[1:], strict=True))
+        subtrees = intervals(low, high, self._layout.n)
+        first_positions = [number * 2**height for height, number in subtrees]
+        member_bounds = np.searchsorted(self._member_positions, [*first_positions, high]).tolist()
+        return [
+            _Tile(height, number, begin=member_bounds[i], end=member_bounds[i + 1])
+            for i, (height, number) in enumerate(subtrees)
+        ]
 
     @cached_property
     def additions(self) -> tuple[list[tuple[Ints, Ints]], Ints]:
-        """Pairs of rows to add on each level of the tree, and the rows that finally hold the sums of the tiles."""
+        """The plan for summing the rows of this rank's clients in a fixed binary tree over the nodes' positions.
+
+        A tile is a complete subtree that lies on this rank. The plan is `(levels, roots)`. For each level of the tree,
+        `levels` has the rows to add to and the rows to add. `roots` are the rows that finally hold the sum of each
+        tile.
+        """
         # For each client in the order of positions: its row, its position, and the height of its tile.
         rows = np.empty(len(self.nodes), np.int64)
-        rows[self._order] = np.arange(len(self.nodes))
-        positions = self._positions[self._first_member : self._first_member + len(rows)]
+        rows[self._work_order] = np.arange(len(self.nodes))
+        positions = self._member_positions[self._first_member : self._first_member + len(rows)]
         tiles = self._tiles[self._layout.rank]
-        tile_heights = [height for (height, _), _, _ in tiles]
-        tile_sizes = [end - begin for _, begin, end in tiles]
+        tile_heights = [tile.height for tile in tiles]
+        tile_sizes = [tile.end - tile.begin for tile in tiles]
         return _additions_by_level(rows, positions, heights=np.repeat(tile_heights, tile_sizes))
 
     def total(self, values: torch.Tensor) -> torch.Tensor:
-        """Return the sum of all members' rows `[d]`. `values [rows, d]` are on the CPU, and are overwritten."""
-        sums = self.partial_sums(values.detach().numpy())
-        if self._layout.size == 1 or not len(self.members):
-            return self.whole(torch.from_numpy(sums))
-        return torch.from_numpy(over_ranks(sums, self.counts(), self._added, self._layout.transport))
+        """Return the sum `[d]` of the rows of all participating clients, on all ranks.
+
+        `values [rows, d]` are the rows of this rank's clients. They are on the CPU, and are overwritten.
+        """
+        local_sums = self.partial_sums(values.detach().numpy())
+        # Without any participating client, the sum is zero on every rank.
+        needs_no_communication = self._layout.size == 1 or not len(self.members)
+        if needs_no_communication:
+            return self.whole(torch.from_numpy(local_sums))
+        n_sums_by_rank = self.counts()
+        total = over_ranks(local_sums, n_sums_by_rank, add=self._total_of_tile_sums, transport=self._layout.transport)
+        return torch.from_numpy(total)
 
     def partial_sums(self, values: NDArray) -> NDArray:
-        """Return the sums of this rank's tiles that have participating clients, `[tiles, d]`."""
-        levels, roots = self.additions
-        for into, other in levels:
+        """Add up this rank's `values [rows, d]` as far as possible without other ranks. `values` is overwritten.
+
+        Rows are added in pairs, level by level of a fixed binary tree. The result `[tiles, d]` has a sum for each tile
+        (a complete subtree on this rank) that contains participating clients.
+        """
+        pairs_by_level, rows_with_sums = self.additions
+        for into, other in pairs_by_level:
             _add(values, into, other)
-        return values[roots]
+        return values[rows_with_sums]
 
     def whole(self, sums: torch.Tensor) -> torch.Tensor:
         """Return the sum `[d]`, given the sums of such tiles of all ranks, `[tiles, d]`."""
         if not len(self.members):
             return sums.new_zeros(sums.shape[1])
-        return self._added(sums)
+        return self._total_of_tile_sums(sums)
 
-    def _added(self, sums: Iterable[Any]) -> Any:
-        """Return the total, given the sum of each tile that has participating clients."""
+    def _total_of_tile_sums(self, sums: Iterable[Any]) -> Any:
+        """Finish the sum over all clients, in the order of the fixed binary tree over their positions.
+
+        A tile is a complete subtree that one rank has summed. `sums` has those of all tiles that have clients.
+        """
         next_sum = iter(sums)
-        known = {}
-        for tiles in self._tiles:
-            for tile, begin, end in tiles:
-                known[tile] = next(next_sum) if end > begin else None
-        total = combine(known, self._layout.n)
+        sum_of_subtree = {}
+        for tiles_of_rank in self._tiles:
+            for tile in tiles_of_rank:
+                sum_of_subtree[tile.height, tile.number] = next(next_sum) if tile.end > tile.begin else None
+        total = combine(sum_of_subtree, self._layout.n)
         # Clients that skip the round would add 0.0, which turns a sum of -0.0 into 0.0.
         if len(self.members) < self._layout.n:
             return total + 0
@@ -174,7 +235,7 @@ class Cohort:
 
     def counts(self) -> list[int]:
         """Return the number of such tiles of each rank."""
-        return [sum(b > a for _, a, b in tiles) for tiles in self._tiles]
+        return [sum(tile.end > tile.begin for tile in tiles) for tiles in self._tiles]
 
 
 def _most_work_first(work: Ints | None, clients: slice) -> Ints:
@@ -192,9 +253,17 @@ def _overlaps(bounds: Ints, rank: int, other_bounds: Ints) -> Ints:
 
 
 def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> tuple[list[tuple[Ints, Ints]], Ints]:
-    """Return the pairs of rows to add on each level of the tree, and the rows that finally hold the sums of tiles.
+    """Plan how to sum clients' rows in a binary tree whose leaves are the positions of all nodes.
 
-    The arguments give each client's row, its position (ascending) and the height of its tile.
+    Summing stops at the root of each tile, which is a complete subtree that lies on this rank.
+
+    Args:
+        rows: for each client, the index of its row in the array that will be summed.
+        positions: for each client, its leaf in the tree, ascending.
+        heights: for each client, the number of levels in its tile.
+
+    Returns:
+        For each level, the rows to add to and the rows to add. Then the rows that finally hold the tiles' sums.
     """
     levels = []
     # `remaining` are the clients whose rows still hold a partial sum. The left row of a pair receives the sum.
@@ -205,7 +274,9 @@ def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> tuple[lis
         has_parent_in_tile = heights[remaining[:-1]] > level
         left = np.flatnonzero(is_sibling_of_next & has_parent_in_tile)
         if len(left):
-            levels.append((rows[remaining[left]], rows[remaining[left + 1]]))
+            left_clients = remaining[left]
+            right_clients = remaining[left + 1]
+            levels.append((rows[left_clients], rows[right_clients]))
             remaining = np.delete(remaining, left + 1)
     return levels, rows[remaining]
 

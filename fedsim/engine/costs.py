@@ -29,18 +29,27 @@ class Computation(NamedTuple):
     costs: Mapping[str, Ints | int]
 
 
+class _Tally(NamedTuple):
+    """One kind of cost in a round, `[n]` by node: its total, the passes that caused it, and their cancelled parts."""
+
+    amounts: Ints
+    cancelled_amounts: Ints
+    passes: Ints
+    cancelled_passes: Ints
+
+
 class RoundCosts(Account):
     """The costs of this rank's nodes since the last commit."""
 
     def __init__(self) -> None:
-        self._certain: dict[str, int] = {}  # costs that no deadline can change
+        self._settled_costs: dict[str, int] = {}  # costs that no deadline can change
         self._computations: list[Computation] = []
         self._collected: Collection[str] = frozenset(COUNTS)
 
     def charge(self, **amounts: int) -> None:
         for name, amount in amounts.items():
             if name in self._collected:
-                self._certain[name] = self._certain.get(name, 0) + amount
+                self._settled_costs[name] = self._settled_costs.get(name, 0) + amount
 
     def charge_nodes(self, nodes: Ints, passes: int, costs: Mapping[str, Ints | int]) -> None:
         self._computations.append(Computation(nodes, passes, costs))
@@ -60,58 +69,65 @@ class RoundCosts(Account):
         return any(sum_over(nodes, costs.get(name, 0)) for nodes, _, costs in self._computations)
 
     def cut_off(self, unfinished: Ints) -> dict[str, Ints]:
-        """Leave out the last `unfinished [n]` passes of every node. Return their costs `[n]`, by name."""
-        tallies = self._tally_losses(unfinished)
+        """Cancel the work that nodes did not finish before a deadline. Return the cancelled costs `[n]`, by name.
+
+        Work is measured in passes, such as one gradient. Node i has not finished its last `unfinished[i]` passes.
+        """
+        tallies = self._tallies_by_cost(unfinished)
         self._computations = []
         cancelled = {}
-        for name, (amounts, lost_amounts, passes, lost_passes) in tallies.items():
-            # The costs of an averaged count are spread evenly over all passes of a node, whichever pass caused them.
+        for name, tally in tallies.items():
             if name in AVERAGED:
-                finished = amounts * (passes - lost_passes) // np.maximum(passes, 1)
+                # Such costs (samples) are spread evenly over all passes of a node, whichever pass caused them.
+                finished = tally.amounts * (tally.passes - tally.cancelled_passes) // np.maximum(tally.passes, 1)
             else:
-                finished = amounts - lost_amounts
+                finished = tally.amounts - tally.cancelled_amounts
             self.charge(**{name: int(finished.sum())})
-            cancelled[name] = amounts - finished
+            cancelled[name] = tally.amounts - finished
         return cancelled
 
-    def _tally_losses(self, unfinished: Ints) -> dict[str, Ints]:
-        """Add up the computations of every node, given that it loses its last `unfinished [n]` passes.
+    def _tallies_by_cost(self, unfinished: Ints) -> dict[str, _Tally]:
+        """Add up each kind of cost for every node, together with the part that a deadline cancels.
 
-        Returns:
-            For each count, four rows `[n]`: all costs, lost costs, all passes and lost passes.
+        Work is measured in passes, such as one gradient. The last `unfinished[i]` passes of node i are cancelled.
         """
-        still_to_lose = unfinished.copy()
-        tallies: dict[str, Ints] = {}
+        still_to_cancel = unfinished.copy()
+        tallies: dict[str, _Tally] = {}
         for nodes, passes, costs in reversed(self._computations):
-            lost_passes = np.minimum(still_to_lose[nodes], passes)
-            still_to_lose[nodes] -= lost_passes
+            cancelled_passes = np.minimum(still_to_cancel[nodes], passes)
+            still_to_cancel[nodes] -= cancelled_passes
             for name, amounts in costs.items():
                 if name not in tallies:
-                    tallies[name] = np.zeros((4, len(unfinished)), np.int64)
-                lost_amounts = amounts * lost_passes // passes
-                tallies[name][:, nodes] += np.broadcast_arrays(amounts, lost_amounts, passes, lost_passes)
+                    tallies[name] = _Tally(*np.zeros((len(_Tally._fields), len(unfinished)), np.int64))
+                tally = tallies[name]
+                tally.amounts[nodes] += amounts
+                tally.cancelled_amounts[nodes] += amounts * cancelled_passes // passes
+                tally.passes[nodes] += passes
+                tally.cancelled_passes[nodes] += cancelled_passes
         return tallies
 
     def cancel(self, kept: Collection[str]) -> None:
         """Leave out all costs, apart from those of the counts `kept`."""
-        self._certain = {name: amount for name, amount in self._sums().items() if name in kept}
+        self._settled_costs = {name: amount for name, amount in self._settle().items() if name in kept}
 
     def after(self, counts: Counts) -> Counts:
         """Return the totals that a commit to `counts` would give."""
         totals = Counts(**vars(counts))
-        totals.charge(**self._sums())
+        totals.charge(**self._settle())
         return totals
 
     def commit(self, counts: Counts) -> None:
         """Add the costs to the totals of the run, and start anew."""
-        counts.charge(**self._sums())
-        self._certain = {}
+        counts.charge(**self._settle())
+        self._settled_costs = {}
 
-    def _sums(self) -> dict[str, int]:
-        """Return all costs by name. No deadline can change them afterwards."""
-        sums = self._certain
-        for nodes, _, costs in self._computations:
-            for name, amounts in costs.items():
-                sums[name] = sums.get(name, 0) + sum_over(nodes, amounts)
+    def _settle(self) -> dict[str, int]:
+        """Move the costs of all recorded computations into the settled costs, and return those by name.
+
+        The records by node are dropped, so `cut_off` can no longer cancel them for a node that misses a deadline.
+        """
+        for computation in self._computations:
+            for name, amounts in computation.costs.items():
+                self._settled_costs[name] = self._settled_costs.get(name, 0) + sum_over(computation.nodes, amounts)
         self._computations = []
-        return sums
+        return self._settled_costs

@@ -73,11 +73,11 @@ class Clocks:
         node_clocks: bool = True,
         node_rates: Reals | None = None,
     ) -> None:
-        """Set the clocks at time 0.
+        """Create a Poisson clock for each given node and for each given edge of positive rate, at time 0.
 
         Args:
-            nodes: numbers of the nodes on this rank.
-            edges: numbers of the edges that have a node on this rank.
+            nodes: ids of the nodes on this rank.
+            edges: ids of the edges that have a node on this rank.
             ends: `[m, 2]`, the two nodes of every edge.
             rates: `[m]`, exchanges of every edge per unit of time.
             row: `[n]`, row of every node, or `REMOTE` if it is on another rank.
@@ -93,16 +93,18 @@ class Clocks:
         self._first_node = np.concatenate([nodes, ends[edges, 0]])
         self._second_node = np.concatenate([np.zeros(len(nodes), np.int64), ends[edges, 1]])
         self._mean_gap = np.concatenate([1.0 / rate_of_node[nodes], 1.0 / rates[edges]])
-        self._edge_of_clock = edges
+        self._edges_with_clocks = edges
         self._n_edges = len(rates)
         self._row = row
         self._total_rate = float(rate_of_node[nodes].sum() + rates[edges].sum())
+        # This is the length of time for which ticks are sampled at once.
         self._window = _window_length(rate_of_node if node_clocks else np.empty(0), rates)
+        # Each clock has the index and the time of its next tick. The index -1 means that none has been sampled yet.
         self.count = np.full(len(self._first_node), -1, np.int64)
         self.next = np.zeros(len(self._first_node))
         self.now = 0.0
         # This samples the first tick of every clock, and returns none of them.
-        self._ticks_until(-math.inf, 0)
+        self._ticks_until(end=-math.inf, capacity=0)
 
     @property
     def window(self) -> float:
@@ -139,17 +141,32 @@ class Clocks:
         # The clocks of nodes are numbered first, and then those of edges.
         is_gradient = clock < self._n_node_clocks
         edge = np.full(len(time), -1, np.int64)
-        edge[~is_gradient] = self._edge_of_clock[clock[~is_gradient] - self._n_node_clocks]
+        edge[~is_gradient] = self._edges_with_clocks[clock[~is_gradient] - self._n_node_clocks]
         first_row = self._row[self._first_node[clock]]
         second_row = np.where(is_gradient, NO_PEER, self._row[self._second_node[clock]])
         return Batch(time, first_row, second_row, edge)
 
     def _ticks_until(self, end: float, capacity: int) -> tuple[int, Reals, Ints]:
-        """Advance the clocks, and return the number, the times and the clocks of their ticks. See `_ticks`."""
-        time = np.empty(capacity)
-        clock = np.empty(capacity, np.int64)
-        state = self._first_node, self._second_node, self._mean_gap, self.next, self.count
-        return _ticks(self._seed, self._n_node_clocks, *state, float(end), time, clock), time, clock
+        """Advance the clocks to the time `end`. Return the number of ticks, and the time and the clock of each tick.
+
+        The two arrays have the length `capacity`, and only their first entries are filled. If there are more ticks, the
+        number is -1, and the clocks are left partly advanced.
+        """
+        out_time = np.empty(capacity)
+        out_clock = np.empty(capacity, np.int64)
+        n_ticks = _ticks(
+            self._seed,
+            self._n_node_clocks,
+            self._first_node,
+            self._second_node,
+            self._mean_gap,
+            self.next,
+            self.count,
+            float(end),
+            out_time,
+            out_clock,
+        )
+        return n_ticks, out_time, out_clock
 
     def save(self) -> dict[str, np.ndarray]:
         """Return the time and the number of the next tick of every clock.
@@ -157,23 +174,28 @@ class Clocks:
         `node_next` and `node_count` are `[rows]`. `edge_next` and `edge_count` are `[m]`, with 0 for edges of other
         ranks.
         """
-        nodes = slice(None, self._n_node_clocks)
-        edges = slice(self._n_node_clocks, None)
+        node_clocks = slice(None, self._n_node_clocks)
+        edge_clocks = slice(self._n_node_clocks, None)
+        nodes_with_clocks = self._first_node[node_clocks]
+        rows_with_clocks = self._row[nodes_with_clocks]
+        n_rows = int((self._row >= 0).sum())  # Nodes on other ranks have a negative row.
         saved = {"clock_now": np.array(self.now)}
         for name, values in (("next", self.next), ("count", self.count)):
-            saved[f"node_{name}"] = np.zeros(int((self._row >= 0).sum()), values.dtype)
-            saved[f"node_{name}"][self._row[self._first_node[nodes]]] = values[nodes]
+            saved[f"node_{name}"] = np.zeros(n_rows, values.dtype)
+            saved[f"node_{name}"][rows_with_clocks] = values[node_clocks]
             saved[f"edge_{name}"] = np.zeros(self._n_edges, values.dtype)
-            saved[f"edge_{name}"][self._edge_of_clock] = values[edges]
+            saved[f"edge_{name}"][self._edges_with_clocks] = values[edge_clocks]
         return saved
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
-        """Restore the state that `save` returned."""
-        nodes = slice(None, self._n_node_clocks)
-        edges = slice(self._n_node_clocks, None)
+        """Restore the time and the number of every clock's next tick from the result of `save`."""
+        node_clocks = slice(None, self._n_node_clocks)
+        edge_clocks = slice(self._n_node_clocks, None)
+        nodes_with_clocks = self._first_node[node_clocks]
+        rows_with_clocks = self._row[nodes_with_clocks]
         for name, values in (("next", self.next), ("count", self.count)):
-            values[nodes] = saved[f"node_{name}"][self._row[self._first_node[nodes]]]
-            values[edges] = saved[f"edge_{name}"][self._edge_of_clock]
+            values[node_clocks] = saved[f"node_{name}"][rows_with_clocks]
+            values[edge_clocks] = saved[f"edge_{name}"][self._edges_with_clocks]
         self.now = float(saved["clock_now"])
 
 
@@ -193,28 +215,40 @@ def _gap(seed, nodes, u, v, mean, clock, tick):  # pragma: no cover - compiled
 
 
 @njit(cache=True)
-def _ticks(seed, nodes, u, v, mean, following, count, end, time, clock_of):  # pragma: no cover - compiled
-    """Write all ticks up to `end`, clock by clock, and return their number, or -1 if there is not enough space.
+def _ticks(
+    seed, n_node_clocks, first_node, second_node, mean_gap, next_time, count, end, out_time, out_clock
+):  # pragma: no cover - compiled
+    """Advance every clock to the time `end`. Return the number of ticks, or -1 if they do not fit into the outputs.
 
-    `count` is -1 for clocks whose first tick has not been sampled yet.
+    Args:
+        n_node_clocks: the first clocks belong to nodes, and the others to edges.
+        first_node, second_node: the node of each clock, or the two ends of its edge. They select its random numbers.
+        mean_gap: each clock's mean time between two ticks.
+        next_time, count: the time and the index of each clock's next tick, updated in place. An index of -1 means
+            that the first tick has not been sampled yet.
+        out_time, out_clock: receive the time and the clock of each tick, clock by clock.
     """
     n_ticks = 0
-    for clock in range(len(u)):
-        # There is a single call of `_gap`, because numba copies it to every place that calls it.
-        while count[clock] < 0 or following[clock] <= end:
+    for clock in range(len(first_node)):
+        # The first tick is sampled in this loop, too, because numba copies `_gap` to every place that calls it.
+        while count[clock] < 0 or next_time[clock] <= end:
             if count[clock] >= 0:
-                if n_ticks == len(time):
+                if n_ticks == len(out_time):
                     return -1
-                time[n_ticks] = following[clock]
-                clock_of[n_ticks] = clock
+                out_time[n_ticks] = next_time[clock]
+                out_clock[n_ticks] = clock
                 n_ticks += 1
             count[clock] += 1
-            following[clock] += _gap(seed, nodes, u, v, mean, clock, count[clock])
+            next_time[clock] += _gap(seed, n_node_clocks, first_node, second_node, mean_gap, clock, count[clock])
     return n_ticks
 
 
 def _sorted(time: Reals, clock: Ints, start: float, end: float) -> tuple[Reals, Ints]:
-    """Return the ticks between `start` and `end` in the order of (time, clock)."""
+    """Return all ticks sorted by (time, clock). The given arrays may be sorted in place, so use only the result.
+
+    All times must lie between `start` and `end`. For many ticks, that range is divided into the buckets of a faster
+    sort.
+    """
     if len(time) <= FEW:
         order = np.lexsort((clock, time))
         return time[order], clock[order]

@@ -73,61 +73,85 @@ class CrossRankExchanges:
     """
 
     def __init__(self, hand: LocalExecutor, layout: Layout, ends: Ints, dim: int, dtype: np.dtype) -> None:
+        """Prepare to exchange messages of `dim` numbers with other ranks.
+
+        `hand` is the executor that runs the events of this rank's own nodes. `ends [m, 2]` has the two nodes of each
+        edge.
+        """
         self._executor = hand
         self._layout = layout
         self._dim = dim
         self._dtype = dtype
-        self._owner = layout.owner(layout.topology.position[ends])
-        self._inbox = Inbox(np.zeros((0, dim), dtype), np.zeros(0, np.int64))
+        self._owner = layout.owner(layout.topology.position[ends])  # the rank of both ends of each edge
+        # A received message waits in a row ("slot") of the inbox until it is used. The inbox grows when it is full.
+        self._inbox = Inbox(message=np.zeros((0, dim), dtype), depth=np.zeros(0, np.int64))
         self._free_slots = np.zeros(0, np.int64)
 
     def play(self, batch: Batch) -> int:
-        """Run a batch, and return the place of the first event with a value that is not finite, or -1."""
+        """Run a batch, and return the place of the first event with a value that is not finite, or -1.
+
+        The loop ends when all events have run, and no message is left to send or to receive. Each message comes with
+        its sender's depth: the length of the longest chain of exchanges that led to it.
+        """
         n_events = len(batch.time)
         remaining = np.arange(n_events)
         first_bad = n_events
-        self._number_exchanges(batch)
+        self._prepare_exchanges(batch)
         while len(remaining) or self._open_messages:
             # Each pass runs the events that need not wait, exchanges messages with the peers, and completes exchanges.
             remaining, bad_local_event = self._executor.step(batch, remaining)
             events, messages, depths = self._executor.sent(batch)
-            self._begun[events] = True
-            self._trade(events, messages, depths)
+            self._has_sent_message[events] = True
+            self._send_and_receive(events, messages, depths)
             bad_exchange = self._complete_ready_exchanges(batch)
             first_bad = min(first_bad, bad_local_event, bad_exchange)
         return first_bad if first_bad < n_events else -1
 
     def _complete_ready_exchanges(self, batch: Batch) -> int:
-        """Complete the exchanges that have both messages. Return the first bad one, or else the number of events."""
+        """Apply every exchange whose own message has been sent and whose peer's message has arrived.
+
+        Return the index of the first such event with a value that is not finite. If there is none, return the number of
+        events in the batch, so that callers can take a minimum.
+        """
         has_arrived = self._inbox_slot[self._open_exchanges] >= 0
-        is_ready = self._begun[self._open_exchanges] & has_arrived
+        is_ready = self._has_sent_message[self._open_exchanges] & has_arrived
         ready = self._open_exchanges[is_ready]
         if not len(ready):
             return len(batch.time)
         slots = self._inbox_slot[ready]
-        first_bad = self._executor.meet(batch, ready, self._inbox, slots)
+        first_bad = self._executor.meet(batch, ready, self._inbox, slots)  # This updates the nodes' variables.
         self._free_slots = np.concatenate([self._free_slots, slots])
         self._open_exchanges = self._open_exchanges[~is_ready]
         return first_bad
 
-    def _number_exchanges(self, batch: Batch) -> None:
-        """Number the exchanges with every other rank, in the order that both ranks see."""
-        crossing = (batch.a == REMOTE) | (batch.b == REMOTE)
-        self._open_exchanges: Ints = np.flatnonzero(crossing)
-        owner = self._owner[batch.edge[self._open_exchanges]]
-        peer = np.where(batch.a[self._open_exchanges] == REMOTE, owner[:, 0], owner[:, 1])
+    def _prepare_exchanges(self, batch: Batch) -> None:
+        """Find the exchanges of a batch that involve another rank, and reset the records of their progress.
+
+        The exchanges with each peer rank are numbered in the order of the batch, which is the same on both ranks.
+        """
+        n_events = len(batch.time)
+        is_first_end_remote = batch.a == REMOTE
+        is_second_end_remote = batch.b == REMOTE
+        self._open_exchanges: Ints = np.flatnonzero(is_first_end_remote | is_second_end_remote)
+        ranks_of_ends = self._owner[batch.edge[self._open_exchanges]]
+        peer = np.where(is_first_end_remote[self._open_exchanges], ranks_of_ends[:, 0], ranks_of_ends[:, 1])
+        self._peer_of_event = np.full(n_events, -1, np.int64)
+        self._peer_of_event[self._open_exchanges] = peer
+
         # `_events_with[r]` lists the events shared with rank r. An event's place in this list is its number.
         self._events_with = {int(r): self._open_exchanges[peer == r] for r in np.unique(peer)}
-        self._peer_of_event, self._exchange_number = np.full((2, len(batch.time)), -1, np.int64)
-        self._peer_of_event[self._open_exchanges] = peer
+        self._exchange_number = np.full(n_events, -1, np.int64)
         for events in self._events_with.values():
             self._exchange_number[events] = np.arange(len(events))
-        self._begun = np.zeros(len(batch.time), bool)
-        # This is the inbox slot of the peer's message for each event, or -1 until the message arrives.
-        self._inbox_slot = np.full(len(batch.time), -1, np.int64)
-        self._open_messages = {r: _OpenMessages(len(events), len(events)) for r, events in self._events_with.items()}
 
-    def _trade(self, events: Ints, messages: NDArray, depths: Ints) -> None:
+        self._has_sent_message = np.zeros(n_events, bool)
+        # This is the inbox slot of the peer's message for each event, or -1 until the message arrives.
+        self._inbox_slot = np.full(n_events, -1, np.int64)
+        self._open_messages = {
+            r: _OpenMessages(to_send=len(events), to_receive=len(events)) for r, events in self._events_with.items()
+        }
+
+    def _send_and_receive(self, events: Ints, messages: NDArray, depths: Ints) -> None:
         """Send the messages of started exchanges to the ranks that need them, and receive theirs."""
         outgoing = {peer: np.flatnonzero(self._peer_of_event[events] == peer) for peer in self._open_messages}
         sent_counts = {peer: len(indices) for peer, indices in outgoing.items()}
@@ -137,11 +161,15 @@ class CrossRankExchanges:
             for peer, indices in outgoing.items()
             if len(indices)
         }
-        self._exchange_bodies(bodies, received_counts)
+        self._exchange_packed_messages(bodies, received_counts)
         self._tick_off_messages(sent_counts, received_counts)
 
     def _exchange_headers(self, sent_counts: dict[int, int]) -> dict[int, int]:
-        """Tell each peer how many messages it gets in this pass. Return how many each peer sends."""
+        """Tell each peer rank how many messages it is about to get. Return how many each peer is about to send.
+
+        A header has three integers: the messages of this batch that the two ranks still owe each other, the messages
+        that follow now, and the length of a message. The first and the last let both ranks check that they agree.
+        """
         own_headers = {
             peer: np.array([open_messages.total, sent_counts[peer], self._dim], np.int64)
             for peer, open_messages in self._open_messages.items()
@@ -153,9 +181,13 @@ class CrossRankExchanges:
             for peer in self._open_messages
         }
 
-    def _exchange_bodies(self, bodies: dict[int, NDArray[np.uint8]], received_counts: dict[int, int]) -> None:
-        """Send packed messages to the peers, and put the messages that they have announced into the inbox."""
-        message_bytes = 16 + self._dim * self._dtype.itemsize  # with its number and its depth, both int64
+    def _exchange_packed_messages(self, bodies: dict[int, NDArray[np.uint8]], received_counts: dict[int, int]) -> None:
+        """Send each peer rank its messages, packed into the byte array `bodies[peer]`, and put theirs into the inbox.
+
+        `received_counts` has the number of messages that each peer has announced.
+        """
+        # Two int64 come with a message: the index of its exchange, and the longest chain of exchanges before it.
+        message_bytes = 16 + self._dim * self._dtype.itemsize
         received = {peer: np.empty(count * message_bytes, np.uint8) for peer, count in received_counts.items() if count}
         self._layout.transport.exchange(bodies, received)
         for peer, body in received.items():
@@ -186,14 +218,22 @@ class CrossRankExchanges:
         return np.concatenate([as_bytes(part) for part in parts])
 
     def _unpack(self, peer: int, body: NDArray[np.uint8], count: int) -> None:
-        """Put a peer's messages into free slots. `body` has `count` numbers of exchanges, depths and messages."""
+        """Put the `count` messages that a peer rank has packed into `body` into free slots of the inbox.
+
+        `body` has three arrays, each with an entry per message: the index among the exchanges with this peer (int64),
+        the sender's depth (int64, its longest chain of exchanges so far), and the message itself.
+        """
+        exchange_numbers = body[: 8 * count].view(np.int64)
+        depths = body[8 * count : 16 * count].view(np.int64)
+        messages = body[16 * count :].view(self._dtype).reshape(count, self._dim)
         if len(self._free_slots) < count:
             self._grow_inbox(count)
         slots = self._free_slots[:count]
         self._free_slots = self._free_slots[count:]
-        self._inbox_slot[self._events_with[peer][body[: 8 * count].view(np.int64)]] = slots
-        self._inbox.depth[slots] = body[8 * count : 16 * count].view(np.int64)
-        self._inbox.message[slots] = body[16 * count :].view(self._dtype).reshape(count, self._dim)
+        events = self._events_with[peer][exchange_numbers]
+        self._inbox_slot[events] = slots
+        self._inbox.depth[slots] = depths
+        self._inbox.message[slots] = messages
 
     def _grow_inbox(self, count: int) -> None:
         """Add at least `count` free slots to the inbox, and at least double it."""
@@ -205,15 +245,21 @@ class CrossRankExchanges:
 
 
 def everywhere(bad: float, node: int, earlier: Callable[[float], int], layout: Layout) -> tuple[float, int, int]:
-    """Return time, node and number of the first bad event of any rank. If there is none, the time is infinite.
+    """Return the time, the node and the index of the earliest event on any rank with a non-finite value.
+
+    All ranks must call this together. If no rank has such an event, the time is infinite.
 
     Args:
-        bad: time of this rank's first bad event.
-        node: its node.
+        bad: the time of this rank's first such event, or infinity.
+        node: the node of that event.
         earlier: function that returns the number of this rank's events before a time.
     """
-    of_ranks = layout.transport.gather(np.array([bad, float(node)]))
-    time, first = min((float(bad_time), int(bad_node)) for bad_time, bad_node in of_ranks)
-    if not np.isfinite(time):
-        return time, first, 0
-    return time, first, int(np.sum(layout.transport.gather(np.array([earlier(time)], np.int64))))
+    time_and_node_by_rank = layout.transport.gather(np.array([bad, float(node)]))
+    earliest_time, earliest_node = min((float(bad_time), int(bad_node)) for bad_time, bad_node in time_and_node_by_rank)
+    if not np.isfinite(earliest_time):
+        return earliest_time, earliest_node, 0
+    return (
+        earliest_time,
+        earliest_node,
+        int(np.sum(layout.transport.gather(np.array([earlier(earliest_time)], np.int64)))),
+    )

@@ -38,7 +38,7 @@ SQUARING_ACCURACY = 1e-9
 _CHECKED_TIMES = (1e-6, 1e-2, 0.3, 1.0, 3.0, 10.0, 30.0)
 _CLUSTER_TOLERANCES = (1e-12, 1e-10, 1e-8, 1e-6, 1e-4)
 _TERMS = 14
-_u = np.uint64
+_unsigned = np.uint64
 
 
 class FlowTable(NamedTuple):
@@ -60,12 +60,17 @@ class FlowTable(NamedTuple):
     scale: NDArray[np.float64]
 
     def pack(self) -> CompiledFlow:
-        """Return the table for compiled code. Without modes, the numbers end with three matrices of working memory."""
+        """Flatten this table for `exp(A t)` into one array of integers and one of floats, which compiled code reads.
+
+        The integers are the size k of A, the number of groups of eigenvalues, and each group's number of powers of t.
+        """
         k = len(self.scale)
         groups = len(self.powers)
         if groups:
+            # `exp(A t)` is a sum of constant matrices (modes), each times an exponential and a power of t.
             numbers = self.exponents.ravel(), self.modes
         else:
+            # `exp(A t)` is found by repeated squaring of the rescaled A, in three matrices of working memory.
             numbers = self.balanced.ravel(), self.scale, np.zeros(3 * k * k)
         sizes = np.array([k, groups, *self.powers], np.int64)
         return CompiledFlow(address_of(_write_flow, _SIGNATURE), sizes, np.concatenate(numbers))
@@ -107,15 +112,17 @@ class Flow:
     @classmethod
     @lru_cache(maxsize=32)
     def _of_bytes(cls, entries: bytes, k: int) -> Flow:
-        """Return the flow of a generator `[k, k]`. It is given as bytes, which can be the key of a cache."""
+        """Prepare the fast evaluation of `exp(A t)`. The matrix A `[k, k]` is given as bytes, to be a cache key."""
         from scipy.linalg import matrix_balance
 
         generator = np.frombuffer(entries).reshape(k, k)
         balanced, (scale, _) = matrix_balance(generator, permute=False, separate=True)
-        pattern = _pattern(generator)
-        squaring = _squaring(np.ascontiguousarray(balanced), np.ascontiguousarray(scale))
+        pattern = _pattern(generator)  # the entries of `exp(A t)` that can differ from 0
+        # A table describes one way to compute `exp(A t)`. Repeated squaring always works, but it is slow.
+        squaring_table = _squaring(np.ascontiguousarray(balanced), np.ascontiguousarray(scale))
         is_still = not generator.any()
-        table = squaring if is_still else _best_table(squaring, pattern)
+        # If A is 0, nothing changes between events, so a faster table is not needed.
+        table = squaring_table if is_still else _best_table(squaring_table, pattern)
         return cls(generator, is_still, pattern, table)
 
     def at(self, t: float) -> Matrix:
@@ -128,33 +135,43 @@ class Flow:
         return self.table.pack()
 
 
-def _best_table(squaring: FlowTable, pattern: NDArray[np.bool_]) -> FlowTable:
-    """Return the table of modes that agrees best with squaring, or `squaring` itself if none is accurate enough."""
-    candidates = [_modes(squaring, pattern, tolerance) for tolerance in _CLUSTER_TOLERANCES]
-    errors = [math.inf if table is None else _difference(table, squaring) for table in candidates]
+def _best_table(squaring_table: FlowTable, pattern: NDArray[np.bool_]) -> FlowTable:
+    """Choose how to compute `exp(A t)`: as a fast sum over A's eigenvalues if that is accurate, or else by squaring.
+
+    Sums are tried for several tolerances of merging close eigenvalues. Each is compared with `squaring_table`, which
+    uses repeated squaring. `pattern` marks the entries of `exp(A t)` that can differ from 0.
+    """
+    candidates = [_modes(squaring_table, pattern, tolerance) for tolerance in _CLUSTER_TOLERANCES]
+    errors = [math.inf if table is None else _difference(table, squaring_table) for table in candidates]
     best = candidates[int(np.argmin(errors))]
     if best is None or min(errors) > SQUARING_ACCURACY:
-        return squaring
+        return squaring_table
     return best
 
 
 def _evaluate(flow: CompiledFlow, t: float) -> Matrix:
+    """Return the matrix `exp(A t)`, `[k, k]`, from the packed integers (`sizes`) and floats (`numbers`) of A."""
     k = int(flow.sizes[0])
     out = np.empty(k * k)
-    _write_flow(flow.sizes, flow.numbers, t, out, 0)
+    offset_in_out = 0
+    _write_flow(flow.sizes, flow.numbers, t, out, offset_in_out)
     return out.reshape(k, k)
 
 
 def _difference(table: FlowTable, reference: FlowTable) -> float:
-    """Return max |E - E_ref| / max(1, |E_ref|) in balanced coordinates over the checked times."""
+    """Return the largest error of `exp(A t)` from `table`, compared with `reference`, over some test times t.
+
+    The error is relative if entries exceed 1. Both matrices are first balanced: rescaled as `D^-1 exp(A t) D`, with the
+    diagonal D = `reference.scale` that gives the rows and columns of A similar sizes.
+    """
     worst = 0.0
     # Multiplying entry (i, j) by scale[j] / scale[i] converts a matrix to balanced coordinates.
     weight = reference.scale[None, :] / reference.scale[:, None]
-    by_modes = table.pack()
-    by_squaring = reference.pack()
+    packed_table = table.pack()
+    packed_reference = reference.pack()
     for t in _CHECKED_TIMES:
-        exact = _evaluate(by_squaring, t) * weight
-        approximate = _evaluate(by_modes, t) * weight
+        exact = _evaluate(packed_reference, t) * weight
+        approximate = _evaluate(packed_table, t) * weight
         error = float(np.abs(approximate - exact).max() / max(1.0, np.abs(exact).max()))
         worst = max(worst, error) if math.isfinite(error) else math.inf
     return worst
@@ -172,31 +189,39 @@ def _pattern(generator: Matrix) -> NDArray[np.bool_]:
     return reached
 
 
-def _modes(squaring: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> FlowTable | None:
-    """Return the modes for eigenvalues clustered at a relative tolerance, with exact zeros outside the pattern.
+def _modes(squaring_table: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> FlowTable | None:
+    """Write `exp(A t)` as a sum of terms `exp(eigenvalue t) t^j M`, and return the table of the matrices M (modes).
 
-    None: the clusters cannot be told apart.
+    Return None if the clusters of eigenvalues cannot be separated.
+
+    Args:
+        squaring_table: supplies A in balanced form, `D^-1 A D`, and the diagonal of D.
+        pattern: marks the entries of `exp(A t)` that can differ from 0.
+        tolerance: eigenvalues that are closer than this, relative to the largest, form one cluster.
     """
-    eigenvalues = np.linalg.eigvals(squaring.balanced).astype(np.complex128)
+    eigenvalues = np.linalg.eigvals(squaring_table.balanced).astype(np.complex128)
     # The weights undo the balancing, and set the entries outside the pattern to 0.
-    weight = np.where(pattern, squaring.scale[:, None] / squaring.scale[None, :], 0.0)
+    weight = np.where(pattern, squaring_table.scale[:, None] / squaring_table.scale[None, :], 0.0)
     clusters = _clusters(eigenvalues, tolerance)
+    estimated_centres = [centre for centre, _ in clusters]
+    indices_by_cluster = [indices for _, indices in clusters]
     try:
-        spaces = _invariant_spaces(squaring.balanced, eigenvalues, [members for _, members in clusters])
+        spaces = _invariant_spaces(squaring_table.balanced, eigenvalues, indices_by_cluster)
     except np.linalg.LinAlgError:
         return None
-    exponents, powers, modes = [], [], []
-    for (estimate, _), (left, right, block) in zip(clusters, spaces, strict=True):
+
+    exponents, n_powers_of_t, modes = [], [], []
+    for estimate, (basis, dual_basis, block) in zip(estimated_centres, spaces, strict=True):
         if estimate.imag < 0.0:  # The conjugate eigenvalue stands for both.
             continue
         centre = _refined_centre(estimate, block)
-        terms = _terms(left, right, block, centre, largest=float(np.abs(eigenvalues).max()))
+        terms = _terms(basis, dual_basis, block, centre, largest=float(np.abs(eigenvalues).max()))
         exponents.append((centre.real, centre.imag))
-        powers.append(len(terms))
+        n_powers_of_t.append(len(terms))
         modes += [mode * weight for mode in _real_modes(terms, centre)]
-    return squaring._replace(
+    return squaring_table._replace(
         exponents=np.array(exponents, dtype=np.float64).reshape(-1, 2),
-        powers=np.array(powers, dtype=np.int64),
+        powers=np.array(n_powers_of_t, dtype=np.int64),
         modes=np.array(modes, dtype=np.float64).ravel(),
     )
 
@@ -245,26 +270,33 @@ def _pop_cluster(unassigned: set[int], eigenvalues: NDArray[np.complex128], reac
 
 
 def _without_rounding_errors(centre: complex, reach: float, largest: float) -> complex:
-    """Make the centre of a cluster exactly real or 0 if it nearly is. `largest` is the largest absolute eigenvalue."""
-    is_nearly_real = abs(centre.imag) <= reach / 2 or abs(centre.imag) <= 1e-14 * abs(centre)
-    if is_nearly_real:
+    """Make the centre of a cluster of eigenvalues exactly real or 0 if it nearly is.
+
+    Eigenvalues within the distance `reach` belong to one cluster. `largest` is the largest absolute eigenvalue.
+    """
+    is_in_cluster_of_conjugate = abs(centre.imag) <= reach / 2
+    is_imaginary_part_rounding = abs(centre.imag) <= 1e-14 * abs(centre)
+    if is_in_cluster_of_conjugate or is_imaginary_part_rounding:
         centre = complex(centre.real, 0.0)
+    # Computed eigenvalues have errors of a few roundings of the largest one.
     is_nearly_zero = abs(centre) <= 16 * np.finfo(float).eps * largest
     return 0j if is_nearly_zero else centre
 
 
 def _invariant_spaces(balanced: Matrix, eigenvalues: NDArray[np.complex128], clusters: list[list[int]]) -> list[Space]:
-    """Return `(left, right, block)` of every cluster, with `A left = left block` and `right left = 1`.
+    """Return `(basis, dual_basis, block)` for each cluster of eigenvalues of the matrix `balanced`.
 
-    Each cluster's bases are found separately. Then all of them are refined together in extended precision.
+    A cluster is a list of indices into `eigenvalues`. The columns of `basis` span its invariant subspace, so that
+    `balanced @ basis == basis @ block`, and `dual_basis @ basis` is the identity. Each cluster's bases are found
+    separately. Then all of them are refined together in extended precision.
     """
-    bases = [_bases_of_cluster(balanced, eigenvalues, members) for members in clusters]
-    lefts, rights = zip(*bases, strict=True)
-    ends = np.cumsum([0, *(left.shape[1] for left in lefts)])
+    pairs = [_bases_of_cluster(balanced, eigenvalues, members) for members in clusters]
+    bases_by_cluster, duals_by_cluster = zip(*pairs, strict=True)
+    ends = np.cumsum([0, *(basis.shape[1] for basis in bases_by_cluster)])
     places = [slice(begin, end) for begin, end in pairwise(ends)]
     with np.errstate(all="ignore"):
-        left, right, blocks = _refined(balanced, np.hstack(lefts), np.vstack(rights), places)
-    return [(left[:, place], right[place], blocks[place, place]) for place in places]
+        basis, dual_basis, blocks = _refined(balanced, np.hstack(bases_by_cluster), np.vstack(duals_by_cluster), places)
+    return [(basis[:, place], dual_basis[place], blocks[place, place]) for place in places]
 
 
 def _bases_of_cluster(balanced: Matrix, eigenvalues: NDArray[np.complex128], members: list[int]) -> tuple[Any, Any]:
@@ -288,46 +320,53 @@ def _bases_of_cluster(balanced: Matrix, eigenvalues: NDArray[np.complex128], mem
     return basis[:, :size], np.hstack([np.eye(size), coupling]) @ basis.conj().T
 
 
-def _refined(balanced: Matrix, left: Any, right: Any, places: list[slice]) -> Space:
-    """Return `(left, right, right A left)`, refined in extended precision.
+def _refined(balanced: Matrix, basis: Any, dual_basis: Any, clusters: list[slice]) -> Space:
+    """Refine a change of basis in extended precision. Return `(basis, dual_basis, dual_basis @ balanced @ basis)`.
 
-    The aim is `right left = 1`, and a product `right A left` without entries between different clusters.
+    `dual_basis` should be the inverse of `basis`, and the product should be block diagonal, with a block for each of
+    the `clusters` of eigenvalues. Both start as good approximations, so two steps of each iteration are enough.
     """
     from scipy.linalg import solve_sylvester
 
     matrix = balanced.astype(np.clongdouble)
-    unit = np.eye(len(balanced))
-    left = left.astype(np.clongdouble)
-    right = right.astype(np.clongdouble)
-    for _ in range(2):
-        # Newton's iteration makes `right` the inverse of `left`.
-        for _ in range(2):
-            right = right @ (2 * unit - left @ right)
-        whole = right @ matrix @ left
+    identity = np.eye(len(balanced))
+    basis = basis.astype(np.clongdouble)
+    dual_basis = dual_basis.astype(np.clongdouble)
+    for _refinement in range(2):
+        # Newton's iteration makes `dual_basis` the inverse of `basis`.
+        for _newton_step in range(2):
+            dual_basis = dual_basis @ (2 * identity - basis @ dual_basis)
+        transformed = dual_basis @ matrix @ basis
         # To first order, this change of basis removes the blocks between different clusters.
-        correction = np.zeros(whole.shape, np.clongdouble)
-        for a, b in permutations(places, 2):
-            blocks = [np.asarray(part, np.complex128) for part in (whole[a, a], -whole[b, b], -whole[a, b])]
+        correction = np.zeros(transformed.shape, np.clongdouble)
+        for a, b in permutations(clusters, 2):
+            parts = transformed[a, a], -transformed[b, b], -transformed[a, b]
+            blocks = [np.asarray(part, np.complex128) for part in parts]
             if not all(np.isfinite(part).all() for part in blocks):
-                return left, right, whole
+                # The solver would raise an error. The later test of accuracy rejects this result instead.
+                return basis, dual_basis, transformed
             correction[a, b] = solve_sylvester(*blocks)
-        left = left @ (unit + correction)
-        right = (unit - correction) @ right
-    return left, right, right @ matrix @ left
+        basis = basis @ (identity + correction)
+        dual_basis = (identity - correction) @ dual_basis
+    return basis, dual_basis, dual_basis @ matrix @ basis
 
 
-def _terms(left: Any, right: Any, block: Any, centre: complex, largest: float) -> list[Any]:
-    """Return `(A - centre)^j P / j!` for j = 0, 1, ... with P the spectral projector of one cluster."""
-    one = np.eye(len(block))
-    terms = [left @ right]
-    power = one
+def _terms(basis: Any, dual_basis: Any, block: Any, centre: complex, largest: float) -> list[Any]:
+    """Return the matrices that multiply `exp(centre t) t^j` in `exp(A t)`, for one cluster of eigenvalues of A.
+
+    They are `basis @ (block - centre)^j @ dual_basis / j!` for j = 0, 1, ..., where `block` is A restricted to the
+    cluster's subspace with this `basis`. `largest` is the largest absolute eigenvalue of A.
+    """
+    identity = np.eye(len(block))
+    terms = [basis @ dual_basis]
+    power = identity
     unit = max(largest, np.finfo(float).tiny)
     for j in range(1, len(block)):
-        power = power @ (block - centre * one) / j
-        # The rest of the nilpotent part is rounding, so the eigenvalue is semisimple.
+        power = power @ (block - centre * identity) / j
+        # Once a power is as small as a rounding error, it and all higher powers count as 0.
         if np.abs(power).max() <= 1e-13 * unit**j:
             break
-        terms.append(left @ power @ right)
+        terms.append(basis @ power @ dual_basis)
     return terms
 
 
@@ -339,86 +378,99 @@ lean: Any = partial(cast(Any, njit), _nrt=False, error_model="numpy", no_cpython
 
 @njit(cache=True, _nrt=False, error_model="numpy")  # pyright: ignore[reportCallIssue]
 def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
-    """Write `exp(A t)` row by row into `out[at : at + k * k]`. See `FlowTable.pack` for `sizes` and `numbers`."""
+    """Write the matrix `exp(A t)` row by row into `out[at : at + k * k]`.
+
+    It is a sum of constant matrices (modes), each times `exp(eigenvalue t)` and a power of t. Without modes, repeated
+    squaring is used. The sum is taken for `exp(A t) - I`, which avoids rounding errors in what does not change.
+
+    Args:
+        sizes: k, the number of eigenvalues (`groups`), and the number of powers of t for each.
+        numbers: the real and the imaginary part of each eigenvalue, followed by all modes.
+    """
     k, groups = sizes[0], sizes[1]
     size = k * k
     if groups == 0:
         _write_by_squaring(numbers, k, t, out, at)
         return
     for i in range(size):
-        out[_u(at) + _u(i)] = 0.0
+        out[_unsigned(at) + _unsigned(i)] = 0.0
     mode_at = 2 * groups
     for group in range(groups):
         real = numbers[2 * group]
         imaginary = numbers[2 * group + 1]
-        exp_minus_one = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real part * t) - 1
-        growth = 1.0 + exp_minus_one
-        half = imaginary * t / 2.0
-        if half != 0.0:
-            sine = math.sin(half)
-            cosine = math.cos(half)
+        real_factor = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real * t) - 1, for the power t^0
+        growth = 1.0 + real_factor
+        half_angle = imaginary * t / 2.0
+        if half_angle != 0.0:
+            sine = math.sin(half_angle)
+            cosine = math.cos(half_angle)
         else:
             sine, cosine = 0.0, 1.0
-        # These are exp(.) cos - 1 and exp(.) sin.
-        cosine_part = exp_minus_one - 2.0 * sine * sine * growth
-        sine_part = 2.0 * sine * cosine * growth
+        # A complex eigenvalue has two modes, with the factors `growth cos(angle) - 1` and `growth sin(angle)`.
+        # They follow from cos(angle) = 1 - 2 sin^2(half_angle) and sin(angle) = 2 sin(half_angle) cos(half_angle).
+        cosine_factor = real_factor - 2.0 * sine * sine * growth
+        sine_factor = 2.0 * sine * cosine * growth
         for _ in range(sizes[2 + group]):
             if imaginary == 0.0:
-                add(out, at, exp_minus_one, numbers, mode_at, size)
+                add(out, at, real_factor, numbers, mode_at, size)
                 mode_at += size
             else:
-                add(out, at, cosine_part, numbers, mode_at, size)
-                add(out, at, sine_part, numbers, mode_at + size, size)
+                add(out, at, cosine_factor, numbers, mode_at, size)
+                add(out, at, sine_factor, numbers, mode_at + size, size)
                 mode_at += 2 * size
-            # The next mode belongs to the next power of t.
+            # The next mode belongs to the next power of t. Only the factors of t^0 have 1 subtracted.
             growth *= t
-            exp_minus_one = growth
-            cosine_part = growth * (cosine * cosine - sine * sine)
-            sine_part = sine_part * t
+            real_factor = growth
+            cosine_factor = growth * (cosine * cosine - sine * sine)
+            sine_factor = sine_factor * t
     for i in range(k):
-        out[_u(at) + _u(i * k + i)] += 1.0  # the sum of the projectors, which every first power left out
+        out[_unsigned(at) + _unsigned(i * k + i)] += 1.0  # the sum of the projectors, which every first power left out
 
 
 @lean
 def add(out, at, factor, values, start, size):  # pragma: no cover - compiled
     """Add `factor` times `size` values, from place `start` on, to `out[at:]`."""
     for i in range(size):
-        out[_u(at) + _u(i)] += factor * values[_u(start) + _u(i)]
+        out[_unsigned(at) + _unsigned(i)] += factor * values[_unsigned(start) + _unsigned(i)]
 
 
 @lean
 def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
-    """Write `exp(A t)` to `out[at:]` by squaring `F = exp - 1`, `F <- 2 F + F^2`. Squaring `exp` would lose digits."""
+    """Write `exp(A t)` to `out[at:]` by scaling and squaring. All matrices `[k, k]` lie at offsets in `numbers`.
+
+    The code keeps `F = exp(X) - I` for a small step X, because `exp(X)` itself would lose digits. Doubling the step
+    turns F into `2 F + F^2`. At the end, the balancing of A is undone.
+    """
     # A plain 0 has a type of its own, for which numba would compile the functions below again.
-    balanced = np.int64(0)
+    balanced_at = np.int64(0)
     # These are the places of matrices in `numbers`: the balanced A, its scales, and three for the calculation.
-    scale = balanced + k * k
-    step = scale + k
-    f = step + k * k
-    product = step + 2 * k * k
+    scale_at = balanced_at + k * k
+    step_at = scale_at + k
+    f_at = step_at + k * k
+    product_at = step_at + 2 * k * k
     norm = 0.0
     for i in range(k):
         row = 0.0
         for j in range(k):
-            row += abs(numbers[balanced + i * k + j] * t)
+            row += abs(numbers[balanced_at + i * k + j] * t)
         norm = max(norm, row)
     # The step is halved until its norm is at most 1/2, where the series converges quickly.
     if norm > 0.0:
         doublings = max(0, math.ceil(math.log2(2.0 * norm)))
     else:
         doublings = 0
-    _combine(numbers, k, step, t / 2.0**doublings, balanced, 0.0, balanced)
-    _combine(numbers, k, f, 1.0 / _TERMS, step, 0.0, step)
+    _combine(numbers, k, step_at, t / 2.0**doublings, balanced_at, 0.0, balanced_at)  # X = A t / 2^doublings
+    _combine(numbers, k, f_at, 1.0 / _TERMS, step_at, 0.0, step_at)  # F = X / _TERMS
     for term in range(_TERMS - 1, 0, -1):  # Horner: X/1 (1 + X/2 (1 + X/3 (...)))
-        _times(numbers, k, step, f, product)
-        _combine(numbers, k, f, 1.0 / term, product, 1.0 / term, step)
+        _times(numbers, k, step_at, f_at, product_at)
+        _combine(numbers, k, f_at, 1.0 / term, product_at, 1.0 / term, step_at)  # F = (X F + X) / term
     for _ in range(doublings):
-        _times(numbers, k, f, f, product)
-        _combine(numbers, k, f, 2.0, f, 1.0, product)
+        _times(numbers, k, f_at, f_at, product_at)
+        _combine(numbers, k, f_at, 2.0, f_at, 1.0, product_at)  # F = 2 F + F^2
     for i in range(k):
         for j in range(k):
-            factor = numbers[scale + i] / numbers[scale + j]
-            out[at + i * k + j] = (1.0 if i == j else 0.0) + numbers[f + i * k + j] * factor
+            factor = numbers[scale_at + i] / numbers[scale_at + j]
+            out[at + i * k + j] = (1.0 if i == j else 0.0) + numbers[f_at + i * k + j] * factor
 
 
 @lean

@@ -49,7 +49,7 @@ Ints = NDArray[np.int64]
 
 TILE = np.int64(2048)
 """Number of coordinates in a tile: few enough for the second-level cache, and enough to make calls cheap."""
-_u = np.uint64
+_unsigned = np.uint64
 # numba has a type for every constant such as 0 or True, and would compile functions again for each of them.
 FIRST, ALWAYS = np.int64(0), np.bool_(True)
 
@@ -146,32 +146,49 @@ class Scratch(NamedTuple):
 
 
 def scratch(v: NDArray) -> Scratch:
-    """Return the working memory for events on `v [rows, k, dim]`, in its data type."""
+    """Allocate the working memory for events on the nodes' variables `v [rows, k, dim]`.
+
+    Events handle `TILE` coordinates at a time, so that they fit into the processor's cache.
+    """
     _, k, dim = v.shape
-    own, other = np.zeros((2, k * TILE), v.dtype)
-    m, m_other = np.zeros((2, TILE), v.dtype)
-    x, g = np.zeros((2, dim), v.dtype)
-    return Scratch(np.zeros(2 * k * k), np.zeros(TILE), own, other, m, m_other, np.zeros(k), x, g)
+    own_variables, other_variables = np.zeros((2, k * TILE), v.dtype)
+    own_message, other_message = np.zeros((2, TILE), v.dtype)
+    point, gradient = np.zeros((2, dim), v.dtype)
+    return Scratch(
+        flow=np.zeros(2 * k * k),  # a matrix exp(A t) for each of the two nodes of an exchange
+        total=np.zeros(TILE),  # a running sum
+        own=own_variables,
+        other=other_variables,
+        m=own_message,
+        m_other=other_message,
+        jump=np.zeros(k),  # the factor with which an exchange changes each variable
+        x=point,
+        g=gradient,
+    )
 
 
 def table(dynamics: Dynamics, flow: Flow, travels: int) -> Table:
-    """Return the arrays of a table of coefficients. Nodes exchange only the first `travels` coordinates."""
-    nothing = np.zeros(0)
+    """Convert an algorithm's coefficients to flat arrays for compiled code.
+
+    `flow` evolves a node's variables between events. Nodes exchange only the first `travels` coordinates.
+    """
+    absent = np.zeros(0)
     k = dynamics.k
     return Table(
-        flow.still,
-        flow.compiled,
-        _pattern(flow.pattern),
-        _pattern(np.ones((k, k), dtype=bool)),
-        dynamics.point,
-        dynamics.residual,
-        dynamics.gradient_jump.ravel(),
-        nothing if dynamics.gradient_map is None else dynamics.gradient_map.ravel(),
-        dynamics.message,
-        dynamics.gossip_jump,
-        np.zeros(k) if dynamics.edge_jump is None else dynamics.edge_jump,
-        nothing if dynamics.edge_scale is None else np.ascontiguousarray(dynamics.edge_scale, dtype=np.float64),
-        travels,
+        still=flow.still,  # whether the variables are constant between events
+        flow=flow.compiled,
+        pattern=_pattern(flow.pattern),  # the entries of the flow matrix that can differ from 0
+        full=_pattern(np.ones((k, k), dtype=bool)),  # all entries, for products with `gradient_map`
+        point=dynamics.point,
+        residual=dynamics.residual,
+        gradient_jump=dynamics.gradient_jump.ravel(),
+        gradient_map=absent if dynamics.gradient_map is None else dynamics.gradient_map.ravel(),
+        message=dynamics.message,
+        gossip_jump=dynamics.gossip_jump,
+        # `edge_jump` always has k entries. An empty `edge_scale` marks it as unused.
+        edge_jump=np.zeros(k) if dynamics.edge_jump is None else dynamics.edge_jump,
+        edge_scale=absent if dynamics.edge_scale is None else np.ascontiguousarray(dynamics.edge_scale, np.float64),
+        travels=travels,
     )
 
 
@@ -181,9 +198,14 @@ def _pattern(used: NDArray[np.bool_]) -> Pattern:
 
 
 def data(objective: CompiledObjective, records: Ints, nodes: Ints, sampling: Sampling | None, seed: int) -> Data:
-    """Return the data of an objective for these nodes, and how they sample records."""
+    """Bundle what compiled gradients need: the objective's data, working memory, and how to sample minibatches.
+
+    The objective keeps all its data in one array of floats (`reals`) and one of integers (`ints`). Compiled code calls
+    the sampling function by its memory address.
+    """
     if sampling is None:
-        batch_width = draw_address = kind = size = 0
+        draw_address = 0  # This tells the kernel to use all records.
+        batch_width = kind = size = 0  # unused
     else:
         batch_width = width(sampling, records)
         draw_address = address_of(draw_batch, _DRAW)
@@ -214,9 +236,14 @@ class Nodes(NamedTuple):
 
 
 def with_gradient(function: Callable[..., Any], gradient: Any, *arguments: Any) -> Any:
-    """Call a function with a compiled gradient and arrays. All gradients share one compiled version."""
-    kernel = compiled(function)
-    if kernel.signatures:
+    """Call `function(gradient, *arguments)` as compiled code, and compile it first if necessary.
+
+    `gradient` is a compiled gradient of any problem. It is declared with the general function type `GRADIENT`, so that
+    `function` is compiled once for all problems.
+    """
+    kernel = compiled(function)  # This is numba's wrapper, which may not have machine code yet.
+    has_machine_code = bool(kernel.signatures)
+    if has_machine_code:
         try:
             return kernel(gradient, *arguments)
         except TypeError:
@@ -235,13 +262,14 @@ def compiled(function: Callable[..., Any]) -> Any:
 
 def _compile(kernel: Any, signature: tuple[types.Type, ...]) -> None:
     """Compile a function once per machine; afterwards it is read from numba's cache."""
-    what = f"{kernel.py_func.__code__.co_filename} {kernel.py_func.__qualname__} {signature[1:]}"
+    argument_types = signature[1:]  # The first type, that of the gradient function, is always the same.
+    what = f"{kernel.py_func.__code__.co_filename} {kernel.py_func.__qualname__} {argument_types}"
     lock = f"compile-{hashlib.sha256(what.encode()).hexdigest()[:16]}"
     # The first rank of a machine compiles, and the others wait and read the cache.
     with COMPILATION.counted(), one_at_a_time(lock):
-        kernel.disable_compile(False)
+        kernel.disable_compile(False)  # Allow compilation, which an earlier call may have switched off.
         kernel.compile(signature)
-        # Otherwise numba would compile the kernel again for every gradient.
+        # Switch it off, or numba would specialise the kernel for each gradient function that it is called with.
         kernel.disable_compile()
 
 
@@ -252,112 +280,163 @@ flat: Any = njit(inline="always")
 @lean
 def _copy(out, to, values, start, size):  # pragma: no cover - compiled
     for c in range(size):
-        out[_u(to) + _u(c)] = values[_u(start) + _u(c)]
+        out[_unsigned(to) + _unsigned(c)] = values[_unsigned(start) + _unsigned(c)]
 
 
 @lean
 def _zero(out, to, size):  # pragma: no cover - compiled
     for c in range(size):
-        out[_u(to) + _u(c)] = 0.0
+        out[_unsigned(to) + _unsigned(c)] = 0.0
 
 
 @lean
 def _zero_local_coordinates(m, first, size):  # pragma: no cover - compiled
     """Set the difference to zero from coordinate `first` of a tile on: local coordinates are not exchanged."""
     for c in range(max(first, 0), size):
-        m[_u(c)] = 0.0
+        m[_unsigned(c)] = 0.0
 
 
 @lean
-def _finite(values, start, size):  # pragma: no cover - compiled
+def _all_finite(values, start, size):  # pragma: no cover - compiled
+    """Return whether `values[start : start + size]` are all finite. The comparison is false for infinity and nan.
+
+    Unsigned indices and a loop without branches let the compiler vectorise the test.
+    """
     is_finite = True
     for c in range(size):
-        is_finite &= abs(values[_u(start) + _u(c)]) < math.inf
+        is_finite &= abs(values[_unsigned(start) + _unsigned(c)]) < math.inf
     return is_finite
 
 
 @lean
 def _scale_row(out, to, s, p, a, size):  # pragma: no cover - compiled
     for c in range(size):
-        out[_u(to) + _u(c)] = a * s[_u(p) + _u(c)]
+        out[_unsigned(to) + _unsigned(c)] = a * s[_unsigned(p) + _unsigned(c)]
 
 
 @lean
 def _sum_two_rows(out, to, s, p, a, q, b, size):  # pragma: no cover - compiled
     for c in range(size):
-        out[_u(to) + _u(c)] = a * s[_u(p) + _u(c)] + b * s[_u(q) + _u(c)]
+        out[_unsigned(to) + _unsigned(c)] = a * s[_unsigned(p) + _unsigned(c)] + b * s[_unsigned(q) + _unsigned(c)]
 
 
 @lean
 def _sum_three_rows(out, to, s, p, a, q, b, r, d, size):  # pragma: no cover - compiled
     for c in range(size):
-        out[_u(to) + _u(c)] = a * s[_u(p) + _u(c)] + b * s[_u(q) + _u(c)] + d * s[_u(r) + _u(c)]
+        out[_unsigned(to) + _unsigned(c)] = (
+            a * s[_unsigned(p) + _unsigned(c)] + b * s[_unsigned(q) + _unsigned(c)] + d * s[_unsigned(r) + _unsigned(c)]
+        )
 
 
 @lean
-def _sum_six_rows(out, to, s, p, step, m, row, size):  # pragma: no cover - compiled
-    """Write the sum of six rows of `s`, which are `step` apart, with the weights `m[row : row + 6]`."""
-    a = m[row]
-    b = m[row + 1]
-    d = m[row + 2]
-    e = m[row + 3]
-    f = m[row + 4]
-    g = m[row + 5]
-    p, q, r, u, w, x = _u(p), _u(p + step), _u(p + 2 * step), _u(p + 3 * step), _u(p + 4 * step), _u(p + 5 * step)
+def _sum_six_rows(out, out_at, values, first_at, stride, weights, weights_at, size):  # pragma: no cover - compiled
+    """Write a weighted sum of six rows of the flat array `values` to `out[out_at : out_at + size]`.
+
+    The rows start at `first_at` and are `stride` apart. Their weights are `weights[weights_at : weights_at + 6]`.
+    """
+    w0 = weights[weights_at]
+    w1 = weights[weights_at + 1]
+    w2 = weights[weights_at + 2]
+    w3 = weights[weights_at + 3]
+    w4 = weights[weights_at + 4]
+    w5 = weights[weights_at + 5]
+    # Unsigned indices let the compiler vectorise the loop.
+    at0, at1, at2, at3, at4, at5 = (
+        _unsigned(first_at),
+        _unsigned(first_at + stride),
+        _unsigned(first_at + 2 * stride),
+        _unsigned(first_at + 3 * stride),
+        _unsigned(first_at + 4 * stride),
+        _unsigned(first_at + 5 * stride),
+    )
     for i in range(size):
-        c = _u(i)
-        out[_u(to) + c] = a * s[p + c] + b * s[q + c] + d * s[r + c] + e * s[u + c] + f * s[w + c] + g * s[x + c]
+        c = _unsigned(i)
+        out[_unsigned(out_at) + c] = (
+            w0 * values[at0 + c]
+            + w1 * values[at1 + c]
+            + w2 * values[at2 + c]
+            + w3 * values[at3 + c]
+            + w4 * values[at4 + c]
+            + w5 * values[at5 + c]
+        )
 
 
 @lean
-def _combine(out, to, total, v, at, dim, m, row, pattern, a, size):  # pragma: no cover - compiled
-    """`out[to + c] = sum_b m[row + b] v[at + b dim + c]` over the columns b of row a of the pattern, ascending."""
+def _write_row_of_product(out, to, total, v, at, dim, m, row, pattern, a, size):  # pragma: no cover - compiled
+    """Compute row `a` of the product of a sparse matrix `[k, k]` and a node's variables, for `size` coordinates.
+
+    All arrays are flat. The terms are added in the ascending order of their columns. `FIRST` is the offset 0.
+
+    Args:
+        out, to: the result goes to `out[to : to + size]`.
+        total: working memory for sums of more than three terms.
+        v, at, dim: the coordinates of variable j start at `v[at + j * dim]`.
+        m, row: the matrix entry (a, j) is `m[row + j]`.
+        pattern: for each row of the matrix, the columns that can differ from 0, and their number.
+    """
     k = len(pattern.counts)
-    count = pattern.counts[a]
-    first = a * k
-    b = pattern.columns[first]
+    n_terms = pattern.counts[a]
+    columns_at = a * k
+    j0 = pattern.columns[columns_at]
     # The usual numbers of terms have their own loops, which write the result only once.
-    if k == 6 and count == 6:
+    if k == 6 and n_terms == 6:
         _sum_six_rows(out, to, v, at, dim, m, row, size)
         return
-    if count == 1:
-        _scale_row(out, to, v, at + b * dim, m[row + b], size)
+    if n_terms == 1:
+        _scale_row(out, to, v, at + j0 * dim, m[row + j0], size)
         return
-    d = pattern.columns[first + 1]
-    if count == 2:
-        _sum_two_rows(out, to, v, at + b * dim, m[row + b], at + d * dim, m[row + d], size)
+    j1 = pattern.columns[columns_at + 1]
+    if n_terms == 2:
+        _sum_two_rows(out, to, v, at + j0 * dim, m[row + j0], at + j1 * dim, m[row + j1], size)
         return
-    e = pattern.columns[first + 2]
-    if count == 3:
-        _sum_three_rows(out, to, v, at + b * dim, m[row + b], at + d * dim, m[row + d], at + e * dim, m[row + e], size)
+    j2 = pattern.columns[columns_at + 2]
+    if n_terms == 3:
+        _sum_three_rows(
+            out, to, v, at + j0 * dim, m[row + j0], at + j1 * dim, m[row + j1], at + j2 * dim, m[row + j2], size
+        )
         return
-    _sum_three_rows(total, FIRST, v, at + b * dim, m[row + b], at + d * dim, m[row + d], at + e * dim, m[row + e], size)
-    for place in range(first + 3, first + count):
-        b = pattern.columns[place]
-        add(total, FIRST, m[row + b], v, at + b * dim, size)
+    _sum_three_rows(
+        total, FIRST, v, at + j0 * dim, m[row + j0], at + j1 * dim, m[row + j1], at + j2 * dim, m[row + j2], size
+    )
+    for place in range(columns_at + 3, columns_at + n_terms):
+        j0 = pattern.columns[place]
+        add(total, FIRST, m[row + j0], v, at + j0 * dim, size)
     _copy(out, to, total, FIRST, size)
 
 
 @lean
-def _write_weighted_sum(out, to, weights, v, at, step, size):  # pragma: no cover - compiled
-    """`out[to + c] = sum of weights[b] v[at + b step + c]` over the b with a weight."""
-    empty = True
-    for b in range(len(weights)):
-        if weights[b] != 0.0 and empty:
-            _scale_row(out, to, v, at + b * step, weights[b], size)
-            empty = False
-        elif weights[b] != 0.0:
-            add(out, to, weights[b], v, at + b * step, size)
-    if empty:
-        _zero(out, to, size)
+def _write_weighted_sum(out, out_at, weights, v, first_at, stride, size):  # pragma: no cover - compiled
+    """Write a weighted sum of rows of the flat array `v` to `out[out_at : out_at + size]`.
+
+    The rows start at `first_at` and are `stride` apart. Rows of weight 0 are not read.
+    """
+    is_unwritten = True
+    for row in range(len(weights)):
+        if weights[row] != 0.0 and is_unwritten:
+            _scale_row(out, out_at, v, first_at + row * stride, weights[row], size)
+            is_unwritten = False
+        elif weights[row] != 0.0:
+            add(out, out_at, weights[row], v, first_at + row * stride, size)
+    if is_unwritten:
+        _zero(out, out_at, size)
 
 
 @lean
 def _load_tile(tile, total, v, at, dim, matrix, start, pattern, moves, size):  # pragma: no cover - compiled
-    """Copy `size` coordinates of a node, from place `at` of v on, to a tile. If `moves`, multiply them by a matrix."""
+    """Copy `size` coordinates of a node's k variables to a buffer. If `moves`, multiply them by a matrix `[k, k]`.
+
+    Args:
+        tile: the flat buffer. Variable a goes to `tile[a * TILE:]`.
+        total: working memory for sums.
+        v, at, dim: the coordinates of variable a start at `v[at + a * dim]`.
+        matrix, start: the matrix lies row by row in `matrix[start:]`.
+        pattern: the entries of the matrix that can differ from 0. `len(pattern.counts)` is k.
+    """
     for a in range(len(pattern.counts)):
         if moves:
-            _combine(tile, a * TILE, total, v, at, dim, matrix, start + a * len(pattern.counts), pattern, a, size)
+            _write_row_of_product(
+                tile, a * TILE, total, v, at, dim, matrix, start + a * len(pattern.counts), pattern, a, size
+            )
         else:
             _copy(tile, a * TILE, v, at + a * dim, size)
 
@@ -378,11 +457,15 @@ def _multiply(v, at, dim, matrix, pattern, tile, total):  # pragma: no cover - c
 
 
 @lean
-def _store_tile(v, at, dim, tile, jump, factor, m, size):  # pragma: no cover - compiled
-    """Write a tile back to v, and add `factor * jump` times the difference of the messages."""
+def _store_tile(v, at, dim, tile, jump, sign, difference, size):  # pragma: no cover - compiled
+    """Write `size` coordinates of a node's variables from the buffer `tile` back to `v`, after an exchange.
+
+    Variable a moves from `tile[a * TILE:]` to `v[at + a * dim:]`, and gains `sign * jump[a] * difference`. Here
+    `difference` is that between the messages of the two nodes.
+    """
     for a in range(len(jump)):
         if jump[a] != 0.0:
-            _copy_plus(v, at + a * dim, tile, a * TILE, factor * jump[a], m, size)
+            _copy_plus(v, at + a * dim, tile, a * TILE, sign * jump[a], difference, size)
         else:
             _copy(v, at + a * dim, tile, a * TILE, size)
 
@@ -390,7 +473,7 @@ def _store_tile(v, at, dim, tile, jump, factor, m, size):  # pragma: no cover - 
 @lean
 def _copy_plus(out, to, values, start, factor, m, size):  # pragma: no cover - compiled
     for c in range(size):
-        out[_u(to) + _u(c)] = values[_u(start) + _u(c)] + factor * m[_u(c)]
+        out[_unsigned(to) + _unsigned(c)] = values[_unsigned(start) + _unsigned(c)] + factor * m[_unsigned(c)]
 
 
 @flat
@@ -405,12 +488,15 @@ def _elapse(state, table, i, t, flow, at):  # pragma: no cover - compiled
 
 
 @flat
-def _write_jump(table, jump, e):  # pragma: no cover - compiled
-    """Write the change of each variable in an exchange over edge e, per unit of difference."""
-    for a in range(len(jump)):
-        jump[a] = table.gossip_jump[a]
-        if len(table.edge_scale) > 0:
-            jump[a] += table.edge_scale[e] * table.edge_jump[a]
+def _write_jump(table, out, edge):  # pragma: no cover - compiled
+    """Write to `out [k]` the factor by which each variable takes up the difference of the two messages on an edge.
+
+    The factor is `gossip_jump`, which is the same on all edges, plus `edge_jump` times the scale of this edge.
+    """
+    for a in range(len(out)):
+        out[a] = table.gossip_jump[a]
+        if len(table.edge_scale) > 0:  # The array is empty if the algorithm treats all edges alike.
+            out[a] += table.edge_scale[edge] * table.edge_jump[a]
 
 
 @flat
@@ -423,69 +509,84 @@ def _update_depths(depth, i, j):  # pragma: no cover - compiled
 
 @flat
 def gossip(state, table, room, i, j, e, t):  # pragma: no cover - compiled
-    """Exchange messages between rows i and j over edge e. Return whether their difference is finite."""
+    """Exchange messages between rows i and j over edge e at time t. Return whether their difference is finite.
+
+    `state.v` has k variables of length dim for each row, as a flat array. `table` has the algorithm's coefficients, and
+    `room` is working memory. Helpers take an array followed by an offset in it, where `FIRST` is the offset 0.
+    """
     k = len(table.point)
     dim = len(room.x)
     v = state.v
     is_finite = True
-    own = room.own
-    other = room.other
-    m = room.m
-    m_other = room.m_other
+    tile_i = room.own
+    tile_j = room.other
+    difference = room.m
+    message_j = room.m_other
     jump = room.jump
-    flow = room.flow
-    moves_i = _elapse(state, table, i, t, flow, FIRST)
-    moves_j = _elapse(state, table, j, t, flow, k * k)
+    flow_matrices = room.flow
+    # Each node gets the matrix `[k, k]` that evolves it from its last event to t. The two are stored in succession.
+    has_flowed_i = _elapse(state, table, i, t, flow_matrices, FIRST)
+    has_flowed_j = _elapse(state, table, j, t, flow_matrices, k * k)
     _write_jump(table, jump, e)
     # Tile by tile: let both nodes flow, subtract their messages, and add the jumps with opposite signs.
     for lo in range(0, dim, TILE):
         size = min(TILE, dim - lo)
         at_i = i * k * dim + lo
         at_j = j * k * dim + lo
-        _load_tile(own, room.total, v, at_i, dim, flow, FIRST, table.pattern, moves_i, size)
-        _load_tile(other, room.total, v, at_j, dim, flow, k * k, table.pattern, moves_j, size)
-        _write_weighted_sum(m, FIRST, table.message, own, FIRST, TILE, size)
-        _write_weighted_sum(m_other, FIRST, table.message, other, FIRST, TILE, size)
-        add(m, FIRST, -1.0, m_other, FIRST, size)
+        _load_tile(tile_i, room.total, v, at_i, dim, flow_matrices, FIRST, table.pattern, has_flowed_i, size)
+        _load_tile(tile_j, room.total, v, at_j, dim, flow_matrices, k * k, table.pattern, has_flowed_j, size)
+        _write_weighted_sum(difference, FIRST, table.message, tile_i, FIRST, TILE, size)  # at first, the message of i
+        _write_weighted_sum(message_j, FIRST, table.message, tile_j, FIRST, TILE, size)
+        add(difference, FIRST, -1.0, message_j, FIRST, size)
         # Only the first `travels` coordinates are sent, so the difference is set to 0 in the others.
-        _zero_local_coordinates(m, table.travels - lo, size)
-        is_finite &= _finite(m, FIRST, size)
-        _store_tile(v, at_i, dim, own, jump, 1.0, m, size)
-        _store_tile(v, at_j, dim, other, jump, -1.0, m, size)
-    # Both nodes get the larger of their depths, plus 1.
+        _zero_local_coordinates(difference, table.travels - lo, size)
+        is_finite &= _all_finite(difference, FIRST, size)
+        _store_tile(v, at_i, dim, tile_i, jump, 1.0, difference, size)
+        _store_tile(v, at_j, dim, tile_j, jump, -1.0, difference, size)
+    # A node's depth is its longest chain of exchanges so far. Both nodes get the larger depth, plus 1.
     _update_depths(state.depth, i, j)
     return is_finite
 
 
 @lean
 def finish_dual_exchange(state, table, room, i, j, e):  # pragma: no cover - compiled
-    """Complete an exchange of the dual gradients `room.g` of i and `room.x` of j. Return whether it is finite."""
+    """Complete an exchange of dual gradients between rows i and j over edge e. Return whether it is finite.
+
+    The caller has put the dual gradient of i into the buffer `room.g`, and that of j into the buffer `room.x`.
+    `add(out, at, factor, values, start, size)` adds `factor * values[start:]` to `out[at:]`, and `FIRST` is the offset
+    0.
+    """
     dim = len(room.x)
     v = state.v
     jump = room.jump
-    add(room.g, FIRST, -1.0, room.x, FIRST, dim)
+    add(room.g, FIRST, -1.0, room.x, FIRST, dim)  # `room.g` becomes the difference.
     _write_jump(table, jump, e)
+    # A node has k = len(table.point) variables. In the flat v, variable a of row i starts at (i k + a) dim.
     for a in range(len(table.point)):
         if jump[a] != 0.0:
             add(v, (i * len(table.point) + a) * dim, jump[a], room.g, FIRST, dim)
             add(v, (j * len(table.point) + a) * dim, -jump[a], room.g, FIRST, dim)
     _update_depths(state.depth, i, j)
-    return _finite(room.g, FIRST, dim)
+    return _all_finite(room.g, FIRST, dim)
 
 
 @flat
 def _advance_and_combine(state, table, room, i, t, weights, out, to):  # pragma: no cover - compiled
-    """Update row i to the time t, and write a weighted sum of its variables to `out[to:]`."""
+    """Evolve the k variables of row i to the time t, and write their sum with `weights [k]` to `out[to:]`.
+
+    `room` is working memory, and `FIRST` is the offset 0. The coordinates are handled in tiles that fit into the cache.
+    """
     k = len(table.point)
     dim = len(room.x)
     v = state.v
-    moves = _elapse(state, table, i, t, room.flow, FIRST)
-    for lo in range(0, dim, TILE):
-        size = min(TILE, dim - lo)
-        at = i * k * dim + lo
-        if moves:
-            _multiply_part(v, at, dim, room.flow, FIRST, table.pattern, room.own, room.total, size)
-        _write_weighted_sum(out, to + lo, weights, v, at, dim, size)
+    has_flowed = _elapse(state, table, i, t, room.flow, FIRST)
+    for tile_start in range(0, dim, TILE):
+        size = min(TILE, dim - tile_start)
+        offset_in_v = i * k * dim + tile_start
+        if has_flowed:
+            # Multiply the variables by the flow matrix that `_elapse` has written. `own` and `total` are buffers.
+            _multiply_part(v, offset_in_v, dim, room.flow, FIRST, table.pattern, room.own, room.total, size)
+        _write_weighted_sum(out, to + tile_start, weights, v, offset_in_v, dim, size)
 
 
 @flat
@@ -512,13 +613,17 @@ def start_remote_exchange(state, table, room, i, t, messages, place):  # pragma:
 def finish_remote_exchange(
     state, table, room, i, e, sign, messages, place, theirs, at, depth
 ):  # pragma: no cover - compiled
-    """Complete an exchange with another rank. Return whether it is finite.
+    """Update row i after an exchange over edge e with a node on another rank. Return whether the change is finite.
+
+    Each variable gains a multiple of the difference of the two messages. All arrays are flat, and `FIRST` is the offset
+    0.
 
     Args:
+        state, table, room: the nodes' variables, the algorithm's coefficients, and working memory.
         sign: 1 if i is the first node of the edge, otherwise -1.
-        messages, place: array with the message of row i, and its first place there.
-        theirs, at: array with the message of the other node, and its first place there.
-        depth: depth of the other node.
+        messages, place: the message of row i starts at `messages[place]`.
+        theirs, at: the message of the other node starts at `theirs[at]`.
+        depth: the length of the other node's longest chain of exchanges so far.
     """
     k = len(table.point)
     dim = len(room.x)
@@ -535,8 +640,10 @@ def finish_remote_exchange(
         else:
             _copy(difference, FIRST, theirs, at + lo, size)
             add(difference, FIRST, -1.0, messages, place + lo, size)
+        # Only the first `travels` coordinates of a model are exchanged. This tile starts at the coordinate `lo`.
         _zero_local_coordinates(difference, table.travels - lo, size)
-        is_finite &= _finite(difference, FIRST, size)
+        is_finite &= _all_finite(difference, FIRST, size)
+        # Variable a of row i starts at (i k + a) dim.
         for a in range(k):
             if jump[a] != 0.0:
                 add(state.v, (i * k + a) * dim + lo, sign * jump[a], difference, FIRST, size)
@@ -546,15 +653,19 @@ def finish_remote_exchange(
 
 @flat
 def apply(state, table, room, i):  # pragma: no cover - compiled
-    """Complete a gradient event with the gradient `room.g`. Return whether the residual is finite."""
+    """Update the k variables v of row i with the gradient in `room.g`. Return whether the update is finite.
+
+    First the gradient is corrected in place, `g += sum_a table.residual[a] v[a]`. Then `v = gradient_map @ v`, if the
+    algorithm has such a matrix. Finally each variable `v[a]` gains `gradient_jump[a] * g`.
+    """
     k = len(table.point)
     dim = len(room.x)
     v = state.v
     g = room.g
     is_finite = True
-    # Tables may have one part for each of a node's first gradients. The last part holds from then on.
-    part = min(state.gradients[i], len(table.gradient_jump) // k - 1)
-    # Tile by tile: `g` becomes the residual e = g + residual . v, and then v <- gradient_map v + gradient_jump e.
+    # The coefficients may differ for a node's first, second, ... gradient. The last set applies to all later ones.
+    coefficient_set = min(state.gradients[i], len(table.gradient_jump) // k - 1)
+    # Coordinates are handled in tiles. In the flat v, the tile of variable a starts at `at + a * dim`.
     for lo in range(0, dim, TILE):
         size = min(TILE, dim - lo)
         at = i * k * dim + lo
@@ -562,12 +673,14 @@ def apply(state, table, room, i):  # pragma: no cover - compiled
             if table.residual[a] != 0.0:
                 add(g, lo, table.residual[a], v, at + a * dim, size)
         if len(table.gradient_map) > 0:
-            _multiply_part(v, at, dim, table.gradient_map, part * k * k, table.full, room.own, room.total, size)
+            _multiply_part(
+                v, at, dim, table.gradient_map, coefficient_set * k * k, table.full, room.own, room.total, size
+            )
         for a in range(k):
-            jump = table.gradient_jump[part * k + a]
+            jump = table.gradient_jump[coefficient_set * k + a]
             if jump != 0.0:
                 add(v, at + a * dim, jump, g, lo, size)
-        is_finite &= _finite(g, lo, size)
+        is_finite &= _all_finite(g, lo, size)
     state.gradients[i] += 1
     return is_finite
 
@@ -589,15 +702,18 @@ def compute(gradient, state, data, room, i):  # pragma: no cover - compiled
 
 
 @flat
-def _sample_records(data, node, count):  # pragma: no cover - compiled
-    """Sample the minibatch of a node. Return its length in `data.indices`, and its number of records."""
+def _sample_records(data, node, draw_index):  # pragma: no cover - compiled
+    """Sample the minibatch number `draw_index` of a node into `data.indices` and `data.weights`.
+
+    Return how many entries of these arrays the gradient should read (0: all records), and how many records it costs.
+    """
     # `draw` is the address of the sampling function, or 0 for full gradients.
     if data.draw == 0:
         return 0, data.records[node]
     n_sampled = _draw_at(data.draw)(
-        data.seed, node, count, data.records[node], data.kind, data.size, data.indices, data.weights
+        data.seed, node, draw_index, data.records[node], data.kind, data.size, data.indices, data.weights
     )
-    # Without any record, compiled gradients get one of weight 0.
+    # An empty minibatch must not be mistaken for all records. So the gradient reads one entry, whose weight is 0.
     return max(n_sampled, 1), n_sampled
 
 
@@ -619,26 +735,29 @@ def play(gradient, state, table, room, data, batch):  # pragma: no cover - compi
 
 
 @njit(cache=True, error_model="numpy")
-def _outputs(v, last, now, table, weights, out):  # pragma: no cover - compiled
-    """Write each node's variables at the time `now`, combined by `weights [k]`, without changing the state."""
+def _outputs(v, last, now, compiled_flow, weights, out):  # pragma: no cover - compiled
+    """Write `weights @ exp(A (now - last[i])) @ v[i]` to `out[i]` for every node i, without changing the state.
+
+    `v [nodes, k, dim]` has the variables at each node's last event. `compiled_flow` computes the matrix exponential.
+    """
     k = len(weights)
-    flow = np.empty(k * k)
-    row = np.empty(k)
+    exponential = np.empty(k * k)
+    evolved_weights = np.empty(k)
     for i in range(v.shape[0]):
         for a in range(k):
-            row[a] = weights[a]
-        # The flow since the node's last event is applied to the weights, which is cheaper than to the variables.
+            evolved_weights[a] = weights[a]
+        # The matrix is applied to the weights, which is cheaper than to the variables.
         if now != last[i]:
-            write_flow(table, now - last[i], flow, FIRST)
+            write_flow(compiled_flow, now - last[i], exponential, FIRST)  # `FIRST` is the offset 0.
             for b in range(k):
-                row[b] = 0.0
+                evolved_weights[b] = 0.0
                 for a in range(k):
-                    row[b] += weights[a] * flow[a * k + b]
+                    evolved_weights[b] += weights[a] * exponential[a * k + b]
         out[i] = 0.0
         for b in range(k):
-            if row[b] != 0.0:
-                for c in range(v.shape[2]):
-                    out[i, c] += row[b] * v[i, b, c]
+            if evolved_weights[b] != 0.0:
+                for coordinate in range(v.shape[2]):
+                    out[i, coordinate] += evolved_weights[b] * v[i, b, coordinate]
 
 
 def outputs(state: State, flow: Flow, weights: Reals, now: float) -> Reals:

@@ -74,20 +74,27 @@ class PlainHand:
     """The `fedsim.engine.events.cross_rank.LocalExecutor` that runs one event at a time."""
 
     def __init__(self, rules: Rules, gradients: RowGradients, state: State) -> None:
+        """Prepare to run this rank's events one at a time, including exchanges with nodes on other ranks."""
         self._rules = rules
         self._gradients = gradients
         self._state = state
-        self._away = np.zeros(len(state.v), bool)
-        self._sent: dict[int, Reals] = {}
-        self._begun: list[int] = []
+        # A row that has sent a message to another rank keeps that message until the reply arrives.
+        self._awaits_reply = np.zeros(len(state.v), bool)
+        self._message_of_row: dict[int, Reals] = {}
+        self._started_events: list[int] = []  # the exchanges with other ranks that the last `step` started
 
     def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
-        """Run the events in `left` that need not wait. Return the others, and the first bad event, as in `Waves`."""
+        """Run those of the remaining events, `left`, whose nodes are not waiting for a reply from another rank.
+
+        Return the events that must still wait, and the first event with a value that is not finite. If there is none,
+        the second result is the number of events in the batch.
+        """
         waiting = []
-        busy = self._away.copy()
+        busy = self._awaits_reply.copy()
         first_bad = len(batch.time)
-        self._begun = []
+        self._started_events = []
         for event in left.tolist():
+            # An end of an event is negative if it is on another rank (`REMOTE`), or absent, as in a gradient event.
             own_rows = [row for row in (int(batch.a[event]), int(batch.b[event])) if row >= 0]
             if busy[own_rows].any():
                 # A node plays its events in order, so both ends now wait.
@@ -110,71 +117,87 @@ class PlainHand:
             return _gossip(self._rules, self._state, i, j, int(batch.edge[event]), t)
 
     def _begin(self, event: int, row: int, t: float) -> None:
-        """Start an exchange with another rank. The row keeps its message, and waits until `meet` completes it."""
+        """Start an exchange with another rank at time t. The row keeps its message, and waits for the reply."""
         _elapse(self._rules, self._state, row, t)
-        self._sent[row] = _of_node(self._rules, self._state, row).message(self._state.v[row], row)
-        self._away[row] = True
-        self._begun.append(event)
+        rules = _rules_of_node(self._rules, self._state, row)
+        self._message_of_row[row] = rules.message(self._state.v[row], row)
+        self._awaits_reply[row] = True
+        self._started_events.append(event)
 
     def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
-        """Return the exchanges with other ranks that the last step began, with their messages and depths."""
-        events = np.array(self._begun, np.int64)
-        # The end on another rank is negative, so the maximum is this rank's row.
+        """Return what must be sent for the exchanges with other ranks that the last `step` started.
+
+        Returns:
+            The indices of the events in the batch, their messages `[events, dim]`, and the depth of each sender:
+            the length of its longest chain of exchanges so far.
+        """
+        events = np.array(self._started_events, np.int64)
+        # `a` and `b` are the rows of an edge's two ends. The one on another rank is negative.
         rows = np.maximum(batch.a[events], batch.b[events])
         if len(rows):
-            messages = np.stack([self._sent[row] for row in rows.tolist()])
+            messages = np.stack([self._message_of_row[row] for row in rows.tolist()])
         else:
             messages = np.empty((0, 0))
         return events, messages, self._state.depth[rows]
 
     def meet(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
-        """Complete exchanges with the messages in the `slots` of the inbox. Return the first bad event, as `step`."""
+        """Complete exchanges with other ranks, whose replies are in the `slots` of the inbox.
+
+        Return the first event with a value that is not finite. If there is none, return the number of events in the
+        batch.
+        """
         first_bad = len(batch.time)
         for event, slot in zip(events.tolist(), slots.tolist(), strict=True):
-            row = max(int(batch.a[event]), int(batch.b[event]))
-            sent = self._sent.pop(row)
+            row = max(int(batch.a[event]), int(batch.b[event]))  # The end on the other rank is negative.
+            sent = self._message_of_row.pop(row)
             received = inbox.message[slot].copy()
-            rules = _of_node(self._rules, self._state, row)
+            rules = _rules_of_node(self._rules, self._state, row)
             with np.errstate(all="ignore"):
                 rules.gossip(self._state.v[row], sent, received, int(batch.edge[event]))
+            # A node's depth is the length of its longest chain of exchanges so far.
             self._state.depth[row] = max(self._state.depth[row], inbox.depth[slot]) + 1
-            self._away[row] = False
+            self._awaits_reply[row] = False
             if not np.isfinite(sent - received).all():
                 first_bad = min(first_bad, event)
         return first_bad
 
 
-def _of_node(rules: Rules, state: State, i: int) -> Rules:
+def _rules_of_node(rules: Rules, state: State, i: int) -> Rules:
     """Return the rules with the step sizes that a node has reached."""
     return rules.after(int(state.gradients[i]))
 
 
 def _elapse(rules: Rules, state: State, i: int, t: float) -> None:
-    _of_node(rules, state, i).flow(state.v[i], t - state.last[i])
+    _rules_of_node(rules, state, i).flow(state.v[i], t - state.last[i])
     state.last[i] = t
 
 
-def _gradient(rules: Rules, gradients: RowGradients, state: State, i: int, t: float) -> bool:
-    """Run a gradient event of row i at time t. Return whether its residual is finite."""
+def _gradient(rules: Rules, oracle: RowGradients, state: State, i: int, t: float) -> bool:
+    """Compute a gradient for row i at time t, and update its variables. Return whether the update is finite."""
     _elapse(rules, state, i, t)
-    rules = _of_node(rules, state, i)
+    rules = _rules_of_node(rules, state, i)
+    gradient_counts = state.gradients
     x = torch.from_numpy(rules.point(state.v[i])[None])
-    g = gradients.primal(np.array([i]), x, state.gradients[i : i + 1])[0].numpy()
-    e = rules.gradient(state.v[i], g, int(state.gradients[i]))
-    state.gradients[i] += 1
-    return bool(np.isfinite(e).all())
+    g = oracle.primal(np.array([i]), x, gradient_counts[i : i + 1])[0].numpy()
+    values_to_check = rules.gradient(state.v[i], g, int(gradient_counts[i]))  # This updates the variables in place.
+    gradient_counts[i] += 1
+    return bool(np.isfinite(values_to_check).all())
 
 
 def _gossip(rules: Rules, state: State, i: int, j: int, edge: int, t: float) -> bool:
-    """Run an exchange between rows i and j at time t. Return whether the messages' difference is finite."""
+    """Let rows i and j exchange messages at time t, and update their variables `state.v` in place.
+
+    Return False if the run has diverged. One test of the difference of the messages covers both of them.
+    """
     for node in (i, j):
         _elapse(rules, state, node, t)
-    rules_i = _of_node(rules, state, i)
-    rules_j = _of_node(rules, state, j)
+    rules_i = _rules_of_node(rules, state, i)
+    rules_j = _rules_of_node(rules, state, j)
     m_i = rules_i.message(state.v[i], i)
     m_j = rules_j.message(state.v[j], j)
     rules_i.gossip(state.v[i], m_i, m_j, edge)
     rules_j.gossip(state.v[j], m_j, m_i, edge)
+    # A node's depth is the length of its longest chain of exchanges so far.
     state.depth[i] = state.depth[j] = max(state.depth[i], state.depth[j]) + 1
     return bool(np.isfinite(m_i - m_j).all())
 
@@ -183,10 +206,10 @@ class TableRules:
     """The rules of a table of coefficients. Every result is rounded to the type of the state when it is stored."""
 
     def __init__(self, table: Dynamics, flow: Flow, gradients: RowGradients, travels: int) -> None:
-        self._t = table
+        self._coefficients = table
         self._flow = flow
         self._gradients = gradients
-        self._travels = travels
+        self._n_sent_coordinates = travels
         self._jumps = table.gradient_jump.reshape(-1, table.k)
         if table.gradient_map is None:
             self._maps = None
@@ -204,33 +227,47 @@ class TableRules:
 
     def point(self, v: Reals) -> Reals:
         """`point . v`."""
-        return _weighted(self._t.point, v)
+        return _weighted(self._coefficients.point, v)
 
     def gradient(self, v: Reals, g: Reals, count: int) -> Reals:
-        """`e = g + residual . v`; `v <- gradient_map v + gradient_jump (x) e`, with those of the node's count."""
-        e = g.copy()
-        part = min(count, len(self._jumps) - 1)
-        _add(e, self._t.residual, v)
+        """Update a node's variables `v [k, dim]` with its gradient number `count`, and return the corrected gradient.
+
+        The gradient `g` is corrected by a weighted sum of the variables. Then `v` is multiplied by a matrix, if the
+        algorithm has one, and each variable gains a multiple of the corrected gradient.
+        """
+        corrected = g.copy()
+        # The coefficients may differ for a node's first, second, ... gradient. The last set applies to all later ones.
+        coefficient_set = min(count, len(self._jumps) - 1)
+        _add(corrected, self._coefficients.residual, v)
         if self._maps is not None:
-            v[:] = _times(self._maps[part], np.ones((len(v), len(v)), bool), v)
-        _jump(v, self._jumps[part], e)
-        return e
+            every_entry = np.ones((len(v), len(v)), bool)
+            v[:] = _times(self._maps[coefficient_set], every_entry, v)
+        _jump(v, self._jumps[coefficient_set], corrected)
+        return corrected
 
     def message(self, v: Reals, row: int) -> Reals:
-        """`message . v`, or `grad f_i^*(point . v)` for dual methods."""
-        if not self._t.dual:
-            return _weighted(self._t.message, v)
-        s = torch.from_numpy(_weighted(self._t.point, v)[None])
+        """Return what a node sends: the sum of its variables `v [k, dim]` with the weights `message [k]`.
+
+        Dual methods take the sum with the weights `point [k]`, and send the gradient of the node's conjugate function
+        there.
+        """
+        if not self._coefficients.dual:
+            return _weighted(self._coefficients.message, v)
+        s = torch.from_numpy(_weighted(self._coefficients.point, v)[None])
         return self._gradients.dual(np.array([row]), s)[0].numpy()
 
     def gossip(self, v: Reals, own: Reals, other: Reals, edge: int) -> None:
-        """`v += (gossip_jump + edge_scale edge_jump) (x) (own - other)`."""
-        jump = self._t.gossip_jump
-        if self._t.edge_jump is not None and self._t.edge_scale is not None:
-            jump = jump + self._t.edge_scale[edge] * self._t.edge_jump
+        """Add to each of a node's variables `v [k, dim]` a multiple of its `own` message minus the `other` node's.
+
+        The k factors are `gossip_jump`. If the algorithm treats edges differently, a term for this `edge` is added to
+        them.
+        """
+        jump = self._coefficients.gossip_jump
+        if self._coefficients.edge_jump is not None and self._coefficients.edge_scale is not None:
+            jump = jump + self._coefficients.edge_scale[edge] * self._coefficients.edge_jump
         difference = own - other
         # Personal layers are not sent.
-        difference[self._travels :] = 0.0
+        difference[self._n_sent_coordinates :] = 0.0
         _jump(v, jump, difference)
 
 
@@ -272,47 +309,61 @@ class FunctionRules:
 
     def __init__(self, algorithm: EventAlgorithm, travels: int) -> None:
         self._algorithm = algorithm
-        self._travels = travels
+        self._n_sent_coordinates = travels
 
     def after(self, count: int) -> Rules:
-        return FunctionRules(self._algorithm.in_round(count), self._travels)
+        return FunctionRules(self._algorithm.in_round(count), self._n_sent_coordinates)
 
     def flow(self, v: Reals, elapsed: float) -> None:
         if elapsed != 0.0:
-            self._set(v, "flow", self._algorithm.flow(self._rows(v), torch.full((1, 1), elapsed, dtype=torch.float64)))
+            self._write_variables(
+                v,
+                "flow",
+                self._algorithm.flow(self._variables_by_name(v), torch.full((1, 1), elapsed, dtype=torch.float64)),
+            )
 
     def point(self, v: Reals) -> Reals:
-        return self._algorithm.point(self._rows(v))[0].numpy()
+        return self._algorithm.point(self._variables_by_name(v))[0].numpy()
 
     def gradient(self, v: Reals, g: Reals, count: int) -> Reals:
         number = torch.full((1, 1), count, dtype=torch.int64)
-        self._set(v, "gradient", self._algorithm.gradient(self._rows(v), torch.from_numpy(g[None]), number))
+        self._write_variables(
+            v, "gradient", self._algorithm.gradient(self._variables_by_name(v), torch.from_numpy(g[None]), number)
+        )
         return v
 
     def message(self, v: Reals, row: int) -> Reals:
-        """Return the algorithm's message. Raise RunError if its length differs from the counted one."""
-        sent = self._algorithm.message(self._rows(v))
+        """Return the message `[dim]` that the algorithm computes from a node's variables `v [k, dim]`.
+
+        Raise RunError for another length, because costs are counted for `dim` numbers. Only other rules need `row`.
+        """
+        sent = self._algorithm.message(self._variables_by_name(v))
         if tuple(sent.shape) != (1, v.shape[1]):
             who = type(self._algorithm).__name__
             raise RunError(f"{who}.message returned shape {tuple(sent.shape)} for one node. Return (1, {v.shape[1]})")
         return sent[0].numpy().copy()
 
     def gossip(self, v: Reals, own: Reals, other: Reals, edge: int) -> None:
+        """Update a node's variables `v [k, dim]` after it has sent the message `own` and received the message `other`.
+
+        Only other rules need `edge`.
+        """
         # Personal layers are not sent, so the node sees its own in their place.
-        other = np.concatenate([other[: self._travels], own[self._travels :]])
+        other = np.concatenate([other[: self._n_sent_coordinates], own[self._n_sent_coordinates :]])
         sent = torch.from_numpy(own[None])
         received = torch.from_numpy(other[None])
-        self._set(v, "gossip", self._algorithm.gossip(self._rows(v), sent, received))
+        self._write_variables(v, "gossip", self._algorithm.gossip(self._variables_by_name(v), sent, received))
 
-    def _rows(self, v: Reals) -> dict[str, torch.Tensor]:
+    def _variables_by_name(self, v: Reals) -> dict[str, torch.Tensor]:
         return rows_by_name(self._algorithm.variables, v[None])
 
-    def _set(self, v: Reals, function: str, new: dict[str, torch.Tensor]) -> None:
-        """Write the variables that a custom function returned to `v`. They may be views of it, so they are copied."""
-        refuse_missing(self._algorithm, function, new)
+    def _write_variables(self, v: Reals, function_name: str, new: dict[str, torch.Tensor]) -> None:
+        """Store in `v [k, dim]` the variables that a function of the algorithm returned by name, each `[1, dim]`."""
+        refuse_missing(self._algorithm, function_name, new)
+        # The new tensors may be views of `v`, so all are copied before the first one is stored.
         values = [new[name][0].numpy().copy() for name in self._algorithm.variables]
-        for a, value in enumerate(values):
-            v[a] = value
+        for index, value in enumerate(values):
+            v[index] = value
 
 
 def refuse_missing(algorithm: EventAlgorithm, function: str, new: dict[str, torch.Tensor]) -> None:

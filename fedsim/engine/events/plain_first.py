@@ -36,11 +36,15 @@ class PlainFirst:
     """
 
     def __init__(self, plain: Play, compiled: Callable[[], Play], note: Path) -> None:
+        """Start with the slow function `plain`. `compiled()` creates the fast one once the run proves to be long.
+
+        `note` is the path of an empty marker file. A long run creates it, so that later runs compile at once.
+        """
         self._plain = plain
         self._make_compiled = compiled
-        self._note = note
+        self._marker_file = note
         self._compiled: Play | None = None
-        self._seconds = 0.0
+        self._seconds_in_simple_code = 0.0
 
     def __call__(self, batch: Batch) -> int:
         """Run a batch, and return the first event with a value that is not finite, or -1."""
@@ -61,38 +65,42 @@ class PlainFirst:
     def _play_plainly(self, events: Batch) -> int:
         """Run some events with simple code and time them. Return the first one that is not finite, or -1."""
         started = time.perf_counter()
-        # Like a compilation, this does not count as running time, so that first runs can be compared with others.
+        # The time is booked as compilation, not as running time, so that first runs can be compared with others.
         with COMPILATION.counted():
             first_bad = self._plain(events)
         if first_bad < 0:
-            self._add_seconds(time.perf_counter() - started)
+            self._add_seconds(time.perf_counter() - started)  # This sum only decides when to switch to compiled code.
         return first_bad
 
     def _add_seconds(self, seconds: float) -> None:
         """Add the duration of some events, and switch to the compiled player when it is time."""
         # Once the run is no longer short, a note on disk tells later runs to compile from the start.
-        if self._seconds <= SHORT < self._seconds + seconds:
+        if self._seconds_in_simple_code <= SHORT < self._seconds_in_simple_code + seconds:
             # The folder may not be writable.
             with suppress(OSError):
-                self._note.touch()
-        self._seconds += seconds
-        if self._seconds >= PATIENCE:
+                self._marker_file.touch()
+        self._seconds_in_simple_code += seconds
+        if self._seconds_in_simple_code >= PATIENCE:
             self._compiled = self._make_compiled()
 
 
 def plain_first(kernel: Any, plain: Callable[[], Play], compiled: Callable[[], Play]) -> Play:
-    """Return the compiled player, or a `PlainFirst` if numba's cache does not contain the kernel.
+    """Return a function that runs batches of events, and avoid compiling its kernel if the run may be short.
+
+    The result is the compiled function if the kernel is already compiled or cached, if numba has no cache, or if an
+    earlier run has asked for compilation. Otherwise it starts with simple code and switches later.
 
     Args:
-        kernel: the compiled function of the player.
-        plain: creates the simple player.
-        compiled: creates the compiled player.
+        kernel: the numba function behind the compiled version.
+        plain: creates the slow function, which needs no compilation.
+        compiled: creates the fast function.
     """
     if kernel.stats.cache_path is None:  # There is no cache that a later run could use.
         return compiled()
     code = kernel.py_func.__code__
     note = Path(kernel.stats.cache_path) / f"{code.co_name}-{code.co_firstlineno}.wanted"
-    # An earlier run that was not short has left this note. It is valid until the kernel's source file changes.
+    # A run that spends a long time in simple code creates this empty file, to ask later runs to compile at once.
+    # The request is valid until the kernel's source file changes.
     is_wanted = note.exists() and note.stat().st_mtime >= Path(code.co_filename).stat().st_mtime
     if kernel.signatures or is_wanted or is_saved(kernel):
         return compiled()

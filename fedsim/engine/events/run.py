@@ -87,8 +87,12 @@ class Events(Runner):
         stop: Mapping[str, float] | None = None,
         node_rates: Reals | None = None,
     ) -> None:
+        """Prepare a run. Per unit of time, edges exchange at `rates`, and nodes compute gradients at `node_rates`.
+
+        With `output="flowed"`, models are evolved to the current time. With `"lazy"`, they stay as at their last event.
+        """
         self._node_rates = node_rates
-        self._travels = problem.dim - problem.local_dim
+        self._n_sent_coordinates = problem.dim - problem.local_dim  # all but the personal layers
         self.counts = Counts()
         self.spent: str | None = None
         self._budget = Budget(stop or {}, layout)
@@ -99,9 +103,10 @@ class Events(Runner):
         self._seed = seed
         self._sampling = sampling
         self._output = output
-        self._ends = setting.edges
+        self._ends = setting.edges  # the two nodes of each edge
         self._rates = np.asarray(rates, dtype=np.float64)
         self._traffic = np.zeros(len(self._ends))
+        # A `DynamicsAlgorithm` is a table of coefficients. An `EventAlgorithm` consists of functions, and has None.
         self._table = _checked_table(algorithm, setting, n_edges=len(rates))
         self._is_dual = self._table is not None and self._table.dual
         self._node_clocks = self._table is None or self._table.node_clocks
@@ -112,13 +117,17 @@ class Events(Runner):
         self._choose(player)
 
     def _choose(self, wanted: PlayerName) -> None:
-        """Prepare the gradients and choose the player. This does not depend on the machine or the number of ranks."""
+        """Prepare the gradients, and choose the player: the implementation that runs the events.
+
+        `auto` takes the fastest one that supports the algorithm and the problem. Nothing is timed, so the choice is the
+        same on every machine and for any number of ranks.
+        """
         sampling.check(self._sampling, self._problem)
         nodes = self._layout.nodes
         can_compile = not self._is_dual and self._problem.dtype == torch.float64
         self._compiled = self._problem.compiled(nodes) if can_compile else None
         self._gradients = RowGradients(self._problem, nodes, self._sampling, self._seed, self.counts, self._compiled)
-        self._may_switch = wanted == "auto"
+        self._may_start_uncompiled = wanted == "auto"
         self.player: PlayerName = self._fastest_player() if wanted == "auto" else wanted
         self._refuse_unsuitable_player()
 
@@ -163,13 +172,14 @@ class Events(Runner):
         self._now = 0.0
         self._events = 0
         v = self._start_values()
+        # A node's depth is its longest chain of exchanges. So far there are only those of the initial mean, if any.
         depth = np.full(rows, self.counts.exchanges, np.int64)
-        self.state = kernel.State(v, np.zeros(rows), np.zeros(rows, np.int64), depth)
+        self.state = kernel.State(v=v, last=np.zeros(rows), gradients=np.zeros(rows, np.int64), depth=depth)
         # One starting point is enough from now on.
         self._x0 = self._x0[:1].clone()
         self._player = self._make_player()
         self._budget.refuse_start(self.counts)
-        self.spent = self._budget.reached(self.counts)
+        self.spent = self._budget.reached(self.counts)  # the name of a budget that the start has used up, or None
 
     def clocks(self) -> Clocks:
         """Return the clocks of this rank's nodes and edges, at time 0."""
@@ -193,31 +203,47 @@ class Events(Runner):
         return _start_of_functions(self._algorithm, separate(x0), {name: by_name[name] for name in needed})
 
     def _start_takes(self) -> list[str]:
-        """Return the gradients that the start needs. Only these are computed and counted."""
+        """Return the names of what the initial state needs besides x0: "gradient", "mean_gradient", both or neither.
+
+        Only these are computed and counted.
+        """
         if self._table is not None:
-            # The first column has the weights of x0.
+            # `start [k, 3]` has each variable's weights for x0, for its gradient, and for the mean gradient.
             weights = self._table.start[:, 1:].T
             return [name for name, column in zip(GRADIENTS, weights, strict=True) if column.any()]
         assert isinstance(self._algorithm, EventAlgorithm)
         return gradients_taken(self._algorithm)
 
     def _mean(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Return the mean over all nodes `[1, dim]`. It counts as a sum: every node sends one row and receives one."""
+        """Return the mean of the gradients of all nodes, `[1, dim]`, and count one row sent and received by each node.
+
+        If models have personal layers, the result is `[rows, dim]`: each row has its own gradient in those last
+        columns.
+        """
         rows = self._layout.rows
         self.counts.charge_sum(rows, rows, gradient.nbytes, gradient.nbytes)
         self.counts.exchanges += 2
         mean = (total(gradient, self._layout) / self._layout.n)[None]
-        if self._travels == self._problem.dim:
+        if self._n_sent_coordinates == self._problem.dim:
             return mean
         # Personal layers keep their own gradient.
-        return torch.cat([mean[:, : self._travels].expand(rows, -1), gradient[:, self._travels :]], dim=1)
+        return torch.cat(
+            [mean[:, : self._n_sent_coordinates].expand(rows, -1), gradient[:, self._n_sent_coordinates :]], dim=1
+        )
 
     def _make_player(self) -> Callable[[Batch], int]:
-        """Return a function that runs a batch and returns the first event with a non-finite value (-1: none)."""
+        """Return a function that runs a batch and returns the first event with a non-finite value (-1: none).
+
+        There are three implementations: `kernel` is fully compiled, `waves` computes gradients in batches, and `plain`
+        is simple Python.
+        """
         if self._layout.size > 1:
             return self._cross_rank_player()
-        if self.player == "kernel" and self._may_switch:
-            return plain_first(kernel.compiled(kernel.play), self._plain, self._kernel)
+        if self.player == "kernel" and self._may_start_uncompiled:
+            # A short run may finish in simple Python before the event loop `kernel.play` would be compiled.
+            make_simple_player = self._plain
+            make_compiled_player = self._kernel
+            return plain_first(kernel.compiled(kernel.play), make_simple_player, make_compiled_player)
         if self.player == "kernel":
             return self._kernel()
         if self.player == "waves":
@@ -226,31 +252,49 @@ class Events(Runner):
 
     def _cross_rank_player(self) -> Callable[[Batch], int]:
         """Return a player that runs this rank's events and exchanges messages with the other ranks."""
-        executor = self._waves() if self.player in ("kernel", "waves") else plain.PlainHand(*self._rules())
+        executor = self._waves() if self.player in ("kernel", "waves") else plain.PlainHand(*self._plain_arguments())
         return CrossRankExchanges(executor, self._layout, self._ends, self._problem.dim, self.state.v.dtype).play
 
     def _plain(self) -> Callable[[Batch], int]:
-        return partial(plain.play, *self._rules())
+        return partial(plain.play, *self._plain_arguments())
 
-    def _rules(self) -> tuple[plain.Rules, RowGradients, kernel.State]:
+    def _plain_arguments(self) -> tuple[plain.Rules, RowGradients, kernel.State]:
+        """Return what the simple Python event loop needs: the update rules, the source of gradients, and the state.
+
+        The rules come from the algorithm's table of coefficients. An algorithm without a table defines them as
+        functions.
+        """
         if self._table is None:
             assert isinstance(self._algorithm, EventAlgorithm)
-            return plain.FunctionRules(self._algorithm, self._travels), self._gradients, self.state
-        rules = plain.TableRules(self._table, self._flow, self._gradients, self._travels)
+            return plain.FunctionRules(self._algorithm, self._n_sent_coordinates), self._gradients, self.state
+        rules = plain.TableRules(self._table, self._flow, self._gradients, self._n_sent_coordinates)
         return rules, self._gradients, self.state
 
     def _arrays(self) -> kernel.Nodes:
-        """Return the state and the table for compiled code, with new working memory."""
+        """Bundle what compiled code needs: the nodes' state as flat arrays, the coefficients, and new working memory.
+
+        The coefficients include `self._flow`, which evolves a node's variables between its events.
+        """
         assert self._table is not None
-        table = kernel.table(self._table, self._flow, self._travels)
+        table = kernel.table(self._table, self._flow, self._n_sent_coordinates)
         flat = self.state.v.reshape(-1)
         return kernel.Nodes(self.state._replace(v=flat), table, kernel.scratch(self.state.v))
 
     def _waves(self) -> Waves:
-        """Return a player that runs events in waves. For `kernel`, it calls compiled gradients without waiting."""
-        compiled = self._compiled_gradient() if self.player == "kernel" else None
+        """Return an executor that runs events in passes, each with all events whose nodes are not waiting.
+
+        Nodes wait for messages of other ranks, and for gradients that torch computes in batches. If the run uses the
+        compiled `kernel`, gradients are computed on the spot instead.
+        """
+        compiled_gradient = self._compiled_gradient() if self.player == "kernel" else None
+        has_other_ranks = self._layout.size > 1
         return Waves(
-            self._arrays(), self._is_dual, self._gradients, self.counts, inline=compiled, crosses=self._layout.size > 1
+            self._arrays(),
+            self._is_dual,
+            self._gradients,
+            self.counts,
+            inline=compiled_gradient,
+            crosses=has_other_ranks,
         )
 
     def _compiled_gradient(self) -> Compiled:
@@ -259,15 +303,19 @@ class Events(Runner):
         return Compiled(self._compiled.gradient, data)
 
     def _kernel(self) -> Callable[[Batch], int]:
-        arrays = self._arrays()
+        """Return a function that runs a batch of events in compiled code, and counts their gradients and samples."""
+        state, table, scratch = self._arrays()
         gradient, data = self._compiled_gradient()
 
         def play(batch: Batch) -> int:
-            bad, samples = kernel.with_gradient(kernel.play, gradient, *arrays, data, batch)
-            played = batch.b if bad < 0 else batch.b[: bad + 1]
-            self.counts.gradients += int(np.count_nonzero(played == NO_PEER))
+            """Run events up to the first one with a non-finite value. Return its index, or -1 if there is none."""
+            # This calls the compiled version of `kernel.play(gradient, ...)`.
+            first_bad, samples = kernel.with_gradient(kernel.play, gradient, state, table, scratch, data, batch)
+            peers_of_played_events = batch.b if first_bad < 0 else batch.b[: first_bad + 1]
+            # An event without a peer is a gradient.
+            self.counts.gradients += int(np.count_nonzero(peers_of_played_events == NO_PEER))
             self.counts.samples += samples
-            return bad
+            return first_bad
 
         return play
 
@@ -286,37 +334,46 @@ class Events(Runner):
             self._now = end
 
     def _within_budget(self, batch: Batch, end: float) -> tuple[Batch, float]:
-        """Return the events that the budget allows, and the time at which they end."""
-        counted = batch.counted_here()
+        """Return the events that the budget allows, and the time at which they end.
+
+        If the budget ends within this batch, its name is stored in `self.spent`, which stops the run.
+        """
+        counted = batch.counted_here()  # An exchange between two ranks is paid for by only one of them.
         # Exact costs are only computed if their upper bound comes near the budget.
-        if not self._budget.near(self.counts, self._most_total_costs(counted)):
+        if not self._budget.near(self.counts, self._upper_bound_of_costs(counted)):
             return batch, end
         costs = self._costs(counted, samples_of=self._exact_samples)
         limit = self._budget.last_allowed(self.counts, counted.time, costs)
         if limit is None:
             return batch, end
-        last_time, self.spent = limit
+        last_time, name_of_budget = limit
+        self.spent = name_of_budget
         n_allowed = int(np.searchsorted(batch.time, last_time, side="right"))
         return batch.part(0, n_allowed), max(last_time, self._now)
 
-    def _most_total_costs(self, events: Batch) -> dict[str, int]:
+    def _upper_bound_of_costs(self, events: Batch) -> dict[str, int]:
         """Return an upper bound of the total costs of these events, by name of the count."""
         costs = self._costs(events, samples_of=self._gradients.most_samples)
         return {name: int(amounts.sum()) for name, amounts in costs.items()}
 
     def _costs(self, events: Batch, samples_of: Callable[[Ints], Ints]) -> dict[str, Any]:
-        """Return the costs of each event, by name of the count. `samples_of(rows)` gives the records of gradients."""
-        is_gradient = events.b == NO_PEER
+        """Return an array of the cost of each event, for each kind of cost.
+
+        `samples_of(rows)` returns how many data records each gradient uses, given the rows of their nodes.
+        """
+        rows, peers = events.a, events.b
+        is_gradient = peers == NO_PEER
         is_exchange = ~is_gradient
-        message_bytes = self._travels * self.state.v.itemsize
+        message_bytes = self._n_sent_coordinates * self.state.v.itemsize
+        dual_gradients_per_exchange = 2 if self._is_dual else 0
         costs = {name: np.zeros(len(events.time), np.int64) for name in NAMES}
         costs["gradients"] = is_gradient.astype(np.int64)
-        costs["dual_gradients"] = 2 * self._is_dual * is_exchange
+        costs["dual_gradients"] = dual_gradients_per_exchange * is_exchange
         costs["communications"] = is_exchange.astype(np.int64)
         costs["messages"] = 2 * is_exchange
         costs["bytes"] = 2 * message_bytes * is_exchange
         if "samples" in self._budget.bounds:
-            costs["samples"][is_gradient] = samples_of(events.a[is_gradient])
+            costs["samples"][is_gradient] = samples_of(rows[is_gradient])
         return costs
 
     def _exact_samples(self, rows: Ints) -> Ints:
@@ -355,12 +412,15 @@ class Events(Runner):
         self._clocks.until(self._now)
 
     def _batch(self, kind: Ints, a: Ints, b: Ints, time: Reals) -> Batch:
-        """Return the events of a trace that involve a node of this rank, with row numbers and edge numbers."""
+        """Return the events of a trace that involve a node of this rank, with row numbers and edge numbers.
+
+        An event of `kind` 0 is a gradient of node `a`. One of `kind` 1 is an exchange between the nodes `a` and `b`.
+        """
         is_exchange = kind == 1
         edge = self._edges_of_trace(is_exchange, a, b)
         first_row = self._row[a]
         second_row = np.where(is_exchange, self._row[b], NO_PEER)
-        is_here = (first_row >= 0) | (second_row >= 0)
+        is_here = (first_row >= 0) | (second_row >= 0)  # Nodes on other ranks have negative rows, as does `NO_PEER`.
         return Batch(time[is_here], first_row[is_here], second_row[is_here], edge[is_here])
 
     def _edges_of_trace(self, is_exchange: NDArray[np.bool_], a: Ints, b: Ints) -> Ints:
@@ -376,35 +436,45 @@ class Events(Runner):
 
     def _play(self, batch: Batch) -> None:
         """Run the events of a batch, and count those up to the first one that diverges."""
-        bad = self._player(batch)
-        played = slice(None) if bad < 0 else slice(bad + 1)
-        # An exchange is counted on the rank of its first end.
+        first_bad = self._player(batch)  # the index of the first event with a non-finite value, or -1
+        played = slice(None) if first_bad < 0 else slice(first_bad + 1)
+        # Of the two nodes `a` and `b` of an exchange, the rank of `a` counts it. On other ranks, `a` is negative.
         is_counted = batch.a[played] >= 0
         is_exchange = batch.b[played] != NO_PEER
         self._count_exchanges(batch.edge[played][is_counted & is_exchange])
-        self._refuse_divergence(batch, bad)
+        self._refuse_divergence(batch, first_bad)
         self._events += int(np.count_nonzero(is_counted))
 
     def _count_exchanges(self, edges: Ints) -> None:
-        """Count one exchange for each entry of `edges`."""
+        """Add the costs of one pairwise exchange, with a message in each direction, for each entry of `edges`."""
         counts = self.counts
-        size = self._travels * self.state.v.itemsize
-        np.add.at(self._traffic, edges, 2.0 * size)
+        message_bytes = self._n_sent_coordinates * self.state.v.itemsize
+        np.add.at(self._traffic, edges, 2.0 * message_bytes)
         counts.communications += len(edges)
         counts.messages += 2 * len(edges)
-        counts.bytes += 2 * len(edges) * size
+        counts.bytes += 2 * len(edges) * message_bytes
+        # `communications` counts all pairs. `exchanges` is the longest chain of them that had to run in succession.
         counts.exchanges = int(self.state.depth.max())
 
-    def _refuse_divergence(self, batch: Batch, bad: int) -> None:
-        """Raise, on every rank, if a value of any rank is not finite."""
+    def _refuse_divergence(self, batch: Batch, first_bad: int) -> None:
+        """Raise Diverged, on every rank, if an event of any rank has produced a value that is not finite.
+
+        `first_bad` is the index of this rank's first such event in the batch, or -1 if there is none.
+        """
         time = math.inf
         node = -1
-        if bad >= 0:
-            time = float(batch.time[bad])
-            node = int(self._layout.nodes[max(batch.a[bad], batch.b[bad])])
-        number = self._events + bad
+        if first_bad >= 0:
+            time = float(batch.time[first_bad])
+            local_row = max(batch.a[first_bad], batch.b[first_bad])  # An end that is absent or remote is negative.
+            node = int(self._layout.nodes[local_row])
+        number = self._events + first_bad
+
+        def n_local_events_before(moment: float) -> int:
+            return self._events + _earlier(batch, moment)
+
         if self._layout.size > 1:
-            time, node, number = everywhere(time, node, lambda t: self._events + _earlier(batch, t), self._layout)
+            # All ranks agree on the earliest of their events.
+            time, node, number = everywhere(time, node, n_local_events_before, self._layout)
         if time < math.inf:
             raise Diverged(
                 f"event {number} at time {time:g}, node {self._layout.topology.label(node)!r}: a value is not finite"
@@ -414,23 +484,32 @@ class Events(Runner):
         return self._traffic
 
     def outputs(self) -> torch.Tensor:
-        """Return every node's model `[rows, dim]` in position order, without counting or changing anything."""
-        x = self._answers()
+        """Return the models of this rank's nodes, `[rows, dim + buffers]`, without counting or changing anything.
+
+        A row has the parameters, followed by any buffers such as running statistics. Rows are in the order of the
+        state.
+        """
+        x = self._model_parameters()
         if not self._problem.buffers:
             return x
         return torch.cat([x, self._gradients.buffers], dim=1)
 
-    def _answers(self) -> torch.Tensor:
-        """Return the parameters of every node's model: now (`flowed`), or as its last event left them (`lazy`)."""
+    def _model_parameters(self) -> torch.Tensor:
+        """Return the parameters of every node's model, `[rows, dim]`.
+
+        Variables keep evolving ("flow") between events. The output `flowed` includes this change up to the present, and
+        the output `lazy` takes each node as its last event left it.
+        """
         is_flowed = self._output == "flowed"
-        if self._table is None:
-            return self._function_outputs(self._now if is_flowed else None)
+        if self._table is None:  # The algorithm is defined by functions, not by a table of coefficients.
+            return self._models_of_event_algorithm(self._now if is_flowed else None)
         if is_flowed:
             state, now = self.state, self._now
         else:
-            # With every last event and the present at time 0, nothing flows.
+            # `kernel.outputs` evolves each node by `now - last`. Setting both to 0 leaves the variables unchanged.
             state, now = self.state._replace(last=np.zeros_like(self.state.last)), 0.0
         x = torch.from_numpy(kernel.outputs(state, self._flow, self._table.output, now)).to(self._x0.dtype)
+        # A dual method works with dual variables, which the dual gradient converts to models.
         return self._problem.dual_gradient(x, self._layout.nodes) if self._table.dual else x
 
     def state_metrics(self) -> dict[str, float]:
@@ -441,39 +520,51 @@ class Events(Runner):
         """Return the name of the player."""
         return {"player": self.player}
 
-    def _function_outputs(self, now: float | None) -> torch.Tensor:
-        """Return the models of an `EventAlgorithm`, each with the step sizes that its node has reached."""
+    def _models_of_event_algorithm(self, now: float | None) -> torch.Tensor:
+        """Return the models of an `EventAlgorithm`, evolved to the time `now`, or as at their last event if it is None.
+
+        Parameters such as step sizes may follow a schedule in a node's number of gradients. So nodes are grouped by
+        that number, and each group uses its own values.
+        """
         algorithm = self._algorithm
         assert isinstance(algorithm, EventAlgorithm)
-        # If no parameter changes with the step, all nodes form a single group.
-        steps = self.state.gradients if algorithm._changing else np.zeros_like(self.state.gradients)
+        # `_changing` says whether any parameter has a schedule. Without one, all nodes form a single group.
+        gradient_counts = self.state.gradients if algorithm._changing else np.zeros_like(self.state.gradients)
         models = []
-        for step in np.unique(steps).tolist():
-            chosen = steps == step
-            current = algorithm.in_round(step)
-            rows = plain.rows_by_name(algorithm.variables, self.state.v[chosen])
+        for count in np.unique(gradient_counts).tolist():
+            is_in_group = gradient_counts == count
+            algorithm_at_count = algorithm.in_round(count)
+            rows = plain.rows_by_name(algorithm.variables, self.state.v[is_in_group])
             if now is not None:
-                rows = current.flow(rows, torch.from_numpy(now - self.state.last[chosen])[:, None])
-            models.append(current.local_model(rows))
-        # The models are grouped by their step. The inverse permutation restores the order of the rows.
-        row_of_model = np.argsort(steps, kind="stable")
+                rows = algorithm_at_count.flow(rows, torch.from_numpy(now - self.state.last[is_in_group])[:, None])
+            models.append(algorithm_at_count.local_model(rows))
+        # The models are in the order of their groups. The inverse permutation restores the order of the rows.
+        row_of_model = np.argsort(gradient_counts, kind="stable")
         return torch.cat(models)[torch.from_numpy(np.argsort(row_of_model))]
 
     def save(self) -> dict[str, np.ndarray]:
         """Return state, clocks and counts of all ranks, to resume the run. All ranks call this."""
-        return {**self._saved_state(), **self._all_edges(self._clocks.save())}
+        return {**self._saved_state(), **self._gather_edge_clocks(self._clocks.save())}
 
     def _saved_state(self) -> dict[str, np.ndarray]:
+        """Return the arrays for a checkpoint, except for the clocks. All ranks must call this together.
+
+        They are the models' buffers (such as running statistics), the algorithm's state, the time, and the totals of
+        all ranks.
+        """
         counts = reduce_counts({"events": self._events, **self.counts.as_dict()}, self._layout)
         return {
-            **self._buffers(),
+            **self._model_buffers(),
             **{name: np.array(array) for name, array in self.state._asdict().items()},
             "now": np.array(self._now),
-            "numbers": np.array([*counts.values()], dtype=np.int64),
+            "numbers": np.array([*counts.values()], dtype=np.int64),  # the events, then the costs in `COUNTS` order
         }
 
-    def _all_edges(self, saved: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-        """Return the clocks with the edges of all ranks. Every rank sends those of `_own_edges`."""
+    def _gather_edge_clocks(self, saved: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+        """Fill in the clocks of other ranks' edges in this rank's `saved` clocks, in place, and return `saved`.
+
+        Every rank contributes the edges whose first node it holds.
+        """
         edges = self._own_edges()
         gather = self._layout.transport.gather
         places = np.concatenate(gather(edges))
@@ -511,9 +602,9 @@ class Events(Runner):
             described = self._table
         variables = () if described is None else described.variables
         named = {name: self.state.v[:, a] for a, name in enumerate(variables)}
-        return {**named, **self._buffers(), "last event": self.state.last, "gradients": self.state.gradients}
+        return {**named, **self._model_buffers(), "last event": self.state.last, "gradients": self.state.gradients}
 
-    def _buffers(self) -> dict[str, np.ndarray]:
+    def _model_buffers(self) -> dict[str, np.ndarray]:
         if not self._problem.buffers:
             return {}
         return {BUFFERS: self._gradients.buffers.numpy().copy()}

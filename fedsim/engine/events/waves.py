@@ -90,6 +90,14 @@ class Waves:
     def __init__(
         self, nodes: Nodes, dual: bool, gradients: RowGradients, counts: Counts, inline: Compiled | None, crosses: bool
     ) -> None:
+        """Allocate the arrays in which a pass records what its nodes wait for.
+
+        Args:
+            nodes: the state, the algorithm's coefficients, and working memory (`room`), whose `x` holds one model.
+            dual: whether nodes exchange dual gradients.
+            inline: a compiled gradient to call on the spot, or None to collect points for batches of `gradients`.
+            crosses: whether some events have a node on another rank.
+        """
         state = nodes.state
         rows = len(nodes.state.last)
         dim = len(nodes.room.x)
@@ -99,15 +107,16 @@ class Waves:
         self._state = state
         self._counts = counts
         self._inline = inline
-        self._begun = np.zeros(0, np.int64)
+        # These are the exchanges with other ranks that the last step started: the used part of `self._wave.begun`.
+        self._started_events = np.zeros(0, np.int64)
         self._wave = Wave(
             event=np.zeros(rows, np.int64),
             row=np.zeros(rows, np.int64),
-            point=np.zeros((0 if inline else rows, dim), state.v.dtype),
+            point=np.zeros((0 if inline else rows, dim), state.v.dtype),  # only needed for batches of gradients
             busy=np.zeros(rows, bool),
             begun=np.zeros(rows, np.int64),
             away=np.zeros(rows, bool),
-            message=np.zeros(rows * dim if crosses else 0, state.v.dtype),
+            message=np.zeros(rows * dim if crosses else 0, state.v.dtype),  # only needed for other ranks
         )
 
     def play(self, batch: Batch) -> int:
@@ -123,40 +132,47 @@ class Waves:
         return first_bad if first_bad < len(batch.time) else -1
 
     def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
-        """Run all events in `left` that need not wait. Return the remaining ones, and the first bad event.
+        """Make one pass through the remaining events `left`, and run those whose nodes are not waiting.
 
-        If no event is bad, the second value is the number of events.
+        Return the events that are postponed, and the first event with a value that is not finite. If there is none, the
+        second result is the number of events in the batch.
         """
         # The pass moves the events that must wait to the front of this copy.
         left = left.copy()
-        if self._inline:
+        if self._inline:  # There is a compiled gradient, which the pass calls on the spot.
             gradient, data = self._inline
             outcome = with_gradient(_pass, gradient, self._nodes, data, batch, left, self._wave, self._dual)
         else:
-            # Without a compiled gradient and its data, gradients are collected in the wave for torch.
+            # None replaces the compiled gradient and its data. The pass then only collects the points for torch.
             outcome = _pass_that_waits(None, self._nodes, None, batch, left, self._wave, self._dual)
-        n_waiting, n_awaited, n_begun, n_gradients, n_samples, first_bad = outcome
+        n_postponed, n_gradients_to_compute, n_remote_exchanges, n_gradients, n_samples, first_bad = outcome
         self._counts.gradients += n_gradients
         self._counts.samples += n_samples
-        self._begun = self._wave.begun[:n_begun].copy()
-        if n_awaited:
-            first_bad = min(first_bad, self._complete_awaited_events(batch, n_awaited))
-        return left[:n_waiting], first_bad
+        self._started_events = self._wave.begun[:n_remote_exchanges].copy()
+        if n_gradients_to_compute:
+            first_bad = min(first_bad, self._complete_awaited_events(batch, n_gradients_to_compute))
+        return left[:n_postponed], first_bad
 
     def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
-        rows = np.maximum(batch.a[self._begun], batch.b[self._begun])
+        rows = np.maximum(batch.a[self._started_events], batch.b[self._started_events])
         messages = self._wave.message.reshape(-1, len(self._nodes.room.x))
-        return self._begun, messages[rows], self._state.depth[rows]
+        return self._started_events, messages[rows], self._state.depth[rows]
 
     def meet(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
-        return _meet(self._nodes, batch, events, self._wave, inbox.message.reshape(-1), inbox.depth, slots)
+        return _complete_remote_exchanges(
+            self._nodes, batch, events, self._wave, inbox.message.reshape(-1), inbox.depth, slots
+        )
 
     def _complete_awaited_events(self, batch: Batch, n_awaited: int) -> int:
-        """Compute the awaited gradients, and complete their events. Return the first one that is not finite."""
+        """Compute the gradients that the last pass has asked for, and complete their events.
+
+        Return the first event with a value that is not finite, or else the number of events in the batch.
+        """
         gradients = self._awaited_gradients(batch, n_awaited)
-        n_begun, first_bad = _finish(self._nodes, batch, self._wave, n_awaited, gradients)
+        n_begun, first_bad = _apply_awaited_gradients(self._nodes, batch, self._wave, n_awaited, gradients)
         if n_begun:
-            self._begun = self._wave.begun[:n_begun].copy()
+            # Dual gradients may be messages to other ranks. Keep those events from the work array, for `sent`.
+            self._started_events = self._wave.begun[:n_begun].copy()
         return first_bad
 
     def _awaited_gradients(self, batch: Batch, n_awaited: int) -> NDArray:
@@ -175,10 +191,21 @@ class Waves:
 
 
 def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover - compiled
-    """Run all events that need not wait. Without `data`, events also wait for gradients.
+    """Go once through the remaining events `left`, and run those whose nodes are not waiting.
 
-    Returns the numbers of remaining events, awaited gradients, started exchanges, computed gradients and their records,
-    and the first bad event.
+    An event has the rows i and j. A gradient has j = `NO_PEER`, and a node on another rank is `REMOTE`. Both are
+    negative.
+
+    Args:
+        gradient, data: the compiled gradient and its data, or None to collect points in `wave` for torch.
+        nodes: the state, the algorithm's coefficients, and working memory.
+        left: indices of events. Postponed events are moved to its front.
+        wave: records what nodes wait for. Its `away` marks the rows that await a reply from another rank.
+        dual: whether messages are dual gradients, which torch computes.
+
+    Returns:
+        The numbers of postponed events, of collected points, of started exchanges with other ranks, of computed
+        gradients and of their records. Last, the first event with a non-finite value, or else the number of events.
     """
     state, table, room = nodes
     n_waiting = 0
@@ -187,7 +214,7 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
     gradients = 0
     samples = 0
     first_bad = len(batch.time)
-    # With a compiled gradient there is no reference counting, which assignments of whole arrays need.
+    # This is a loop, because `busy[:] = away` needs numba's runtime, which is off in the version with a gradient.
     for row in range(len(wave.busy)):
         wave.busy[row] = wave.away[row]
     for place in range(len(left)):
@@ -202,16 +229,19 @@ def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover -
             left[n_waiting] = event
             n_waiting += 1
         elif j == NO_PEER and data is not None:
+            # This is a gradient that compiled code computes on the spot.
             is_finite, cost = gradient_event(gradient, state, table, data, room, i, t)
             gradients = gradients + 1
             samples = samples + cost
             waits = False
         elif (i == REMOTE or j == REMOTE) and not dual:
+            # This is an exchange with another rank. max(i, j) is the row on this rank.
             start_remote_exchange(state, table, room, max(i, j), t, wave.message, max(i, j) * len(room.x))
             wave.away[max(i, j)] = True
             wave.begun[n_begun] = event
             n_begun += 1
         elif j != NO_PEER and not dual:
+            # This is an exchange between two nodes of this rank.
             is_finite = gossip(state, table, room, i, j, batch.edge[event], t)
             waits = False
         else:
@@ -237,8 +267,12 @@ _pass_that_waits = njit(cache=True, error_model="numpy")(_pass)
 
 
 @njit(cache=True, error_model="numpy")
-def _finish(nodes, batch, wave, awaited, answers):  # pragma: no cover - compiled
-    """Use the awaited gradients. Return the number of exchanges that start with them, and the first bad event."""
+def _apply_awaited_gradients(nodes, batch, wave, awaited, answers):  # pragma: no cover - compiled
+    """Complete the events that waited for the first `awaited` gradients of the wave, which are the rows of `answers`.
+
+    `nodes` has the state, the algorithm's coefficients, and working memory. Return the number of exchanges with other
+    ranks that start here, and the first event with a non-finite value (or else the number of events).
+    """
     state, table, room = nodes
     n_begun = 0
     first_bad = len(batch.time)
@@ -252,12 +286,14 @@ def _finish(nodes, batch, wave, awaited, answers):  # pragma: no cover - compile
             room.g[:] = answers[place]
             is_finite = apply(state, table, room, row)
         elif batch.a[event] == REMOTE or batch.b[event] == REMOTE:
+            # The dual gradient is a message to another rank. The row is `away` until the reply arrives.
             wave.message[row * dim : (row + 1) * dim] = answers[place]
             wave.away[row] = True
             wave.begun[n_begun] = event
             n_begun += 1
         else:
             # Both nodes are on this rank, and their dual gradients follow each other.
+            # `finish_dual_exchange` expects them in the two buffers `room.g` and `room.x`.
             room.g[:] = answers[place]
             room.x[:] = answers[place + 1]
             is_finite = finish_dual_exchange(state, table, room, row, wave.row[place + 1], batch.edge[event])
@@ -269,8 +305,17 @@ def _finish(nodes, batch, wave, awaited, answers):  # pragma: no cover - compile
 
 
 @njit(cache=True, error_model="numpy")
-def _meet(nodes, batch, events, wave, inbox, depths, slots):  # pragma: no cover - compiled
-    """Complete exchanges with other ranks. Both nodes use the difference between the first and the second message."""
+def _complete_remote_exchanges(nodes, batch, events, wave, inbox, depths, slots):  # pragma: no cover - compiled
+    """Update this rank's nodes in exchanges with other ranks, whose replies have arrived.
+
+    Return the first event with a value that is not finite, or else the number of events in the batch.
+
+    Args:
+        nodes: the state, the algorithm's coefficients, and working memory.
+        inbox: the received messages as a flat array, with `dim` numbers in each slot.
+        depths: for each slot, the length of the sender's longest chain of exchanges.
+        slots: for each of the `events`, the slot of its reply.
+    """
     state, table, room = nodes
     first_bad = len(batch.time)
     dim = len(room.x)
@@ -280,11 +325,12 @@ def _meet(nodes, batch, events, wave, inbox, depths, slots):  # pragma: no cover
         is_first = batch.a[event] >= 0
         row = batch.a[event] if is_first else batch.b[event]
         wave.away[row] = False
+        # Both nodes use the first node's message minus the second one's, with opposite signs.
         sign = 1.0 if is_first else -1.0
         edge = batch.edge[event]
-        at = slot * dim
+        reply_at = slot * dim
         if not finish_remote_exchange(
-            state, table, room, row, edge, sign, wave.message, row * dim, inbox, at, depths[slot]
+            state, table, room, row, edge, sign, wave.message, row * dim, inbox, reply_at, depths[slot]
         ):
             first_bad = min(first_bad, event)
     return first_bad

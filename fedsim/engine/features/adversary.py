@@ -95,31 +95,36 @@ class Adversary(Feature):
         self._attack = attack
         self._function: Callable[..., torch.Tensor] | None = None
         assert attack.kind is not None
-        if callable(attack.kind) or ":" in attack.kind:
+        if callable(attack.kind) or ":" in attack.kind:  # a custom function, or its name as `file.py:function`
             self._function = registry.find("adversary", attack.kind, base)
         # The first three parameters of a custom attack may have any names.
         self._attack_keywords = [] if self._function is None else list(signature(self._function).parameters)[3:]
         self._round = -1
-        self._n_attacked = 0  # that were attacked in this round
+        self._request_number = 0  # counts the attacked requests of this round
         self._n_already_forged = 0  # number of following requests whose values have been attacked already
-        # What the attack needs of the last honest messages, by the place of their request in a round and their length.
+        # If no honest node sends, the attack uses earlier honest messages, or their statistics.
+        # They are kept by the number of their request in a round and by their length.
         self._honest_of_earlier_rounds: dict[str, torch.Tensor] = {}
         self._honest_of_this_round: dict[str, torch.Tensor] = {}  # the same for the current round
-        self._has_statistics = False
+        # These three only decide which notes the result gets.
+        self._sends_running_statistics = False
         self._custom_method: str | None = None
-        self._forges_uploads = False
+        self._has_forged_whole_models = False
         self._server: torch.Tensor | None = None  # the server's model in a round of a custom method
 
     def join(self, run: Run) -> None:
+        """Attach the adversary to a run: find the Byzantine nodes, and collect facts for the result's notes."""
         self._network = run.network
         self._is_bad = self._attack.bad(run.layout.n)
-        self._has_statistics = run.problem.buffers > run.problem.local_buffers
-        self._custom_method = None if registry.comes_with_fedsim(run.algorithm) else run.algorithm.called
+        n_sent_buffers = run.problem.buffers - run.problem.local_buffers  # such as the statistics of batch norm
+        self._sends_running_statistics = n_sent_buffers > 0
+        is_built_in = registry.comes_with_fedsim(run.algorithm)
+        self._custom_method = None if is_built_in else run.algorithm.called  # the name of a custom algorithm
         self._dim = run.problem.dim - run.problem.local_dim
 
     def begin_round(self, k: int) -> None:
         self._round = k
-        self._n_attacked = self._n_already_forged = 0
+        self._request_number = self._n_already_forged = 0
         self._honest_of_this_round = {}
 
     def begin_blocks(self, oracles: Sequence[Any], cohort: Any) -> None:
@@ -144,9 +149,9 @@ class Adversary(Feature):
 
     def notes(self) -> Sequence[str]:
         notes = []
-        if self._has_statistics:
+        if self._sends_running_statistics:
             notes += ["adversary: the attack forges parameters, but not the running statistics that are sent with them"]
-        if self._forges_uploads and self._custom_method:
+        if self._has_forged_whole_models and self._custom_method:
             notes += [
                 f"adversary: the attack forges the messages of {self._custom_method} as they are sent. If these are"
                 " models, it is far stronger than in fedavg, where it forges their changes. To declare this, write"
@@ -155,18 +160,23 @@ class Adversary(Feature):
         return notes
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
-        """Replace the rows of Byzantine nodes in everything that is sent between nodes or to a server."""
+        """Replace the rows of Byzantine nodes in everything that is sent between nodes or to a server.
+
+        An algorithm can have values forged before it sends them, with an `Attacked` request. That request states how
+        many following ones (`covers`) carry these values. They are passed on unchanged, so that nothing is attacked
+        twice.
+        """
         first = requests[0]
         if not isinstance(first, WithValues):
             return pass_on(requests)
         self._refuse_byzantine_server(first)
-        # `Attacked` has already forged the values of the next `covers` requests.
-        if self._n_already_forged and not isinstance(first, Attacked):
+        is_already_forged = self._n_already_forged and not isinstance(first, Attacked)
+        if is_already_forged:
             self._n_already_forged -= 1
             return pass_on(requests)
         self._n_already_forged = first.covers if isinstance(first, Attacked) else 0
-        self._n_attacked += 1
-        if isinstance(first, Route):
+        self._request_number += 1
+        if isinstance(first, Route):  # A node may send any number of items here, instead of one row.
             return pass_on(self._routed(requests))
         return self._answer_with_forged_rows(requests, pass_on)
 
@@ -178,18 +188,24 @@ class Adversary(Feature):
     def _answer_with_forged_rows(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Answer requests that have one row for each node, with forged rows in place of the Byzantine ones."""
         first = requests[0]
-        # A compressed difference updates the copies that neighbours keep, so the attack replaces these.
+        # With compression, neighbours may keep a copy of the sender's vector, which a packet only updates.
+        # The attack then forges that whole copy. Otherwise it forges the rows that are sent.
         values = [visible(request) for request in requests]
         if isinstance(first, ToServer) and self._look_like_models(values[0]):
-            self._forges_uploads = True
+            self._has_forged_whole_models = True  # The result gets a note that this attack is unusually strong.
         if isinstance(first, Mix | Gather) and "receiver" in self._attack_keywords:
             return self._by_receiver(first, torch.cat(values), pass_on(requests))
         forged = self.replaced(torch.cat(values), self._network.nodes, self._sending(requests))
+        # The forged rows are sent in place of the copies, so the true copies are removed from the requests.
         changes = {} if first.copies is None else {"copies": None}
         return pass_on(_with_values(requests, forged.split([len(v) for v in values]), **changes))
 
     def _sending(self, requests: list[Any]) -> NDArray[np.bool_]:
-        """Return which rows send a message to the server. On a graph, the adversary also knows the others."""
+        """Return a mask of this rank's rows that count as sent messages, and that the adversary therefore knows.
+
+        Sums, means and `Attacked` (a request to forge values before they are sent) leave out rows that are masked or
+        have the weight 0. In all other requests, such as mixing on a graph, the adversary knows every row.
+        """
         first = requests[0]
         nodes = self._network.nodes
         sends = np.ones(len(nodes), bool)
@@ -208,10 +224,14 @@ class Adversary(Feature):
         return node in self._attack.nodes
 
     def at_server(self, updates: torch.Tensor, clients: Nodes, n: int, version: int) -> torch.Tensor:
-        """Return the messages that clients of an asynchronous server send for `updates`, in ascending order."""
+        """Return the `updates` of an asynchronous server's `clients` (sorted by id), with the Byzantine ones forged.
+
+        Such a run has neither rounds nor a network of ranks. So each call acts as one round, numbered by the `version`
+        of the server's model, and sets up a local stand-in for the network. `n` is the number of all clients.
+        """
         # Every process has all these rows, so the attack needs no network.
-        alone: Any = SimpleNamespace(total=tree_sum, everyone=lambda v, nodes: (v.clone(), nodes))
-        self._network = alone
+        local_network: Any = SimpleNamespace(total=tree_sum, everyone=lambda v, nodes: (v.clone(), nodes))
+        self._network = local_network
         self._is_bad = self._attack.bad(n)
         self.begin_round(version)
         forged = self.replaced(updates, clients, np.ones(len(clients), bool))
@@ -219,35 +239,45 @@ class Adversary(Feature):
         return forged
 
     def replaced(self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]) -> torch.Tensor:
-        """Return the rows that these nodes send instead of `v [rows, dim]`. Rows outside `sends` are no messages."""
+        """Return the messages `v [rows, dim]` of these nodes, with those of Byzantine nodes forged.
+
+        The attack only learns from the rows in the mask `sends`. Other rows are returned too, but are never sent.
+        """
         if self._attack.kind == "sign_flip":
             forged = -self._attack.strength * v
         elif self._function is not None:
-            forged = self._rows_of_custom_attack(v, nodes, sends)
+            forged = self._rows_of_custom_attack(v, nodes, sends)  # a row for each node
         else:
-            forged = self._row_of_statistical_attack(v, nodes, sends)
-        if forged is None:
+            forged = self._row_of_statistical_attack(v, nodes, sends)  # one row for all Byzantine nodes
+        if forged is None:  # There is nothing to forge, or no message to base a forgery on.
             return v
         is_bad = torch.from_numpy(self._is_bad[nodes])[:, None].to(v.device)
         return torch.where(is_bad, forged, v)
 
     def _rows_of_custom_attack(self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]) -> torch.Tensor | None:
-        """Return the rows of these nodes after the user's attack, or None if no Byzantine node of any rank sends."""
-        rows, senders = self._network.everyone(v[torch.from_numpy(sends)], nodes[sends])
-        forged = self._by_function(rows, senders, receiver=None)
-        if forged is rows:
+        """Return the messages `v` of this rank's `nodes` after the user's attack. `sends` marks those that are sent.
+
+        Return None if no Byzantine node of any rank sends.
+        """
+        all_messages, all_senders = self._network.everyone(v[torch.from_numpy(sends)], nodes[sends])
+        forged = self._apply_custom_attack(all_messages, all_senders, receiver=None)
+        if not self._is_bad[all_senders].any():
             return None
-        # Absent nodes get any row, because they send nothing.
-        places = senders.searchsorted(nodes).clip(max=len(rows) - 1)
+        # Find each node among the sorted senders. A node that sends nothing may get any row, but needs a valid index.
+        places = all_senders.searchsorted(nodes).clip(max=len(all_messages) - 1)
         return forged[places].to(v.device)
 
     def _row_of_statistical_attack(
         self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]
     ) -> torch.Tensor | None:
-        """Return the row that `ipm` or `alie` has all Byzantine nodes send, or None if there is no message to go by."""
+        """Return the one row that all Byzantine nodes send in the attacks `ipm` and `alie`, or None if nobody sends.
+
+        The row is computed from statistics of the honest messages: the rows of `v` in the mask `sends`, on all ranks.
+        These statistics are remembered for later rounds in which no honest node sends.
+        """
         is_bad = self._is_bad[nodes]
         of_honest_nodes = self._statistics(v, sends & ~is_bad, self._network.total)
-        statistics = self._stored_or_recalled(of_honest_nodes, v)
+        statistics = self._remember_or_recall_honest(of_honest_nodes, v)
         # Without any honest message so far, the Byzantine nodes use the statistics of their own rows.
         # All ranks take the same branch, because statistics are sums over all of them.
         if statistics is None:
@@ -257,7 +287,11 @@ class Adversary(Feature):
     def _statistics(
         self, v: torch.Tensor, counted: NDArray[np.bool_], total: Callable[[torch.Tensor], torch.Tensor]
     ) -> torch.Tensor | None:
-        """Return the mean of some rows, for `alie` followed by their standard deviation, or None without such rows."""
+        """Return the statistics of the rows of `v` in the mask `counted` that the attack needs, or None without rows.
+
+        Inner product manipulation (`ipm`) needs the mean, `[1, dim]`. "A little is enough" (`alie`) needs the mean and
+        the standard deviation, `[2, dim]`. `total` adds up rows, and may include those of other ranks.
+        """
         mask = torch.from_numpy(counted)[:, None].to(v.device)
         count = float(total(mask.double())[0])
         if not count:
@@ -273,32 +307,41 @@ class Adversary(Feature):
         return statistics[0] - self._attack.strength * statistics[1]
 
     def _key_of_request(self, v: torch.Tensor) -> str:
-        return f"{self._n_attacked}.{v.shape[1]}"
+        return f"{self._request_number}.{v.shape[1]}"
 
-    def _stored_or_recalled(self, honest: torch.Tensor | None, v: torch.Tensor) -> torch.Tensor | None:
-        """Store and return `honest`. If it is None, return what an earlier round stored for the same request."""
+    def _remember_or_recall_honest(self, honest: torch.Tensor | None, messages: torch.Tensor) -> torch.Tensor | None:
+        """Return what the attack knows of honest messages: from this round if possible, or else from an earlier one.
+
+        `honest` holds this round's honest messages or their statistics, and is remembered for later rounds. None means
+        that no honest node sends. The length of the `messages` is part of the key that matches requests across rounds.
+        """
+        key = self._key_of_request(messages)
         if honest is None:
-            return self._honest_of_earlier_rounds.get(self._key_of_request(v))
-        self._honest_of_this_round[self._key_of_request(v)] = honest
+            return self._honest_of_earlier_rounds.get(key)
+        self._honest_of_this_round[key] = honest
         return honest
 
-    def _by_function(self, rows: torch.Tensor, senders: Nodes, receiver: int | None) -> torch.Tensor:
+    def _apply_custom_attack(self, rows: torch.Tensor, senders: Nodes, receiver: int | None) -> torch.Tensor:
         """Return the messages of all nodes after a custom attack, or `rows` itself if none of them is Byzantine."""
         # `rows` are the messages of `senders`, who are sorted by node.
         assert self._function is not None
         is_bad = self._is_bad[senders]
         bad = torch.from_numpy(is_bad)
         byzantine = rows[bad]
-        honest = self._stored_or_recalled(None if is_bad.all() else rows[~bad], rows)
+        honest_now = None if is_bad.all() else rows[~bad]
+        # If no honest node sends now, the honest messages of an earlier round are used.
+        honest = self._remember_or_recall_honest(honest_now, rows)
         if not len(byzantine):
             return rows
+        # The user's function may ask for these by name. `last` has the honest messages of an earlier round.
         facts = {
             "round": self._round,
             "receiver": receiver,
             "nodes": senders[~is_bad],
             "last": self._honest_of_earlier_rounds.get(self._key_of_request(rows)),
         }
-        # The function may change its arguments, but the honest rows are needed again.
+        # If no honest node has ever sent, the Byzantine nodes only know their own true messages.
+        # The function gets a copy, because it may change its arguments, and the honest rows are needed again.
         known_rows = (byzantine if honest is None else honest).clone()
         keywords = {name: facts[name] for name in self._attack_keywords if name in facts}
         forged = self._function(known_rows, byzantine, self._attack.strength, **keywords)
@@ -310,17 +353,23 @@ class Adversary(Feature):
     def _remember_honest_messages(self, rows: torch.Tensor, senders: Nodes) -> None:
         """Store the honest ones among the messages of these senders, if there are any."""
         honest = rows[torch.from_numpy(~self._is_bad[senders])]
-        self._stored_or_recalled(honest if len(honest) else None, rows)
+        self._remember_or_recall_honest(honest if len(honest) else None, rows)
 
     def _by_receiver(self, request: Mix | Gather, v: torch.Tensor, answers: list[Any]) -> list[Any]:
-        """Return the honest answers with the messages that the attack forges for each receiver."""
-        rows, senders = self._network.everyone(v)
+        """Correct the `answers` that true messages would give, for an attack that sends each receiver its own forgery.
+
+        `v` has the true messages of this rank's nodes. There is one answer for each block of nodes.
+        """
+        messages_of_all_ranks, all_senders = self._network.everyone(v)
         # A rank without a Byzantine neighbour must remember the same honest messages as the others.
-        self._remember_honest_messages(rows, senders)
+        self._remember_honest_messages(messages_of_all_ranks, all_senders)
         results = []
-        by_block = zip(answers, self._network.senders(request), self._network.blocks, strict=True)
+        neighbours_by_block = self._network.senders(request)
+        by_block = zip(answers, neighbours_by_block, self._network.blocks, strict=True)
         for answer, neighbours, block in by_block:
-            forgeries = self._forgeries(rows, senders, neighbours, receivers=self._network.nodes[block])
+            forgeries = self._forgeries(
+                messages_of_all_ranks, all_senders, neighbours, receivers=self._network.nodes[block]
+            )
             if isinstance(request, Gather):
                 results.append(_gathered_with(forgeries, answer))
             else:
@@ -334,46 +383,61 @@ class Adversary(Feature):
             bad_edges = edges[self._is_bad[neighbours.nodes[edges]]]
             if len(bad_edges):
                 places = senders.searchsorted(neighbours.nodes[bad_edges])
-                forged = self._by_function(rows, senders, receiver)[places]
+                forged = self._apply_custom_attack(rows, senders, receiver)[places]
                 yield _Forgery(row, bad_edges, forged, true=rows[places])
 
     def _routed(self, requests: list[Any]) -> list[Any]:
-        """Replace the items of Byzantine nodes. The honest messages are the items of all other nodes."""
+        """Return `Route` requests in which the items (addressed messages) of Byzantine nodes are forged."""
         items = torch.cat([dense(request.v) for request in requests])
-        # Integers announce the number of items or address them, and the receiver could not use other ones.
+        # Integer items are counts or addresses, which the receiver could not use if they were forged.
         if not items.is_floating_point():
             return requests
-        pairs = zip(requests, self._network.blocks, strict=True)
-        nodes = np.concatenate([self._network.nodes[rows][request.source] for request, rows in pairs])
-        if self._attack.kind == "sign_flip":
-            forged = self.replaced(items.flatten(1), nodes, np.ones(len(nodes), bool))
+        senders_by_block = []
+        for request, block in zip(requests, self._network.blocks, strict=True):
+            nodes_of_block = self._network.nodes[block]
+            senders_by_block.append(nodes_of_block[request.source])
+        senders = np.concatenate(senders_by_block)
+        if self._attack.kind == "sign_flip":  # Only this attack needs no knowledge of the other ranks' items.
+            forged = self.replaced(items.flatten(1), senders, np.ones(len(senders), bool))
         else:
-            forged = self._forged_items(items.flatten(1), nodes, np.concatenate([request.to for request in requests]))
+            receivers = np.concatenate([request.to for request in requests])
+            forged = self._forged_items(items.flatten(1), senders, receivers)
         return _with_values(requests, forged.view(items.shape).split([len(request.to) for request in requests]))
 
     def _forged_items(self, items: torch.Tensor, nodes: Nodes, receivers: Nodes) -> torch.Tensor:
-        """Return this rank's items after an attack that needs the items of all ranks. `nodes` are their senders."""
+        """Return this rank's `items`, which are messages from `nodes` to `receivers`, with the Byzantine ones forged.
+
+        The attack sees the items of all ranks, so they are gathered first.
+        """
         all_items, senders = self._network.everyone(items, nodes)
         if not len(all_items):
             return items
         is_bad = self._is_bad[nodes]
         forged = items.clone()
         if self._function is None:
+            # A built-in attack computes one item for all Byzantine nodes.
             forged[torch.from_numpy(is_bad)] = self._item_of_statistical_attack(all_items, senders).to(items.device)
             return forged
         places = _places_among(senders, nodes)
         if "receiver" not in self._attack_keywords:
-            return self._by_function(all_items, senders, receiver=None)[places].to(items.device)
+            # A custom attack that treats all receivers alike is called once.
+            return self._apply_custom_attack(all_items, senders, receiver=None)[places].to(items.device)
+        # Otherwise it is called for each receiver. A rank may make no call, but must still remember honest items.
         self._remember_honest_messages(all_items, senders)
         for receiver in np.unique(receivers[is_bad]).tolist():
             chosen = is_bad & (receivers == receiver)
-            forged[chosen] = self._by_function(all_items, senders, receiver)[places[chosen]].to(items.device)
+            forged[chosen] = self._apply_custom_attack(all_items, senders, receiver)[places[chosen]].to(items.device)
         return forged
 
     def _item_of_statistical_attack(self, items: torch.Tensor, senders: Nodes) -> torch.Tensor:
-        """Return the item that `ipm` or `alie` has all Byzantine nodes send, given the items of all ranks."""
+        """Return the one forged message that all Byzantine nodes send, given the true messages `items` of all ranks.
+
+        The built-in attacks `ipm` and `alie` compute it from the mean, and for `alie` the spread, of honest ones.
+        """
         is_bad = self._is_bad[senders]
-        statistics = self._stored_or_recalled(self._statistics(items, ~is_bad, tree_sum), items)
+        of_honest_nodes = self._statistics(items, ~is_bad, tree_sum)
+        # The statistics are remembered for rounds in which no honest node sends.
+        statistics = self._remember_or_recall_honest(of_honest_nodes, items)
         if statistics is None:  # No honest node has ever sent an item.
             statistics = self._statistics(items, is_bad, tree_sum)
         assert statistics is not None

@@ -13,14 +13,16 @@ class NodeAttributes(Feature):
     name: ClassVar[str] = "attributes"
 
     def join(self, run: Run) -> None:
+        """Attach this feature to a run whose nodes keep Python attributes of their own."""
         assert run.problem.node_states is not None
         self._states = run.problem.node_states
         self._layout = run.layout
-        self._moves = run.algorithm.plays_in_cohorts
+        # If the algorithm selects clients in each round (a cohort), any rank may be the next to run a client.
+        self._may_clients_change_rank = run.algorithm.plays_in_cohorts
 
     def end_round(self) -> None:
         self._states.accept()
-        if self._moves:
+        if self._may_clients_change_rank:
             self._states.share(self._layout)
 
     def undo_round(self) -> None:

@@ -113,9 +113,13 @@ class CountBudget(Feature):
         self._run = run
 
     def check_bounds(self) -> Bound | None:
-        counts = self._run.costs.after(self._run.counts)
-        exceeded = self._budget.passed(counts)
-        if exceeded:
-            return Bound(exceeded, exceeded=True)
-        reached = self._budget.reached(counts)
-        return Bound(reached, exceeded=False) if reached else None
+        """Return a bound that the run's costs, including the current round, exceed or exactly reach. Otherwise None.
+
+        Either ends the run. A round that exceeds a bound is undone, and one that only reaches it is kept.
+        """
+        totals_with_this_round = self._run.costs.after(self._run.counts)
+        name_above_bound = self._budget.passed(totals_with_this_round)
+        if name_above_bound:
+            return Bound(name_above_bound, exceeded=True)
+        name_at_bound = self._budget.reached(totals_with_this_round)
+        return Bound(name_at_bound, exceeded=False) if name_at_bound else None
