@@ -123,40 +123,49 @@ def fetch(name: str) -> Path:
     """
     origin = origin_of(name)
     target = cache_folder() / "data" / name
+    _check_is_downloadable(name, origin, target)
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=target.parent, prefix=f".{name}-") as temporary:
+        download_folder = _download_checked_files(name, origin, Path(temporary))
+        # A folder cannot be renamed to an existing folder with files. Another process may have stored the same files.
+        if target.exists():
+            shutil.rmtree(target)
+        download_folder.rename(target)
+    return target
+
+
+def _check_is_downloadable(name: str, origin: Origin, target: Path) -> None:
+    """Raise an error if a data set needs no download, or if the user has to save it in `target` manually."""
     if not origin.files:
         raise InputError(f"data {name!r} is part of {origin.package}, which is already installed")
     if not (origin.home or origin.package):
         listed = ", ".join(f"{file} (sha256 {sha256})" for file, sha256 in origin.files.items())
         raise InputError(f"data {name!r} cannot be downloaded automatically. Save {listed} in {target}")
-    target.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=target.parent, prefix=f".{name}-") as temporary:
-        fresh = Path(temporary) / "files"
-        fresh.mkdir()
-        if origin.home:
-            contents = _from_home(name, origin)
-        else:
-            contents = _from_package(origin, Path(temporary))
-        for file, content in contents.items():
-            if _sha256(file, content) != origin.files[file]:
-                raise FedsimError(f"data {name!r}: {file} has another sha256 than expected")
-            (fresh / Path(file).name).write_bytes(content)
-        # A folder cannot be renamed to an existing folder with files. Another process may have stored the same files.
-        if target.exists():
-            shutil.rmtree(target)
-        fresh.rename(target)
-    return target
+
+
+def _download_checked_files(name: str, origin: Origin, temporary: Path) -> Path:
+    """Download the files of a data set, check their hashes, and return the new folder in `temporary` that has them."""
+    folder = temporary / "files"
+    folder.mkdir()
+    contents = _from_home(name, origin) if origin.home else _from_package(origin, temporary)
+    for file, content in contents.items():
+        if _sha256(file, content) != origin.files[file]:
+            raise FedsimError(f"data {name!r}: {file} has another sha256 than expected")
+        (folder / Path(file).name).write_bytes(content)
+    return folder
 
 
 def _candidates(name: str, origin: Origin) -> Iterator[dict[str, Path]]:
-    """Yield the possible paths of the files, by file name."""
-    yield {Path(inside).name: cache_folder() / "data" / name / Path(inside).name for inside in origin.files}
-    if origin.package:
-        spec = importlib.util.find_spec(origin.package.replace("-", "_"))
-    else:
-        spec = None
-    if spec:
-        for root in spec.submodule_search_locations or []:
-            yield {Path(inside).name: Path(root).parent / inside for inside in origin.files}
+    """Yield the possible paths of the files, by file name: first in the cache, then in the installed package."""
+    cache = cache_folder() / "data" / name
+    yield {Path(inside).name: cache / Path(inside).name for inside in origin.files}
+    if not origin.package:
+        return
+    spec = importlib.util.find_spec(origin.package.replace("-", "_"))
+    if spec is None:
+        return
+    for root in spec.submodule_search_locations or []:
+        yield {Path(inside).name: Path(root).parent / inside for inside in origin.files}
 
 
 def _sha256(file: str, content: bytes) -> str:

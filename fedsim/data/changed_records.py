@@ -76,12 +76,24 @@ def with_changes(data: Data, parts: Parts, seed: int) -> Data:
     if not isinstance(data.features, np.ndarray):
         key = "record.tests" if changes.attack is None else "adversary.records"
         raise InputError(f"{key}: the inputs of {data.name!r} are no dense array in memory. Give them as one array")
+    further = _further_test_sets(data, changes, seed)
+    if changes.attack is None:
+        return replace(data, further=further)
+    features, labels = _attacked_records(data, parts, changes, seed)
+    return replace(data, features=features, labels=labels, room=[], further=further)
+
+
+def _further_test_sets(data: Data, changes: Changes, seed: int) -> dict[str, Data]:
+    """Return the changed test sets by name. A backdoor attack adds one in which all records have the trigger."""
     tests = dict(changes.tests)
     if changes.attack is not None and changes.attack.kind == "backdoor" and data.tests:
         tests.setdefault("backdoor", replace(changes.attack, share=1.0))
-    further = {name: _test_set(data, name, change, changes.base, seed) for name, change in tests.items()}
-    if changes.attack is None:
-        return replace(data, further=further)
+    return {name: _test_set(data, name, change, changes.base, seed) for name, change in tests.items()}
+
+
+def _attacked_records(data: Data, parts: Parts, changes: Changes, seed: int) -> Records:
+    """Return copies of all features and labels, in which the Byzantine nodes have changed their records."""
+    assert changes.attack is not None
     features = data.features.copy()
     labels = data.labels.copy()
     for node in changes.nodes:
@@ -89,7 +101,7 @@ def with_changes(data: Data, parts: Parts, seed: int) -> Data:
         rng = generator(seed, f"records of node {node}")
         node_data = part(data, records)
         features[records], labels[records] = _changed(data, node_data, changes.attack, changes.base, rng, test_key=None)
-    return replace(data, features=features, labels=labels, room=[], further=further)
+    return features, labels
 
 
 def _test_set(data: Data, name: str, change: RecordChange, base: Path, seed: int) -> Data:
@@ -111,41 +123,62 @@ def _test_set(data: Data, name: str, change: RecordChange, base: Path, seed: int
 
 
 def _changed(
-    data: Data, some: Data, change: RecordChange, base: Path, rng: np.random.Generator, test_key: str | None
+    data: Data, subset: Data, change: RecordChange, base: Path, rng: np.random.Generator, test_key: str | None
 ) -> Records:
-    """Return the features and labels of `some`, a part of `data`, after changing a random share of its records.
+    """Return the features and labels of a subset of `data`, after changing a random share of its records.
 
     `test_key` is the scenario key of a test set, or None for an attack. Only a test set can get another size.
     """
-    key = test_key or "adversary.records"
-    share = change.share or (0.5 if change.kind == "backdoor" else 1.0)
-    count = max(1, round(share * len(some)))
-    chosen = np.sort(rng.permutation(len(some))[:count])
-    inputs = some.features[chosen]
-    labels = some.labels[chosen]
-    if ":" in change.kind:
-        may_resize = test_key is not None and share == 1
-        new_records = _by_function(registry.find(key, change.kind, base), (inputs, labels), rng, key, may_resize)
-        known_classes = (*range(len(data.classes)), *np.unique(labels))
-        if data.task != "regression" and not np.isin(new_records[1], known_classes).all():
-            raise InputError(f"{key}: the function returns unknown classes. Use 0 to {len(data.classes) - 1}")
+    is_test_set = test_key is not None
+    key = test_key if is_test_set else "adversary.records"
+    share = _changed_share(change)
+    count = max(1, round(share * len(subset)))
+    chosen = np.sort(rng.permutation(len(subset))[:count])
+    old_records = subset.features[chosen], subset.labels[chosen]
+    is_custom_function = ":" in change.kind
+    if is_custom_function:
+        may_resize = is_test_set and share == 1
+        new_records = _by_function(registry.find(key, change.kind, base), old_records, rng, key, may_resize)
+        _check_classes_are_known(data, old_records, new_records, key)
         if may_resize:
             return new_records
-    elif data.task == "regression" or labels.ndim > 1:
-        raise InputError(f"{key}: {change.kind} needs one class for each record. Use a function, as file.py:function")
-    elif change.kind == "flip_labels":
-        new_records = inputs, np.where(labels == IGNORED, labels, len(data.classes) - 1 - labels)
-    elif change.target >= len(data.classes):
-        raise InputError(f"{key}.target: got {change.target}. Use a class from 0 to {len(data.classes) - 1}")
     else:
-        # The remaining kind is a backdoor: the records get the trigger and the target class.
-        value = data.features.max() if change.value is None else change.value
-        with_trigger = np.where(_trigger(change, inputs.shape[1:], key), value, inputs)
-        new_records = with_trigger, np.full_like(labels, change.target)
-    features = some.features.copy()
-    labels = some.labels.copy()
+        new_records = _by_built_in_change(data, old_records, change, key)
+    features = subset.features.copy()
+    labels = subset.labels.copy()
     features[chosen], labels[chosen] = new_records
     return features, labels
+
+
+def _changed_share(change: RecordChange) -> float:
+    """Return the share of the records to change. By default, it is half for a backdoor, and all otherwise."""
+    if change.share:
+        return change.share
+    return 0.5 if change.kind == "backdoor" else 1.0
+
+
+def _check_classes_are_known(data: Data, old_records: Records, new_records: Records, key: str) -> None:
+    """Raise an error if a custom function returned a label that is neither a class nor one of the old labels."""
+    _, old_labels = old_records
+    _, new_labels = new_records
+    known_classes = (*range(len(data.classes)), *np.unique(old_labels))
+    if data.task != "regression" and not np.isin(new_labels, known_classes).all():
+        raise InputError(f"{key}: the function returns unknown classes. Use 0 to {len(data.classes) - 1}")
+
+
+def _by_built_in_change(data: Data, records: Records, change: RecordChange, key: str) -> Records:
+    """Return records with flipped labels, or with the trigger and the target class of a backdoor."""
+    inputs, labels = records
+    last_class = len(data.classes) - 1
+    if data.task == "regression" or labels.ndim > 1:
+        raise InputError(f"{key}: {change.kind} needs one class for each record. Use a function, as file.py:function")
+    if change.kind == "flip_labels":
+        return inputs, np.where(labels == IGNORED, labels, last_class - labels)
+    if change.target > last_class:
+        raise InputError(f"{key}.target: got {change.target}. Use a class from 0 to {last_class}")
+    trigger_value = data.features.max() if change.value is None else change.value
+    is_trigger = _trigger(change, inputs.shape[1:], key)
+    return np.where(is_trigger, trigger_value, inputs), np.full_like(labels, change.target)
 
 
 def _trigger(change: RecordChange, shape: tuple[int, ...], key: str) -> NDArray[np.bool_]:
@@ -164,18 +197,19 @@ def _trigger(change: RecordChange, shape: tuple[int, ...], key: str) -> NDArray[
 
 def _by_function(function: Any, old: Records, rng: np.random.Generator, key: str, may_resize: bool) -> Records:
     """Return the records that a custom function makes, with the types of the old ones."""
+    old_inputs, old_labels = old
     try:
-        inputs, labels = (np.asarray(v) for v in function(old[0].copy(), old[1].copy(), rng))
+        inputs, labels = map(np.asarray, function(old_inputs.copy(), old_labels.copy(), rng))
     except Exception as error:
         raise InputError(
             f"{key}: {type(error).__name__}: {error} ({own_line(error)}). The function gets inputs, labels and a "
             "random generator, and returns inputs and labels"
         ) from error
-    count = len(np.atleast_1d(labels)) if may_resize else len(old[1])
-    shapes = [(count, *v.shape[1:]) for v in old]
-    if not count or [inputs.shape, labels.shape] != shapes:
+    count = len(np.atleast_1d(labels)) if may_resize else len(old_labels)
+    expected_shapes = [(count, *array.shape[1:]) for array in old]
+    if count == 0 or [inputs.shape, labels.shape] != expected_shapes:
         raise InputError(
             f"{key}: the function returns inputs {list(inputs.shape)} and labels {list(labels.shape)}. Return the "
-            f"shapes that it gets, {list(old[0].shape)} and {list(old[1].shape)}"
+            f"shapes that it gets, {list(old_inputs.shape)} and {list(old_labels.shape)}"
         )
-    return inputs.astype(old[0].dtype), labels.astype(old[1].dtype)
+    return inputs.astype(old_inputs.dtype), labels.astype(old_labels.dtype)

@@ -25,39 +25,50 @@ def as_inputs(given: Any) -> Inputs:
 
 
 def _input(given: Any, keeps_masks: bool) -> torch.Tensor:
-    """Return an input as a tensor. For PIL images, the colour channels become the first axis, as in torch."""
-    if isinstance(given, torch.Tensor):
-        inputs = given.detach().cpu()
-    else:
-        try:
-            array = np.asarray(given.toarray() if hasattr(given, "toarray") else given)  # SciPy's sparse ones
-        except ValueError:
-            raise InputError(
-                "data: an input consists of parts with different shapes. Join them to one tensor (torch.cat), "
-                "or use step"
-            ) from None
-        if getattr(given, "mode", None) == "P":
-            warnings.warn(
-                "data: an image has a palette, so the model gets the numbers of its colours. Call convert('RGB')",
-                stacklevel=1,
-            )
-        if hasattr(given, "getbands"):
-            array = array[None] if array.ndim == 2 else array.transpose(2, 0, 1)
-        if array.dtype.kind not in "fiubc":
-            raise InputError(
-                f"data: the inputs are of type {type(given).__name__}, but networks need numbers. Convert texts to"
-                " tokens first, with the same number for each record, or use step and collate"
-            )
-        inputs = _tensor(np.ascontiguousarray(array))
+    """Return an input as a dense tensor. Bytes are scaled to [0, 1], and other whole numbers become int64."""
+    is_tensor = isinstance(given, torch.Tensor)
+    inputs = given.detach().cpu() if is_tensor else _tensor(np.ascontiguousarray(_input_array(given)))
     if inputs.layout != torch.strided:
         inputs = inputs.to_dense()
     if inputs.dtype == torch.uint8:
         return inputs.float().div_(255)
     if inputs.dtype == torch.bfloat16:
         return inputs.float()  # NumPy does not have this type.
-    if inputs.is_floating_point() or inputs.is_complex() or (keeps_masks and inputs.dtype == torch.bool):
+    is_mask = keeps_masks and inputs.dtype == torch.bool
+    if inputs.is_floating_point() or inputs.is_complex() or is_mask:
         return inputs
     return inputs.long()
+
+
+def _input_array(given: Any) -> NDArray[Any]:
+    """Return an input that is no tensor as an array of numbers."""
+    is_scipy_sparse = hasattr(given, "toarray")
+    try:
+        array = np.asarray(given.toarray() if is_scipy_sparse else given)
+    except ValueError:
+        raise InputError(
+            "data: an input consists of parts with different shapes. Join them to one tensor (torch.cat), or use step"
+        ) from None
+    _warn_of_palette(given)
+    is_pil_image = hasattr(given, "getbands")
+    if is_pil_image:
+        # torch expects the colour channels on the first axis.
+        array = array[None] if array.ndim == 2 else array.transpose(2, 0, 1)
+    if array.dtype.kind not in "fiubc":
+        raise InputError(
+            f"data: the inputs are of type {type(given).__name__}, but networks need numbers. Convert texts to"
+            " tokens first, with the same number for each record, or use step and collate"
+        )
+    return array
+
+
+def _warn_of_palette(given: Any) -> None:
+    """Warn if an input is a PIL image with a palette (mode P)."""
+    if getattr(given, "mode", None) == "P":
+        warnings.warn(
+            "data: an image has a palette, so the model gets the numbers of its colours. Call convert('RGB')",
+            stacklevel=1,
+        )
 
 
 def stacked(inputs: Sequence[Inputs], places: Sequence[int], first: Inputs, what: str = "the input") -> Inputs:
@@ -96,32 +107,39 @@ def _advice(one: Any, first: Any) -> str:
 
 def as_labels(given: Any) -> Labels:
     """Return the labels of some records: int64, float64 or text."""
-    if not isinstance(given, torch.Tensor):
-        try:
-            are_tensors = isinstance(given, list | tuple) and len(given) and isinstance(given[0], torch.Tensor)
-            if are_tensors:
-                given = torch.stack(list(map(torch.as_tensor, given)))
-            else:
-                given = np.asarray(given)
-        except (ValueError, RuntimeError):
-            raise InputError("data: the labels have different lengths. Use step and collate") from None
-    if isinstance(given, np.ndarray):
-        if given.dtype.kind not in "fiub":
-            values = list(given)
+    labels = given if isinstance(given, torch.Tensor) else _joined_labels(given)
+    if isinstance(labels, np.ndarray):
+        if labels.dtype.kind not in "fiub":
+            values = list(labels)
             if all(isinstance(value, str) for value in values):
                 return np.array(values, np.str_)
-            if not all(isinstance(value, Real) for value in values):
-                kinds = dict.fromkeys(type(value).__name__ for value in values)
-                raise InputError(
-                    f"data: the labels contain {' and '.join(kinds)}. Use numbers or text, without missing values, "
-                    "or use step"
-                )
-            given = np.array(values)
-        given = _tensor(np.ascontiguousarray(given))
-    if given.is_complex():
+            _check_labels_are_numbers(values)
+            labels = np.array(values)
+        labels = _tensor(np.ascontiguousarray(labels))
+    if labels.is_complex():
         raise InputError("data: the labels are complex numbers. Use step")
-    labels = given.detach().cpu()
+    labels = labels.detach().cpu()
     return labels.double() if labels.is_floating_point() else labels.long()
+
+
+def _joined_labels(given: Any) -> torch.Tensor | NDArray[Any]:
+    """Return a list of tensors as one tensor, and other labels as an array."""
+    try:
+        if isinstance(given, list | tuple) and given and isinstance(given[0], torch.Tensor):
+            return torch.stack([torch.as_tensor(label) for label in given])
+        return np.asarray(given)
+    except (ValueError, RuntimeError):
+        raise InputError("data: the labels have different lengths. Use step and collate") from None
+
+
+def _check_labels_are_numbers(labels: list[Any]) -> None:
+    """Raise an error that lists the types of the labels, unless all are real numbers."""
+    if all(isinstance(label, Real) for label in labels):
+        return
+    kinds = dict.fromkeys(type(label).__name__ for label in labels)
+    raise InputError(
+        f"data: the labels contain {' and '.join(kinds)}. Use numbers or text, without missing values, or use step"
+    )
 
 
 def _tensor(array: NDArray[Any]) -> torch.Tensor:

@@ -70,20 +70,27 @@ def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
         InputError: they give different names to the same number, in any column.
     """
     datasets = [source for part in parts for source in sources(part)]
+    names_by_column = _agreed_names_by_column(datasets)
+    for dataset in datasets:
+        if classes := _own_classes(dataset, label):
+            return names_by_column[classes.column]
+    return ()
+
+
+def _agreed_names_by_column(datasets: list[Any]) -> dict[str, tuple[str, ...]]:
+    """Return the longest list of category names of each column. Data sets that disagree raise an InputError."""
     longest: dict[str, tuple[str, ...]] = {}
     for dataset in datasets:
         for column, names in _named_columns(dataset).items():
             # A split may lack the last classes, so the shorter list must be the beginning of the longer one.
-            shorter, longest[column] = sorted((longest.get(column, ()), names), key=len)
-            if shorter != longest[column][: len(shorter)]:
+            shorter, longer = sorted((longest.get(column, ()), names), key=len)
+            if shorter != longer[: len(shorter)]:
                 raise InputError(
-                    f"data: the splits or clients number the classes of {column} differently: {few(longest[column])},"
+                    f"data: the splits or clients number the classes of {column} differently: {few(longer)},"
                     f" and {few(shorter)}. Call align_labels_with_mapping on each with the same mapping"
                 )
-    for dataset in datasets:
-        if classes := _own_classes(dataset, label):
-            return longest[classes.column]
-    return ()
+            longest[column] = longer
+    return longest
 
 
 def matched(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[Key, Any], tuple[str, ...]]:
@@ -92,9 +99,17 @@ def matched(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[
     Records without a label are removed, unless their value is `ignored` by the loss. A hidden test or validation split,
     which has no label at all, is always removed.
     """
+    renumbered, numbering_notes = _with_common_numbering(parts)
+    labelled, removal_notes = _without_unlabelled_records(renumbered, label, ignored)
+    return labelled, (*numbering_notes, *removal_notes)
+
+
+def _with_common_numbering(parts: Mapping[Key, Any]) -> tuple[dict[Key, Any], list[str]]:
+    """Return data sets that number the categories of each column alike, and a note for each changed column."""
     result = dict(parts)
     notes = []
-    for column in dict.fromkeys(column for part in parts.values() for column in _named_columns(part)):
+    named_columns = dict.fromkeys(column for part in parts.values() for column in _named_columns(part))
+    for column in named_columns:
         changed, names = _renumbered(result, column)
         result |= changed
         if changed:
@@ -102,13 +117,23 @@ def matched(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[
                 f"the splits or clients number their classes differently, so all use this order in {column}: "
                 f"{few(names)}"
             )
+    return result, notes
+
+
+def _without_unlabelled_records(
+    parts: Mapping[Key, Any], label: Label, ignored: int
+) -> tuple[dict[Key, Any], list[str]]:
+    """Return the data sets without hidden splits and without the unlabelled records that the loss uses, and notes."""
+    result = dict(parts)
+    notes = []
     n_removed = 0
-    for key, part in list(result.items()):
+    for key, part in parts.items():
         classes = _own_classes(part, label)
         if classes is None:
             continue
         has_label = _numbers(part, classes.column) != NO_LABEL
-        if key in ("test", "validation") and not has_label.any():
+        is_hidden_split = key in ("test", "validation") and not has_label.any()
+        if is_hidden_split:
             notes.append(f"no record of the split {key} has a label, so the run leaves it out")
             del result[key]
         elif ignored != NO_LABEL and not has_label.all():
@@ -116,7 +141,7 @@ def matched(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[
             n_removed += len(part) - len(result[key])
     if n_removed:
         notes.append(f"{n_removed} records have no label (-1), and are left out. To train on them, use step")
-    return result, tuple(notes)
+    return result, notes
 
 
 def _renumbered(parts: Mapping[Key, Any], column: str) -> tuple[dict[Key, Any], list[str]]:

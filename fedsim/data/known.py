@@ -57,29 +57,27 @@ class Bundled(KnownSource):
 
     def read(self, around: LoadContext) -> Data:
         """Return a data set from the files of scikit-learn, without importing this library."""
+        table = self._read_table()
+        features = np.ascontiguousarray(table[:, :-1])
+        labels = table[:, -1].copy()
+        columns = {} if self.constant == "keep" else dict(zip(self.features, features.T, strict=True))
+        task: Task = "regression"
+        if self.classes:
+            task = "binary" if len(self.classes) == 2 else "multiclass"
+            labels = labels.astype(np.int64)
+        data = Data(features, labels, columns, self.kind, task, self.classes, self.features)
+        return checked(data, self.constant)
+
+    def _read_table(self) -> NDArray[np.float64]:
+        """Return the numbers of the files in the folder of scikit-learn, side by side."""
         spec = find_spec("sklearn")
         assert spec is not None
         assert spec.origin is not None
         folder = Path(spec.origin).parent / "datasets" / "data"
         # The files of classification sets are separated by commas, and the others by spaces.
-        comma = "," if self.classes else None
-        parts = [np.loadtxt(folder / name, delimiter=comma, skiprows=self.header) for name in self.files]
-        table = np.column_stack(parts)
-        features = np.ascontiguousarray(table[:, :-1])
-        labels = table[:, -1].copy()
-        if self.constant == "keep":
-            columns = {}
-        else:
-            columns = dict(zip(self.features, features.T, strict=True))
-        task: Task
-        if not self.classes:
-            task = "regression"
-        elif len(self.classes) == 2:
-            task = "binary"
-        else:
-            task = "multiclass"
-        labels = labels.astype(np.int64) if self.classes else labels
-        return checked(Data(features, labels, columns, self.kind, task, self.classes, self.features), self.constant)
+        delimiter = "," if self.classes else None
+        parts = [np.loadtxt(folder / name, delimiter=delimiter, skiprows=self.header) for name in self.files]
+        return np.column_stack(parts)
 
 
 NUCLEI = (

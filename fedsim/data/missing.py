@@ -44,18 +44,24 @@ def refuse_missing(columns: Mapping[str, NDArray[Any]], name: str, label: str, r
         f" {int(np.argmax(is_missing))}"
         for key, is_missing in gaps.items()
     ]
-    features = [key for key in gaps if key != label]
-    if features:
-        plural = "s" if len(features) > 1 else ""
-        or_drop = f", or drop the column{plural} (drop: [{', '.join(features)}])"
-    else:
-        or_drop = ""
-    has_infinite = any(columns[key].dtype.kind == "f" and np.isinf(columns[key]).any() for key in gaps)
-    if remedy and not has_infinite:
+    if remedy and not any(_has_infinite(columns[key]) for key in gaps):
         advice = "set missing: drop (leave out these records) or missing: mean (fill them)"
     else:
         advice = "fill them, remove those records"
-    raise InputError(f"data {name!r}: {few(findings)}; {advice}{or_drop}")
+    features = [key for key in gaps if key != label]
+    raise InputError(f"data {name!r}: {few(findings)}; {advice}{_advice_to_drop(features)}")
+
+
+def _has_infinite(values: NDArray[Any]) -> bool:
+    return values.dtype.kind == "f" and bool(np.isinf(values).any())
+
+
+def _advice_to_drop(columns: list[str]) -> str:
+    """Return the end of a message that suggests dropping these columns, if there are any."""
+    if not columns:
+        return ""
+    plural = "s" if len(columns) > 1 else ""
+    return f", or drop the column{plural} (drop: [{', '.join(columns)}])"
 
 
 def complete_records(
@@ -68,26 +74,33 @@ def complete_records(
     Raises:
         InputError: a value is infinite, or no record remains.
     """
-    infinite = [key for key, a in columns.items() if a.dtype.kind == "f" and np.isinf(a).any()]
-    if infinite:
-        raise InputError(f"data {name!r}: column {infinite[0]!r} has infinite values. Correct them, or drop the column"
-                         f" (drop: [{infinite[0]}]).")  # fmt: skip
+    for key, values in columns.items():
+        if _has_infinite(values):
+            raise InputError(
+                f"data {name!r}: column {key!r} has infinite values. Correct them, or drop the column (drop: [{key}])."
+            )
     is_removed = missing_cells(columns[label])
+    reason = f"have no {label!r}"
+    if how == "drop":
+        is_removed = _has_missing_cell(columns, name)
+        reason = "have missing cells"
     notes = list[str]()
     if is_removed.any():
-        notes.append(f"data: {int(is_removed.sum())} of {len(is_removed)} records have no {label!r} and are left out")
-    if how == "drop":
-        gaps = {key: missing_cells(values) for key, values in columns.items()}
-        has_gap = np.logical_or.reduce(list(gaps.values()))
-        # This note replaces the one above, because its count includes the records without a label.
-        if has_gap.any():
-            notes = [f"data: {int(has_gap.sum())} of {len(has_gap)} records have missing cells and are left out"]
-        is_removed = has_gap
-        if is_removed.all() and len(is_removed):
-            worst = max(gaps, key=lambda key: int(gaps[key].sum()))
-            raise InputError(f"data {name!r}: every record has a missing cell; the column with most of them is"
-                             f" {worst!r}. Drop it (drop: [{worst}]), or set missing: mean.")  # fmt: skip
+        notes.append(f"data: {int(is_removed.sum())} of {len(is_removed)} records {reason} and are left out")
     return np.flatnonzero(~is_removed), notes
+
+
+def _has_missing_cell(columns: Mapping[str, NDArray[Any]], name: str) -> NDArray[np.bool_]:
+    """Return which records have a missing cell in any column. If all have one, raise an InputError."""
+    gaps = {key: missing_cells(values) for key, values in columns.items()}
+    has_gap = np.logical_or.reduce(list(gaps.values()))
+    if len(has_gap) > 0 and has_gap.all():
+        worst = max(gaps, key=lambda key: int(gaps[key].sum()))
+        raise InputError(
+            f"data {name!r}: every record has a missing cell; the column with most of them is"
+            f" {worst!r}. Drop it (drop: [{worst}]), or set missing: mean."
+        )
+    return has_gap
 
 
 def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
@@ -105,29 +118,35 @@ def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
     """
     if not data.gaps:
         return data
-    features = data.features.copy()
-    test = data.held_out
-    test_features = None if test is None else test.features.copy()
     is_training = np.zeros(len(data), bool)
     is_training[slice(None) if training is None else training] = True
-    for place, gap in enumerate(data.gaps):
-        has_value = is_training.copy()
-        has_value[gap.records] = False
-        if not has_value.any():
-            raise InputError(f"data {data.name!r}: column {gap.name!r} has no value in any training record. Drop it"
-                             f" (drop: [{gap.name}]).")  # fmt: skip
-        values = data.features[has_value][:, gap.features]
-        if gap.text:
-            most_frequent = values.sum(axis=0).argmax()
-            value = np.eye(len(gap.features))[most_frequent]
-        else:
-            value = values.mean(axis=0)
+    fill_values = [_fill_value(data, gap, is_training) for gap in data.gaps]
+    test = None if data.held_out is None else _with_gaps_filled(data.held_out, fill_values)
+    return replace(_with_gaps_filled(data, fill_values), held_out=test)
+
+
+def _fill_value(data: Data, gap: Gap, is_training: NDArray[np.bool_]) -> NDArray[np.float64]:
+    """Return the training mean of a column with missing cells, or its most frequent text as a one-hot vector."""
+    has_value = is_training.copy()
+    has_value[gap.records] = False
+    if not has_value.any():
+        raise InputError(
+            f"data {data.name!r}: column {gap.name!r} has no value in any training record. Drop it"
+            f" (drop: [{gap.name}])."
+        )
+    values = data.features[has_value][:, gap.features]
+    if not gap.text:
+        return values.mean(axis=0)
+    most_frequent = values.sum(axis=0).argmax()
+    return np.eye(len(gap.features))[most_frequent].copy()
+
+
+def _with_gaps_filled(data: Data, fill_values: list[NDArray[np.float64]]) -> Data:
+    """Return data with a copy of the features, in which the cells of each gap have their fill value."""
+    features = data.features.copy()
+    for gap, value in zip(data.gaps, fill_values, strict=True):
         features[np.ix_(gap.records, gap.features)] = value
-        if test is not None and test_features is not None:
-            test_features[np.ix_(test.gaps[place].records, gap.features)] = value
-    if test is not None and test_features is not None:
-        test = replace(test, features=test_features)
-    return replace(data, features=features, held_out=test)
+    return replace(data, features=features)
 
 
 def places_of(records: NDArray[np.int64], count: int) -> NDArray[np.int64]:

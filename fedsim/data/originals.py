@@ -98,20 +98,29 @@ def with_labels(data: Data, partition: str | None) -> Data:
     records = data.features
     if not isinstance(records, Originals):
         return data
+    labels = _read_labels(records)
+    if labels.size == len(data):
+        return _with_classes_or_targets(data, labels.reshape(-1))
+    if partition is None:
+        return data
+    raise InputError(
+        f"partition.kind: {partition!r} needs one label for each record, and the records show none. Set label to "
+        "its key or to a function of a record, or use iid or dirichlet_sizes"
+    )
+
+
+def _read_labels(records: Originals) -> NDArray[Any]:
+    """Read all records and return their labels. The array is empty if the labels are neither numbers nor text."""
     with seeded(0):
-        values = [label_in(records.fetch(np.array([place]))[0], records.label) for place in range(len(data))]
+        values = [label_in(records.fetch(np.array([place]))[0], records.label) for place in range(len(records))]
     try:
-        labels = np.asarray(as_labels(values))
+        return np.asarray(as_labels(values))
     except InputError:
-        labels = np.empty(0)
-    if labels.size != len(data):
-        if partition is None:
-            return data
-        raise InputError(
-            f"partition.kind: {partition!r} needs one label for each record, and the records show none. Set label to "
-            "its key or to a function of a record, or use iid or dirichlet_sizes"
-        )
-    labels = labels.reshape(-1)
+        return np.empty(0)
+
+
+def _with_classes_or_targets(data: Data, labels: NDArray[Any]) -> Data:
+    """Return data with these labels. They are targets if any has a fractional part, and classes otherwise."""
     if labels.dtype.kind == "f" and (labels != labels.round()).any():
         return replace(data, labels=labels)
     levels, numbers = np.unique(labels, return_inverse=True)
