@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -134,49 +136,78 @@ def _batches(read: Callable[[list[int]], Any], count: int, first: Inputs, why: s
     return Batches(read, np.arange(count), why, names=tuple(first))
 
 
+class _RecordReader:
+    """Reads the records of a Dataset as pairs of input and label. `which` names the split in messages."""
+
+    def __init__(self, dataset: Any, which: str, keys: Keys) -> None:
+        self.dataset = dataset
+        self.which = which
+        self.keys = keys
+        sources = hugging_face.sources(dataset)
+        self._byte_columns = {name for source in sources for name in hugging_face.byte_columns(source)}
+
+    def record(self, place: int) -> tuple[Any, Any]:
+        """Return the unconverted input and label of one record."""
+        item = self.dataset[place]
+        if isinstance(item, Mapping):
+            # Hugging Face returns bytes as wider whole numbers.
+            restored = {name: np.asarray(item[name]).astype(np.uint8) for name in self._byte_columns if name in item}
+            item = self.keys.pair({**item, **restored}, self.which)
+        if not isinstance(item, Sequence) or len(item) != 2:
+            raise InputError(
+                f"{self.which}: its records are {type(item).__name__}. Use pairs of input and label, or step"
+            )
+        return item[0], item[1]
+
+    def batch(self, places: list[int], first: Inputs) -> tuple[Inputs, Labels]:
+        """Return the converted inputs and labels of some records. Each input must have the form of `first`."""
+        inputs, labels = zip(*map(self.record, places), strict=True)
+        return stacked(list(map(as_inputs, inputs)), places, first), as_labels(labels)
+
+    def all_labels(self) -> Labels:
+        """Read all records, and return only their labels."""
+        records = map(self.record, range(len(self.dataset)))
+        return as_labels([label for _, label in records])
+
+
 def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
     """Return the records of a Dataset: in memory if they fit and never change, and else as a reader of batches."""
     count = len(dataset)
-    byte_columns = {name for source in hugging_face.sources(dataset) for name in hugging_face.byte_columns(source)}
-
-    def record(place: int) -> tuple[Any, Any]:
-        item = dataset[place]
-        if isinstance(item, Mapping):
-            restored = {name: np.asarray(item[name]).astype(np.uint8) for name in byte_columns if name in item}
-            item = keys.pair({**item, **restored}, which)
-        if not isinstance(item, Sequence) or len(item) != 2:
-            raise InputError(f"{which}: its records are {type(item).__name__}. Use pairs of input and label, or step")
-        return item[0], item[1]
-
-    def read(places: list[int]) -> tuple[Inputs, Labels]:
-        inputs, labels = zip(*map(record, places), strict=True)
-        return stacked(list(map(as_inputs, inputs)), places, first), as_labels(labels)
-
+    reader = _RecordReader(dataset, which, keys)
     # Unless the Dataset is known to be constant, `watch` looks for signs that its records change between readings.
     is_constant = all(map(_is_constant, hugging_face.sources(dataset)))
     watch = None if is_constant else _Watch(dataset)
-    first_input = record(0)[0]
+    first_input, _ = reader.record(0)
     first = as_inputs(first_input)
     notes = _notes_on(first_input)
-    all_places = list(range(count))
-    reason_to_read_again = watch and watch.reason()
+    read = partial(reader.batch, first=first)
+    why_unloaded = None if watch is None else watch.reason()
     is_large = _is_too_large(first, count)
-    if not reason_to_read_again and is_large:
-        reason_to_read_again = TOO_LARGE
-    # Read everything once. The records stay in memory if a second reading is not expected to differ.
-    if not reason_to_read_again:
-        inputs, labels = read(all_places)
-        reason_to_read_again = watch and (watch.reason() or _why_different(read, inputs, labels))
-        if not reason_to_read_again:
+    if why_unloaded is None and is_large:
+        why_unloaded = TOO_LARGE
+
+    if why_unloaded is None:
+        inputs, labels = read(list(range(count)))
+        if watch is not None:
+            why_unloaded = watch.reason() or _why_different(read, inputs, labels)
+        if why_unloaded is None:
             return Pairs(_in_memory(inputs), labels, notes)
-    # Otherwise the inputs are read batch by batch, and only the labels are collected now.
-    notes += _repetition_notes(which, reason_to_read_again, watch)
-    labels = _stored_labels(dataset, record, keys.label) if is_large else None
+
+    notes += _repetition_notes(which, why_unloaded, watch)
+    labels, label_notes = _labels_of_large(reader, is_constant) if is_large else (reader.all_labels(), ())
+    return Pairs(_batches(read, count, first, why_unloaded), labels, notes + label_notes)
+
+
+def _labels_of_large(reader: _RecordReader, is_constant: bool) -> tuple[Labels, tuple[str, ...]]:
+    """Return the labels of a large Dataset, if possible without reading its inputs, and notes for the user."""
+    labels = _stored_labels(reader.dataset, reader.record, reader.keys.label)
     if labels is None:
-        labels = as_labels([record(place)[1] for place in all_places])
-    elif not is_constant:
-        notes += (f"{which} is large, so partitions use its stored labels, even if its transform changes some",)
-    return Pairs(_batches(read, count, first, reason_to_read_again), labels, notes)
+        return reader.all_labels(), ()
+    if is_constant:
+        return labels, ()
+    return labels, (
+        f"{reader.which} is large, so partitions use its stored labels, even if its transform changes some",
+    )
 
 
 def _repetition_notes(which: str, why: str, watch: _Watch | None) -> tuple[str, ...]:
@@ -216,11 +247,12 @@ class _Watch:
 
 def _why_different(read: Callable[[list[int]], Any], inputs: Inputs, labels: Labels) -> str | None:
     """Read all records again, and return a reason if they differ. Parts limit the memory."""
-    n_parts = -(-len(labels) // 256)  # rounded up, for at most 256 records in a part
-    for part in np.array_split(np.arange(len(labels)), n_parts):
-        for before, now in zip(tree_leaves((inputs, labels)), tree_leaves(read(part.tolist())), strict=True):
-            first = np.asarray(before[part])
-            if not np.array_equal(first, np.asarray(now), equal_nan=first.dtype.kind == "f"):
+    n_parts = math.ceil(len(labels) / 256)
+    all_arrays = tree_leaves((inputs, labels))
+    for places in np.array_split(np.arange(len(labels)), n_parts):
+        for all_values, new_values in zip(all_arrays, tree_leaves(read(places.tolist())), strict=True):
+            old_values = np.asarray(all_values[places])
+            if not np.array_equal(old_values, np.asarray(new_values), equal_nan=old_values.dtype.kind == "f"):
                 return UNSEEDED
     return None
 

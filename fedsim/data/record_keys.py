@@ -44,21 +44,21 @@ class Keys:
         self._drop = drop
         self._stored = stored
         self.left_out: tuple[str, ...] = ()
-        self._answer = ""  # the key of the label
+        self._label_key = ""  # the key of the label
         self._arguments: dict[str, str] = {}  # for the key of each input, the argument of the model that gets it
 
     def pair(self, item: Mapping[str, Any], which: str) -> tuple[Any, Any]:
         """Return the input, or the inputs by name, and the label of a record."""
         if not self._arguments:
             self._choose(item, which)
-        lacking = [key for key in (*self._arguments, self._answer) if key not in item]
+        lacking = [key for key in (*self._arguments, self._label_key) if key not in item]
         if lacking:
             raise InputError(f"{which}: a record has no key {lacking[0]!r}. Give all records the same keys")
         inputs = {argument: item[key] for key, argument in self._arguments.items()}
         if len(inputs) > 1:
-            return inputs, item[self._answer]
+            return inputs, item[self._label_key]
         (only_input,) = inputs.values()
-        return only_input, item[self._answer]
+        return only_input, item[self._label_key]
 
     def _choose(self, item: Mapping[str, Any], which: str) -> None:
         """Find the keys of the label and of the inputs, and the arguments of the model that get them."""
@@ -73,25 +73,25 @@ class Keys:
                 " the only other one) and a label are needed: name it by label=, or use step"
             )
         input_key = candidates[0]
-        further = self._further(item, others, input_key)
+        further = self._further_inputs(item, others, input_key)
         # The first argument gets the input, whatever its name is.
         if names and input_key not in names and names[0] not in further:
             first_argument = names[0]
         else:
             first_argument = input_key
-        self._answer = label_key
+        self._label_key = label_key
         self._arguments = {input_key: first_argument, **{key: key for key in further}}
         self.left_out = tuple(key for key in others if key not in self._arguments)
 
-    def _further(self, item: Mapping[str, Any], others: list[str], question: str) -> list[str]:
-        """Return the keys that the network gets in addition to its main input, `question`."""
+    def _further_inputs(self, item: Mapping[str, Any], others: list[str], input_key: str) -> list[str]:
+        """Return the keys that the network gets in addition to its main input, `input_key`."""
         names, is_open = self._accepted or ((), False)
-        takes_tokens = question == "input_ids" and (is_open or not names)
+        takes_tokens = input_key == "input_ids" and (is_open or not names)
         wanted = {*names, *(TOKENS if takes_tokens else ())}
         if is_open:  # The model has `**kwargs`, and gets every array.
             wanted.update(key for key in others if _is_array(item[key]))
         in_order = dict.fromkeys((*TOKENS, *others))
-        return [key for key in in_order if key in others and key != question and key in wanted]
+        return [key for key in in_order if key in others and key != input_key and key in wanted]
 
     def _candidates(self, item: Mapping[str, Any], others: list[str], names: tuple[str, ...]) -> list[str]:
         """Return the keys that could be the main input, the most likely one first."""

@@ -61,32 +61,31 @@ class Synthetic(Source):
         return 0
 
     def read(self, around: LoadContext) -> Data:
-        name = self.kind
-        if around.n is None:
-            raise InputError(f"data.kind: {name!r} creates records for every node. Give the number of nodes")
+        """Sample the records of all nodes."""
+        n = around.n
+        if n is None:
+            raise InputError(f"data.kind: {self.kind!r} creates records for every node. Give the number of nodes")
         seed = around.seed if self.seed is None else self.seed
-        features, room = features_with_room(around.n * self.samples, self.dim, around.n)
-        labels = self.draw_all(features.reshape(around.n, self.samples, self.dim), seed)
-        node = np.repeat(np.arange(around.n, dtype=np.int64), self.samples)
-        classes = tuple(map(str, range(self.class_count)))
-        task: Task
-        if len(classes) < 2:
-            task = "regression"
-        elif len(classes) == 2:
-            task = "binary"
-        else:
-            task = "multiclass"
+        features, room = features_with_room(n * self.samples, self.dim, n)
+        labels = self.draw_all(features.reshape(n, self.samples, self.dim), seed)
         data = Data(
             features=features,
             labels=labels.ravel(),
-            columns={"node": node},
-            name=name,
-            task=task,
-            classes=classes,
+            columns={"node": np.repeat(np.arange(n, dtype=np.int64), self.samples)},
+            name=self.kind,
+            task=_task_with(self.class_count),
+            classes=tuple(map(str, range(self.class_count))),
             room=room,
             feature_names=tuple(f"a{j}" for j in range(self.dim)),
         )
         return checked(data, constant="keep")
+
+
+def _task_with(class_count: int) -> Task:
+    """Return the task that has this number of classes."""
+    if class_count < 2:
+        return "regression"
+    return "binary" if class_count == 2 else "multiclass"
 
 
 def _products(a: NDArray[np.float64], w: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import ClassVar
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedsim.api.frozen import field_values
 from fedsim.api.ranges import Count
@@ -60,29 +61,37 @@ def records(sections: Mapping[str, str], sequence: int, name: str) -> Data:
     long_sections = {title: text for title, text in sections.items() if len(text) > sequence}
     if not long_sections:
         longest = max(map(len, sections.values()), default=0)
-        raise InputError(f"data {name!r}: sequences of {sequence} characters need {sequence + 1} at least; the longest"
-                         f" section has {longest}")  # fmt: skip
-    vocabulary = tuple(sorted(set().union(*map(set, long_sections.values()))))
-    sequences = []
-    token_of_character = np.zeros(max(map(ord, vocabulary)) + 1, np.int64)
-    token_of_character[[ord(c) for c in vocabulary]] = np.arange(len(vocabulary))
-    for text in long_sections.values():
-        # In UTF-32, every character is its code point as one number of four bytes.
-        tokens = token_of_character[np.frombuffer(text.encode("utf-32-le"), np.uint32)]
-        # Consecutive sequences share one character, which is the last label of one and the first input of the next.
-        sequences.append(np.lib.stride_tricks.sliding_window_view(tokens, sequence + 1)[::sequence])
-    titles = np.repeat(np.array(list(long_sections), dtype=object), [len(part) for part in sequences])
-    labels = np.repeat(np.arange(len(long_sections)), [len(part) for part in sequences])
+        raise InputError(
+            f"data {name!r}: sequences of {sequence} characters need {sequence + 1} at least; the longest"
+            f" section has {longest}"
+        )
+    vocabulary = tuple(sorted(set().union(*long_sections.values())))
+    sequences = _token_sequences(list(long_sections.values()), vocabulary, sequence)
+    counts = [len(part) for part in sequences]
     return Data(
         features=np.concatenate(sequences).astype(np.float64),
-        labels=labels,
-        columns={"section": titles},
+        labels=np.repeat(np.arange(len(long_sections)), counts),
+        columns={"section": np.repeat(np.array(list(long_sections), dtype=object), counts)},
         name=name,
         task="binary" if len(long_sections) == 2 else "multiclass",
         classes=tuple(long_sections),
         feature_names=tuple(f"character{j}" for j in range(sequence + 1)),
         vocabulary=vocabulary,
     )
+
+
+def _token_sequences(texts: list[str], vocabulary: tuple[str, ...], length: int) -> list[NDArray[np.int64]]:
+    """Cut each text into sequences `[count, length + 1]`. A token is the index of a character in the vocabulary."""
+    code_points = [ord(character) for character in vocabulary]
+    token_of_code_point = np.zeros(max(code_points) + 1, np.int64)
+    token_of_code_point[code_points] = np.arange(len(vocabulary))
+    sequences = []
+    for text in texts:
+        # In UTF-32, every character is its code point as one number of four bytes.
+        tokens = token_of_code_point[np.frombuffer(text.encode("utf-32-le"), np.uint32)]
+        # Consecutive sequences share one character, which is the last label of one and the first input of the next.
+        sequences.append(np.lib.stride_tricks.sliding_window_view(tokens, length + 1)[::length])
+    return sequences
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -90,14 +90,11 @@ def levels_of_text(column: pyarrow.ChunkedArray) -> tuple[list[str], NDArray[np.
 
 def _array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
     """Return a column as numbers, or as texts with None for missing cells. Other types stay as they are."""
-    import pyarrow
-    import pyarrow.compute as pc
     from pyarrow import types
 
+    if types.is_dictionary(column.type) and not _is_text(column.type.value_type):
+        column = column.cast(column.type.value_type)
     kind = column.type
-    if types.is_dictionary(kind) and not _is_text(kind.value_type):
-        column = column.cast(kind.value_type)
-        kind = column.type
     if types.is_dictionary(kind) or _is_text(kind):
         levels, codes = levels_of_text(column)
         # Cells with the same text share one object.
@@ -105,16 +102,26 @@ def _array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
     if types.is_null(kind):
         return np.full(len(column), np.nan)
     if types.is_boolean(kind):
-        column = column.cast(pyarrow.int8())
-        kind = pyarrow.int8()
-    if types.is_integer(kind) and not column.null_count:
-        return column.to_numpy().astype(np.uint64 if types.is_uint64(kind) else np.int64, copy=False)
-    if types.is_integer(kind) and (pc.max(column).as_py() or 0) > 2**53:  # type: ignore[attr-defined]
+        return _integer_array(column.cast("int8"))
+    if types.is_integer(kind):
+        return _integer_array(column)
+    if types.is_floating(kind) or types.is_decimal(kind):
+        return column.cast("float64", safe=False).to_numpy()
+    return column.to_numpy()
+
+
+def _integer_array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
+    """Return a column of whole numbers as 64-bit integers. With missing cells, they become floats, or text if large."""
+    import pyarrow.compute as pc
+    from pyarrow import types
+
+    if not column.null_count:
+        return column.to_numpy().astype(np.uint64 if types.is_uint64(column.type) else np.int64, copy=False)
+    largest = pc.max(column).as_py()  # type: ignore[attr-defined]
+    if largest is not None and largest > 2**53:
         # Large identifiers that differ by 1 would become equal in floating point.
         return np.array([None if value is None else str(value) for value in column.to_pylist()], dtype=object)
-    if types.is_integer(kind) or types.is_floating(kind) or types.is_decimal(kind):
-        return column.cast(pyarrow.float64(), safe=False).to_numpy()
-    return column.to_numpy()
+    return column.cast("float64", safe=False).to_numpy()
 
 
 def _is_text(kind: pyarrow.DataType) -> bool:

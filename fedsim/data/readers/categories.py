@@ -74,34 +74,32 @@ def remarks(key: str, levels: Sequence[str], codes: NDArray[np.int64]) -> list[s
 def total_row(columns: Mapping[str, NDArray[Any]]) -> list[str]:
     """Return a note if the last record looks like a row of totals from a spreadsheet."""
     for values in columns.values():
-        if len(values) > 2 and values.dtype.kind == "O":
-            last = values[-1]
-        else:
-            last = None
-        if isinstance(last, str) and TOTAL.fullmatch(last) and np.count_nonzero(values == last) == 1:
+        if len(values) <= 2 or values.dtype.kind != "O":
+            continue
+        last = values[-1]
+        names_a_total = isinstance(last, str) and TOTAL.fullmatch(last)
+        if names_a_total and np.count_nonzero(values == last) == 1:
             return [f"data: the last record begins with {last!r} and may be a total. If so, delete it from the file"]
     return []
 
 
 def _refuse_other_than_text(key: str, values: NDArray[Any], name: str, remedy: str) -> None:
     """Raise an error if a column that is not numeric contains anything but text, such as dates or bytes."""
+    content = _non_text_content(values)
+    if content is None:
+        return
+    advice = "Save the file as text in UTF-8 (in Excel: CSV UTF-8)" if content == "bytes" else remedy
+    raise InputError(f"data {name!r}: column {key!r} contains {content}, but inputs are numbers or text. {advice}")
+
+
+def _non_text_content(values: NDArray[Any]) -> str | np.dtype[Any] | None:
+    """Return the type of a column's first cell that is no text, or None if all cells are text or missing."""
+    if values.dtype.kind == "M":
+        return "dates"
     if values.dtype.kind != "O":
-        kinds = {}
-    else:
-        kinds = dict.fromkeys(map(type, values.tolist()))
-    other_types = [kind.__name__ for kind in kinds if not issubclass(kind, str | None)]
-    if values.dtype.kind != "O" or other_types:
-        if values.dtype.kind == "M":
-            content = "dates"
-        elif other_types:
-            content = other_types[0]
-        else:
-            content = values.dtype
-        if content == "bytes":
-            advice = "Save the file as text in UTF-8 (in Excel: CSV UTF-8)"
-        else:
-            advice = remedy
-        raise InputError(f"data {name!r}: column {key!r} contains {content}, but inputs are numbers or text. {advice}")
+        return values.dtype
+    cell_types = dict.fromkeys(map(type, values.tolist()))
+    return next((kind.__name__ for kind in cell_types if not issubclass(kind, str | None)), None)
 
 
 def _refuse_numbers(key: str, levels: Sequence[str], codes: NDArray[np.int64], name: str) -> None:
@@ -129,16 +127,25 @@ def _refuse_numbers(key: str, levels: Sequence[str], codes: NDArray[np.int64], n
 
 def _refuse_units_and_dates(key: str, levels: Sequence[str], codes: NDArray[np.int64], name: str) -> None:
     """Raise an error for quantities with units and for dates. Otherwise, each value would become a separate feature."""
-    if 2 * sum(bool(DATE.fullmatch(level)) for level in levels) > len(levels):
-        date = next(level for level in levels if DATE.fullmatch(level))
-        raise InputError(f"data {name!r}: column {key!r} contains dates such as {date!r}, but inputs are numbers or"
-                         f" categories. Leave it out with drop: [{key}], or convert it to numbers")  # fmt: skip
-    quantities = [match for level in levels if (match := WITH_UNIT.fullmatch(level))]
-    units = {quantity[2].strip() for quantity in quantities}
-    if len(levels) < 3 or len(quantities) < len(levels) or len(units) > 1:
-        return
+    dates = [level for level in levels if DATE.fullmatch(level)]
+    if 2 * len(dates) > len(levels):
+        raise InputError(
+            f"data {name!r}: column {key!r} contains dates such as {dates[0]!r}, but inputs are numbers or"
+            f" categories. Leave it out with drop: [{key}], or convert it to numbers"
+        )
+    if _are_quantities(levels, n_records=len(codes)):
+        raise InputError(
+            f"data {name!r}: column {key!r} has numbers with a unit, such as {levels[0]!r}. Remove the"
+            f" unit, or leave the column out with drop: [{key}]"
+        )
+
+
+def _are_quantities(levels: Sequence[str], n_records: int) -> bool:
+    """Return whether the distinct texts of a column are measurements with one common unit, rather than categories."""
+    decimals_and_units = [match.groups() for level in levels if (match := WITH_UNIT.fullmatch(level))]
+    units = {unit.strip() for _, unit in decimals_and_units}
+    if len(levels) < 3 or len(decimals_and_units) < len(levels) or len(units) > 1:
+        return False
     # A few whole quantities, such as "36 months" and "60 months", are categories.
-    has_decimals = any(quantity[1] for quantity in quantities)
-    if has_decimals or len(levels) > 12 or 2 * len(levels) > len(codes):
-        raise InputError(f"data {name!r}: column {key!r} has numbers with a unit, such as {levels[0]!r}. Remove the"
-                         f" unit, or leave the column out with drop: [{key}]")  # fmt: skip
+    has_decimals = any(decimals for decimals, _ in decimals_and_units)
+    return has_decimals or len(levels) > 12 or 2 * len(levels) > n_records

@@ -67,42 +67,62 @@ def in_one_pass(
     Raises:
         ArrowInvalid: a column has missing cells and whole numbers that are too large for floating point.
     """
-    import pyarrow
-    import pyarrow.compute as pc
-
-    columns: list[Any] = [[] for _ in names]
-    matrix_columns: dict[int, int] | None = None  # for the place of each numeric column, its column in the matrix
+    pieces_by_place: list[list[Any]] = [[] for _ in names]
+    matrix_columns: dict[int, int] = {}  # for the place of each numeric column, its column in the matrix
     matrix = np.empty((0, 0))
     stop = 0
-    for batch in batches:
-        if matrix_columns is None:
+    for number, batch in enumerate(batches):
+        if number == 0:
             matrix_columns = _places_in_matrix(batch.schema, names, apart)
             # `records` is an estimate, so there is some room to spare.
             matrix = np.empty((records + records // 8 + 1000, len(matrix_columns)))
         begin = stop
-        stop = stop + len(batch)
+        stop += len(batch)
         if stop > len(matrix):
             matrix = np.concatenate([matrix, np.empty((stop, matrix.shape[1]))])
-        for place, column in enumerate(batch.columns):
-            if place not in matrix_columns:
-                columns[place].append(column)
-                continue
-            # Whole numbers are also kept outside the matrix, so that they can keep their type.
-            if pyarrow.types.is_integer(column.type):
-                if column.null_count and (pc.max(column).as_py() or 0) > 2**53:  # type: ignore[attr-defined]
-                    raise pyarrow.ArrowInvalid("conversion error: whole numbers above 2^53 with missing cells")
-                columns[place].append(column)
-            matrix[begin:stop, matrix_columns[place]] = column.to_numpy(zero_copy_only=False)
+        _store_batch(batch, matrix[begin:stop], matrix_columns, pieces_by_place)
     matrix = matrix[:stop]
-    matrix_columns = matrix_columns or {}
-    for place, pieces in enumerate(columns):
+    matrix_names = tuple(names[place].strip() for place in matrix_columns)
+    return _joined_columns(pieces_by_place, matrix, matrix_columns), Matrix(matrix_names, matrix)
+
+
+def _store_batch(
+    batch: pyarrow.RecordBatch,
+    rows: NDArray[np.float64],
+    matrix_columns: dict[int, int],
+    pieces_by_place: list[list[Any]],
+) -> None:
+    """Write the numeric features of a batch to `rows`, and append its other columns to their lists of pieces."""
+    import pyarrow
+    import pyarrow.compute as pc
+
+    for place, column in enumerate(batch.columns):
+        if place not in matrix_columns:
+            pieces_by_place[place].append(column)
+            continue
+        # Whole numbers are also kept outside the matrix, so that they can keep their type.
+        if pyarrow.types.is_integer(column.type):
+            if column.null_count and (pc.max(column).as_py() or 0) > 2**53:  # type: ignore[attr-defined]
+                raise pyarrow.ArrowInvalid("conversion error: whole numbers above 2^53 with missing cells")
+            pieces_by_place[place].append(column)
+        rows[:, matrix_columns[place]] = column.to_numpy(zero_copy_only=False)
+
+
+def _joined_columns(
+    pieces_by_place: list[list[Any]], matrix: NDArray[np.float64], matrix_columns: dict[int, int]
+) -> list[Any]:
+    """Return each column of a table, either as a view of the matrix or as one Arrow array of its pieces."""
+    import pyarrow
+
+    columns = []
+    for place, pieces in enumerate(pieces_by_place):
         # Whole numbers keep their type, unless a cell is missing.
         are_whole = bool(pieces) and not any(piece.null_count for piece in pieces)
         if place in matrix_columns and not are_whole:
-            columns[place] = matrix[:, matrix_columns[place]]
+            columns.append(matrix[:, matrix_columns[place]])
         else:
-            columns[place] = pyarrow.chunked_array(pieces)
-    return columns, Matrix(tuple(names[place].strip() for place in matrix_columns), matrix)
+            columns.append(pyarrow.chunked_array(pieces))
+    return columns
 
 
 def _is_number(kind: pyarrow.DataType) -> bool:

@@ -83,13 +83,21 @@ def layout(
     quote = quote or _quote(sample)
     separator = _separator(sample, quote)
     ends, rows = _rows(lines, separator, quote, whole)
-    widths = Counter(len(row) for row in rows if any(row))
-    width = max(widths, key=widths.__getitem__, default=0)  # the most frequent one
-    # Lines above the first full row are a title.
-    top = next((k for k, row in enumerate(rows) if len(row) == width and sum(map(bool, row)) > 1), 0)
+    top = _first_full_row(rows)
     names, first = _names(file, rows, top, header, label)
     records = [row for row in rows[first:] if len(row) == len(names)]
     return Layout(ends[first], names, separator, quote, _point(file, names, records, separator, drop))
+
+
+def _first_full_row(rows: Sequence[Sequence[str]]) -> int:
+    """Return the index of the first row with the usual width and several filled cells. The rows above are a title."""
+    rows_by_width = Counter(len(row) for row in rows if any(row))
+    usual_width = max(rows_by_width, key=rows_by_width.__getitem__, default=0)
+    for index, row in enumerate(rows):
+        n_filled = sum(map(bool, row))
+        if len(row) == usual_width and n_filled > 1:
+            return index
+    return 0
 
 
 def _quote(lines: Sequence[str]) -> str:
@@ -105,44 +113,56 @@ def _separator(lines: Sequence[str], quote: str) -> str:
     # Quoted cells become one letter.
     masked_lines = [re.sub(f"{quote}[^{quote}]*{quote}", "q", line) for line in lines]
     mark = _most_regular_mark(masked_lines)
-    if mark == "\t":
-        # Tabs may only separate groups of numbers, which have blanks between them.
-        cells = [cell for line in masked_lines for cell in line.split(mark)]
-        n_groups = sum(bool(re.fullmatch(r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*", cell)) for cell in cells)
-        if 2 * n_groups >= len(lines):
-            mark = ""
-    if mark:
+    tabs_only_group_numbers = mark == "\t" and _has_groups_of_numbers(masked_lines)
+    if mark and not tabs_only_group_numbers:
         return mark
-    lines_by_width = Counter(len(line.split()) for line in masked_lines)
-    width = max(lines_by_width, key=lines_by_width.__getitem__)
-    has_several_words = width > 1 and len(masked_lines[0].split()) > 1
-    is_regular = 10 * lines_by_width[width] >= 9 * (len(lines) - 1)
-    if has_several_words and is_regular:
-        return " "
-    return ","
+    return " " if _has_regular_words(masked_lines) else ","
+
+
+def _has_groups_of_numbers(lines: Sequence[str]) -> bool:
+    """Return whether the text between tabs is often three or more numbers with blanks between them."""
+    cells = [cell for line in lines for cell in line.split("\t")]
+    n_groups = sum(bool(re.fullmatch(r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*", cell)) for cell in cells)
+    return 2 * n_groups >= len(lines)
+
+
+def _has_regular_words(lines: Sequence[str]) -> bool:
+    """Return whether nine in ten lines have the same number of words, and this number is more than one."""
+    lines_by_width = Counter(len(line.split()) for line in lines)
+    usual_width = max(lines_by_width, key=lines_by_width.__getitem__)
+    has_several_words = usual_width > 1 and len(lines[0].split()) > 1
+    return has_several_words and 10 * lines_by_width[usual_width] >= 9 * (len(lines) - 1)
 
 
 def _most_regular_mark(lines: Sequence[str]) -> str:
     """Return the one of `MARKS` that occurs equally often in most lines, or an empty string."""
-    shares = dict.fromkeys(MARKS, 0.0)
+    shares = dict[str, float]()
     matches_at_top = dict[str, int]()
     for mark in MARKS:
-        lines_by_count = Counter(line.count(mark) for line in lines)
-        lines_with_mark = len(lines) - lines_by_count.pop(0, 0)
-        # `usual_count` is the most frequent number of marks in a line, and `regular_lines` counts the lines with it.
-        frequencies = [(number, count) for count, number in lines_by_count.items()]
-        regular_lines, usual_count = max(frequencies, default=(0, 0))
-        # The first line decides between equally good candidates, because column names rarely contain separators.
-        if lines[0].count(mark) == usual_count:
-            regular_lines += 1
-        if 2 * lines_with_mark >= len(lines):
-            shares[mark] = regular_lines / len(lines)
+        shares[mark], usual_count = _regularity(mark, lines)
         matches_at_top[mark] = sum(line.count(mark) == usual_count for line in lines[:2])
-    best = max(shares.values())
-    if not best:
+    best_share = max(shares.values())
+    if best_share == 0:
         return ""
+    candidates = [mark for mark in MARKS if shares[mark] >= 0.9 * best_share]
     # A mark within the text of every record, as in `A|B`, is missing in the line of names.
-    return max((mark for mark in MARKS if shares[mark] >= 0.9 * best), key=matches_at_top.__getitem__)
+    return max(candidates, key=matches_at_top.__getitem__)
+
+
+def _regularity(mark: str, lines: Sequence[str]) -> tuple[float, int]:
+    """Return the share of lines that have a mark its usual number of times, and this number.
+
+    The share is 0 if most lines lack the mark.
+    """
+    lines_by_count = Counter(line.count(mark) for line in lines if mark in line)
+    usual_count = max(lines_by_count, key=lambda count: (lines_by_count[count], count), default=0)
+    if 2 * lines_by_count.total() < len(lines):
+        return 0.0, usual_count
+    n_regular = lines_by_count[usual_count]
+    # The first line decides between equally good candidates, because column names rarely contain separators.
+    if lines[0].count(mark) == usual_count:
+        n_regular += 1
+    return n_regular / len(lines), usual_count
 
 
 def _rows(lines: Sequence[str], separator: str, quote: str, whole: bool) -> tuple[list[int], list[list[str]]]:
@@ -280,26 +300,43 @@ def _point(
     file: str, names: Sequence[str], records: Sequence[Sequence[str]], separator: str, drop: Collection[str]
 ) -> str:
     """Return the decimal separator of the numeric columns."""
+    columns = _numeric_columns(names, records, drop)
+    if separator != ",":
+        _refuse_mixed_decimal_marks(file, columns)
+    return decimal_point(file, chain.from_iterable(columns.values()), separator)
+
+
+def _numeric_columns(
+    names: Sequence[str], records: Sequence[Sequence[str]], drop: Collection[str]
+) -> dict[str, list[str]]:
+    """Return the filled cells, without blanks, of each used column in which nine in ten of them are numbers."""
     columns = dict[str, list[str]]()
     for name, cells in zip(names, zip(*records, strict=True), strict=False):
         present = [cell for cell in cells if cell not in MISSING]
         n_numbers = sum(bool(NUMBER.fullmatch(cell)) for cell in present)
         if name not in drop and 10 * n_numbers >= 9 * len(present):
             columns[name] = ["".join(cell.split()) for cell in present]
+    return columns
 
-    def example(pattern: re.Pattern[str]) -> tuple[str, str] | None:
-        """Return the first cell that matches, and its column."""
-        matching = ((cell, name) for name, cells in columns.items() for cell in cells if pattern.fullmatch(cell))
-        return next(matching, None)
 
-    if separator != ",":
-        with_comma = example(DECIMAL_COMMA)
-        with_point = example(DECIMAL_POINT)
-        if with_comma and with_point:
-            comma, comma_column = with_comma
-            point, point_column = with_point
-            raise InputError(
-                f"{file}: {comma!r} in column {comma_column!r} has a decimal comma, but {point!r} in column"
-                f" {point_column!r} has a decimal point. Write all numbers in the same way, or drop one of the columns."
-            )
-    return decimal_point(file, chain.from_iterable(columns.values()), separator)
+def _refuse_mixed_decimal_marks(file: str, columns: dict[str, list[str]]) -> None:
+    """Raise an error if one cell has a decimal comma, and another one a decimal point."""
+    with_comma = _first_match(DECIMAL_COMMA, columns)
+    with_point = _first_match(DECIMAL_POINT, columns)
+    if with_comma is None or with_point is None:
+        return
+    comma, comma_column = with_comma
+    point, point_column = with_point
+    raise InputError(
+        f"{file}: {comma!r} in column {comma_column!r} has a decimal comma, but {point!r} in column"
+        f" {point_column!r} has a decimal point. Write all numbers in the same way, or drop one of the columns."
+    )
+
+
+def _first_match(pattern: re.Pattern[str], columns: dict[str, list[str]]) -> tuple[str, str] | None:
+    """Return the first cell that matches a pattern and the name of its column, or None."""
+    for name, cells in columns.items():
+        for cell in cells:
+            if pattern.fullmatch(cell):
+                return cell, name
+    return None

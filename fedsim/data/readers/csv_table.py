@@ -9,6 +9,7 @@ import sys
 import unicodedata
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -92,22 +93,69 @@ def _columns(
     if start.startswith(UTF16):
         file = io.BytesIO(utf8(start + file.read()))
         start = file.read(FIRST)
-    # If the table has many columns, its lines are long: read more, to have at least 20 lines.
+    start = _extended_to_twenty_lines(start, file)
+    is_whole_file = not file.read(1)
+    if b"\0" in start:
+        raise InputError(f"{name} is not a text file. Save the table as CSV or Parquet.")
+    text = start.decode("utf-8-sig", "replace")
+    form = layout(name, text, header=header, label=label, drop=drop, quote=quote, whole=is_whole_file)
+    if any("\N{REPLACEMENT CHARACTER}" in title for title in form.names):
+        raise InputError(f"{name}: names of columns are not in UTF-8. Save the file as such (of Excel: CSV UTF-8).")
+    if form.separator == " ":
+        return _separated_by_blanks(file, form)
+    return _read(file, form, {label, *drop})
+
+
+def _extended_to_twenty_lines(start: bytes, file: BinaryIO) -> bytes:
+    """Continue reading until the beginning of a file has 20 lines, or the file ends. Wide tables have long lines."""
     while start.count(b"\n") < 20:
         more = file.read(len(start))
         if not more:
             break
         start += more
-    whole = not file.read(1)
-    if b"\0" in start:
-        raise InputError(f"{name} is not a text file. Save the table as CSV or Parquet.")
-    text = start.decode("utf-8-sig", "replace")
-    form = layout(name, text, header=header, label=label, drop=drop, quote=quote, whole=whole)
-    if any("\ufffd" in title for title in form.names):
-        raise InputError(f"{name}: names of columns are not in UTF-8. Save the file as such (of Excel: CSV UTF-8).")
-    if form.separator == " ":
-        return _separated_by_blanks(file, form)
-    return _read(file, form, {label, *drop})
+    return start
+
+
+@dataclass
+class _ArrowReader:
+    """Settings with which pyarrow reads a table.
+
+    Attributes:
+        form: layout of the table.
+        has_quoted_cells: whether cells may be quoted, and so may contain line breaks.
+        block_size: number of bytes that pyarrow parses at once.
+    """
+
+    form: Layout
+    has_quoted_cells: bool
+    block_size: int
+
+    def table(self, source: Any, types: dict[str, Any], only: Sequence[str] = ()) -> pyarrow.Table:
+        """Read the columns in `only`, or else all. pyarrow infers the types that are not given."""
+        return pyarrow.csv.read_csv(source, **self.options(types, only))
+
+    def options(self, types: dict[str, Any], only: Sequence[str] = ()) -> dict[str, Any]:
+        """Return the keyword arguments of pyarrow's CSV readers. They skip rows that consist of separators."""
+        form = self.form
+        # pyarrow gets numbers instead of names, because names may repeat. `named_columns` reports this later.
+        places = [str(place) for place in range(len(form.names))]
+        reading = pyarrow.csv.ReadOptions(
+            skip_rows=form.above, column_names=places, block_size=self.block_size, use_threads=pyarrow.cpu_count() > 1
+        )
+        parsing = pyarrow.csv.ParseOptions(
+            delimiter=form.separator,
+            quote_char=form.quote,
+            newlines_in_values=self.has_quoted_cells,
+            invalid_row_handler=lambda row: "error" if row.text.strip(form.separator + " \t") else "skip",
+        )
+        conversion = pyarrow.csv.ConvertOptions(
+            null_values=MISSING,
+            strings_can_be_null=True,
+            decimal_point=form.point,
+            column_types=types,
+            include_columns=only,
+        )
+        return {"read_options": reading, "parse_options": parsing, "convert_options": conversion}
 
 
 def _read(file: BinaryIO, form: Layout, apart: Collection[str]) -> dict[str, NDArray[Any]]:
@@ -118,62 +166,44 @@ def _read(file: BinaryIO, form: Layout, apart: Collection[str]) -> dict[str, NDA
     """
     file.seek(0)
     start = file.read(TYPED)
-    has_quoted_cells = _contains(file, form.quote.encode())
-    # pyarrow gets numbers instead of names, because names may repeat. `named_columns` reports this later.
-    places = [str(place) for place in range(len(form.names))]
-
     # Larger blocks would not fit into the processor's cache. Each line must fit into one block.
-    block_size = max(1 << 19, 4 * max(map(len, start.split(b"\n"))))
-
-    def options(types: dict[str, Any], only: Sequence[str] = ()) -> dict[str, Any]:
-        return {
-            "read_options": pyarrow.csv.ReadOptions(
-                skip_rows=form.above,
-                column_names=places,
-                block_size=block_size,
-                use_threads=pyarrow.cpu_count() > 1,
-            ),
-            "parse_options": pyarrow.csv.ParseOptions(
-                delimiter=form.separator,
-                quote_char=form.quote,
-                newlines_in_values=has_quoted_cells,
-                invalid_row_handler=lambda row: "error" if row.text.strip(form.separator + " \t") else "skip",
-            ),
-            "convert_options": pyarrow.csv.ConvertOptions(
-                null_values=MISSING,
-                strings_can_be_null=True,
-                decimal_point=form.point,
-                column_types=types,
-                include_columns=only,
-            ),
-        }
-
-    def table(source: Any, types: dict[str, Any], only: Sequence[str] = ()) -> pyarrow.Table:
-        return pyarrow.csv.read_csv(source, **options(types, only))
-
-    if len(start) == TYPED:
-        # The types of a large file are taken from its beginning, which must not end inside of quotes.
-        end = start.rfind(b"\n") + 1
-        while end and start.count(form.quote.encode(), 0, end) % 2:
-            end = start.rfind(b"\n", 0, end - 1) + 1
-        first_rows = table(io.BytesIO(start[:end]), {})
-        first_rows = _with_long_numbers(first_rows, io.BytesIO(start[:end]), table)
-        types = {field.name: _lasting(field.type) for field in first_rows.schema}
-        expected_records = len(first_rows) * file.seek(0, io.SEEK_END) // max(1, end)
+    longest_line = max(map(len, start.split(b"\n")))
+    reader = _ArrowReader(form, _may_have_quotes(file, form.quote.encode()), block_size=max(1 << 19, 4 * longest_line))
+    is_large = len(start) == TYPED
+    if is_large:
+        types, expected_records = _types_and_length(file, start, reader)
         file.seek(0)
         try:
-            reader = pyarrow.csv.open_csv(_source(file), **options(types))
-            return _cleaned(*in_one_pass(reader, form.names, apart, expected_records), form)
+            batches = pyarrow.csv.open_csv(_source(file), **reader.options(types))
+            return _cleaned(*in_one_pass(batches, form.names, apart, expected_records), form)
         except pyarrow.ArrowInvalid as error:
-            # The types at the beginning do not fit the rest of the file, or a line is longer than a block.
+            # A line is longer than a block, or the types at the beginning do not fit the rest of the file.
             if "straddling" in str(error):
-                block_size = 1 << 26
+                reader.block_size = 1 << 26
             elif "conversion error" not in str(error):
                 raise
     # A small file, or a large one whose streaming has failed, is read as a whole.
     file.seek(0)
-    whole_table = _with_long_numbers(table(_source(file), {}), file, table)
+    whole_table = _with_long_numbers(reader.table(_source(file), {}), file, reader.table)
     return _cleaned(whole_table.columns, None, form)
+
+
+def _types_and_length(file: BinaryIO, start: bytes, reader: _ArrowReader) -> tuple[dict[str, Any], int]:
+    """Return the column types of a large file and its estimated number of records, from its first bytes `start`."""
+    end = _end_of_last_row(start, reader.form.quote.encode())
+    first_rows = reader.table(io.BytesIO(start[:end]), {})
+    first_rows = _with_long_numbers(first_rows, io.BytesIO(start[:end]), reader.table)
+    types = {field.name: _type_for_streaming(field.type) for field in first_rows.schema}
+    file_size = file.seek(0, io.SEEK_END)
+    return types, len(first_rows) * file_size // max(1, end)
+
+
+def _end_of_last_row(content: bytes, quote: bytes) -> int:
+    """Return the position after the last line break that is outside of quotes, or 0 if there is none."""
+    end = content.rfind(b"\n") + 1
+    while end > 0 and content.count(quote, 0, end) % 2 == 1:
+        end = content.rfind(b"\n", 0, end - 1) + 1
+    return end
 
 
 def _with_long_numbers(table: pyarrow.Table, file: BinaryIO, read: Callable[..., pyarrow.Table]) -> pyarrow.Table:
@@ -207,7 +237,7 @@ def _source(file: BinaryIO) -> Any:
     return pyarrow.OSFile(str(file.name))
 
 
-def _contains(file: BinaryIO, quote: bytes) -> bool:
+def _may_have_quotes(file: BinaryIO, quote: bytes) -> bool:
     """Return whether a file may have quoted cells, which can contain line breaks.
 
     For compressed files, the answer is always True, because the test would take too long.
@@ -218,7 +248,7 @@ def _contains(file: BinaryIO, quote: bytes) -> bool:
         return content.find(quote) >= 0
 
 
-def _lasting(kind: pyarrow.DataType) -> pyarrow.DataType:
+def _type_for_streaming(kind: pyarrow.DataType) -> pyarrow.DataType:
     """Return the type with which to read a whole column, given its type at the beginning of the file."""
     if not pyarrow.types.is_string(kind):
         return kind
@@ -251,30 +281,33 @@ def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[st
     kept_places = list[int]()
     for place, column in enumerate(columns):
         if isinstance(column, pyarrow.ChunkedArray):
-            if not names[place] and column.null_count == len(column):
+            is_unnamed = not names[place]
+            if is_unnamed and column.null_count == len(column):
                 continue
             if pyarrow.types.is_string(column.type) or pyarrow.types.is_dictionary(column.type):
-                columns[place] = _plain(column, form.point)
-                if not names[place] and missing_cells(columns[place]).all():
+                columns[place] = _text_or_numbers(column, form.point)
+                if is_unnamed and missing_cells(columns[place]).all():
                     continue
         kept_places.append(place)
     arrays = named_columns([names[place] for place in kept_places], [columns[place] for place in kept_places])
-    # The search for empty rows usually ends with the first column, which has no missing cell.
-    is_empty_row: NDArray[np.bool_] | None = None
+    return _without_empty_rows(arrays, matrix)
+
+
+def _without_empty_rows(arrays: dict[str, NDArray[Any]], matrix: Matrix | None) -> dict[str, NDArray[Any]]:
+    """Remove the rows in which all cells are missing. The result keeps the matrix only if there are no such rows."""
+    if not arrays:
+        return arrays
+    is_empty_row: Any = True
+    # The search usually ends with the first column, which has no missing cell.
     for values in arrays.values():
-        if values.dtype.kind == "f":
-            is_missing = np.isnan(values)
-        else:
-            is_missing = missing_cells(values)
-        is_empty_row = is_missing if is_empty_row is None else is_empty_row & is_missing
+        is_missing = np.isnan(values) if values.dtype.kind == "f" else missing_cells(values)
+        is_empty_row = is_empty_row & is_missing
         if not is_empty_row.any():
             return arrays if matrix is None else Columns(arrays, matrix)
-    if is_empty_row is None:
-        return arrays
     return {name: values[~is_empty_row] for name, values in arrays.items()}
 
 
-def _plain(column: pyarrow.ChunkedArray, point: str) -> NDArray[Any]:
+def _text_or_numbers(column: pyarrow.ChunkedArray, point: str) -> NDArray[Any]:
     """Return a text column without blanks around its cells. It becomes numeric if all cells are numbers."""
     levels, codes = levels_of_text(column)
     texts = [_trimmed(text) for text in levels]

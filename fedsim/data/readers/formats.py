@@ -77,17 +77,7 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
     # The format is the last suffix that is not one of compression, as `.csv` in `table.csv.gz`.
     ending = next((end.lower() for end in reversed(path.suffixes) if end.lower() not in ENDINGS), "")
     where = f"data.file: {path}"
-    if ending in CONVERSIONS:
-        # The name stands inside quotes of the shell and of another language, where no escaping suits all of them.
-        file = path
-        advice = "Convert it"
-        if not re.fullmatch(r"\w[\w .,+()-]*", path.name):
-            file = Path(f"table{ending}")
-            advice = f"Name it table{ending}, and run"
-        command = CONVERSIONS[ending].format(file=file.name, stem=file.stem)
-        raise InputError(f"{where}: fedsim does not read {ending} files. {advice}:\n  {command}")
-    if ending in (".npz", ".svm", ".libsvm", ".svmlight"):
-        raise InputError(f"{where} is not a CSV file. Set data.kind: {'npz' if ending == '.npz' else 'libsvm'}.")
+    _refuse_other_formats(path, ending, where)
     if ending in (".json", ".jsonl", ".ndjson"):
         return _of_json(path, where, lines=ending != ".json")
     if ending == ".npy":
@@ -102,12 +92,38 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
     if ending in ARROW:
         return read_by_arrow(path, ending)
     if ending in FRAMES:
-        frame = _frame(path, where, *FRAMES[ending])
-        if ending == ".dta" and frame.columns[0] == "index" and list(frame["index"]) == list(range(len(frame))):
-            # By default, pandas also saves the row numbers.
-            frame = frame.drop(columns="index")
-        return frame_columns(frame.rename(columns=str))
+        return _of_statistics_file(path, where, ending)
     return csv_columns(path, header=header, label=label, drop=drop)
+
+
+def _refuse_other_formats(path: Path, ending: str, where: str) -> None:
+    """Raise an error if a file needs another `data.kind`, or a conversion. The message says which."""
+    if ending in (".npz", ".svm", ".libsvm", ".svmlight"):
+        raise InputError(f"{where} is not a CSV file. Set data.kind: {'npz' if ending == '.npz' else 'libsvm'}.")
+    if ending not in CONVERSIONS:
+        return
+    # The name stands inside quotes of the shell and of another language, where no escaping suits all of them.
+    has_plain_name = re.fullmatch(r"\w[\w .,+()-]*", path.name)
+    file = path if has_plain_name else Path(f"table{ending}")
+    advice = "Convert it" if has_plain_name else f"Name it table{ending}, and run"
+    command = CONVERSIONS[ending].format(file=file.name, stem=file.stem)
+    raise InputError(f"{where}: fedsim does not read {ending} files. {advice}:\n  {command}")
+
+
+def _of_statistics_file(path: Path, where: str, ending: str) -> Columns:
+    """Return the columns of a file of Stata, SAS or SPSS."""
+    function, arguments = FRAMES[ending]
+    frame = _frame(path, where, function, arguments)
+    if ending == ".dta" and frame.columns[0] == "index":
+        frame = _without_row_numbers(frame)
+    return frame_columns(frame.rename(columns=str))
+
+
+def _without_row_numbers(frame: Any) -> Any:
+    """Remove the column `index` if it only counts the rows. pandas adds it when it saves some formats."""
+    if "index" in frame and list(frame["index"]) == list(range(len(frame))):
+        return frame.drop(columns="index")
+    return frame
 
 
 def read_by_arrow(path: Path, ending: str) -> Columns:
@@ -161,28 +177,28 @@ def _frame(path: Path, where: str, function: str, arguments: dict[str, Any]) -> 
 
 def _of_json(path: Path, where: str, lines: bool) -> Columns:
     """Return the columns of JSON records: one record per line, a list of records, or a table that pandas has saved."""
-    import pandas as pd
-
     with opened(path, where) as file:
         try:
             if lines:
                 return arrow_columns(pyarrow.json.read_json(file))
-            content = json.load(file)
-            # With `orient="split"` or `"table"`, pandas saves the records under the key `data`.
-            names, has_row_numbers = None, False
-            if isinstance(content, dict) and isinstance(content.get("data"), list):
-                has_row_numbers = "schema" in content
-                names = content.get("columns")
-                content = content["data"]
-            frame = pd.DataFrame(content, columns=names).rename(columns=str)
-            if has_row_numbers and "index" in frame and list(frame["index"]) == list(range(len(frame))):
-                # With `orient="table"`, pandas also saves the row numbers.
-                frame = frame.drop(columns="index")
-            return frame_columns(frame)
+            return frame_columns(_frame_of_json(json.load(file)))
         except (pyarrow.ArrowException, ValueError, TypeError, AttributeError) as error:
             if isinstance(error, InputError):
                 raise
             raise InputError(f"{where} is no table of JSON records, such as [{{...}}, {{...}}]: {error}") from None
+
+
+def _frame_of_json(content: Any) -> Any:
+    """Return the parsed content of a JSON file as a pandas frame."""
+    import pandas as pd
+
+    # With `orient="split"` or `"table"`, pandas saves the records under the key `data`.
+    is_wrapped = isinstance(content, dict) and isinstance(content.get("data"), list)
+    if not is_wrapped:
+        return pd.DataFrame(content).rename(columns=str)
+    frame = pd.DataFrame(content["data"], columns=content.get("columns")).rename(columns=str)
+    has_table_orientation = "schema" in content
+    return _without_row_numbers(frame) if has_table_orientation else frame
 
 
 def _of_array(path: Path, where: str) -> Columns:
@@ -221,23 +237,27 @@ def _of_arff(path: Path, where: str) -> Columns:
     rows = [line for line in body.splitlines() if line.strip() and not line.lstrip().startswith("%")]
     if not attributes or not rows:
         raise InputError(f"{where} is not a readable ARFF file: it needs lines with @attribute and @data.")
+    arrays = _arff_arrays(rows, len(attributes), where, quote='"' if '"' in body else "'")
+    columns = Columns()
+    for values, (quoted_name, kind) in zip(arrays, attributes, strict=True):
+        name = quoted_name.strip("'\"").replace("\\'", "'")
+        is_nominal = kind.startswith("{")
+        columns[name] = _as_levels(values, kind) if is_nominal else values
+    return columns
+
+
+def _arff_arrays(rows: list[str], n_attributes: int, where: str, quote: str) -> list[NDArray[Any]]:
+    """Read the records of an ARFF file as CSV, and return the values of each attribute."""
     if rows[0].lstrip().startswith("{"):
         raise InputError(f"{where}: the records are sparse. Save the table as LIBSVM or CSV.")
     if any(WEIGHT.search(row) for row in rows):
         raise InputError(f"{where}: the records have weights in braces, which fedsim does not use. Remove them.")
-    # The records are read as CSV, with neutral names for the columns.
-    neutral_names = [f"column {number}" for number in range(len(attributes))]
+    neutral_names = [f"column {number}" for number in range(n_attributes)]
     content = "\n".join([",".join(neutral_names), *rows]).encode()
-    table = csv_columns(content, name=where, header=True, quote="'" if '"' not in body else '"')
-    columns = Columns()
-    if any(neutral_name not in table for neutral_name in neutral_names):
-        raise InputError(
-            f"{where}: it has {len(neutral_names)} attributes, but other numbers of values. Correct the file."
-        )
-    for neutral_name, (quoted_name, kind) in zip(neutral_names, attributes, strict=True):
-        name = quoted_name.strip("'\"").replace("\\'", "'")
-        columns[name] = _as_levels(table[neutral_name], kind) if kind.startswith("{") else table[neutral_name]
-    return columns
+    table = csv_columns(content, name=where, header=True, quote=quote)
+    if any(name not in table for name in neutral_names):
+        raise InputError(f"{where}: it has {n_attributes} attributes, but other numbers of values. Correct the file.")
+    return [table[name] for name in neutral_names]
 
 
 def _number(level: str) -> float | None:
