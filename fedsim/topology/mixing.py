@@ -90,30 +90,37 @@ def _of_degrees(topology: Topology, kind: str) -> Weights:
     the number of nodes to which it sends. If these two numbers are equal for each node, `max_degree` gives one doubly
     stochastic matrix. If they are also equal for all nodes, metropolis does so, too.
     """
+    assert topology.arcs is not None
+    if kind not in ("metropolis", "max_degree"):
+        raise InputError(f"mixing on {topology.name!r}: {kind} needs undirected edges. Use metropolis")
+    senders, receivers = topology.arcs.T
+    in_degree = np.bincount(receivers, minlength=topology.n)
+    out_degree = np.bincount(senders, minlength=topology.n)
+    if kind == "max_degree":
+        in_degree = out_degree = np.full(topology.n, max(in_degree.max(), out_degree.max()))
+    row_weights = Weights.of(_stochastic_matrix(topology, 1 / (1 + in_degree[receivers]), owners=receivers))
+    is_doubly_stochastic = row_weights.W is not None
+    if is_doubly_stochastic:
+        return row_weights
+    column_matrix = _stochastic_matrix(topology, 1 / (1 + out_degree[senders]), owners=senders)
+    return Weights(row_weights.row, column_matrix)
+
+
+def _stochastic_matrix(topology: Topology, arc_weights: Vector, owners: NDArray[np.int64]) -> Any:
+    """Return the matrix with these weights on the arcs, and a diagonal that completes each owner's weights to 1.
+
+    If the owners of the arcs are their receivers, the rows sum to 1. If they are the senders, the columns do.
+    """
     from scipy.sparse import coo_array
 
     assert topology.arcs is not None
     senders, receivers = topology.arcs.T
-    in_degree, out_degree = (np.bincount(ends, minlength=topology.n) for ends in (receivers, senders))
-    if kind not in ("metropolis", "max_degree"):
-        raise InputError(f"mixing on {topology.name!r}: {kind} needs undirected edges. Use metropolis")
-    if kind == "max_degree":
-        in_degree = out_degree = np.full(topology.n, max(in_degree.max(), out_degree.max()))
-
-    def matrix(shares: Vector, owners: NDArray[np.int64]) -> Any:
-        """Return the matrix with these weights on the arcs, whose diagonal completes the weights of each owner to 1."""
-        diagonal = 1 - np.bincount(owners, shares, topology.n)
-        nodes = np.arange(topology.n)
-        rows = np.concatenate([receivers, nodes])
-        columns = np.concatenate([senders, nodes])
-        entries = np.concatenate([shares, diagonal])
-        return coo_array((entries, (rows, columns)), shape=(topology.n, topology.n)).tocsr()
-
-    row_weights = Weights.of(matrix(1 / (1 + in_degree[receivers]), receivers))
-    column_matrix = matrix(1 / (1 + out_degree[senders]), senders)
-    if row_weights.W is not None:  # The matrix is doubly stochastic.
-        return row_weights
-    return Weights(row_weights.row, column_matrix)
+    diagonal = 1 - np.bincount(owners, arc_weights, topology.n)
+    nodes = np.arange(topology.n)
+    rows = np.concatenate([receivers, nodes])
+    columns = np.concatenate([senders, nodes])
+    entries = np.concatenate([arc_weights, diagonal])
+    return coo_array((entries, (rows, columns)), shape=(topology.n, topology.n)).tocsr()
 
 
 def mixing_matrix(topology: Topology, kind: str = "metropolis", lazy: bool = False) -> csr_array:
@@ -142,11 +149,11 @@ def _edge_weights(topology: Topology, kind: str, agree: Agree = lambda solve: so
         raise InputError(f"mixing: unknown kind {kind!r}{did_you_mean(kind, known)}; known are {', '.join(known)}")
     if kind not in SLOW:
         return rule(topology)
-    shared = agree(lambda: {"weights": _kept(kind, rule, topology).tolist()})
+    shared = agree(lambda: {"weights": _cached_weights(kind, rule, topology).tolist()})
     return np.asarray(shared["weights"])
 
 
-def _kept(kind: str, rule: Callable[[Topology], Vector], topology: Topology) -> Vector:
+def _cached_weights(kind: str, rule: Callable[[Topology], Vector], topology: Topology) -> Vector:
     """Return optimal weights computed with cvxpy, or from the cache if they were computed before."""
     content = (topology.n, topology.edges, kind)
     saved = cache.load("mixing", content)

@@ -122,28 +122,25 @@ def build_rates(spec: Mapping[str, Any] | sections.Rates, topology: Topology, ba
     Raises:
         InputError: a key or name is unknown, keys contradict each other, or the rates are unsuitable.
     """
-    if isinstance(spec, sections.Rates):
-        section = spec
-    else:
-        section = make(sections.Rates, spec, at=("rates",))
-    if section.chi1 is None or section.chi2 is None:
-        given_chi = None
-    else:
+    section = spec if isinstance(spec, sections.Rates) else make(sections.Rates, spec, at=("rates",))
+    given_chi = None
+    if section.chi1 is not None and section.chi2 is not None:
         given_chi = Chi(section.chi1, section.chi2, exact=False)
     if section.file is not None:
-        rates = read_rates(section.file, topology, base)
-        if topology.costs is None:
-            costs = np.ones(topology.m)
-        else:
-            costs = topology.costs
-        return Rates("file", "none", rates, _constants(topology, rates, given_chi), costs, solver=section.file)
-    if isinstance(section.caps, list):
-        caps = np.array(section.caps, dtype=np.float64)
-    else:
-        caps = section.caps
+        return _rates_of_file(section.file, topology, base, given_chi)
+    caps = np.array(section.caps, dtype=np.float64) if isinstance(section.caps, list) else section.caps
+    kind = section.kind or "uniform"
     return gossip_rates(
-        topology, section.kind or "uniform", section.set, caps, section.solver, section.prune, given_chi
+        topology, kind, section.set, caps, solver=section.solver, prune=section.prune, chi_given=given_chi
     )
+
+
+def _rates_of_file(file: str, topology: Topology, base: Path | None, given_chi: Chi | None) -> Rates:
+    """Return the rates in a file. They are not normalised to any constraint set."""
+    rates = read_rates(file, topology, base)
+    costs = np.ones(topology.m) if topology.costs is None else topology.costs
+    constants = _constants(topology, rates, given_chi)
+    return Rates(kind="file", set="none", rates=rates, chi=constants, costs=costs, solver=file)
 
 
 def gossip_rates(
@@ -187,28 +184,38 @@ def gossip_rates(
 def _solved(topology: Topology, affordable: RateSet, solver: Solver, prune: bool) -> Rates:
     """Return the optimal rates, from the cache if they were computed before."""
     check_solver(topology, solver)
-    content = (topology.n, topology.edges, affordable.costs, affordable.caps, affordable.kind, solver, prune)
-    saved = cache.load("rates", content)
-    cached = saved is not None
-    if saved is None:
-        began = time.perf_counter()
-        answer = optimise(topology, affordable, solver, prune)
-        seconds = time.perf_counter() - began
-        saved = {"rates": answer.rates, "bound": np.array(answer.bound), "seconds": np.array(seconds)}
-        saved["solver"] = np.array(answer.solver)
-        if STOPPED not in answer.solver:
-            cache.save("rates", content, saved)
+    cache_key = (topology.n, topology.edges, affordable.costs, affordable.caps, affordable.kind, solver, prune)
+    solution = cache.load("rates", cache_key)
+    was_cached = solution is not None
+    if solution is None:
+        solution = _timed_solution(topology, affordable, solver, prune)
+        was_interrupted = STOPPED in str(solution["solver"])
+        if not was_interrupted:
+            cache.save("rates", cache_key, solution)
     return Rates(
-        "sdp_pruned" if prune else "sdp",
-        affordable.kind,
-        saved["rates"],
-        chi(topology, saved["rates"]),
-        affordable.costs,
-        bound=float(saved["bound"]),
-        solver=str(saved["solver"]),
-        seconds=float(saved["seconds"]),
-        cached=cached,
+        kind="sdp_pruned" if prune else "sdp",
+        set=affordable.kind,
+        rates=solution["rates"],
+        chi=chi(topology, solution["rates"]),
+        costs=affordable.costs,
+        bound=float(solution["bound"]),
+        solver=str(solution["solver"]),
+        seconds=float(solution["seconds"]),
+        cached=was_cached,
     )
+
+
+def _timed_solution(topology: Topology, affordable: RateSet, solver: Solver, prune: bool) -> dict[str, np.ndarray]:
+    """Optimise the rates, and return the answer and its computing time as arrays, which the cache can store."""
+    began = time.perf_counter()
+    answer = optimise(topology, affordable, solver, prune)
+    seconds = time.perf_counter() - began
+    return {
+        "rates": answer.rates,
+        "bound": np.array(answer.bound),
+        "seconds": np.array(seconds),
+        "solver": np.array(answer.solver),
+    }
 
 
 def _constants(topology: Topology, rates: Vector, given: Chi | None) -> Chi:

@@ -52,14 +52,14 @@ def lower_bound(topology: Topology, rates: RateSet, q: Matrix, p: Vector, invers
     """
     centred = _centre(_centre(0.5 * (q + q.T)).T)
     centred = _positive_part(centred)
-    # The bound is `2 rho / support(s a + d / s)` for every s > 0, and `_least` searches for the best s.
+    # The bound is `2 rho / support(s a + d / s)` for every s > 0, and `_golden_section_minimum` searches for the best s.
     # For each edge e, `forms(M)` is `b_e^T M b_e`, where b_e is 1 and -1 at the ends of e.
     a = forms(centred, topology) / np.trace(centred)
     weights = np.maximum(p, 0)
     weights = weights / weights.sum()
     d = forms(inverse @ weighted_laplacian(weights, topology) @ inverse, topology)
     rho = float(weights @ forms(inverse, topology))
-    return 2 * rho / _least(lambda s: rates.support(s * a + d / s), np.sqrt(d.max() / a.max()))
+    return 2 * rho / _golden_section_minimum(lambda s: rates.support(s * a + d / s), np.sqrt(d.max() / a.max()))
 
 
 def _centre(matrix: Matrix) -> Matrix:
@@ -72,7 +72,7 @@ def _positive_part(matrix: Matrix) -> Matrix:
     return (vectors * np.maximum(values, 0)) @ vectors.T
 
 
-def _least(function, near: float) -> float:
+def _golden_section_minimum(function, near: float) -> float:
     """Minimise a quasi-convex function of `s > 0` by golden section in `log s` around `near`."""
     ratio = (np.sqrt(5) - 1) / 2
     low = np.log(near) - 4

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -29,11 +30,35 @@ def read_rates(file: str, topology: Topology, base: Path | None = None) -> Vecto
         raise InputError(f"rates: no file {file!r}")
     if path.suffix in (".yaml", ".yml"):
         return _listed_rates(path, topology)
+    rates = _rates_of_table(path, topology)
+    missing = np.flatnonzero(np.isnan(rates))
+    if len(missing):
+        u, v = (topology.label(int(i)) for i in topology.edges[missing[0]])
+        raise InputError(f"{path.name}: the rate of edge ({u}, {v}) is missing, and {len(missing) - 1} others")
+    check_rates(topology, rates)
+    return rates
+
+
+def _rates_of_table(path: Path, topology: Topology) -> Vector:
+    """Return the rates `[m]` in a table `node,node,rate`, with NaN for the edges that it does not list."""
     # A name may also be written in the form that a spreadsheet does not take for a formula.
     node_numbers = {no_formula(name): i for i, name in enumerate(topology.names)}
     node_numbers |= {name: i for i, name in enumerate(topology.names)}
     edge_numbers = {(int(u), int(v)): edge_number for edge_number, (u, v) in enumerate(topology.edges)}
     rates = np.full(topology.m, np.nan)
+    for line, first, second, rate_text in _rows_of_rates(path):
+        u, v = sorted((node_numbers.get(first, -1), node_numbers.get(second, -1)))
+        edge_number = edge_numbers.get((u, v))
+        if edge_number is None:
+            raise InputError(f"{path.name}:{line}: {topology.name!r} has no edge ({first}, {second})")
+        if not np.isnan(rates[edge_number]):
+            raise InputError(f"{path.name}:{line}: edge ({first}, {second}) is given twice")
+        rates[edge_number] = _number(path, line, rate_text)
+    return rates
+
+
+def _rows_of_rates(path: Path) -> Iterator[tuple[int, str, str, str | None]]:
+    """Yield the line number, the two node names and the unparsed rate of each row of a table."""
     listed = edge_list(path.name, decoded(path.read_bytes(), path.name))
     columns = {name.lower(): values for name, values in listed.attributes.items()}
     texts = columns.get("rate", columns.get("weight"))
@@ -41,21 +66,8 @@ def read_rates(file: str, topology: Topology, base: Path | None = None) -> Vecto
         raise InputError(
             f"{path.name}: there are no rates. Write lines of the form node,node,rate, with an optional header u,v,rate"
         )
-    for line, ends, text in zip(listed.lines, listed.edges.tolist(), texts, strict=True):
-        first, second = (str(listed.ids[end]) for end in ends)
-        u, v = sorted((node_numbers.get(first, -1), node_numbers.get(second, -1)))
-        edge_number = edge_numbers.get((u, v))
-        if edge_number is None:
-            raise InputError(f"{path.name}:{line}: {topology.name!r} has no edge ({first}, {second})")
-        if not np.isnan(rates[edge_number]):
-            raise InputError(f"{path.name}:{line}: edge ({first}, {second}) is given twice")
-        rates[edge_number] = _number(path, line, text)
-    missing = np.flatnonzero(np.isnan(rates))
-    if len(missing):
-        u, v = (topology.label(int(i)) for i in topology.edges[missing[0]])
-        raise InputError(f"{path.name}: the rate of edge ({u}, {v}) is missing, and {len(missing) - 1} others")
-    check_rates(topology, rates)
-    return rates
+    for line, (u, v), text in zip(listed.lines, listed.edges.tolist(), texts, strict=True):
+        yield line, str(listed.ids[u]), str(listed.ids[v]), text
 
 
 def write_rates(place: Path, topology: Topology, rates: Vector) -> None:

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import logging
 import time
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
@@ -43,9 +44,6 @@ def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
     cannot be factorised because of rounding errors, or the user presses Ctrl-C. The returned bound shows the accuracy.
     Every step is reported in the log.
     """
-    bound = 0.0
-    n_short_steps = 0
-    name = "interior_point"
     began = time.perf_counter()
     LOG.info("%d nodes, %d edges: looking for a start", topology.n, topology.m)
     try:
@@ -53,30 +51,45 @@ def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
     except KeyboardInterrupt:  # return equal rates, with a bound that shows their accuracy
         edge_rates = rates.merge @ np.ones(rates.arcs)
         return Answer(rates.normalise(edge_rates), certified(topology, rates, np.ones(rates.arcs), 16.0), STOPPED)
-    best_rates = rates.merge @ point.l
+    best = _BestSoFar(rates.merge @ point.l)
+    name = "interior_point"
     try:
-        lowest_cost = required(topology, rates, best_rates)
-        for step in range(1, STEPS + 1):
-            try:
-                step_length = point.step()
-            except np.linalg.LinAlgError:
-                break
-            n_short_steps = n_short_steps + 1 if step_length < 1e-3 else 0
-            edge_rates = rates.merge @ point.l
-            cost = required(topology, rates, edge_rates)
-            if cost < lowest_cost:
-                lowest_cost, best_rates = cost, edge_rates
-            LOG.info("step %d, %.0f s: within about %.2g %%", step, time.perf_counter() - began, 100 * point.gap)
-            # The certified bound is expensive, so it is only computed near the end.
-            if point.gap < 3 * tolerance or n_short_steps:
-                bound = max(bound, point.bound())
-                if lowest_cost - bound < tolerance * lowest_cost:
-                    break
-            if n_short_steps > 2:
-                break
+        _follow_central_path(point, best, tolerance, began)
     except KeyboardInterrupt:
         name = STOPPED
-    return Answer(rates.normalise(best_rates), max(bound, point.bound()), name)
+    return Answer(rates.normalise(best.edge_rates), max(best.bound, point.bound()), name)
+
+
+@dataclass
+class _BestSoFar:
+    """The best edge rates and the best certified lower bound so far. They remain if the user presses Ctrl-C."""
+
+    edge_rates: Vector
+    bound: float = 0.0
+
+
+def _follow_central_path(point: _Point, best: _BestSoFar, tolerance: float, began: float) -> None:
+    """Take Newton steps and update `best`, until the certified gap is below `tolerance` or the steps fail."""
+    lowest_cost = required(point.topology, point.set, best.edge_rates)
+    n_short_steps = 0
+    for step in range(1, STEPS + 1):
+        try:
+            step_length = point.step()
+        except np.linalg.LinAlgError:
+            return
+        n_short_steps = n_short_steps + 1 if step_length < 1e-3 else 0
+        edge_rates = point.set.merge @ point.l
+        cost = required(point.topology, point.set, edge_rates)
+        if cost < lowest_cost:
+            lowest_cost, best.edge_rates = cost, edge_rates
+        LOG.info("step %d, %.0f s: within about %.2g %%", step, time.perf_counter() - began, 100 * point.gap)
+        # The certified bound is expensive, so it is only computed near the end.
+        if point.gap < 3 * tolerance or n_short_steps > 0:
+            best.bound = max(best.bound, point.bound())
+            if lowest_cost - best.bound < tolerance * lowest_cost:
+                return
+        if n_short_steps > 2:
+            return
 
 
 def required(topology: Topology, rates: RateSet, edges: Vector) -> float:
@@ -124,8 +137,7 @@ class _Point:
         self.p = mu / self.s
         self.z = mu / l
         self.y = mu / self.q
-        # This is the length of the last step.
-        self.last = 1.0
+        self.last_step_length = 1.0
 
     def _evaluate(self) -> None:
         """Compute the slacks and inverses at (l, t, g).
@@ -158,18 +170,20 @@ class _Point:
         """Move towards the central path; return the smaller of the primal and dual step lengths."""
         # `size` is the number of products of a slack and its dual variable. The step aims at a share of their mean.
         size = self.topology.n - 1 + len(self.p) + len(self.z) + len(self.y)
-        centring = min(0.8, max(0.1, 1 - self.last))  # more centring after short steps
+        centring = min(0.8, max(0.1, 1 - self.last_step_length))  # more centring after short steps
         mu = centring * self.complementarity / size
         d = _Direction(self, mu)
         primal = self._primal_step(d)
         dual = self._dual_step(d)
-        self.last = min(primal, dual)
-        return self.last
+        self.last_step_length = min(primal, dual)
+        return self.last_step_length
 
     def _primal_step(self, d: _Direction) -> float:
         """Move the primal variables along a direction, as far as they stay feasible. Return the length."""
-        length = min(1.0, 0.95 * _room(self.l, d.l), 0.95 * _room(self.q, d.q), 0.95 * _room(self.s, d.s))
-        length = min(length, 0.95 * _room_psd(self.S1, d.S1))
+        length = min(
+            1.0, 0.95 * _longest_step(self.l, d.l), 0.95 * _longest_step(self.q, d.q), 0.95 * _longest_step(self.s, d.s)
+        )
+        length = min(length, 0.95 * _longest_psd_step(self.S1, d.S1))
         old_l, old_t, old_g = self.l, self.t, self.g
         old_slack = self.s
         # The slack s of the resistances is not linear in the rates, so the step may have to be shortened.
@@ -188,7 +202,12 @@ class _Point:
 
     def _dual_step(self, d: _Direction) -> float:
         """Move the dual variables along a direction, at most 95 % of the way to their bounds. Return the length."""
-        room = min(_room(self.z, d.z), _room(self.y, d.y), _room(self.p, d.p), _room_psd(self.Y, d.Y))
+        room = min(
+            _longest_step(self.z, d.z),
+            _longest_step(self.y, d.y),
+            _longest_step(self.p, d.p),
+            _longest_psd_step(self.Y, d.Y),
+        )
         length = min(1.0, 0.95 * room)
         self.Y = self.Y + length * d.Y
         self.p = self.p + length * d.p
@@ -214,7 +233,7 @@ class _Direction:
         self.h = self.kappa - self.S @ (at.p / at.s)
         self.g0 = mu * (forms(at.X, at.topology) + self.S @ (1 / at.s))
         self._solve(self._newton_matrix(K_P))
-        self._rest()
+        self._recover_eliminated()
 
     def _newton_matrix(self, K_P: Matrix) -> Matrix:
         """Return `H`. It is built in place, so that at most three matrices over pairs of edges are in memory."""
@@ -235,10 +254,8 @@ class _Direction:
         """Eliminate the edges by a Cholesky factorisation, then solve for `t`, `g` and the dual variables of caps."""
         from scipy.linalg import cho_factor, cho_solve
 
-        at = self.at
-        mu = self.mu
-        cover = self.at.set.cover
-        merge = self.at.set.merge
+        at, mu = self.at, self.mu
+        cover, merge = at.set.cover, at.set.merge
         # The arcs are eliminated first, since their block is diagonal. This leaves a system over the edges.
         D = at.l / at.z
         delta = merge @ D
@@ -250,31 +267,34 @@ class _Direction:
         H[np.diag_indices(len(H))] += 1 / delta
         factor = cho_factor(H, lower=False, overwrite_a=True, check_finite=False)
         solved = cho_solve(factor, np.column_stack([barrier_pull / delta + self.g0, self.h, C.T]), check_finite=False)
-        r = solved[:, 0]
-        h = solved[:, 1]
-        c = solved[:, 2:]
-        # The remaining unknowns are the K dual variables, t and g.
-        K = len(at.y)
-        caps = at.set.caps
-        reduced_matrix = np.zeros((K + 2, K + 2))
-        reduced_matrix[:K, :K] = np.diag(at.q / at.y) + N + C @ c
-        reduced_matrix[:K, K] = -(C @ h)
-        reduced_matrix[K, :K] = -(C @ h)
-        reduced_matrix[K, K] = self.h @ h - self.tau
-        reduced_matrix[:K, K + 1] = reduced_matrix[K + 1, :K] = caps
+        r, h, c = solved[:, 0], solved[:, 1], solved[:, 2:]
+
+        caps_block = np.diag(at.q / at.y) + N + C @ c
+        reduced_matrix = self._reduced_matrix(caps_block, caps_with_t=-(C @ h), t_with_t=self.h @ h - self.tau)
         trace = mu * (np.trace(at.X) - (1 / at.s).sum())
         right_side = np.concatenate([mu / at.y + u0 + C @ r, [trace - self.h @ r, 1.0]])
         solution = np.linalg.solve(reduced_matrix, right_side)
-        dual = solution[:K]
-        self.t = float(solution[K])
-        self.g = float(solution[K + 1])
+        dual = solution[:-2]
+        self.t, self.g = solution[-2:].tolist()
+
         # Substitute back for the steps of the edges and the arcs.
         self.w = r - c @ dual + self.t * h
         lam = (self.w - barrier_pull + merge @ (D * (cover.T @ dual))) / delta
         self.l = D * (mu / at.l - cover.T @ dual + merge.T @ lam)
         self.y = dual - at.y
 
-    def _rest(self) -> None:
+    def _reduced_matrix(self, caps_block: Matrix, caps_with_t: Vector, t_with_t: float) -> Matrix:
+        """Assemble the symmetric matrix of the last unknowns: the dual variables of the caps, then t, then g."""
+        n_caps = len(caps_block)
+        t, g = n_caps, n_caps + 1
+        matrix = np.zeros((n_caps + 2, n_caps + 2))
+        matrix[:n_caps, :n_caps] = caps_block
+        matrix[:n_caps, t] = matrix[t, :n_caps] = caps_with_t
+        matrix[t, t] = t_with_t
+        matrix[:n_caps, g] = matrix[g, :n_caps] = self.at.set.caps
+        return matrix
+
+    def _recover_eliminated(self) -> None:
         """Compute the directions of the eliminated variables."""
         at = self.at
         mu = self.mu
@@ -295,7 +315,7 @@ def _gram(matrix: Matrix, at: _Point) -> Matrix:
     return across[at.u] - across[at.v]
 
 
-def _room(x: Vector, dx: Vector) -> float:
+def _longest_step(x: Vector, dx: Vector) -> float:
     """Return the largest step length for which `x` stays positive."""
     shrinking = dx < 0
     if not shrinking.any():
@@ -303,7 +323,7 @@ def _room(x: Vector, dx: Vector) -> float:
     return float((-x[shrinking] / dx[shrinking]).min())
 
 
-def _room_psd(matrix: Matrix, change: Matrix) -> float:
+def _longest_psd_step(matrix: Matrix, change: Matrix) -> float:
     """Return the largest step length for which a matrix stays positive semidefinite on vectors with sum 0."""
     from scipy.linalg import cholesky, eigh, solve_triangular
 

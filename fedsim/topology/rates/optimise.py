@@ -71,53 +71,53 @@ def optimise(topology: Topology, affordable: RateSet, solver: Solver = "auto", p
 
 def _best(topology: Topology, affordable: RateSet, solver: str) -> Answer:
     """Return the solver's rates, or those of a simple rule if they are equally good (as on edge-transitive graphs)."""
-    if solver == "auto":
-        answer = _auto(topology, affordable)
-    else:
-        answer = _by(solver, topology, affordable)
-    rates_by_rule = {best_rule: affordable.normalise(rule(topology)) for best_rule, rule in SCHEMES.items()}
-    best_rule = min(rates_by_rule, key=lambda rule: required(topology, affordable, rates_by_rule[rule]))
-    if required(topology, affordable, rates_by_rule[best_rule]) > required(topology, affordable, answer.rates) * (
-        1 + 1e-9
-    ):
+    answer = _auto(topology, affordable) if solver == "auto" else _solve_with(solver, topology, affordable)
+    rates_by_rule = {name: affordable.normalise(rule(topology)) for name, rule in SCHEMES.items()}
+    cost_by_rule = {name: required(topology, affordable, rates) for name, rates in rates_by_rule.items()}
+    best_rule = min(cost_by_rule, key=cost_by_rule.__getitem__)
+    solver_cost = required(topology, affordable, answer.rates)
+    if cost_by_rule[best_rule] > solver_cost * (1 + 1e-9):
         return answer
     return Answer(rates_by_rule[best_rule], answer.bound, f"{answer.solver}, equal to {best_rule}")
 
 
 def _auto(topology: Topology, affordable: RateSet) -> Answer:
     """Return the answer of the solvers that suit the size of the graph. `optimise` describes the choice."""
-    n = topology.n
-    m = topology.m
-    if n <= CVXPY_NODES:
-        try:
-            first_answer = _by("cvxpy", topology, affordable)
-        except InputError:  # Clarabel failed
-            return _by("interior_point", topology, affordable)
-        if _gap(topology, affordable, first_answer) < SURE:
-            return first_answer
-        # The gap is too large, so the interior-point method runs as well.
-        return _second(topology, affordable, first_answer)
-    is_dense = m > max(SMALL, DENSE * n)
-    if not is_dense and m <= PAIRS:
-        return _by("interior_point", topology, affordable)
-    first_answer = _by("surrogate", topology, affordable)
-    if m > PAIRS or _gap(topology, affordable, first_answer) < 5e-3:
-        return first_answer
-    return _second(topology, affordable, first_answer)
+    if topology.n <= CVXPY_NODES:
+        return _solve_small_graph(topology, affordable)
+    is_dense = topology.m > max(SMALL, DENSE * topology.n)
+    interior_point_fits = topology.m <= PAIRS
+    if interior_point_fits and not is_dense:
+        return _solve_with("interior_point", topology, affordable)
+    answer = _solve_with("surrogate", topology, affordable)
+    if not interior_point_fits or _gap(topology, affordable, answer) < 5e-3:
+        return answer
+    return _improved_by_interior_point(topology, affordable, answer)
+
+
+def _solve_small_graph(topology: Topology, affordable: RateSet) -> Answer:
+    """Return the answer of cvxpy. The interior-point method helps if it fails, or if its gap is too large."""
+    try:
+        answer = _solve_with("cvxpy", topology, affordable)
+    except InputError:  # Clarabel failed
+        return _solve_with("interior_point", topology, affordable)
+    if _gap(topology, affordable, answer) < SURE:
+        return answer
+    return _improved_by_interior_point(topology, affordable, answer)
 
 
 def _gap(topology: Topology, affordable: RateSet, answer: Answer) -> float:
     return 1 - answer.bound / required(topology, affordable, answer.rates)
 
 
-def _second(topology: Topology, affordable: RateSet, first: Answer) -> Answer:
+def _improved_by_interior_point(topology: Topology, affordable: RateSet, first: Answer) -> Answer:
     """Run the interior-point method after the first solver, and return the better rates and the better bound."""
-    second = _by("interior_point", topology, affordable)
+    second = _solve_with("interior_point", topology, affordable)
     better = min((first, second), key=lambda a: required(topology, affordable, a.rates))
     return better._replace(bound=max(first.bound, second.bound), solver=f"{first.solver}, then interior_point")
 
 
-def _by(solver: str, topology: Topology, affordable: RateSet) -> Answer:
+def _solve_with(solver: str, topology: Topology, affordable: RateSet) -> Answer:
     """Return the answer of one named solver."""
     if solver == "cvxpy":
         return semidefinite.solve(topology, affordable)
@@ -152,7 +152,7 @@ def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, a
     share = 0.15
     value = required(topology, affordable, rates)
     while share * len(kept_edges) >= 1:
-        fewer_edges = _drop(topology, kept_edges, rates[kept_edges], share)
+        fewer_edges = _without_smallest_rates(topology, kept_edges, rates[kept_edges], share)
         if len(fewer_edges) == len(kept_edges):
             share /= 2
             continue
@@ -177,7 +177,9 @@ def _restrict(topology: Topology, kept: NDArray[np.int64]) -> Topology:
     return Topology(name, topology.n, topology.edges[kept], topology.order, costs=costs)
 
 
-def _drop(topology: Topology, kept: NDArray[np.int64], rates: Vector, share: float) -> NDArray[np.int64]:
+def _without_smallest_rates(
+    topology: Topology, kept: NDArray[np.int64], rates: Vector, share: float
+) -> NDArray[np.int64]:
     """Return the edges that remain without the smallest rates. Rates that are equal up to 1e-3 are removed together."""
     is_protected = _spanning_tree(topology, kept, rates)
     removable_rates = np.sort(rates[~is_protected])

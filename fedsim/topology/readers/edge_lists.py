@@ -103,31 +103,32 @@ def of_table(
     table = _with_corner(table)
     head = _header(file, table, header)
     notes = () if header else _header_note(file, [fields for _, fields in table[: head.rows]])
-    table = table[head.rows :]
-    neighbours = None if head.columns else _neighbours(file, table)
-    if neighbours:
-        return replace(neighbours, notes=notes)
-    _refuse_other_tables(file, table, head, konect)
-    columns = [name.lower() for name in head.columns]
-    source, target = _ends(file, columns, table, header)
+    body = table[head.rows :]
+    graph = None if head.columns else _neighbours(file, body)
+    if graph is None:
+        graph = _of_edge_rows(file, body, head, header, konect=konect, bipartite=bipartite)
+    return replace(graph, notes=notes)
+
+
+def _of_edge_rows(
+    file: str, body: list[Row], head: _Header, header: bool | None, *, konect: bool, bipartite: bool
+) -> ListedGraph:
+    """Return the graph of the rows below a header, each of which is one edge. `header` is the user's key."""
+    _refuse_other_tables(file, body, head, konect)
+    source, target = _ends(file, [name.lower() for name in head.columns], body, header)
     if head.columns:
-        _refuse_uneven_rows(file, table, head.columns, last_end=max(source, target))
-    ends = _named_ends(file, table, source, target)
+        _refuse_uneven_rows(file, body, head.columns, last_end=max(source, target))
+    ends = _named_ends(file, body, source, target)
     if bipartite:
+        # Both sides are numbered from 1, so the nodes of one side need other names.
         ends = [(left, f"right {right}") for left, right in ends]
     # In a bare list with three columns, the third one can only be meant as the cost.
-    is_bare = not head.columns and not konect and all(len(fields) <= 3 for _, fields in table)
-    attributes = _attributes(file, table, head.columns, (source, target))
-    return of_names(
-        file,
-        ends,
-        head.nodes,
-        attributes=attributes,
-        usual_cost="weight" if is_bare and "cost" not in attributes else "cost",
-        lines=[number for number, _ in table],
-        notes=notes,
-        form=_form(head.columns, source, target),
-    )
+    is_bare = not head.columns and not konect and all(len(fields) <= 3 for _, fields in body)
+    attributes = _attributes(file, body, head.columns, (source, target))
+    usual_cost = "weight" if is_bare and "cost" not in attributes else "cost"
+    lines = [number for number, _ in body]
+    form = _form(head.columns, source, target)
+    return of_names(file, ends, head.nodes, attributes=attributes, usual_cost=usual_cost, lines=lines, form=form)
 
 
 def _refuse_uneven_rows(file: str, table: Sequence[Row], columns: Sequence[str], last_end: int) -> None:
@@ -165,7 +166,7 @@ def _with_corner(table: list[Row]) -> list[Row]:
     labels = [cells[0] for cells in other_rows]
     is_numbered_from_one = labels == [str(place + 1) for place in range(len(other_rows))]
     lacks_one_name = {*map(len, other_rows)} == {len(first_row) + 1}
-    if is_numbered_from_one and lacks_one_name and len(first_row) > 1 and not _numbers(first_row):
+    if is_numbered_from_one and lacks_one_name and len(first_row) > 1 and not _are_numbers(first_row):
         line_number = table[0][0]
         return [(line_number, ["", *first_row]), *table[1:]]
     return table
@@ -241,14 +242,14 @@ def _may_be_list(table: Sequence[Sequence[str]], ends: tuple[int, int] = (0, 1))
     names = dict.fromkeys(chain.from_iterable(pairs))
     has_loops = any(u == v for u, v in pairs)
     has_repeats = len({frozenset(pair) for pair in pairs}) < len(pairs)
-    if has_loops or has_repeats or _fractions(names):
+    if has_loops or has_repeats or _are_fractional(names):
         return False
     node_numbers = {name: number for number, name in enumerate(names)}
     edges = np.array([(node_numbers[u], node_numbers[v]) for u, v in pairs])
     return bool(largest_part(len(names), edges, directed=False).all())
 
 
-def _fractions(names: Iterable[str]) -> bool:
+def _are_fractional(names: Iterable[str]) -> bool:
     """Return whether all names are numbers and some are not whole numbers, so that they cannot be node names."""
     numbers = [as_number(name) for name in names]
     return not any(map(isnan, numbers)) and not all(number.is_integer() for number in numbers)
@@ -262,24 +263,32 @@ def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
     rows = [fields for _, fields in table]
     has_colons = all(fields[0].endswith(":") for fields in rows)
     if has_colons:
-        rows = [[fields[0].removesuffix(":"), *fields[1:]] for fields in rows]
-    rows = [[*filter(None, fields)] for fields in rows]
+        rows = [[node.removesuffix(":"), *others] for node, *others in rows]
+    rows = [[cell for cell in fields if cell] for fields in rows]
     neighbours = _neighbours_by_node(rows)
     if neighbours is None:
         return None
-    is_mutual = all(
-        node in neighbours[other] and node != other for node, others in neighbours.items() for other in others
-    )
+    is_mutual = _list_each_other(neighbours)
     if not has_colons and _has_lengths_of_edges({*map(len, rows)}, is_mutual):
         return None
-    ends = [(fields[0], other) for fields in rows for other in fields[1:]]
+    ends = [(node, other) for node, *others in rows for other in others]
     if is_mutual:
-        # Each edge is listed at both of its ends. Keep the first of the two.
-        first_listings = {frozenset(pair): pair for pair in reversed(ends)}
-        ends = list(reversed(first_listings.values()))
+        ends = _first_listings(ends)
     # A loop keeps a node without neighbours in the graph.
     ends += [(node, node) for node, others in neighbours.items() if not others]
     return of_names(file, ends, directed=False if is_mutual else None, form="lists of neighbours")
+
+
+def _list_each_other(neighbours: dict[str, set[str]]) -> bool:
+    """Return whether every node is listed by each of its neighbours, and no node lists itself."""
+    return all(node in neighbours[other] and node != other for node, others in neighbours.items() for other in others)
+
+
+def _first_listings(ends: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Return each edge once, in the direction in which it is listed first."""
+    # In reverse order, the earlier listing overwrites the later one.
+    by_nodes = {frozenset(pair): pair for pair in reversed(ends)}
+    return list(reversed(by_nodes.values()))
 
 
 def _neighbours_by_node(lists: Sequence[Sequence[str]]) -> dict[str, set[str]] | None:
@@ -331,7 +340,7 @@ def _refuse_several_widths(file: str, table: Sequence[Row]) -> None:
     # If all cells were nodes, the table could be a list of neighbours.
     has_only_nodes = {*chain.from_iterable(rows)} <= {fields[0] for fields in rows}
     weights = [fields[2] for fields in rows if len(fields) > 2]
-    if widths.keys() == {2, 3} and not has_only_nodes and _numbers(weights):
+    if widths.keys() == {2, 3} and not has_only_nodes and _are_numbers(weights):
         return
     usual_width = widths.most_common(1)[0][0]
     number, fields = next((number, fields) for number, fields in table if len(fields) != usual_width)
@@ -348,7 +357,7 @@ def _refuse_several_widths(file: str, table: Sequence[Row]) -> None:
 def _may_be_ends(pairs: Sequence[Sequence[str]]) -> bool:
     """Return whether two columns can contain nodes: no fractions, and either numbers or words in both columns."""
     first, second = ({pair[side] for pair in pairs} for side in (0, 1))
-    return not _fractions(first) and not _fractions(second) and _numbers(first) == _numbers(second)
+    return not _are_fractional(first) and not _are_fractional(second) and _are_numbers(first) == _are_numbers(second)
 
 
 def _known_ends(columns: Sequence[str], twins: bool = True) -> tuple[int, int] | None:
@@ -386,7 +395,7 @@ def _usual_ends(names: Sequence[str]) -> tuple[int, int] | None:
     return None
 
 
-def _of_nodes(columns: Sequence[str]) -> bool:
+def _is_node_table(columns: Sequence[str]) -> bool:
     """Return whether column names belong to a table of nodes, with their labels or coordinates."""
     first = columns[0] if columns else ""
     return len(columns) > 1 and columns[1] in NODE_TABLE and (first in INDEX or not NODE_WORDS.sub("", first))
@@ -401,38 +410,48 @@ def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool 
     known = _known_ends(columns)
     if known is not None:
         return known
-    rows = [fields for _, fields in table]
-    width = min(map(len, rows))
-    if _of_nodes(columns):
+    if _is_node_table(columns):
         raise InputError(
             f"topology {file!r}: this is a table of nodes ({', '.join(columns)}). Give the file that lists edges"
         )
-    # The first column may contain the numbers of the edges.
-    labels = [fields[0] for fields in rows]
-    is_numbered = len({*labels}) == len(labels) and all(map(str.isdecimal, labels))
-    first_column = 1 if len(columns) > 2 and columns[0] in INDEX and is_numbered else 0
-    pairs = [fields[first_column : first_column + 2] for fields in rows]
-    # Further columns without a declared header leave room for doubt. Column names or fractions confirm the doubt.
-    is_undeclared = width > first_column + 1 and header is None
-    has_contrary_signs = bool(columns) or _fractions(chain(*pairs))
-    if is_undeclared and has_contrary_signs and not _may_be_ends(pairs):
-        shown = f"{pairs[0][0]!r} and {pairs[0][1]!r}"
-        raise InputError(
-            f"topology {file!r}: {shown} are no two nodes of one edge, so this is no list of edges. Name the columns"
-            " of an edge's ends source and target, or add matrix: true if this is an adjacency matrix"
-        )
-    if not columns and width == 3 and _relation_between(rows):
+    rows = [fields for _, fields in table]
+    width = min(map(len, rows))
+    source = 1 if _numbers_its_edges(columns, rows) else 0
+    target = source + 1
+    if header is None and width > target:
+        _refuse_doubtful_ends(file, columns, [fields[source : target + 1] for fields in rows])
+    if not columns and width == 3 and _has_relations_in_middle(rows):
         raise InputError(
             f"topology {file!r}: the second column seems to name relations ({rows[0][1]!r}), not nodes. Add a first"
             " line that names the columns: source relation target"
         )
-    return first_column, first_column + 1
+    return source, target
 
 
-def _relation_between(lists: Sequence[Sequence[str]]) -> bool:
+def _numbers_its_edges(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
+    """Return whether the first column has a name such as `id`, and a different whole number in each row."""
+    if len(columns) <= 2 or columns[0] not in INDEX:
+        return False
+    labels = [fields[0] for fields in rows]
+    return len(set(labels)) == len(labels) and all(map(str.isdecimal, labels))
+
+
+def _refuse_doubtful_ends(file: str, columns: Sequence[str], pairs: Sequence[Sequence[str]]) -> None:
+    """Raise an error if two columns cannot be nodes, and unknown column names or fractions confirm the doubt."""
+    has_contrary_signs = bool(columns) or _are_fractional(chain(*pairs))
+    if has_contrary_signs and not _may_be_ends(pairs):
+        first_pair = pairs[0]
+        raise InputError(
+            f"topology {file!r}: {first_pair[0]!r} and {first_pair[1]!r} are no two nodes of one edge, so this is no"
+            " list of edges. Name the columns of an edge's ends source and target, or add matrix: true if this is an"
+            " adjacency matrix"
+        )
+
+
+def _has_relations_in_middle(lists: Sequence[Sequence[str]]) -> bool:
     """Return whether the first and third columns contain the nodes, and the second one the type of relation."""
     first, second, third = ({fields[place] for fields in lists} for place in range(3))
-    if all(fields[2].startswith("{") for fields in lists) or _numbers(third):
+    if all(fields[2].startswith("{") for fields in lists) or _are_numbers(third):
         return False
     if second & first:
         return False
@@ -445,24 +464,22 @@ def _attributes(file: str, table: list[Row], columns: Sequence[str], ends: tuple
 
     Missing values are None.
     """
-    if any(fields[-1].startswith("{") for _, fields in table):
+    has_dictionaries = any(fields[-1].startswith("{") for _, fields in table)
+    if has_dictionaries:
         dictionaries = [_dictionary(f"{file}:{number}", fields[2:]) for number, fields in table]
         names = dict.fromkeys(chain.from_iterable(dictionaries))
         return {name: [dictionary.get(name) for dictionary in dictionaries] for name in names}
     width = max((len(fields) for _, fields in table), default=0)
     padded = [fields + [""] * (width - len(fields)) for _, fields in table]
-    attributes = {}
-    for place in range(width):
-        if place in ends:
-            continue
-        if place < len(columns):
-            name = columns[place]
-        elif place == 2:
-            name = "weight"
-        else:
-            name = f"column {place + 1}"
-        attributes[name] = [fields[place] or None for fields in padded]
-    return attributes
+    other_places = [place for place in range(width) if place not in ends]
+    return {_attribute_name(columns, place): [fields[place] or None for fields in padded] for place in other_places}
+
+
+def _attribute_name(columns: Sequence[str], place: int) -> str:
+    """Return the name of a column of an edge list. If the header does not name the third one, it is `weight`."""
+    if place < len(columns):
+        return columns[place]
+    return "weight" if place == 2 else f"column {place + 1}"
 
 
 def _dictionary(where: str, fields: list[str]) -> dict[str, Any]:
@@ -477,27 +494,31 @@ def _dictionary(where: str, fields: list[str]) -> dict[str, Any]:
 
 
 def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
-    """Return the header, if the first rows are not edges."""
+    """Return the header, which is empty if the first rows are edges. `wanted` is the user's key `header`."""
     if wanted is False or not table:
         return _Header()
     # The first line may be the number of nodes, and the next one the number of edges.
     lines = [cells for _, cells in table]
     count_lines = list(takewhile(lambda cells: len(cells) == 1 and cells[0].isdecimal(), lines[:2]))
     if count_lines:
-        return _Header(len(count_lines), nodes=int(count_lines[0][0]))
+        return _Header(rows=len(count_lines), nodes=int(count_lines[0][0]))
     # The lines of a title have only one cell that is not empty.
     n_title_rows = len(list(takewhile(lambda cells: sum(map(bool, cells)) == 1, lines)))
-    if n_title_rows:
-        below = _header(file, table[n_title_rows:], wanted)
-        if not below.columns:
-            return _Header()
-        return replace(below, rows=n_title_rows + below.rows)
+    if n_title_rows == 0:
+        return _one_line_header(file, lines, wanted)
+    below_title = _header(file, table[n_title_rows:], wanted)
+    return replace(below_title, rows=n_title_rows + below_title.rows) if below_title.columns else _Header()
+
+
+def _one_line_header(file: str, lines: list[list[str]], wanted: bool | None) -> _Header:
+    """Return the first line as the counts of nodes and edges, or as column names. An edge gives an empty header."""
     first_row, *other_rows = lines
-    if len(first_row) > 1 and all(field.isdecimal() for field in first_row):
-        is_counts = wanted or (len(first_row) == 2 and _counts(file, first_row, other_rows))
-        return _Header(1, nodes=int(first_row[0])) if is_counts else _Header()
+    has_only_numbers = len(first_row) > 1 and all(field.isdecimal() for field in first_row)
+    if has_only_numbers:
+        is_counts = wanted or (len(first_row) == 2 and _is_row_of_counts(file, first_row, other_rows))
+        return _Header(rows=1, nodes=int(first_row[0])) if is_counts else _Header()
     if wanted or _names_columns(first_row, other_rows):
-        return _Header(1, columns=first_row)
+        return _Header(rows=1, columns=first_row)
     return _Header()
 
 
@@ -508,22 +529,22 @@ def _names_columns(first: list[str], rest: list[list[str]]) -> bool:
     """
     ends = {end for fields in rest for end in fields[:2]}
     names = [name.lower() for name in first]
-    has_known_names = _of_nodes(names) or _known_ends(names) is not None
+    has_known_names = _is_node_table(names) or _known_ends(names) is not None
     if has_known_names and ends.isdisjoint(first[:2]):
         return True
     other_columns = zip(*(fields[2:] for fields in rest), strict=False)
     for name, values in zip(first[2:], other_columns, strict=False):
-        if not NO_NODE.fullmatch(name) and not _is_number(name) and _numbers(values):
+        if not NO_NODE.fullmatch(name) and not _is_number(name) and _are_numbers(values):
             return True
     # Otherwise, the row is a header if it starts with two words, whereas all nodes below are numbers.
-    return bool(ends) and not any(map(_is_number, first[:2])) and _numbers(ends)
+    return bool(ends) and not any(map(_is_number, first[:2])) and _are_numbers(ends)
 
 
-def _numbers(cells: Iterable[str]) -> bool:
+def _are_numbers(cells: Iterable[str]) -> bool:
     return all(map(_is_number, cells))
 
 
-def _counts(file: str, first: list[str], rest: list[list[str]]) -> bool:
+def _is_row_of_counts(file: str, first: list[str], rest: list[list[str]]) -> bool:
     """Return whether a row of two numbers contains the numbers of nodes and edges, and is not an edge.
 
     Raises:
@@ -560,17 +581,20 @@ def _counts_others(
     Raises:
         InputError: the first row could also be an edge.
     """
+    stated_nodes, stated_edges = first
     # Some files list every edge in both directions.
-    counts_fit = first[0] >= names and edges in (first[1], 2 * first[1])
+    counts_fit = stated_nodes >= names and edges in (stated_edges, 2 * stated_edges)
     # A pair that repeats is hardly an edge. Otherwise, the counts need more evidence than that they fit.
     if repeats:
         return counts_fit
-    if counts_fit and (gap or (first[0] == names and not known)):
+    node_count_is_exact = stated_nodes == names
+    has_further_evidence = gap or (node_count_is_exact and not known)
+    if counts_fit and has_further_evidence:
         return True
-    if counts_fit or (first[0] == names and gap):
+    if counts_fit or (node_count_is_exact and gap):
         raise InputError(
-            f"{file}: its first line, {first[0]} {first[1]}, may be an edge, or count nodes and edges ({names} and"
-            f" {edges} follow): say header: false or header: true"
+            f"{file}: its first line, {stated_nodes} {stated_edges}, may be an edge, or count nodes and edges ({names}"
+            f" and {edges} follow): say header: false or header: true"
         )
     return False
 
@@ -581,42 +605,51 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
     The result is None in unclear cases, which `of_table` must decide.
     """
     head = _header_of_numbers(table, header)
-    if head is None:
+    if head is None or _may_start_with_row_numbers(table, head.columns):
         return None
-    columns = table.columns
-    names = head.columns
-    known_ends = _known_ends([name.lower() for name in names])
-    if len(columns) > 2:
-        # With a third column, the first one may be row numbers. Only `of_table` can then find the ends.
-        has_unknown_names = names and known_ends is None
-        may_number_the_edges = len(np.unique(columns[0])) == len(columns[0])
-        if has_unknown_names or may_number_the_edges:
-            return None
-    n_nodes = head.nodes
-    header_lines = [*table.above]
-    first_line = table.line
+    columns, names = table.columns, head.columns
+    n_nodes, header_lines, first_line = head.nodes, table.above, table.line
     if _begins_with_counts(file, table, header):
         header_lines = [[str(column[0]) for column in columns]]
         n_nodes = int(columns[0][0])
         columns = [column[1:] for column in columns]
         first_line += 1
-    source, target = known_ends or (0, 1)
-    ends = columns[source], columns[target]
-    ids = distinct(ends)
-    refuse_count(file, n_nodes, len(ids))
-    ids = ids if n_nodes is None else with_others(ids, n_nodes)
-    is_numbered = ids[0] == 0 and ids[-1] == len(ids) - 1
+
+    source, target = _known_ends([name.lower() for name in names]) or (0, 1)
+    ids, edges = _ids_and_edges(file, (columns[source], columns[target]), n_nodes)
     attribute_columns = [place for place in range(len(columns)) if place not in (source, target)]
     return ListedGraph(
         file,
-        range(len(ids)) if is_numbered else list(map(str, ids.tolist())),
-        places(ids, ends),
+        ids,
+        edges,
         attributes={names[place] if names else "weight": columns[place] for place in attribute_columns},
         usual_cost="cost" if names or konect else "weight",
-        lines=range(first_line, first_line + len(ends[0])),
+        lines=range(first_line, first_line + len(edges)),
         notes=() if header else _header_note(file, header_lines),
         form=_form(names, source, target),
     )
+
+
+def _may_start_with_row_numbers(table: NumberTable, names: Sequence[str]) -> bool:
+    """Return whether the first of three or more columns may number the edges, instead of containing nodes."""
+    if len(table.columns) <= 2:
+        return False
+    has_unknown_names = bool(names) and _known_ends([name.lower() for name in names]) is None
+    first_column = table.columns[0]
+    return has_unknown_names or len(np.unique(first_column)) == len(first_column)
+
+
+def _ids_and_edges(
+    file: str, ends: tuple[NDArray[Any], NDArray[Any]], n_nodes: int | None
+) -> tuple[Sequence[Any], NDArray[Any]]:
+    """Return the ids of the nodes, and the edges as indices in them. `n_nodes` is the header's count, if it has one."""
+    numbers = distinct(ends)
+    refuse_count(file, n_nodes, len(numbers))
+    if n_nodes is not None:
+        numbers = with_others(numbers, n_nodes)
+    are_consecutive_from_zero = numbers[0] == 0 and numbers[-1] == len(numbers) - 1
+    ids = range(len(numbers)) if are_consecutive_from_zero else list(map(str, numbers.tolist()))
+    return ids, places(numbers, ends)
 
 
 def _header_of_numbers(table: NumberTable, header: bool | None) -> _Header | None:
@@ -652,16 +685,18 @@ def _is_number(cell: str) -> bool:
 
 def _first_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray[np.int64]]) -> bool:
     """Return whether the first row has the numbers of nodes and edges, given the two columns of the other rows."""
+    a, b = first
+    sources, targets = rest
     names = distinct(rest)
-    n_new_names = len({*first}) - int(np.isin(names, first).sum())
-    is_same = (rest[0] == first[0]) & (rest[1] == first[1])
-    is_reversed = (rest[0] == first[1]) & (rest[1] == first[0])
-    span = max(*first, int(names[-1])) - min(*first, int(names[0]))
+    n_new_names = len({a, b}) - int(np.isin(names, first).sum())
+    is_same = (sources == a) & (targets == b)
+    is_reversed = (sources == b) & (targets == a)
+    span = max(a, b, int(names[-1])) - min(a, b, int(names[0]))
     return _counts_others(
         file,
         first,
         names=len(names),
-        edges=len(rest[0]),
+        edges=len(sources),
         repeats=bool((is_same | is_reversed).any()),
         gap=span >= len(names) + n_new_names,
         known=n_new_names == 0,

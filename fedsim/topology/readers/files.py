@@ -61,7 +61,7 @@ def read(options: GraphFile, base: Path) -> Topology:
     if path is None:
         raise InputError(
             f"topology: no file {options.file!r} (looked in {', '.join(map(str, folders(base)))})"
-            f"{_near(options.file, base)}"
+            f"{_hint_on_similar_files(options.file, base)}"
         )
     if path.suffix.lower() in (".yaml", ".yml"):
         if options != GraphFile(options.file, options.name, options.order):
@@ -82,22 +82,20 @@ def listed(place: Path) -> ListedGraph:
 def _content(place: Path) -> tuple[str, bytes]:
     """Return the name and the content of a file, after decompression."""
     if place.suffix.lower() in UNREAD:
-        raise InputError(f"topology {place.name!r}: fedsim cannot read this format. {_convert(place.suffix.lower())}")
+        raise InputError(
+            f"topology {place.name!r}: fedsim cannot read this format. {_conversion_advice(place.suffix.lower())}"
+        )
     return decompressed(place.name, place.read_bytes(), f"topology {place.name!r}")
 
 
 def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
     """Read a file with the reader for its first bytes or its ending. Every failure becomes an InputError."""
     ending = PurePath(file).suffix.lower()
-    start = data[:10_000]
-    if data.startswith(UTF16):
-        start = start.decode("utf-16", "ignore").encode()
-    else:
-        start = utf8(start).lstrip()
+    start = _start_as_utf8(data)
     detected_reader = next((reader for sign, reader in SIGNS if sign.match(start)), None)
     reader = detected_reader or READERS.get(ending, _table)
     if reader in TABLES and b"\0" in start:
-        raise InputError(f"topology {file!r}: the file contains bytes that are no text. {_convert(ending)}")
+        raise InputError(f"topology {file!r}: the file contains bytes that are no text. {_conversion_advice(ending)}")
     try:
         return reader(file, data, options)
     except InputError as error:
@@ -106,15 +104,31 @@ def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
         known = ", ".join(sorted(READERS))
         raise InputError(f"{error} (unknown ending {ending!r}, read as a table; known are {known})") from None
     except ImportError as error:
-        missing = re.search(r"'(\w+)'|`?(openpyxl|pyarrow)", str(error))
-        name = error.name or (missing[0].strip("'`") if missing else "another package")
-        advice = f"pip install {name}. {_convert(ending)}"
-        raise InputError(f"topology {file!r}: its reader needs {name}: {advice}") from None
+        package = _missing_package(error)
+        raise InputError(
+            f"topology {file!r}: its reader needs {package}: pip install {package}. {_conversion_advice(ending)}"
+        ) from None
     except Exception as error:  # readers raise many types of exceptions for damaged files
         raise InputError(f"topology {file!r}: cannot be read as {ending}: {error or repr(error)}") from None
 
 
-def _convert(ending: str) -> str:
+def _start_as_utf8(data: bytes) -> bytes:
+    """Return the beginning of a file in UTF-8, so that patterns can recognise its format."""
+    start = data[:10_000]
+    if data.startswith(UTF16):
+        return start.decode("utf-16", "ignore").encode()
+    return utf8(start).lstrip()
+
+
+def _missing_package(error: ImportError) -> str:
+    """Return the name of the package that could not be imported. pandas only names it in the message."""
+    if error.name:
+        return error.name
+    mention = re.search(r"'(\w+)'|`?(openpyxl|pyarrow)", str(error))
+    return mention[0].strip("'`") if mention else "another package"
+
+
+def _conversion_advice(ending: str) -> str:
     """Return advice on how to convert a file that fedsim cannot read."""
     return UNREAD.get(ending) or INSTEAD.get(ending, "Save the graph as GraphML or as a list of edges")
 
@@ -137,7 +151,7 @@ def quoted(name: Hashable) -> str:
     return '"' + text.replace('"', '""') + '"'
 
 
-def _near(file: str, base: Path) -> str:
+def _hint_on_similar_files(file: str, base: Path) -> str:
     known = (*READERS, *ENDINGS, ".yaml", ".yml")
     names = {p.name for folder in folders(base) if folder.is_dir() for p in folder.iterdir() if p.suffix in known}
     return did_you_mean(file, names)

@@ -32,6 +32,10 @@ NETWORKX = {
 JSON_HELP = "Give 'nodes' and 'links', as D3 and networkx do"
 
 
+_Nodes = dict[Hashable, dict[str, Any]]  # attributes by node
+_Edge = tuple[Any, Any, dict[str, Any]]  # source, target and attributes
+
+
 def of_networkx(file: str, graph: nx.Graph, form: str) -> ListedGraph:
     """Return the nodes and edges of a networkx graph."""
     edges = list(graph.edges(data=True))
@@ -180,24 +184,33 @@ def _of_links(file: str, content: Any, directed: bool) -> ListedGraph:
     """Return the graph of a list of links, and of an optional list of nodes."""
     nodes, links = _nodes_and_links(file, content)
     nodes_by_id = _by_id(nodes)
-    edges = []
-    for link in links:
-        attributes = link if isinstance(link, dict) else {}
-        edges.append((_end(file, link, "source", "from"), _end(file, link, "target", "to"), attributes))
+    edges = [_edge_of(file, link) for link in links]
     if len(nodes_by_id) < len(nodes):
         raise InputError(f"topology {file!r}: {len(nodes) - len(nodes_by_id)} nodes have the id of another")
-    ends = [end for edge in edges for end in edge[:2]]
-    if not nodes:
-        nodes_by_id = {end: {} for end in ends}
-    elif nodes_by_id.keys().isdisjoint(ends):
-        # In old versions of D3, links use list indices although nodes have an id. Other programs use `name`.
-        nodes_by_name = {hashable(node.get("name", node.get("label"))): node for node in nodes}
-        if edges and len(nodes_by_name) == len(nodes) and nodes_by_name.keys() >= {*ends}:
-            nodes_by_id = nodes_by_name
-        else:
-            id_of_index: dict[Hashable, Hashable] = dict(enumerate(nodes_by_id))
-            edges = [(id_of_index.get(u, u), id_of_index.get(v, v), link) for u, v, link in edges]
+    nodes_by_id, edges = _matched_to_ends(nodes_by_id, edges)
     return listed_graph(file, nodes_by_id, edges, [not directed] * len(edges), form="JSON with nodes and links")
+
+
+def _edge_of(file: str, link: Any) -> _Edge:
+    """Return the source, the target and the attributes of a link, which is a dictionary or a list of two nodes."""
+    attributes = link if isinstance(link, dict) else {}
+    return _end(file, link, "source", "from"), _end(file, link, "target", "to"), attributes
+
+
+def _matched_to_ends(nodes_by_id: _Nodes, edges: list[_Edge]) -> tuple[_Nodes, list[_Edge]]:
+    """Return nodes and edges that use the same keys. The edges may refer to nodes by id, by name or by index."""
+    ends = [end for u, v, _ in edges for end in (u, v)]
+    if not nodes_by_id:
+        return {end: {} for end in ends}, edges
+    if not nodes_by_id.keys().isdisjoint(ends):
+        return nodes_by_id, edges
+    nodes_by_name = {hashable(node.get("name", node.get("label"))): node for node in nodes_by_id.values()}
+    names_are_unique = len(nodes_by_name) == len(nodes_by_id)
+    if edges and names_are_unique and nodes_by_name.keys() >= set(ends):
+        return nodes_by_name, edges
+    # In old versions of D3, links use list indices although nodes have an id.
+    id_of_index: dict[Hashable, Hashable] = dict(enumerate(nodes_by_id))
+    return nodes_by_id, [(id_of_index.get(u, u), id_of_index.get(v, v), link) for u, v, link in edges]
 
 
 def _by_id(nodes: list[dict[str, Any]]) -> dict[Hashable, dict[str, Any]]:
@@ -221,21 +234,24 @@ def _of_neighbours(file: str, content: dict[str, Any]) -> ListedGraph:
     """Return the graph of `{node: [neighbour, ...]}` or `{node: {neighbour: weight or attributes}}`."""
     if not all(isinstance(others, list | dict) for others in content.values()):
         raise InputError(f"topology {file!r}: not a JSON node-link graph. {JSON_HELP}")
-    nodes = dict.fromkeys(content)
-    edges = list[tuple[Any, Any, dict[str, Any]]]()
-    for node, others in content.items():
-        for other in others:
-            if isinstance(other, list | dict):
-                raise InputError(f"topology {file!r}: {other!r} is no name of a neighbour of {node!r}. {JSON_HELP}")
-            data = others[other] if isinstance(others, dict) else {}
-            data = data if isinstance(data, dict) else {"weight": data}
-            nodes.setdefault(_cell(other))
-            edges.append((node, _cell(other), data))
+    edges = [edge for node, others in content.items() for edge in _edges_from(file, node, others)]
+    neighbours = [v for _, v, _ in edges]
+    nodes = {node: {} for node in (*content, *neighbours)}
     pairs = {(u, v) for u, v, _ in edges}
     is_mutual = pairs == {(v, u) for u, v in pairs}
-    return listed_graph(
-        file, {node: {} for node in nodes}, edges, [is_mutual] * len(edges), form="JSON with neighbours"
-    )
+    return listed_graph(file, nodes, edges, [is_mutual] * len(edges), form="JSON with neighbours")
+
+
+def _edges_from(file: str, node: str, neighbours: list[Any] | dict[str, Any]) -> list[_Edge]:
+    """Return the edges to a node's neighbours. A dictionary maps each one to its weight or its attributes."""
+    edges = []
+    for neighbour in neighbours:
+        if isinstance(neighbour, list | dict):
+            raise InputError(f"topology {file!r}: {neighbour!r} is no name of a neighbour of {node!r}. {JSON_HELP}")
+        value = neighbours[neighbour] if isinstance(neighbours, dict) else {}
+        attributes = value if isinstance(value, dict) else {"weight": value}
+        edges.append((node, _cell(neighbour), attributes))
+    return edges
 
 
 def _nodes_and_links(file: str, content: Any) -> tuple[list[dict[str, Any]], list[Any]]:
@@ -330,37 +346,44 @@ def array(file: str, data: bytes) -> Any:
     Raises:
         InputError: the file cannot be read. The message names the missing part, or explains how to save the file.
     """
-    from scipy import io as scipy_io
-    from scipy.sparse import load_npz
-
     if file.lower().endswith(".mtx") and not data.startswith(b"%%MatrixMarket"):
         raise InputError(
             f"topology {file!r}: the line %%MatrixMarket is missing. Write it above the others, as in"
             " '%%MatrixMarket matrix coordinate real symmetric'"
         )
     try:
-        if data.startswith(b"%%MatrixMarket"):
-            # SciPy's reader crashes the process at a null byte, and if a damaged last line has no end.
-            if b"\0" in data:
-                raise ValueError("it contains a null byte")
-            return scipy_io.mmread(io.BytesIO(data + b"\n"))
-        if data.startswith(b"MATLAB") or file.lower().endswith(".mat"):
-            return _of_matlab(file, scipy_io.loadmat(io.BytesIO(data)))
-        if data.startswith(b"PK"):
-            # This is a zip archive: a sparse matrix of SciPy, or arrays of NumPy.
-            content = np.load(io.BytesIO(data), allow_pickle=False)
-            if "format" in content.files or "data" in content.files:
-                return load_npz(io.BytesIO(data))
-            if len(content.files) != 1 or file.lower().endswith(".npy"):
-                raise ValueError(f"it holds the arrays {', '.join(content.files)}; save one")
-            return content[content.files[0]]
-        return np.load(io.BytesIO(data), allow_pickle=False)
+        return _load_array(file, data)
     except (ValueError, OSError, KeyError, EOFError, NotImplementedError) as error:
-        if "allow_pickle" in str(error):
-            reason = "it holds Python objects; save numbers"
-        else:
-            reason = error
+        reason = "it holds Python objects; save numbers" if "allow_pickle" in str(error) else error
         raise InputError(f"topology {file!r}: not an adjacency matrix (an array of numbers): {reason}") from None
+
+
+def _load_array(file: str, data: bytes) -> Any:
+    """Read a file of Matrix Market, MATLAB, SciPy or NumPy. Its first bytes show the format."""
+    from scipy import io as scipy_io
+
+    if data.startswith(b"%%MatrixMarket"):
+        # SciPy's reader crashes the process at a null byte, and if a damaged last line has no end.
+        if b"\0" in data:
+            raise ValueError("it contains a null byte")
+        return scipy_io.mmread(io.BytesIO(data + b"\n"))
+    if data.startswith(b"MATLAB") or file.lower().endswith(".mat"):
+        return _of_matlab(file, scipy_io.loadmat(io.BytesIO(data)))
+    is_zip_archive = data.startswith(b"PK")
+    return _of_archive(file, data) if is_zip_archive else np.load(io.BytesIO(data), allow_pickle=False)
+
+
+def _of_archive(file: str, data: bytes) -> Any:
+    """Return the sparse matrix of SciPy, or the only array of NumPy, in an NPZ archive."""
+    from scipy.sparse import load_npz
+
+    archive = np.load(io.BytesIO(data), allow_pickle=False)
+    is_sparse_matrix = "format" in archive.files or "data" in archive.files
+    if is_sparse_matrix:
+        return load_npz(io.BytesIO(data))
+    if len(archive.files) != 1 or file.lower().endswith(".npy"):
+        raise ValueError(f"it holds the arrays {', '.join(archive.files)}; save one")
+    return archive[archive.files[0]]
 
 
 def _of_matlab(file: str, content: dict[str, Any]) -> Any:

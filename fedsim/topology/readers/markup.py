@@ -29,47 +29,55 @@ def xml(file: str, data: bytes) -> ListedGraph:
     except ElementTree.ParseError as error:
         raise InputError(f"topology {file!r}: cannot be read as {PurePath(file).suffix or 'XML'}: {error}") from None
     for element in root.iter():
-        element.tag = _bare(element.tag)
+        element.tag = _without_namespace(element.tag)
     readers = {"graphml": _graphml, "gexf": _gexf, "network": _sndlib, "graph": _xgmml}
     if root.tag not in readers:
         raise InputError(f"topology {file!r}: <{root.tag}> is no graph format that fedsim reads. Save it as GraphML")
     return readers[root.tag](file, root)
 
 
-def _bare(tag: Any) -> str:
+def _without_namespace(tag: Any) -> str:
     return str(tag).rpartition("}")[2]
 
 
 def _graphml(file: str, root: Element) -> ListedGraph:
     """Return the graph of a GraphML file, with the nodes inside its groups."""
+    _check_is_one_plain_graph(file, root)
+    # A `key` declares an attribute: its id, its name, and its default for nodes or edges.
+    names = {key.get("id"): key.get("attr.name") or key.get("id") or "" for key in root.iter("key")}
+    node_defaults = _graphml_defaults(root, names, "node")
+    edge_defaults = _graphml_defaults(root, names, "edge")
+    nodes = {_required_attribute(file, node, "id"): node_defaults | _data(node, names) for node in root.iter("node")}
+    edges = list[Edge]()
+    two_way = list[bool]()
+    for graph in root.iter("graph"):
+        for edge in graph.findall("edge"):
+            ends = (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"))
+            edges.append((*ends, edge_defaults | _data(edge, names)))
+            directed = edge.get("directed", str(graph.get("edgedefault") == "directed"))
+            two_way.append(directed.lower() == "false")
+    groups = {node.get("id") for node in root.iter("node") if node.find("graph") is not None}
+    return _without_groups(file, nodes, edges, two_way, groups, "GraphML")
+
+
+def _check_is_one_plain_graph(file: str, root: Element) -> None:
+    """Raise an error unless a GraphML file has exactly one graph, and no hyperedges."""
     graphs = root.findall("graph")
     if len(graphs) != 1:
         raise InputError(f"topology {file!r}: it holds {len(graphs)} graphs. Give a file of one")
     if root.find(".//hyperedge") is not None:
         raise InputError(f"topology {file!r}: hyperedges join more than two nodes. Replace them by edges")
-    # A `key` declares an attribute: its id, its name, and its default for nodes or edges.
-    names = {key.get("id"): key.get("attr.name") or key.get("id") or "" for key in root.iter("key")}
-    defaults: dict[str, dict[str, Any]] = {"node": {}, "edge": {}}
+
+
+def _graphml_defaults(root: Element, names: dict[str | None, str], kind: str) -> dict[str, Any]:
+    """Return the default attributes of each `node` or `edge` by name. `names` has the name of each key's id."""
+    defaults = {}
     for key in root.iter("key"):
         default = key.find("default")
-        if default is None or not _text(default):
-            continue
-        for kind in defaults:
-            if key.get("for") in (None, "all", kind):
-                defaults[kind][names[key.get("id")]] = _text(default)
-    nodes = dict[str, Node]()
-    for node in root.iter("node"):
-        nodes[_named(file, node, "id")] = {**defaults["node"], **_data(node, names)}
-    edges = list[Edge]()
-    two_way = list[bool]()
-    for graph in root.iter("graph"):
-        for edge in graph.findall("edge"):
-            ends = (_named(file, edge, "source"), _named(file, edge, "target"))
-            edges.append((*ends, {**defaults["edge"], **_data(edge, names)}))
-            directed = edge.get("directed", str(graph.get("edgedefault") == "directed"))
-            two_way.append(directed.lower() == "false")
-    groups = {node.get("id") for node in root.iter("node") if node.find("graph") is not None}
-    return _without_groups(file, nodes, edges, two_way, groups, "GraphML")
+        applies = key.get("for") in (None, "all", kind)
+        if applies and default is not None and _text(default):
+            defaults[names[key.get("id")]] = _text(default)
+    return defaults
 
 
 def _data(element: Element, names: dict[str | None, str]) -> dict[str, Any]:
@@ -99,34 +107,16 @@ def _gexf(file: str, root: Element) -> ListedGraph:
     graph = root.find("graph")
     if graph is None:
         raise InputError(f"topology {file!r}: no <graph> in this GEXF file")
-    # Nodes and edges number their attributes separately, so a key of `names` is the class followed by the id.
-    names = dict[str | None, str]()
-    defaults = dict[str, dict[str, Any]]()
-    for attributes in graph.iter("attributes"):
-        attribute_class = attributes.get("class", "node")
-        for attribute in attributes.findall("attribute"):
-            key = attribute_class + (attribute.get("id") or "")
-            names[key] = attribute.get("title") or attribute.get("id") or ""
-            default = attribute.find("default")
-            if default is not None and _text(default) not in MISSING:
-                defaults.setdefault(attribute_class, {})[names[key]] = _text(default)
-    nodes = dict[str, Node]()
-    groups = set[str | None]()
-    for node in graph.iter("node"):
-        values = dict(defaults.get("node", {}))
-        position = node.find("position")
-        if position is not None:
-            values |= {side: position.get(side) for side in "xy"}
-        values |= _values(node, "node", names)
-        if node.get("label"):
-            values["label"] = node.get("label")
-        nodes[_named(file, node, "id")] = values
-        if node.find("nodes") is not None:
-            groups.add(node.get("id"))
+    names, defaults = _gexf_declarations(graph)
+    nodes = {
+        _required_attribute(file, node, "id"): _gexf_node(node, names, defaults.get("node", {}))
+        for node in graph.iter("node")
+    }
+    groups = {node.get("id") for node in graph.iter("node") if node.find("nodes") is not None}
     edges = list[Edge]()
     two_way = list[bool]()
     for edge in graph.iter("edge"):
-        ends = (_named(file, edge, "source"), _named(file, edge, "target"))
+        ends = (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"))
         values = defaults.get("edge", {}) | _values(edge, "edge", names)
         if edge.get("weight"):
             values["weight"] = edge.get("weight")
@@ -134,6 +124,37 @@ def _gexf(file: str, root: Element) -> ListedGraph:
         edge_type = edge.get("type", graph.get("defaultedgetype", "undirected"))
         two_way.append(edge_type in ("undirected", "mutual"))
     return _without_groups(file, nodes, edges, two_way, groups, "GEXF")
+
+
+def _gexf_declarations(graph: Element) -> tuple[dict[str | None, str], dict[str, dict[str, Any]]]:
+    """Return the names of the declared attributes, and their defaults for each class (`node` or `edge`).
+
+    Nodes and edges number their attributes separately, so the key of a name is the class followed by the id.
+    """
+    names = dict[str | None, str]()
+    defaults = dict[str, dict[str, Any]]()
+    for attributes in graph.iter("attributes"):
+        attribute_class = attributes.get("class", "node")
+        for attribute in attributes.findall("attribute"):
+            attribute_id = attribute.get("id", "")
+            name = attribute.get("title") or attribute_id
+            names[attribute_class + attribute_id] = name
+            default = attribute.find("default")
+            if default is not None and _text(default) not in MISSING:
+                defaults.setdefault(attribute_class, {})[name] = _text(default)
+    return names, defaults
+
+
+def _gexf_node(node: Element, names: dict[str | None, str], defaults: dict[str, Any]) -> Node:
+    """Return the attributes of a node of GEXF by name, including its position and its label."""
+    values = dict(defaults)
+    position = node.find("position")
+    if position is not None:
+        values |= {"x": position.get("x"), "y": position.get("y")}
+    values |= _values(node, "node", names)
+    if node.get("label"):
+        values["label"] = node.get("label")
+    return values
 
 
 def _values(element: Element, kind: str, names: dict[str | None, str]) -> dict[str, Any]:
@@ -173,7 +194,7 @@ def _xgmml(file: str, root: Element) -> ListedGraph:
             if node.find("att/graph") is not None:
                 groups.add(node.get("id"))
     edges: list[Edge] = [
-        (_named(file, edge, "source"), _named(file, edge, "target"), _attributes(edge))
+        (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"), _attributes(edge))
         for edge in root.iter("edge")
         if edge.get("source") is not None
     ]
@@ -189,7 +210,7 @@ def _attributes(element: Element) -> dict[str, Any]:
 def _sndlib(file: str, root: Element) -> ListedGraph:
     """Read a graph of SNDlib: `<node id>` with coordinates, and `<link>` with `<source>` and `<target>`."""
     nodes: dict[str, Node] = {
-        _named(file, node, "id"): {side: _text(place) for side in "xy" for place in node.iter(side)}
+        _required_attribute(file, node, "id"): {side: _text(place) for side in "xy" for place in node.iter(side)}
         for node in root.iter("node")
     }
     edges: list[Edge] = [(_link(file, link, "source"), _link(file, link, "target"), {}) for link in root.iter("link")]
@@ -204,7 +225,7 @@ def _link(file: str, link: Element, end: str) -> str:
     return _text(element)
 
 
-def _named(file: str, element: Element, name: str) -> str:
+def _required_attribute(file: str, element: Element, name: str) -> str:
     """Return an XML attribute that the element must have."""
     value = element.get(name)
     if value is None:

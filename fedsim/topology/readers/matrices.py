@@ -90,7 +90,7 @@ def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> Tex
         return None
     n = len(cells)
     if header is not False and width > 2:
-        named = _named(file, cells, header)
+        named = _named_on_both_sides(file, cells, header)
         if named is not None:
             return named
     may_have_no_names = n == width and header is not True
@@ -131,7 +131,7 @@ def _are_consecutive(names: list[str]) -> bool:
     return any(names == [str(first + place) for place in range(len(names))] for first in (0, 1))
 
 
-def _named(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
+def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
     """Return a matrix whose rows and columns have the same names, in any order."""
     names = _names_of_both_sides(cells)
     if names is None:
@@ -150,16 +150,21 @@ def _named(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
     if values is None:
         problem = f"with the cell {texts[0]!r}" if texts else "without a number"
         raise InputError(f"{file}: an adjacency matrix {problem}. Write numbers, and leave cells without a link empty")
-    # If the corner means "no link", the numbers taken for names could be a first row and column of weights.
-    may_be_entries = header is None and cells[0][0].lower() in NO_LINK and columns == rows
-    if may_be_entries and _may_be_weights(columns, values):
+    if header is None and columns == rows:
+        _refuse_names_like_weights(file, corner=cells[0][0], names=columns, values=values)
+    column_order = [columns.index(name) for name in rows]
+    matrix = TextMatrix(values[:, column_order], tuple(rows), certain=True)
+    _refuse_totals(file, matrix)
+    return matrix
+
+
+def _refuse_names_like_weights(file: str, corner: str, names: list[str], values: NDArray[np.float64]) -> None:
+    """Raise an error if the corner cell means "no link", and the names could be a first row and column of weights."""
+    if corner.lower() in NO_LINK and _may_be_weights(names, values):
         raise InputError(
             f"{file}: the first row and column may be names or weights. Add header: true if they are names, or header:"
             " false if they are weights"
         )
-    matrix = TextMatrix(values[:, [columns.index(name) for name in rows]], tuple(rows), certain=True)
-    _refuse_totals(file, matrix)
-    return matrix
 
 
 def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:

@@ -216,21 +216,24 @@ class _Sources:
 
     def _kilometres(self, pair: Pair) -> float:
         """Return the great-circle distance between two sites."""
-        ends = []
-        for site in pair:
-            coordinates = self._graph and self._graph.coordinates.get(self.sites().index(site))
-            if not coordinates or abs(coordinates[1]) > 90:
-                raise InputError(
-                    f"{self._at}.ms_per_km: site {site} has no valid coordinates. Give its node the attributes"
-                    " Longitude and Latitude in degrees, or its links a latency_ms"
-                )
-            ends.append(np.radians(coordinates))
-        # Both ends are (longitude, latitude) in radians.
-        first, second = ends
+        first, second = (self._position_in_radians(site) for site in pair)
         longitude_change, latitude_change = second - first
-        across = np.cos(first[1]) * np.cos(second[1]) * np.sin(longitude_change / 2) ** 2
+        (_, first_latitude), (_, second_latitude) = first, second
+        across = np.cos(first_latitude) * np.cos(second_latitude) * np.sin(longitude_change / 2) ** 2
         haversine = np.sin(latitude_change / 2) ** 2 + across
         return float(2 * EARTH_RADIUS * np.arcsin(np.sqrt(min(haversine, 1.0))))
+
+    def _position_in_radians(self, site: str) -> np.ndarray:
+        """Return the longitude and the latitude of a site. Raise an InputError if the file has no valid ones."""
+        if self._graph is not None:
+            node = self.sites().index(site)
+            longitude, latitude = self._graph.coordinates.get(node, (math.nan, math.nan))
+            if abs(latitude) <= 90:
+                return np.radians((longitude, latitude))
+        raise InputError(
+            f"{self._at}.ms_per_km: site {site} has no valid coordinates. Give its node the attributes"
+            " Longitude and Latitude in degrees, or its links a latency_ms"
+        )
 
     def _note_unknown_columns(self, graph: ListedGraph) -> None:
         known = (*SPEEDS, *LATENCIES)

@@ -6,6 +6,7 @@ import csv
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -40,6 +41,15 @@ def dimacs(file: str, text: str) -> ListedGraph:
     return of_names(file, ends, n_nodes, attributes=_weighted(weights), lines=lines, form="DIMACS")
 
 
+class _MetisHeader(NamedTuple):
+    """The numbers in the first line of a METIS file. `flags` is None if the line has only two."""
+
+    nodes: int
+    edges: int
+    flags: int | None = None
+    vertex_weights: int = 1
+
+
 def metis(file: str, text: str) -> ListedGraph | None:
     """Read METIS: a header `nodes edges`, and then one line with the neighbours of each node.
 
@@ -54,26 +64,27 @@ def metis(file: str, text: str) -> ListedGraph | None:
     head = _metis_header(lines)
     if head is None:
         return None
-    n_nodes, n_edges = head[:2]
-    flags = head[2] if len(head) > 2 else 0
-    vertex_weights = head[3] if len(head) > 3 else 1
-    neighbours = _metis_neighbours(lines[1:], n_nodes, flags, vertex_weights)
+    body = lines[1:]
+    neighbours = _metis_neighbours(body, head.nodes, head.flags or 0, head.vertex_weights)
     if neighbours is None:
         return None
     pairs, weights = neighbours
     is_mutual = {*pairs} == {(v, u) for u, v in pairs}
-    if len(pairs) != 2 * n_edges or not is_mutual:
-        # A header of two numbers may be the first edge of a plain list. Such a text is no faulty METIS file.
-        could_be_edges = len(head) < 3 and (len(lines) - 1 < n_nodes or not is_mutual)
-        if could_be_edges:
-            return None
-        n_listed = len({frozenset(pair) for pair in pairs})
-        why = "METIS counts each edge once" if is_mutual else "Each edge must be on the lines of both ends"
-        raise InputError(f"{file}: its lines list {n_listed} edges, and the header says {n_edges}. {why}")
-    first_mentions = [place for place, (u, v) in enumerate(pairs) if u <= v]
-    attributes = _weighted([weights[place] for place in first_mentions])
-    ends = [(str(pairs[place][0]), str(pairs[place][1])) for place in first_mentions]
-    return of_names(file, ends, n_nodes, attributes=attributes, directed=False, form="METIS")
+    if is_mutual and len(pairs) == 2 * head.edges:
+        return _metis_graph(file, head.nodes, pairs, weights)
+    # A header of two numbers may be the first edge of a plain list. Such a text is no faulty METIS file.
+    if head.flags is None and (len(body) < head.nodes or not is_mutual):
+        return None
+    n_listed = len({frozenset(pair) for pair in pairs})
+    why = "METIS counts each edge once" if is_mutual else "Each edge must be on the lines of both ends"
+    raise InputError(f"{file}: its lines list {n_listed} edges, and the header says {head.edges}. {why}")
+
+
+def _metis_graph(file: str, n_nodes: int, pairs: list[tuple[int, int]], weights: list[str | None]) -> ListedGraph:
+    """Return the undirected graph of pairs that list each edge in both directions."""
+    ends = [(str(u), str(v)) for u, v in pairs if u <= v]
+    edge_weights = [weight for (u, v), weight in zip(pairs, weights, strict=True) if u <= v]
+    return of_names(file, ends, n_nodes, attributes=_weighted(edge_weights), directed=False, form="METIS")
 
 
 def _metis_lines(text: str) -> list[list[str]]:
@@ -86,14 +97,15 @@ def _metis_lines(text: str) -> list[list[str]]:
     return lines
 
 
-def _metis_header(lines: Sequence[Sequence[str]]) -> list[int] | None:
+def _metis_header(lines: Sequence[Sequence[str]]) -> _MetisHeader | None:
     """Return the numbers in the first line, or None if it is no header for the other lines."""
-    if not lines or not all(field.isdecimal() for field in lines[0]):
+    if not lines:
         return None
-    head = [int(field) for field in lines[0]]
-    if 2 <= len(head) <= 4 and 0 < len(lines) - 1 <= head[0]:
-        return head
-    return None
+    first_line, *node_lines = lines
+    if not 2 <= len(first_line) <= 4 or not all(field.isdecimal() for field in first_line):
+        return None
+    head = _MetisHeader(*map(int, first_line))
+    return head if 0 < len(node_lines) <= head.nodes else None
 
 
 def _metis_neighbours(
@@ -263,7 +275,18 @@ def sif(file: str, text: str) -> ListedGraph | None:
 
 def gdf(file: str, text: str) -> ListedGraph:
     """Read GDF, the tables of nodes and edges that GUESS and Gephi write."""
-    nodes = dict[str, str]()
+    titles, edges = _gdf_tables(text)
+    if not edges or not {"node1", "node2"} <= edges[0].keys():
+        raise InputError(f"{file}: a line 'edgedef>node1,node2' and edges below it are needed")
+    ends = [(edge["node1"], edge["node2"]) for edge in edges]
+    attribute_names = [name for name in edges[0] if name not in ("node1", "node2")]
+    attributes = {name: [edge.get(name) or None for edge in edges] for name in attribute_names}
+    return of_names(file, ends, titles=titles, attributes=attributes, form="GDF")
+
+
+def _gdf_tables(text: str) -> tuple[dict[str, str], list[dict[str, str]]]:
+    """Return the label of each node of a GDF file, and the cells of each edge by column."""
+    titles = dict[str, str]()
     edges = list[dict[str, str]]()
     columns = list[str]()
     section = ""
@@ -271,28 +294,18 @@ def gdf(file: str, text: str) -> ListedGraph:
         cells = [cell.strip().strip("'") for cell in row]
         if not any(cells):
             continue
-        mark = re.match(r"(nodedef|edgedef)>\s*", cells[0])
-        if mark:
-            # This line starts a table. Each cell has the name of a column, and may add its type.
-            section = mark[1]
-            cells[0] = cells[0][mark.end() :]
+        if table_start := re.match(r"(nodedef|edgedef)>\s*", cells[0]):
+            # Each cell of this line has the name of a column, and may add its type.
+            section = table_start[1]
+            cells[0] = cells[0][table_start.end() :]
             columns = [cell.split()[0].lower() if cell else "" for cell in cells]
             continue
         record = dict(zip(columns, cells, strict=False))
         if section == "nodedef":
-            nodes[cells[0]] = record.get("label") or cells[0]
+            titles[cells[0]] = record.get("label") or cells[0]
         else:
             edges.append(record)
-    if not edges or not {"node1", "node2"} <= edges[0].keys():
-        raise InputError(f"{file}: a line 'edgedef>node1,node2' and edges below it are needed")
-    attribute_names = [name for name in edges[0] if name not in ("node1", "node2")]
-    return of_names(
-        file,
-        [(edge["node1"], edge["node2"]) for edge in edges],
-        titles=nodes,
-        attributes={name: [edge.get(name) or None for edge in edges] for name in attribute_names},
-        form="GDF",
-    )
+    return titles, edges
 
 
 def vna(file: str, text: str) -> ListedGraph:
@@ -320,24 +333,28 @@ def dl(file: str, text: str) -> ListedGraph:
         InputError: the data have another format than these three.
     """
     head, *after = re.split(r"\bdata\s*:", text, maxsplit=1, flags=re.IGNORECASE)
-    data = "".join(after)
     settings = {key.lower(): value.lower() for key, value in re.findall(r"(\w+)\s*=\s*(\w+)", head)}
     form = settings.get("format", "fullmatrix")
     n = int(settings.get("n", "0"))
-    embedded = re.search(r"\blabels\s+embedded\b", head, flags=re.IGNORECASE) is not None
-    labels = re.search(r"\blabels\s*:(.*)", head, flags=re.IGNORECASE | re.DOTALL)
-    if embedded or not labels:
-        names = []
-    else:
-        names = [one.strip('"') for one in re.findall(r'"[^"]*"|[^\s,"]+', labels[1])]
-    lines = [split_row(file, line.strip(), None) for line in data.split("\n") if line.strip()]
-    if form == "fullmatrix" and embedded:
-        return _dl_matrix(file, [cells[1:] for cells in lines[1:]], n, names=lines[0])
-    if form == "fullmatrix":
-        return _dl_matrix(file, lines, n, names)
-    if form not in ("edgelist1", "nodelist1"):
+    labels_are_embedded = re.search(r"\blabels\s+embedded\b", head, flags=re.IGNORECASE) is not None
+    names = [] if labels_are_embedded else _dl_labels(head)
+    lines = [split_row(file, line.strip(), None) for line in "".join(after).split("\n") if line.strip()]
+    if form in ("edgelist1", "nodelist1"):
+        return _dl_list(file, lines, n, names, has_weights=form == "edgelist1")
+    if form != "fullmatrix":
         raise InputError(f"{file}: format={form} of UCINET is not supported. Save the matrix as CSV")
-    return _dl_list(file, lines, n, names, has_weights=form == "edgelist1")
+    if labels_are_embedded:
+        # The first row and the first column have the labels.
+        return _dl_matrix(file, [cells[1:] for cells in lines[1:]], n, names=lines[0])
+    return _dl_matrix(file, lines, n, names)
+
+
+def _dl_labels(head: str) -> list[str]:
+    """Return the names after `labels:` in the head of a DL file. They may be quoted, or separated by commas."""
+    labels = re.search(r"\blabels\s*:(.*)", head, flags=re.IGNORECASE | re.DOTALL)
+    if labels is None:
+        return []
+    return [name.strip('"') for name in re.findall(r'"[^"]*"|[^\s,"]+', labels[1])]
 
 
 def _dl_matrix(file: str, lines: list[list[str]], n: int, names: list[str]) -> ListedGraph:
