@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -46,25 +47,32 @@ class Answer:
 
     def text(self, file: Path | None = None) -> str:
         """Return the result as text for the terminal. `file` is the file with the instance."""
-        where = ""
-        if self.instance is not None:
-            where = f" on {self.instance['topology']['n']} nodes"
-            if file:
-                where += f", written to {file}"
-        diverges = self.speed is None and self.found is not None and self.found > 1
-        if self.speed is not None:
-            proved = self.case.contraction(self.speed)
-            lines = [f"{proved[0].upper()}{proved[1:]}, {self.about('every')} (proved in exact arithmetic)"]
-        elif self.found is not None and diverges:
+        where = self._where(file)
+        if self.speed is None and self.found is not None and self.found > 1:
             lines = [f"Diverges {self.about('some')}: grows by {_short(self.found)} a round{where}"]
         else:
-            lines = [
+            lines = [self._verdict_on_proof()]
+            if self.found is not None:
+                lines.append(f"Worst case found: {_short(self.found)}{where}")
+        lines += [f"Certified: {text}" for text in self.advice]
+        return "\n".join(lines)
+
+    def _where(self, file: Path | None) -> str:
+        """Return the end of a sentence that names the size of the slowest instance and its file, if there are any."""
+        if self.instance is None:
+            return ""
+        written = f", written to {file}" if file else ""
+        return f" on {self.instance['topology']['n']} nodes{written}"
+
+    def _verdict_on_proof(self) -> str:
+        """Return a sentence with the proved rate, or one that says that there is no certificate."""
+        if self.speed is None:
+            return (
                 f"No certificate {self.about('every')}: no quadratic measure of the distance was found to shrink by"
                 f" {float(SLOWEST):g}. The method may converge all the same"
-            ]
-        if self.found is not None and not diverges:
-            lines.append(f"Worst case found: {_short(self.found)}{where}")
-        return "\n".join([*lines, *(f"Certified: {text}" for text in self.advice)])
+            )
+        proved = self.case.contraction(self.speed)
+        return f"{proved[0].upper()}{proved[1:]}, {self.about('every')} (proved in exact arithmetic)"
 
     def about(self, which: str) -> str:
         """Return a description of the problems, networks and starting points: `for every ...` or `for some ...`."""
@@ -176,17 +184,22 @@ def _scenario(case: RoundCase, rate: float, curvatures: Any, mixing: Any) -> dic
 
 def _certified_instead(case: Case) -> Iterator[str]:
     """Yield similar settings that have a certificate: the lazy mixing matrix, or a smaller step size."""
-    if isinstance(case, RoundCase):
-        low, high = case.claim.spectrum.get("W", (0, 0))
-    else:
-        low, high = 0, 0
-    if isinstance(case, RoundCase) and low < 0:
-        spectrum = {**case.claim.spectrum, "W": ((1 + low) / 2, (1 + high) / 2)}
-        speed = replace(case, claim=replace(case.claim, spectrum=spectrum)).speed()
-        if speed is not None:
-            yield f"{case.contraction(float(speed))} with mixing: {{lazy: true}}"
+    lazy_speed = _speed_with_lazy_mixing(case) if isinstance(case, RoundCase) else None
+    if lazy_speed is not None:
+        yield f"{case.contraction(float(lazy_speed))} with mixing: {{lazy: true}}"
     for key in ("eta", "optimiser.step"):
+        # Most methods have only one of these keys.
         with suppress(InputError):
             shorter, speed = shortened(case, key)
             if speed is not None:
                 yield f"{case.contraction(float(speed))} with {key} = {shorter.value(key):.3g}"
+
+
+def _speed_with_lazy_mixing(case: RoundCase) -> Fraction | None:
+    """Return the proved speed with `(I + W) / 2`, or None if there is no proof or W has no negative eigenvalue."""
+    low, high = case.claim.spectrum.get("W", (0, 0))
+    if low >= 0:
+        return None
+    spectrum = {**case.claim.spectrum, "W": ((1 + low) / 2, (1 + high) / 2)}
+    lazy_case = replace(case, claim=replace(case.claim, spectrum=spectrum))
+    return lazy_case.speed()

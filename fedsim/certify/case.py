@@ -143,7 +143,7 @@ class RoundCase(Case):
             spectrum["W"] = p.setting.mixing_eigenvalues
         assert isinstance(p.algorithm, SyncAlgorithm)
         # Nodes with the same number of neighbours behave alike, so one of them is enough.
-        _, representatives = np.unique(_neighbours(p), return_index=True)
+        _, representatives = np.unique(_degrees(p), return_index=True)
         first, later = extract(p.algorithm, p.problem, representatives.tolist(), p.setting.common_start)
         if any(operator.kind == "laplacian" for operator in later.operators):
             spectrum["laplacian"] = p.setting.laplacian_eigenvalues
@@ -208,25 +208,21 @@ class RoundCase(Case):
 
     @property
     def networks(self) -> str:
+        """The networks for which the certificate holds, as text. Empty for a server."""
         if not self.claim.spectrum:
             return ""
         kind, (low, high) = list(self.claim.spectrum.items())[-1]
-        span = f"eigenvalues in [{float(low):.6g}, {float(high):.6g}]"
         if low == -high:
             span = f"|eigenvalues| <= {float(high):.6g}"
-        if self.claim.changing:
-            changes = ", which may change every round"
         else:
-            changes = ""
+            span = f"eigenvalues in [{float(low):.6g}, {float(high):.6g}]"
+        changes = ", which may change every round" if self.claim.changing else ""
         if kind == "W":
             return f"network with {span}{changes}"
         # In a regular graph, the step sizes may depend on the number of neighbours.
-        degrees = set(_neighbours(self.prepared).tolist())
-        if len(degrees) == 1:
-            alike = f" of a graph whose nodes have {degrees.pop()} neighbours"
-        else:
-            alike = ""
-        return f"Laplacian with {span}{alike}{changes}"
+        degrees = set(_degrees(self.prepared).tolist())
+        regularity = f" of a graph whose nodes have {degrees.pop()} neighbours" if len(degrees) == 1 else ""
+        return f"Laplacian with {span}{regularity}{changes}"
 
     def playing(self, p: Prepared) -> RoundCase:
         other = RoundCase.of(p, self.claim.changing)
@@ -250,24 +246,17 @@ class EventCase(Case):
             Unsupported: the method has no certificate.
         """
         assert isinstance(p.algorithm, DynamicsAlgorithm)
+        where = f"certify: {p.algorithm.called}"
         if p.algorithm.declared_batch is not None:
-            raise Unsupported(f"certify: {p.algorithm.called}: certificates need full gradients. Remove batch")
+            raise Unsupported(f"{where}: certificates need full gradients. Remove batch")
         L, mu = _curvature(p)
         try:
             mean, rest = events.split(p.algorithm.dynamics(p.setting), p.setting.common_start)
         except Unsupported as error:
-            raise Unsupported(f"certify: {p.algorithm.called}: {error}") from None
+            raise Unsupported(f"{where}: {error}") from None
         except OverflowError:
-            raise Unsupported(
-                f"certify: {p.algorithm.called}: its coefficients are too large to compute with"
-            ) from None
-        # The inequalities divide by L - mu. With a smaller mu, they also hold for the original functions.
-        mu = min(mu, L * Fraction(999, 1000))
-        # Twice the largest exchange rate of a node bounds the eigenvalues of the Laplacian.
-        twice_busiest_rate = 2 * float(laplacian(p.topology, p.setting.rates).diagonal().max())
-        chi1, chi2, largest = (_bound(value, 1) for value in (p.setting.chi1, p.setting.chi2, twice_busiest_rate))
-        known = events.Network(L, mu, Fraction(1, p.topology.n), chi1, chi2, largest)
-        return cls(p, events.EventInequalities(known, mean, rest))
+            raise Unsupported(f"{where}: its coefficients are too large to compute with") from None
+        return cls(p, events.EventInequalities(_event_network(p, L, mu), mean, rest))
 
     @property
     def problems(self) -> str:
@@ -318,7 +307,22 @@ def read(p: Prepared, changing: bool = False) -> Case:
     )
 
 
-def _neighbours(p: Prepared) -> NDArray[np.int64]:
+def _event_network(p: Prepared, L: Fraction, mu: Fraction) -> events.Network:
+    """Return the constants of an asynchronous run as fractions, with those of the rates rounded up."""
+    # Twice the largest exchange rate of a node bounds the eigenvalues of the Laplacian.
+    twice_busiest_rate = 2 * float(laplacian(p.topology, p.setting.rates).diagonal().max())
+    return events.Network(
+        L=L,
+        # The inequalities divide by L - mu. With a smaller mu, they also hold for the original functions.
+        mu=min(mu, L * Fraction(999, 1000)),
+        share=Fraction(1, p.topology.n),
+        chi1=_bound(p.setting.chi1, side=1),
+        chi2=_bound(p.setting.chi2, side=1),
+        largest=_bound(twice_busiest_rate, side=1),
+    )
+
+
+def _degrees(p: Prepared) -> NDArray[np.int64]:
     """Return the number of neighbours of each node."""
     return np.bincount(p.setting.edges.ravel(), minlength=p.setting.n)
 

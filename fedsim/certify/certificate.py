@@ -45,40 +45,48 @@ def fastest(inequalities: Inequalities, above: Fraction = SLOWEST, digits: int =
         above: smallest speed of interest.
         digits: number of digits of the result.
     """
-    rounded = inequalities.rounded()
-    solver = Solver()
-    solutions = []
-
-    def solves(speed: Fraction) -> bool:
-        try:
-            with np.errstate(over="raise"):
-                blocks = _blocks(rounded, float(speed))
-        except FloatingPointError:  # for example, if a step size is 1e300
-            return False
-        theta = solver.solve(blocks)
-        if theta is not None:
-            solutions.append((speed, theta))
-        return theta is not None
-
-    if not solves(above):
-        return None
-    # Bisection on the logarithm of the speed.
-    low = math.log(above)  # a provable speed
-    high = math.log(inequalities.limit)  # an unprovable speed
-    while high - low > 10.0**-digits:
-        middle = (low + high) / 2
-        if solves(_cut(math.exp(middle), digits)):
-            low = middle
-        else:
-            high = middle
     # The solver works with floats, so a solution only counts after an exact check.
-    for speed, theta in reversed(solutions):
+    for speed, theta in reversed(_solutions_by_bisection(inequalities, above, digits)):
         if proves(inequalities, speed, theta):
             return speed
     return None
 
 
-def _cut(speed: float, digits: int) -> Fraction:
+def _solutions_by_bisection(
+    inequalities: Inequalities, above: Fraction, digits: int
+) -> list[tuple[Fraction, NDArray[np.float64]]]:
+    """Bisect the logarithm of the speed. Return the speeds that the solver met, with their multipliers, in order."""
+    rounded = inequalities.rounded()
+    solver = Solver()
+    theta = _multipliers_for(above, rounded, solver)
+    if theta is None:
+        return []
+    solutions = [(above, theta)]
+    low = math.log(above)  # a provable speed
+    high = math.log(inequalities.limit)  # an unprovable speed
+    while high - low > 10.0**-digits:
+        middle = (low + high) / 2
+        speed = _rounded_down(math.exp(middle), digits)
+        theta = _multipliers_for(speed, rounded, solver)
+        if theta is None:
+            high = middle
+        else:
+            low = middle
+            solutions.append((speed, theta))
+    return solutions
+
+
+def _multipliers_for(speed: Fraction, rounded: Inequalities, solver: Solver) -> NDArray[np.float64] | None:
+    """Return multipliers that satisfy the inequalities at this speed in floating point, or None if none are found."""
+    try:
+        with np.errstate(over="raise"):
+            blocks = _blocks(rounded, float(speed))
+    except FloatingPointError:  # for example, if a step size is 1e300
+        return None
+    return solver.solve(blocks)
+
+
+def _rounded_down(speed: float, digits: int) -> Fraction:
     """Return a speed, rounded down to some digits."""
     unit = Fraction(10) ** (math.floor(math.log10(speed)) - digits + 1)
     return math.floor(Fraction(speed) / unit) * unit
@@ -89,25 +97,31 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
 
     The k coefficients belong to the bases of all multipliers, one after the other.
     """
-    parts = list(inequalities.multipliers(speed))
-    ends = np.cumsum([0, *(len(part.basis) for part in parts)])
-    inequality_blocks = [np.zeros((ends[-1], size, size)) for size in inequalities.sizes]
-    embedded_cone_blocks = []
-    for part, begin, end in zip(parts, ends, ends[1:], strict=False):
-        basis = part.basis.astype(float)
-        for place, form in part.forms.items():
+    multipliers = list(inequalities.multipliers(speed))
+    ends = np.cumsum([0, *(len(multiplier.basis) for multiplier in multipliers)])
+    n_coefficients = ends[-1]
+    inequality_blocks = [np.zeros((n_coefficients, size, size)) for size in inequalities.sizes]
+    cone_blocks = []
+    for multiplier, begin, end in zip(multipliers, ends, ends[1:], strict=False):
+        basis = multiplier.basis.astype(float)
+        for place, form in multiplier.forms.items():
             inequality_blocks[place][begin:end] = form(basis)
-        cone_blocks = []
-        if part.cone == "definite":
-            cone_blocks = [basis]
-        elif part.cone == "positive":
-            # Each entry that can differ from 0 is a matrix of size 1.
-            entries = basis[:, basis.any(axis=0)].T
-            cone_blocks = entries[:, :, None, None]
-        for block in cone_blocks:
-            embedded_cone_blocks.append(np.zeros((ends[-1], *block.shape[1:])))
-            embedded_cone_blocks[-1][begin:end] = block
-    return [*inequality_blocks, *embedded_cone_blocks]
+        for own_block in _cone_constraints(multiplier.cone, basis):
+            block = np.zeros((n_coefficients, *own_block.shape[1:]))
+            block[begin:end] = own_block
+            cone_blocks.append(block)
+    return [*inequality_blocks, *cone_blocks]
+
+
+def _cone_constraints(cone: str, basis: NDArray[np.float64]) -> list[NDArray[np.float64]]:
+    """Return the coefficients `[k, m, m]` of the matrices that are positive definite if a multiplier is in its cone."""
+    if cone == "definite":
+        return [basis]
+    if cone == "positive":
+        # Each entry that can differ from 0 is a matrix of size 1.
+        entries = basis[:, basis.any(axis=0)].T
+        return list(entries[:, :, None, None])
+    return []
 
 
 def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float64]) -> bool:

@@ -75,11 +75,11 @@ def split(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> 
     rest_factors = {"mean": 0} | {kind: low for kind, (low, high) in spectrum.items() if low == high}
     # States that all nodes share have no disagreement. In the mean, no state is absent.
     none_absent = np.zeros_like(later.shared)
-    mean = _smallest(
+    mean = _minimal_recursion(
         _substituted(first, mean_factors, none_absent[:1], none_absent),
         _substituted(later, mean_factors, none_absent, none_absent),
     )
-    disagreement = _smallest(
+    disagreement = _minimal_recursion(
         _substituted(first, rest_factors, first.shared, later.shared),
         _substituted(later, rest_factors, later.shared, later.shared),
     )
@@ -96,59 +96,76 @@ def _substituted(
 
     If the result of an operator is a known multiple of its argument, it is substituted. Absent states are 0.
     """
-    count = len(recursion.operators)
-    states = len(recursion.shared)
     # All rows become fractions together, so that they have one level of noise.
     operator_rows = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
     rows, noise = fractions(np.vstack([recursion.next, recursion.output, *operator_rows]))
-    following, output, operator_rows = np.split(rows, [len(recursion.next), len(recursion.next) + 1])
-    arguments = operator_rows[0::2]
-    values = operator_rows[1::2]
+    following, (output,), operator_rows = np.split(rows, [len(recursion.next), len(recursion.next) + 1])
     following[absent] = 0
+    arguments, values = operator_rows[0::2], operator_rows[1::2]
+    unknown_operators = tuple(
+        Operator(operator.kind, argument, value, meant(operator.delta))
+        for operator, argument, value in zip(recursion.operators, arguments, values, strict=True)
+        if operator.kind not in known
+    )
+    substitution = _substitution(recursion, arguments, known, absent_before)
+    return Direction(following, output, unknown_operators, noise).over(substitution, following @ substitution)
 
-    # The results of `free` operators stay unknowns. The others are expressed through their arguments.
-    free = [place for place, o in enumerate(recursion.operators) if o.kind not in known]
-    full = zeros(states + count, states + len(free))  # maps (state, unknown results) to (state, all results)
-    full[:states, :states] = identity(states)
-    full[np.flatnonzero(absent_before)] = 0
-    full[[states + place for place in free], states:] = identity(len(free))
+
+def _substitution(
+    recursion: Recursion, arguments: Exact, known: Mapping[str, Fraction | int], is_absent: NDArray[np.bool_]
+) -> Exact:
+    """Return the matrix that maps (states, unknown results) to (states, results of all operators).
+
+    The result of an operator whose kind is `known` is this multiple of its argument. Absent states are 0.
+    """
+    n_states = len(recursion.shared)
+    unknown = [place for place, operator in enumerate(recursion.operators) if operator.kind not in known]
+    matrix = zeros(n_states + len(recursion.operators), n_states + len(unknown))
+    matrix[:n_states, :n_states] = identity(n_states)
+    matrix[np.flatnonzero(is_absent)] = 0
+    matrix[[n_states + place for place in unknown], n_states:] = identity(len(unknown))
     for place, operator in enumerate(recursion.operators):
         if operator.kind in known:
-            full[states + place] = known[operator.kind] * (arguments[place] @ full)
-    operators = []
-    for place in free:
-        operator = recursion.operators[place]
-        operators.append(Operator(operator.kind, arguments[place], values[place], meant(operator.delta)))
-    return Direction(following, output[0], tuple(operators), noise).over(full, following @ full)
+            matrix[n_states + place] = known[operator.kind] * (arguments[place] @ matrix)
+    return matrix
 
 
-def _smallest(first: Direction, later: Direction) -> Direction:
+def _minimal_recursion(first: Direction, later: Direction) -> Direction:
     """Remove states that are not reachable, and then states that influence neither an operator nor the output."""
-    size = later.size
     noise = max(first.noise, later.noise)
-    # Reachable states: grow the space until no further operator gets an input that is not 0.
     # An input is awake if it can differ from 0. `used` marks x0 and the awake inputs of the first rounds.
     used = np.concatenate([[True], _awake(first, identity(1))])
-    space = invariant_space(later.next[:, :size], first.next[:, used], noise)
-    awake = np.array([])
-    while True:
-        now_awake = _awake(later, space)
-        if np.array_equal(awake, now_awake):
-            break
-        awake = now_awake
-        space = invariant_space(later.next[:, :size], np.hstack([space, later.next[:, size:][:, awake]]), noise)
-    inputs = identity(len(awake))[:, awake]
-    old_from_new = _blocks(space, inputs)
+    space, awake = _reachable(later, first.next[:, used], noise)
+    old_from_new = _block_diagonal(space, identity(len(awake))[:, awake])
     later = later.over(old_from_new, _solved(space, later.next @ old_from_new, noise))
 
-    # Observable states: those that an operator or the output can see, now or in a later round.
-    size = later.size
-    seen = np.stack([later.output, *(row for o in later.operators for row in (o.argument, o.value))])
-    observed = invariant_space(later.next[:, :size].T, seen[:, :size].T, noise).T  # the new state from the old
-    old_from_new = _blocks(_solved(observed, identity(len(observed)), noise), identity(inputs.shape[1]))
+    observed = _observable(later, noise)
+    old_from_new = _block_diagonal(_solved(observed, identity(len(observed)), noise), identity(int(awake.sum())))
     later = later.over(old_from_new, observed @ later.next @ old_from_new)
     first = first.over(identity(len(used))[:, used], observed @ _solved(space, first.next[:, used], noise))
     return replace(later, remembered=tuple(_remembered(first, later)))
+
+
+def _reachable(direction: Direction, starts: Exact, noise: Fraction) -> tuple[Exact, NDArray[np.bool_]]:
+    """Return a basis of the states that rounds reach from the columns `starts`, and which inputs can differ from 0."""
+    from_states, from_inputs = np.hsplit(direction.next, [direction.size])
+    space = invariant_space(from_states, starts, noise)
+    awake = np.zeros(0, bool)
+    # Awake inputs enlarge the space, and a larger space can wake further inputs.
+    while True:
+        now_awake = _awake(direction, space)
+        if np.array_equal(awake, now_awake):
+            return space, awake
+        awake = now_awake
+        space = invariant_space(from_states, np.hstack([space, from_inputs[:, awake]]), noise)
+
+
+def _observable(direction: Direction, noise: Fraction) -> Exact:
+    """Return rows that span the states that an operator or the output can see, now or in a later round."""
+    operator_rows = [row for operator in direction.operators for row in (operator.argument, operator.value)]
+    seen = np.stack([direction.output, *operator_rows])
+    size = direction.size
+    return invariant_space(direction.next[:, :size].T, seen[:, :size].T, noise).T
 
 
 def _remembered(first: Direction, later: Direction) -> Iterator[Operator]:
@@ -164,16 +181,16 @@ def _remembered(first: Direction, later: Direction) -> Iterator[Operator]:
         first_operators = [operator for operator in first.operators if operator.kind == kind and operator.value.any()]
         if not later_operators:
             continue
-        arguments = _blocks(
+        arguments = _block_diagonal(
             np.array([operator.argument for operator in later_operators]),
             np.array([operator.argument for operator in first_operators]),
         )
-        values = _blocks(
+        values = _block_diagonal(
             np.array([operator.value for operator in later_operators]),
             np.array([operator.value for operator in first_operators]),
         )
         # A pair gains the same combination of the arguments and of the values in every round.
-        equations = np.vstack([_blocks(gains, gains), -np.hstack([arguments, values])])
+        equations = np.vstack([_block_diagonal(gains, gains), -np.hstack([arguments, values])])
         states = identity(width)[:size]
         for solution in null_space(equations.T, later.noise).T:
             yield Operator(kind, solution[:size] @ states, solution[size : 2 * size] @ states)
@@ -187,7 +204,7 @@ def _awake(direction: Direction, space: Exact) -> NDArray[np.bool_]:
     """
     count = len(direction.operators)
     state_columns = np.ones(space.shape[1], bool)
-    known = _blocks(space, identity(count))
+    known = _block_diagonal(space, identity(count))
     awake = np.zeros(count, bool)
     for place, operator in enumerate(direction.operators):
         argument_coefficients = (operator.argument @ known)[np.concatenate([state_columns, awake])]
@@ -202,7 +219,7 @@ def _solved(matrix: Exact, right: Exact, noise: Fraction) -> Exact:
     return found
 
 
-def _blocks(state: Exact, inputs: Exact) -> Exact:
+def _block_diagonal(state: Exact, inputs: Exact) -> Exact:
     """Return the block diagonal matrix of both."""
     out = zeros(len(state) + len(inputs), state.shape[1] + inputs.shape[1])
     out[: len(state), : state.shape[1]] = state
@@ -220,14 +237,14 @@ def rests_at_optimum(mean: Direction, rest: Direction, spectrum: dict[str, Inter
     composite = any(o.kind == "subgradient" for o in mean.operators)
     # An optimum is (point, gradient, subgradient). All others are linear combinations of these.
     optima = [(1, 0, 0), (0, -1, 1)] if composite else [(1, 0, 0)]
-    if not all(_rests(mean, *optimum, {}) for optimum in optima):
+    if not all(_has_fixed_point(mean, *optimum, {}) for optimum in optima):
         return False
-    # The disagreement must also rest if the nodes' gradients differ. `_some` yields the eigenvalues to check.
-    samples = _some(rest, {} if changing else spectrum)
-    return all(_rests(rest, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples)
+    # The disagreement must also rest if the nodes' gradients differ.
+    samples = _sample_eigenvalues(rest, {} if changing else spectrum)
+    return all(_has_fixed_point(rest, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples)
 
 
-def _some(direction: Direction, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
+def _sample_eigenvalues(direction: Direction, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
     """Yield a sufficient number of eigenvalues in the intervals of the matrices that the method uses."""
     kinds = {operator.kind for operator in direction.operators}
     used = [kind for kind in spectrum if kind in kinds]
@@ -240,7 +257,9 @@ def _some(direction: Direction, spectrum: dict[str, Interval]) -> Iterator[dict[
         yield dict(zip(used, eigenvalues, strict=True))
 
 
-def _rests(direction: Direction, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]) -> bool:
+def _has_fixed_point(
+    direction: Direction, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]
+) -> bool:
     """Return whether there is a fixed point where the model and all gradient points equal `point`.
 
     `gradient` and `subgradient` are the values at this point.

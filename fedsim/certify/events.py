@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -93,18 +93,18 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
     point, residual, message, output = readings
     whole = Table(flow, gradient, gossip, point, residual, message, output)
     starts = [own] if common_start else [x0, own]
-    mean_table = _smallest(whole, [gradient, x0, own + mean], [point, residual, output], noise)
-    rest_table = _smallest(whole, [gradient, gossip, *starts], [point, residual, output, message], noise)
+    mean_table = _minimal_table(whole, [gradient, x0, own + mean], [point, residual, output], noise)
+    rest_table = _minimal_table(whole, [gradient, gossip, *starts], [point, residual, output, message], noise)
     # At the optimum, the mean has any point and the gradient 0. The disagreement has the point 0 and any gradient.
-    mean_stays = _rests(mean_table, 1, 0, [], noise)
-    disagreement_stays = _rests(rest_table, 0, 1, [rest_table.message], noise)
+    mean_stays = _has_fixed_point(mean_table, 1, 0, [], noise)
+    disagreement_stays = _has_fixed_point(rest_table, 0, 1, [rest_table.message], noise)
     if not (mean_stays and disagreement_stays):
         raise Unsupported("it converges only to a neighbourhood of the minimiser if the gradients of the nodes differ")
     mean_table = replace(mean_table, gossip=0 * mean_table.gossip)  # exchanges do not change the mean
     return mean_table, rest_table
 
 
-def _smallest(table: Table, columns: list[Exact], rows: list[Exact], noise: Fraction) -> Table:
+def _minimal_table(table: Table, columns: list[Exact], rows: list[Exact], noise: Fraction) -> Table:
     """Remove variables that the columns do not reach, and variables that do not influence any of the rows."""
     space = invariant_space(table.flow, np.stack(columns).T, noise)
     left_inverse = solve(space.T @ space, space.T, noise)
@@ -115,7 +115,7 @@ def _smallest(table: Table, columns: list[Exact], rows: list[Exact], noise: Frac
     return table.over(observed @ left_inverse, space @ right_inverse)
 
 
-def _rests(table: Table, point: int, gradient: int, silent: list[Exact], noise: Fraction) -> bool:
+def _has_fixed_point(table: Table, point: int, gradient: int, silent: list[Exact], noise: Fraction) -> bool:
     """Return whether there is a fixed point of the flow and all events with this gradient point and model."""
     rows = np.vstack([table.flow, table.residual, table.point, table.output, *silent])
     values = [0] * len(table.flow) + [-gradient, point, point] + [0] * len(silent)
@@ -147,6 +147,20 @@ class Network:
         return Network(*map(float, field_values(self).values()))
 
 
+# The numbers of the six inequalities: the decrease of `V` and its lower bound, for the mean and for the disagreement,
+# and two scalars for the jumps.
+_MEAN_DECREASE, _REST_DECREASE, _MEAN_BOUND, _REST_BOUND, _GRADIENT_JUMP, _EXCHANGE_JUMP = range(6)
+
+
+class _Sides(NamedTuple):
+    """The rows over the variables of the first four inequalities, in their order."""
+
+    mean_decrease: _Side
+    rest_decrease: _Side
+    mean_bound: _Side
+    rest_bound: _Side
+
+
 @dataclass(frozen=True, eq=False)
 class EventInequalities:
     """The inequalities: decrease of `V` for the mean and the disagreement, lower bounds of both, and two scalars."""
@@ -170,70 +184,87 @@ class EventInequalities:
         return replace(self, network=self.network.rounded(), mean=self.mean.rounded(), rest=self.rest.rounded())
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
-        # The keys of the forms number the inequalities: 0 and 1 are the decrease of `V` for the mean and the
-        # disagreement, 2 and 3 are their lower bounds, and 4 and 5 are the scalars.
-        net = self.network
-        others = 1 - self.network.share
+        """Yield the multipliers for a given speed, with their terms in the six matrices."""
         tables = (self.mean, self.rest, self.mean, self.rest)
-        sides = tuple(_Side.of(*side) for side in zip(tables, self.sizes, strict=False))
-        mean, rest, mean_size, rest_size = sides
-        mean_jump = self.mean.gradient
-        rest_jump = self.rest.gradient
-        # P1 is the weight of the mean. The squared jump of a node counts there with the factor 1/n.
-        yield Multiplier(
-            symmetric(len(mean_jump)),
-            "free",
-            {
-                0: lambda P: -mean.drift(P, mean.v, speed) - net.share * _times(_at(P, mean_jump), mean.e, mean.e),
-                1: lambda P: -net.share * _times(_at(P, mean_jump), rest.e, rest.e),
-                2: lambda P: even(mean_size.v.T @ P @ mean_size.v),
-            },
-        )
-        # P2 is the weight of the disagreement, which the rest of this jump and all exchanges change.
-        yield Multiplier(
-            symmetric(len(rest_jump)),
-            "free",
-            {
-                0: lambda P: -others * _times(_at(P, rest_jump), mean.e, mean.e),
-                1: lambda P: (
-                    -(
-                        rest.drift(P, rest.v, speed)
-                        + others * _times(_at(P, rest_jump), rest.e, rest.e)
-                        + rest.exchange(P, rest.sent)
-                        + 2 * _times(_at(P, self.rest.gossip), rest.sent, rest.m)
-                    )
-                ),
-                3: lambda P: even(rest_size.v.T @ P @ rest_size.v),
-            },
-        )
-        # P3 is the weight of v / Lam. Two numbers bound its increase at a gradient event (4) and at an exchange (5).
-        yield Multiplier(
-            symmetric(len(rest_jump)),
-            "free",
-            {
-                1: lambda P: -rest.drift(P, rest.over, speed) - rest.exchange(P, rest.m),
-                3: lambda P: even(rest_size.over.T @ P @ rest_size.v),
-                4: lambda P: -_at(P, rest_jump),
-                5: lambda P: -_at(P, self.rest.gossip),
-            },
-        )
-        gradient_event_forms = {
-            0: lambda s: -net.chi1 * s * np.outer(mean.e, mean.e),
-            1: lambda s: -net.chi1 * s * np.outer(rest.e, rest.e),
-        }
-        yield Multiplier(ONE, "positive", {**gradient_event_forms, 4: lambda s: s})
-        yield Multiplier(ONE, "positive", {1: lambda s: -2 * net.chi2 * _times(s, rest.sent, rest.m), 5: lambda s: s})
+        sides = _Sides(*(_Side.of(table, size) for table, size in zip(tables, self.sizes, strict=False)))
+        yield self._weight_of_mean(speed, sides)
+        yield self._weight_of_disagreement(speed, sides)
+        yield self._weight_over_laplacian(speed, sides)
+        yield from self._bounds_of_jumps(sides)
         yield self._of_functions(speed, sides)
-        # v / Lam and Lam m are related to v and m, because Lam is between its extreme eigenvalues.
-        for place, side in ((1, rest), (3, rest_size)):
-            # `straight` is Lam times `over`, row by row. Only the decrease of `V` also involves the messages.
-            if place == 1:
-                over = np.vstack([side.over, side.m])
-            else:
-                over = side.over
-            straight = np.vstack([side.v, side.sent]) if place == 1 else side.v
-            interval = 1 / net.chi1, net.largest
-            yield Multiplier(symmetric(len(over)), "definite", {place: between(over, straight, *interval)})
+        yield from self._of_laplacian(sides)
+
+    def _weight_of_mean(self, speed: Any, sides: _Sides) -> Multiplier:
+        """Return P1, the weight of the mean in `V`. The squared jump of a node counts there with the factor 1/n."""
+        mean, rest, mean_bound, _ = sides
+        jump = self.mean.gradient
+        share = self.network.share
+        forms = {
+            _MEAN_DECREASE: lambda P: (
+                -mean.drift(P, mean.v, speed) - share * _times(_squared_jump(P, jump), mean.e, mean.e)
+            ),
+            _REST_DECREASE: lambda P: -share * _times(_squared_jump(P, jump), rest.e, rest.e),
+            _MEAN_BOUND: lambda P: even(mean_bound.v.T @ P @ mean_bound.v),
+        }
+        return Multiplier(symmetric(len(jump)), "free", forms)
+
+    def _weight_of_disagreement(self, speed: Any, sides: _Sides) -> Multiplier:
+        """Return P2, the weight of the disagreement in `V`. It gets the share 1 - 1/n of a squared gradient jump."""
+        mean, rest, _, rest_bound = sides
+        jump = self.rest.gradient
+        share = 1 - self.network.share
+
+        def decrease(P: Array) -> Array:
+            without_exchanges = rest.drift(P, rest.v, speed) + share * _times(_squared_jump(P, jump), rest.e, rest.e)
+            squared_exchanges = 2 * _times(_squared_jump(P, self.rest.gossip), rest.sent, rest.m)
+            return -(without_exchanges + rest.exchange(P, rest.sent) + squared_exchanges)
+
+        forms = {
+            _MEAN_DECREASE: lambda P: -share * _times(_squared_jump(P, jump), mean.e, mean.e),
+            _REST_DECREASE: decrease,
+            _REST_BOUND: lambda P: even(rest_bound.v.T @ P @ rest_bound.v),
+        }
+        return Multiplier(symmetric(len(jump)), "free", forms)
+
+    def _weight_over_laplacian(self, speed: Any, sides: _Sides) -> Multiplier:
+        """Return P3, the weight of `v / Lam` in `V`. The two scalar inequalities bound its increase at the jumps."""
+        _, rest, _, rest_bound = sides
+        forms = {
+            _REST_DECREASE: lambda P: -rest.drift(P, rest.over, speed) - rest.exchange(P, rest.m),
+            _REST_BOUND: lambda P: even(rest_bound.over.T @ P @ rest_bound.v),
+            _GRADIENT_JUMP: lambda P: -_squared_jump(P, self.rest.gradient),
+            _EXCHANGE_JUMP: lambda P: -_squared_jump(P, self.rest.gossip),
+        }
+        return Multiplier(symmetric(len(self.rest.gradient)), "free", forms)
+
+    def _bounds_of_jumps(self, sides: _Sides) -> Iterator[Multiplier]:
+        """Yield the numbers that bound the squared jumps in P3: with chi1 for gradients, and 2 chi2 for exchanges."""
+        mean, rest, _, _ = sides
+        chi1, chi2 = self.network.chi1, self.network.chi2
+        gradient_forms = {
+            _MEAN_DECREASE: lambda s: -chi1 * s * np.outer(mean.e, mean.e),
+            _REST_DECREASE: lambda s: -chi1 * s * np.outer(rest.e, rest.e),
+            _GRADIENT_JUMP: lambda s: s,
+        }
+        yield Multiplier(ONE, "positive", gradient_forms)
+        exchange_forms = {
+            _REST_DECREASE: lambda s: -2 * chi2 * _times(s, rest.sent, rest.m),
+            _EXCHANGE_JUMP: lambda s: s,
+        }
+        yield Multiplier(ONE, "positive", exchange_forms)
+
+    def _of_laplacian(self, sides: _Sides) -> Iterator[Multiplier]:
+        """Yield the multipliers that tie `v / Lam` to v, and m to `Lam m`, by the extreme eigenvalues of Lam."""
+        _, rest, _, rest_bound = sides
+        low, high = 1 / self.network.chi1, self.network.largest
+        # Each row of `products` is Lam times that of `arguments`. Only the decrease of `V` involves the messages.
+        for inequality, arguments, products in (
+            (_REST_DECREASE, np.vstack([rest.over, rest.m]), np.vstack([rest.v, rest.sent])),
+            (_REST_BOUND, rest_bound.over, rest_bound.v),
+        ):
+            yield Multiplier(
+                symmetric(len(arguments)), "definite", {inequality: between(arguments, products, low, high)}
+            )
 
     def _of_functions(self, speed: Any, sides: tuple[_Side, ...]) -> Multiplier:
         """Return the multiplier for the inequalities of the functions, and for the weight of their values in `V`.
@@ -253,9 +284,10 @@ class EventInequalities:
 
         def fact(place: int) -> Form:
             side = sides[place]
-            part = slice(0, 2) if place < 2 else slice(2, 4)
+            is_lower_bound = place in (_MEAN_BOUND, _REST_BOUND)
+            part = slice(2, 4) if is_lower_bound else slice(0, 2)
             known = functions(side.point[None], side.u[None], constants)
-            if place > 1:
+            if is_lower_bound:
                 return lambda flow: known(flow[..., part, part])
             return lambda flow: known(flow[..., part, part]) - flow[..., 4:, 4:] * side.values_change(L)
 
@@ -321,7 +353,7 @@ class _Side:
         return by_own + by_gossip * even(np.outer(self.sent, self.u + L * by_gossip * self.m))
 
 
-def _at(P: Array, jump: Array) -> Array:
+def _squared_jump(P: Array, jump: Array) -> Array:
     """Return `jump' P jump` as `[..., 1, 1]`."""
     return jump[None] @ P @ jump[:, None]
 

@@ -124,17 +124,17 @@ def _extract(
     first = tape.recursion(algorithm, state, np.array([common_start]))
     later = _one_round(algorithm, state, SETTLED, _Tape(width, problem))
 
-    def plays_so(k: int, size: float, node: int = 0) -> bool:
+    def follows_recursion(k: int, size: float, node: int = 0) -> bool:
         """Return whether round k of a node follows `later`, on random vectors of this size."""
         tape = _Tape(width, problem, size, node)
         return _agree(later, _one_round(algorithm, state, k, tape), torch.cat(tape.given).numpy())
 
     for k, size in TRIED.items():
-        if not plays_so(k, size):
+        if not follows_recursion(k, size):
             raise Unsupported(
                 "its rounds are not one linear recursion. Remove decaying steps, clipping, Adam and similar settings"
             )
-    if not all(plays_so(SETTLED, 1.0, node) for node in others):
+    if not all(follows_recursion(SETTLED, 1.0, node) for node in others):
         raise Unsupported(
             "it depends on the number of neighbours, which differs between the nodes. Use a regular "
             "graph, such as a ring"
@@ -165,20 +165,17 @@ def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recur
 def _agree(recursion: Recursion, found: Recursion, given: Matrix) -> bool:
     """Return whether a round that was simulated with the vectors `given` `[d + r, width]` agrees with the recursion."""
 
-    def close(coefficients: Matrix, values: Matrix) -> bool:
+    def is_close(coefficients: Matrix, values: Matrix) -> bool:
         tolerance = TOLERANCE * np.abs(given).max()
         has_same_width = coefficients.shape[-1] == len(given)
         return has_same_width and np.allclose(coefficients @ given, values, rtol=0, atol=tolerance)
 
-    return (
-        [o.kind for o in recursion.operators] == [o.kind for o in found.operators]
-        and close(recursion.next, found.next)
-        and close(recursion.output, found.output)
-        and all(
-            close(a.argument, b.argument) and close(a.value, b.value)
-            for a, b in zip(recursion.operators, found.operators, strict=True)
-        )
-    )
+    if [operator.kind for operator in recursion.operators] != [operator.kind for operator in found.operators]:
+        return False
+    compared = [(recursion.next, found.next), (recursion.output, found.output)]
+    for expected, simulated in zip(recursion.operators, found.operators, strict=True):
+        compared += [(expected.argument, simulated.argument), (expected.value, simulated.value)]
+    return all(is_close(coefficients, values) for coefficients, values in compared)
 
 
 class _TooNarrow(Exception):
@@ -333,24 +330,32 @@ class _Tape:
         message: Any = getattr(request, "v", None)
         if isinstance(request, Mix | Sum | Mean) and isinstance(message, tuple):
             return tuple(self.answer(dataclasses.replace(request, v=part)) for part in message)
-        if isinstance(request, Mix):
-            sent = dense(message if request.copies is None else request.copies)
-            if request.matrix not in ("W", "laplacian"):
-                raise Unsupported(f"it mixes with {request.matrix!r}. Certificates support W and laplacian")
-            kind = request.matrix
-        elif isinstance(request, Sum | Mean):
-            if request.weight is not None or request.rows is not None:
-                raise Unsupported("its server selects or weights nodes. Certificates need equal means over all nodes")
-            sent = dense(message)
-            kind = "mean"
-        else:
-            raise Unsupported(f"it uses {type(request).__name__}. Certificates support Mix, Sum and Mean")
+        kind, sent = _operator_of(request)
         if sent.numel() % self.width:
             raise Unsupported("it sends single numbers in addition to vectors, which certificates do not support")
         # Each vector of the result is a new unknown, which the noted operator ties to the message.
         result = self.fresh(sent.numel() // self.width).reshape(sent.shape)
         self.note(kind, sent, result)
         return self.n * result if isinstance(request, Sum) else result
+
+
+def _operator_of(request: Any) -> tuple[str, torch.Tensor]:
+    """Return the kind of operator that a communication request applies, and the vectors that it sends.
+
+    Raises:
+        Unsupported: no inequality is known for this request.
+    """
+    message: Any = getattr(request, "v", None)
+    if isinstance(request, Mix):
+        sent = dense(message if request.copies is None else request.copies)
+        if request.matrix not in ("W", "laplacian"):
+            raise Unsupported(f"it mixes with {request.matrix!r}. Certificates support W and laplacian")
+        return request.matrix, sent
+    if not isinstance(request, Sum | Mean):
+        raise Unsupported(f"it uses {type(request).__name__}. Certificates support Mix, Sum and Mean")
+    if request.weight is not None or request.rows is not None:
+        raise Unsupported("its server selects or weights nodes. Certificates need equal means over all nodes")
+    return "mean", dense(message)
 
 
 class _Compressor(Compressor):

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import product
 from typing import Any, ClassVar
 
 import numpy as np
@@ -118,6 +119,10 @@ class Unrolled:
         return Unrolled(self.now.astype(float), self.following.astype(float), rounds)
 
 
+# The numbers of the four inequalities: the decrease of `V` and its lower bound, for the mean and the disagreement.
+_MEAN_DECREASE, _REST_DECREASE, _MEAN_BOUND, _REST_BOUND = range(4)
+
+
 @dataclass(frozen=True, eq=False)
 class RoundInequalities:
     """The inequalities: decrease of `V` in one round for the mean and the disagreement, and lower bounds of both.
@@ -147,25 +152,27 @@ class RoundInequalities:
         return RoundInequalities(self.claim.rounded(), tuple(play.rounded() for play in self.plays))
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
-        # The keys of the forms number the inequalities: 0 and 1 are the decrease of `V` for the mean and the
-        # disagreement, and 2 and 3 are their lower bounds.
+        """Yield the multipliers for a given speed, with their terms in the four matrices."""
         square = (1 - speed) ** 2
-        for place in (0, 1):
-            play = self.plays[place]
-            forms = {place: _decrease(play, square), place + 2: lambda P: P}
-            yield Multiplier(symmetric(len(play.now)), "free", forms)
+        # The mean and the disagreement each have their own matrix P of `V`.
+        for decrease, bound in ((_MEAN_DECREASE, _MEAN_BOUND), (_REST_DECREASE, _REST_BOUND)):
+            play = self.plays[decrease]
+            yield Multiplier(symmetric(len(play.now)), "free", {decrease: _decrease(play, square), bound: lambda P: P})
         yield from self._of_functions("gradient", smooth(self.claim.L, self.claim.mu), square)
         yield from self._of_functions("subgradient", CONVEX, square)
-        # Each compression error has one multiplier for the mean and the disagreement together.
-        for place in (0, 2):
-            for operator_pair in zip(*(self.plays[k].operators("error") for k in (place, place + 1)), strict=True):
-                yield Multiplier(
-                    ONE, "positive", {place + k: error(operator) for k, operator in enumerate(operator_pair)}
-                )
+        yield from self._of_compression(_MEAN_DECREASE, _REST_DECREASE)
+        yield from self._of_compression(_MEAN_BOUND, _REST_BOUND)
         # Only the disagreement depends on the eigenvalues of the network.
-        for place in (1, 3):
+        for place in (_REST_DECREASE, _REST_BOUND):
             for kind, interval in self.claim.spectrum.items():
                 yield from self._of_network(place, kind, interval)
+
+    def _of_compression(self, mean_place: int, rest_place: int) -> Iterator[Multiplier]:
+        """Yield one multiplier for each compression error, which the mean's and the disagreement's inequality share."""
+        mean_errors = self.plays[mean_place].operators("error")
+        rest_errors = self.plays[rest_place].operators("error")
+        for of_mean, of_rest in zip(mean_errors, rest_errors, strict=True):
+            yield Multiplier(ONE, "positive", {mean_place: error(of_mean), rest_place: error(of_rest)})
 
     def _of_functions(self, kind: str, constants: tuple[Any, ...], square: Any) -> Iterator[Multiplier]:
         """Yield the multipliers for the inequalities of the nodes' functions, or of the composite term."""
@@ -177,7 +184,8 @@ class RoundInequalities:
         yield Multiplier(flows(points, past, square if self.claim.rests else None), "positive", block_forms)
         # All nodes have the same composite term. Its inequalities also hold for the disagreement alone.
         if kind == "subgradient" and self.claim.rests:
-            yield Multiplier(flows(points, past, None), "positive", {k: block_forms[k] for k in (1, 3)})
+            rest_forms = {place: block_forms[place] for place in (_REST_DECREASE, _REST_BOUND)}
+            yield Multiplier(flows(points, past, square=None), "positive", rest_forms)
 
     def _of_network(self, place: int, kind: str, interval: tuple[Any, Any]) -> Iterator[Multiplier]:
         """Yield the multipliers for a symmetric matrix with these eigenvalues, which may change in every round."""
@@ -212,20 +220,13 @@ def flows(points: int, past: int, square: Any) -> Array:
     `V` contains f at a past point, `rho^2 f` remains at this point, and f is missing at the next one. If `square`
     (rho^2) is None, `V` contains no function values, and points are compared only with the optimum.
     """
-    basis = []
     size = points + past + 2
+    basis = []
     for begin, count in ((0, points), (points + 1, past)):
-        end = begin + count
-        for a, b in np.ndindex(count, count):
-            if a != b and square is None:
-                continue
-            # One unit flows from the optimum to point a, to point b, and back.
-            flow = np.zeros((size, size), object)
-            flow[end, begin + a] = 1
-            flow[begin + b, end] = 1
-            if a != b:
-                flow[begin + a, begin + b] = 1
-            basis.append(flow)
+        optimum = begin + count
+        for a, b in product(range(begin, optimum), repeat=2):
+            if a == b or square is not None:
+                basis.append(_cycle(size, optimum, a, b))
     # These flows belong to the function value of each past point in `V`.
     if square is not None:
         for a in range(past):
@@ -235,3 +236,13 @@ def flows(points: int, past: int, square: Any) -> Array:
             flow[points + 1 + a, -1] = 1
             basis.append(flow)
     return np.array(basis).reshape(-1, size, size)
+
+
+def _cycle(size: int, optimum: int, a: int, b: int) -> Array:
+    """Return the flow `[size, size]` of one unit from the optimum to point a, then to point b, and back."""
+    flow = np.zeros((size, size), object)
+    flow[optimum, a] = 1
+    flow[b, optimum] = 1
+    if a != b:
+        flow[a, b] = 1
+    return flow

@@ -58,18 +58,24 @@ def cases(
     """
     names = [word for word in what if "=" not in word]
     settings = [word for word in what if "=" in word]
-    if len(names) == 1 and names[0].endswith((".yaml", ".yml")):
+    is_scenario = len(names) == 1 and names[0].endswith((".yaml", ".yml"))
+    if is_scenario:
         if numbers != Numbers():
             raise InputError("certify: a scenario contains L, mu and eigenvalues. Remove these options")
-        study = load_study(names[0], overrides=settings, short=short)
-        shared: dict[str, Any] = {}
-        first_runs = {}
-        for run in study.runs:
-            first_runs.setdefault(run.variant, run)
-        return [read(prepare(run, shared=shared), changing) for run in first_runs.values()]
+        return _of_scenario(names[0], settings, changing=changing, short=short)
     if not names or numbers.L is None or numbers.mu is None:
         raise InputError("certify: give a scenario, or a method with --L, --mu and --sigma")
     return [_of_method(name, settings, numbers, changing, free) for name in names]
+
+
+def _of_scenario(file: str, overrides: list[str], *, changing: bool, short: bool) -> list[Case]:
+    """Return one case for each variant of a scenario, from its first run."""
+    study = load_study(file, overrides=overrides, short=short)
+    first_runs = {}
+    for run in study.runs:
+        first_runs.setdefault(run.variant, run)
+    shared: dict[str, Any] = {}
+    return [read(prepare(run, shared=shared), changing) for run in first_runs.values()]
 
 
 def _of_method(name: str, keys: Sequence[str], numbers: Numbers, changing: bool, free: str) -> Case:
@@ -114,26 +120,24 @@ def from_numbers(algorithm: Mapping[str, Any], numbers: Numbers) -> dict[str, An
     Raises:
         InputError: no problem or network has these constants.
     """
-    L = numbers.L
-    mu = numbers.mu
+    L, mu = numbers.L, numbers.mu
     if L is None or mu is None or not 0 < mu <= L:
         raise InputError(f"certify: got L = {L} and mu = {mu}. Use 0 < mu <= L")
     if numbers.sigma is not None and numbers.eigenvalues is not None:
         raise InputError("certify: got both --sigma and --eigenvalues. Keep one of them")
-    if numbers.sigma is None:
-        span = numbers.eigenvalues
-    else:
-        span = (-numbers.sigma, numbers.sigma)
-    matrix = None
-    if span is not None:
-        low, high = span
-        if not -1 < low <= high < 1:
-            raise InputError(f"certify: got eigenvalues from {low:g} to {high:g}. Use -1 < low <= high < 1")
-        # These are the eigenvectors of the two eigenvalues. Both are orthogonal to the mean.
-        first = np.array([1.0, -1.0, 0.0]) / np.sqrt(2)
-        second = np.array([1.0, 1.0, -2.0]) / np.sqrt(6)
-        matrix = np.full((3, 3), 1 / 3) + low * np.outer(first, first) + high * np.outer(second, second)
+    eigenvalues = numbers.eigenvalues if numbers.sigma is None else (-numbers.sigma, numbers.sigma)
+    matrix = None if eigenvalues is None else _mixing_matrix_with(*eigenvalues)
     scenario = quadratics(algorithm, [mu, L, L], matrix, DIM)
     if numbers.composite:
         scenario["problem"]["composite"] = {"kind": "l1", "weight": 1.0}
     return scenario
+
+
+def _mixing_matrix_with(low: float, high: float) -> NDArray[np.float64]:
+    """Return a symmetric mixing matrix for three nodes with the eigenvalues 1, `low` and `high`."""
+    if not -1 < low <= high < 1:
+        raise InputError(f"certify: got eigenvalues from {low:g} to {high:g}. Use -1 < low <= high < 1")
+    # Both eigenvectors are orthogonal to the mean.
+    low_vector = np.array([1.0, -1.0, 0.0]) / np.sqrt(2)
+    high_vector = np.array([1.0, 1.0, -2.0]) / np.sqrt(6)
+    return np.full((3, 3), 1 / 3) + low * np.outer(low_vector, low_vector) + high * np.outer(high_vector, high_vector)

@@ -32,26 +32,40 @@ class Solver:
         """
         blocks = [block for block in blocks if block.shape[1]]
         # A unit is a change of basis for one block. Those of the last success make a single attempt enough.
-        units = self._units or [np.eye(block.shape[1]) for block in blocks]
-        for _ in range(1 if self._units else TRIES):
+        has_succeeded = bool(self._units)
+        units = self._units if has_succeeded else [np.eye(block.shape[1]) for block in blocks]
+        for _ in range(1 if has_succeeded else TRIES):
             scaled = [unit @ block @ unit.T for unit, block in zip(units, blocks, strict=True)]
-            coefficient_scales = np.max([np.abs(block).max(axis=(1, 2)) for block in scaled], axis=0)
-            coefficient_scales[coefficient_scales == 0] = 1.0
-            theta = _widest([block / coefficient_scales[:, None, None] for block in scaled]) / coefficient_scales
+            theta = _widest_with_balanced_coefficients(scaled)
             spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in scaled]
             largest = max(float(values[-1]) for values, _ in spectra)
             if not largest > 0:
                 return None
             # Rescale each block so that this solution becomes the identity. The next attempt is better conditioned.
-            rescaled = []
-            for (values, axes), unit in zip(spectra, units, strict=True):
-                floor = FLOOR * max(float(values[-1]), FLOOR * largest)
-                rescaled.append((axes / np.sqrt(np.maximum(values, floor))).T @ unit)
-            units = rescaled
-            if min(float(values[0]) for values, _ in spectra) > MARGIN:
+            units = [
+                _whitening(values, axes, largest) @ unit for (values, axes), unit in zip(spectra, units, strict=True)
+            ]
+            smallest = min(float(values[0]) for values, _ in spectra)
+            if smallest > MARGIN:
                 self._units = units
                 return theta
         return None
+
+
+def _whitening(values: Array, axes: Array, largest: float) -> Array:
+    """Return U such that `U M U'` is about the identity, for the M with these ascending eigenvalues and eigenvectors.
+
+    Eigenvalues are raised to a floor if they are tiny compared with M's largest one, or with the `largest` of all.
+    """
+    floor = FLOOR * max(float(values[-1]), FLOOR * largest)
+    return (axes / np.sqrt(np.maximum(values, floor))).T
+
+
+def _widest_with_balanced_coefficients(blocks: list[Array]) -> Array:
+    """Return the `theta` of `_widest`. The solver gets each coefficient's matrices scaled to a largest entry of 1."""
+    scales = np.max([np.abs(block).max(axis=(1, 2)) for block in blocks], axis=0)
+    scales[scales == 0] = 1.0
+    return _widest([block / scales[:, None, None] for block in blocks]) / scales
 
 
 def _widest(blocks: list[Array]) -> Array:
@@ -64,30 +78,31 @@ def _widest(blocks: list[Array]) -> Array:
 
     library: Any = clarabel  # clarabel has no type annotations
     # The unknowns are theta and then t. Clarabel requires `right - constraints @ unknowns` to lie in the cones.
-    matrix_rows = []
-    cones = []
-    scalar_rows = []
-    for block in blocks:
-        size = block.shape[1]
-        if size == 1:
-            scalar_rows.append(np.append(-block[:, 0, 0], 1.0))
-            continue
-        # Clarabel expects the scaled upper triangle, column by column.
-        columns, rows = np.tril_indices(size)
-        is_diagonal = columns == rows
-        scale = np.where(is_diagonal, 1.0, np.sqrt(2.0))
-        matrix_rows.append(np.column_stack([-(block[:, rows, columns] * scale).T, is_diagonal]))
-        cones.append(library.PSDTriangleConeT(size))
+    matrices = [block for block in blocks if block.shape[1] != 1]
+    scalar_rows = [np.append(-block[:, 0, 0], 1.0) for block in blocks if block.shape[1] == 1]
     traces = np.sum([np.trace(block, axis1=1, axis2=2) for block in blocks], axis=0)
-    constraints = np.vstack([*matrix_rows, *scalar_rows, np.append(traces, 0.0)])
+    constraints = np.vstack([*map(_triangle_rows, matrices), *scalar_rows, np.append(traces, 0.0)])
+    cones = [library.PSDTriangleConeT(block.shape[1]) for block in matrices]
     cones.append(library.NonnegativeConeT(len(scalar_rows) + 1))
     right = np.zeros(len(constraints))
+    right[-1] = 1.0  # bounds the sum of the traces
     objective = np.zeros(constraints.shape[1])
-    right[-1] = 1.0
-    objective[-1] = -1.0
+    objective[-1] = -1.0  # maximises t
+
     settings = library.DefaultSettings()
     settings.verbose = False
     no_squares = csc_matrix((len(objective), len(objective)))
     solver = library.DefaultSolver(no_squares, objective, csc_matrix(constraints), right, cones, settings)
     theta_and_t = np.array(solver.solve().x)
     return theta_and_t[:-1]
+
+
+def _triangle_rows(block: Array) -> Array:
+    """Return the entries of `t I - sum_k theta_k block_k` as rows over the unknowns (theta, t).
+
+    Clarabel expects the upper triangle column by column, with the entries outside the diagonal times sqrt(2).
+    """
+    columns, rows = np.tril_indices(block.shape[1])
+    is_diagonal = columns == rows
+    scale = np.where(is_diagonal, 1.0, np.sqrt(2.0))
+    return np.column_stack([-(block[:, rows, columns] * scale).T, is_diagonal])

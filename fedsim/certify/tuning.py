@@ -43,21 +43,27 @@ def tuned(case: Case, key: str) -> tuple[Case, Fraction | None]:
     value = best.value(key)
     factor = WIDEST
     while speed is not None and factor > FINEST:
-        for candidate in (value * factor, value / factor):
-            try:
-                other = case.having(key, candidate)
-            except InputError:  # the value is outside its range
-                continue
-            faster = other.speed(above=speed * BETTER)
-            if faster is not None:
-                best = other
-                speed = faster
-                value = candidate
-                break
-        else:
-            # Neither direction is faster, so the search continues with a smaller factor.
+        improvement = _first_faster(case, key, (value * factor, value / factor), speed)
+        if improvement is None:
             factor **= 0.5
+        else:
+            value, best, speed = improvement
     return best, speed
+
+
+def _first_faster(
+    case: Case, key: str, values: tuple[float, ...], speed: Fraction
+) -> tuple[float, Case, Fraction] | None:
+    """Return the first of these values of `key` that clearly beats `speed`, with its case and its speed, or None."""
+    for value in values:
+        try:
+            other = case.having(key, value)
+        except InputError:  # the value is outside its range
+            continue
+        other_speed = other.speed(above=speed * BETTER)
+        if other_speed is not None:
+            return value, other, other_speed
+    return None
 
 
 def with_gap(case: RoundCase, gap: float) -> RoundCase:

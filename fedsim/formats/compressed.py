@@ -87,23 +87,31 @@ def refuse_large(unpacked: int, packed: int, where: str) -> None:
 
 def _one_layer(file: str, data: bytes, size: int, where: str) -> tuple[str, bytes] | None:
     """Return the name and the content of the file inside, or None if there is none. `size` is that on the disk."""
-    unpack = next((unpack for start, unpack in PACKERS.items() if data.startswith(start)), None)
-    if unpack is not None:
-        try:
-            return _without_ending(file), _read(lambda: unpack(io.BytesIO(data)), size, where)
-        except InputError:
-            raise
-        except DAMAGED as error:
-            raise InputError(f"{where}: the compressed file is damaged ({error}). Save it again") from None
-    packer = next((name for start, name in OTHERS.items() if data.startswith(start)), None)
-    if packer is not None:
-        raise InputError(f"{where}: {packer} has compressed this file. Unpack it, and name the file inside")
-    # This is the signature in the header of a tar archive.
-    if data[257:262] == b"ustar":
+    for signature, unpack in PACKERS.items():
+        if data.startswith(signature):
+            return _without_ending(file), _unpacked(unpack, data, size, where)
+    _refuse_unsupported_packers(data, where)
+    return _of_zip(data, size, where) if data.startswith(ZIP) else None
+
+
+def _unpacked(unpack: Callable[[BinaryIO], Any], data: bytes, size: int, where: str) -> bytes:
+    """Return the content of compressed data, which `unpack` opens. Damaged data raise an InputError."""
+    try:
+        return _read(lambda: unpack(io.BytesIO(data)), size, where)
+    except InputError:
+        raise
+    except DAMAGED as error:
+        raise InputError(f"{where}: the compressed file is damaged ({error}). Save it again") from None
+
+
+def _refuse_unsupported_packers(data: bytes, where: str) -> None:
+    """Raise an error if the data are a tar archive, or have a compression format that fedsim cannot unpack."""
+    for signature, packer in OTHERS.items():
+        if data.startswith(signature):
+            raise InputError(f"{where}: {packer} has compressed this file. Unpack it, and name the file inside")
+    is_tar_archive = data[257:262] == b"ustar"
+    if is_tar_archive:
         raise InputError(f"{where}: this is an archive. Unpack it, and name the file inside")
-    if not data.startswith(ZIP):
-        return None
-    return _of_zip(data, size, where)
 
 
 def _read(open_file: Callable[[], IO[bytes]], size: int, where: str) -> bytes:

@@ -71,21 +71,35 @@ def rows(file: str, text: str, other: str = "", keep_empty: bool = False) -> lis
     Raises:
         InputError: a quote is not closed, or the number format is ambiguous.
     """
-    text = unicodedata.normalize("NFC", text).replace("\xa0", " ").replace("\u202f", " ")
-    lines = [(number, _bare(line)) for number, line in enumerate(text.split("\n"), start=1)]
-    lines = [(number, line) for number, line in lines if line]
-    if lines and SEPARATOR_LINE.fullmatch(lines[0][1]):
-        del lines[0]
+    lines = _content_lines(text)
     between = separator([line for _, line in lines[:1000]], other)
     table = [(number, split_row(f"{file}:{number}", line, between)) for number, line in lines]
     if not keep_empty:
         table = _without_empty_cells(table)
+    return _with_plain_numbers(file, table, between)
+
+
+def _content_lines(text: str) -> list[tuple[int, str]]:
+    """Return the numbered lines of a text, without comments, empty lines, and the line `sep=` of Excel."""
+    text = (
+        unicodedata.normalize("NFC", text).replace("\N{NO-BREAK SPACE}", " ").replace("\N{NARROW NO-BREAK SPACE}", " ")
+    )
+    lines = [(number, _without_comment(line)) for number, line in enumerate(text.split("\n"), start=1)]
+    lines = [(number, line) for number, line in lines if line]
+    if not lines:
+        return []
+    _, first_line = lines[0]
+    return lines[1:] if SEPARATOR_LINE.fullmatch(first_line) else lines
+
+
+def _with_plain_numbers(file: str, table: list[Row], between: str | None) -> list[Row]:
+    """Return a table whose numbers have a decimal point and no thousands separators. `between` separated its cells."""
     all_cells = [cell for _, cells in table for cell in cells]
     may_have_separators = any("," in cell or " " in cell or "'" in cell for cell in all_cells)
-    if may_have_separators:
-        point = decimal_point(file, all_cells, between)
-        table = [(number, [_plain(cell, point) for cell in cells]) for number, cells in table]
-    return table
+    if not may_have_separators:
+        return table
+    point = decimal_point(file, all_cells, between)
+    return [(number, [_plain_number(cell, point) for cell in cells]) for number, cells in table]
 
 
 def _without_empty_cells(table: list[Row]) -> list[Row]:
@@ -172,8 +186,26 @@ def decimal_point(file: str, cells: Iterable[str], between: str | None) -> str:
     Raises:
         InputError: a number such as 1,250 may be 1250 or 1.25, and the other numbers do not decide.
     """
-    certain = set[str]()  # decimal separators that some number proves
-    doubtful = dict[str, str]()  # a number such as 1,234 for each separator, which may also separate thousands
+    certain, doubtful = _evidence_of_decimal_marks(cells)
+    if certain:
+        return "," if certain == {","} else "."
+    # Countries with decimal commas separate their cells by semicolons.
+    suggests_comma = between == ";"
+    if suggests_comma and "," in doubtful:
+        return ","
+    ambiguous = doubtful.get("." if suggests_comma else ",")
+    if ambiguous is not None:
+        raise InputError(
+            f"{file}: {ambiguous!r} may be {re.sub('[.,]', '', ambiguous)} or {ambiguous.replace(',', '.')}. Write"
+            " numbers without thousands separators"
+        )
+    return "."
+
+
+def _evidence_of_decimal_marks(cells: Iterable[str]) -> tuple[set[str], dict[str, str]]:
+    """Return the decimal marks that some number proves, and for each mark an ambiguous number such as 1,234, if any."""
+    certain = set[str]()
+    doubtful = dict[str, str]()
     for cell in cells:
         if ("," in cell or "." in cell) and NUMBER.fullmatch(cell):
             last_mark = max(",.", key=cell.rfind)
@@ -184,18 +216,10 @@ def decimal_point(file: str, cells: Iterable[str], between: str | None) -> str:
             elif last_mark == ",":
                 # Several commas separate thousands, so the decimal separator is the point.
                 certain.add(".")
-    if certain == {","} or (not certain and "," in doubtful and between == ";"):  # as in countries of decimal commas
-        return ","
-    cell = doubtful.get("," if between != ";" else ".", "")
-    if cell and not certain:
-        raise InputError(
-            f"{file}: {cell!r} may be {re.sub('[.,]', '', cell)} or {cell.replace(',', '.')}. Write numbers"
-            " without thousands separators"
-        )
-    return "."
+    return certain, doubtful
 
 
-def _plain(cell: str, point: str) -> str:
+def _plain_number(cell: str, point: str) -> str:
     """Return a number in Python's format. Other cells stay unchanged."""
     if not NUMBER.fullmatch(cell):
         return cell
@@ -224,7 +248,7 @@ def whole_names(names: Iterable[str]) -> dict[str, str]:
     return {name: str(int(number)) for name, number in numbers.items()}
 
 
-def _bare(line: str) -> str:
+def _without_comment(line: str) -> str:
     comment = COMMENT.match(line) if "#" in line else None
     bare = (comment[1] if comment else line).strip(" ")  # a tab may stand after an empty cell
     return "" if bare.startswith("%") else bare

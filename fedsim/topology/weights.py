@@ -110,10 +110,12 @@ def without(matrix: Any, used: Callable[[Ints, Ints], Mask], side: int) -> csr_a
     from scipy.sparse import coo_array
 
     entries = matrix.tocoo()
-    ends = entries.row.astype(np.int64), entries.col.astype(np.int64)
-    is_moved = (ends[0] != ends[1]) & ~used(*ends)
-    positions = np.where(is_moved, ends[side], ends[0]), np.where(is_moved, ends[side], ends[1])
-    return coo_array((entries.data, positions), shape=matrix.shape).tocsr()
+    receivers, senders = entries.row.astype(np.int64), entries.col.astype(np.int64)
+    is_moved = (receivers != senders) & ~used(receivers, senders)
+    new_owners = receivers if side == 0 else senders
+    rows = np.where(is_moved, new_owners, receivers)
+    columns = np.where(is_moved, new_owners, senders)
+    return coo_array((entries.data, (rows, columns)), shape=matrix.shape).tocsr()
 
 
 def checked(matrix: Any, topology: Topology) -> Weights:
@@ -192,34 +194,41 @@ class WeightSequence:
         estimated if the weights do not repeat or there are more than 500 nodes.
         """
         n = _matrix(self.at(0)).shape[0]
-        exact = self.period is not None and n <= EXACT
+        is_exact = self.period is not None and n <= EXACT
         period = self.period or 1
-        if exact:
-            n_warm_up = 0
-            n_counted = period
-            x = np.eye(n)
+        if is_exact:
+            start, n_warm_up, n_counted = np.eye(n), 0, period
         else:
             # Power iteration on four random vectors. It only counts whole periods after a warm-up.
-            n_warm_up = 50
-            n_counted = period * max(1, 50 // period)
-            x = np.random.default_rng(0).standard_normal((n, 4))
-        # x is normalised in every round, and the logarithms of the factors are added up.
+            start = np.random.default_rng(0).standard_normal((n, 4))
+            n_warm_up, n_counted = 50, period * max(1, 50 // period)
+        x, log_factor = self._mix_disagreement(start, n_warm_up, n_counted)
+        if log_factor == -np.inf:
+            return 0.0
+        # In the exact case, the product of a period is `exp(log_factor) x`, so the radius of x counts, too.
+        radius = float(np.abs(np.linalg.eigvals(x)).max()) if is_exact else 1.0
+        return float(np.exp(log_factor / n_counted)) * radius ** (1 / n_counted)
+
+    def _mix_disagreement(
+        self, x: NDArray[np.float64], n_warm_up: int, n_counted: int
+    ) -> tuple[NDArray[np.float64], float]:
+        """Mix the columns of x for some rounds, and centre and normalise them after each one.
+
+        Return the final x, and the logarithm of the factor by which the counted rounds have changed its norm. This is
+        minus infinity if the nodes reach consensus.
+        """
         log_factor = 0.0
         x = x - x.mean(axis=0)
         for k in range(n_warm_up + n_counted):
             x = _matrix(self.at(k)) @ x
             x = x - x.mean(axis=0)
-            size = float(np.linalg.norm(x))
-            if size < 1e-12:
-                return 0.0
-            x = x / size
-            log_factor = log_factor + (np.log(size) if k >= n_warm_up else 0.0)
-        # In the exact case, the product of a period is `exp(log_factor) x`, so the radius of x counts, too.
-        if exact:
-            radius = float(np.abs(np.linalg.eigvals(x)).max())
-        else:
-            radius = 1.0
-        return float(np.exp(log_factor / n_counted)) * radius ** (1 / n_counted)
+            norm = float(np.linalg.norm(x))
+            if norm < 1e-12:
+                return x, -np.inf
+            x = x / norm
+            if k >= n_warm_up:
+                log_factor += np.log(norm)
+        return x, log_factor
 
     @cached_property
     def exact_after(self) -> int | None:

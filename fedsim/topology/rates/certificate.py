@@ -52,7 +52,7 @@ def lower_bound(topology: Topology, rates: RateSet, q: Matrix, p: Vector, invers
     """
     centred = _centre(_centre(0.5 * (q + q.T)).T)
     centred = _positive_part(centred)
-    # The bound is `2 rho / support(s a + d / s)` for every s > 0, and `_golden_section_minimum` searches for the best s.
+    # The bound is `2 rho / support(s a + d / s)` for every s > 0. The last line searches for the best s.
     # For each edge e, `forms(M)` is `b_e^T M b_e`, where b_e is 1 and -1 at the ends of e.
     a = forms(centred, topology) / np.trace(centred)
     weights = np.maximum(p, 0)

@@ -6,6 +6,7 @@ import io
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -44,12 +45,33 @@ def read(data: bytes) -> NumberTable | None:
     """
     if len(data) < SHORTEST:
         return None
+    head = _read_head(data)
+    if head is None:
+        return None
+    # The last line may have no line break.
+    body = data[head.end :] if data.endswith(b"\n") else data[head.end :] + b"\n"
+    columns = _columns(body, head.separator, head.width)
+    if columns is None:
+        return None
+    return NumberTable(head.above, line=data.count(b"\n", 0, head.end) + 1, columns=columns)
+
+
+class _Head(NamedTuple):
+    """The cells of the lines above the numbers, the byte at which these end, and the form of the first row."""
+
+    above: list[list[str]]
+    end: int
+    separator: str
+    width: int
+
+
+def _read_head(data: bytes) -> _Head | None:
+    """Find the first row of whole numbers, below at most two lines of text. Return None if there is no such row."""
     start = 0
     above = list[list[str]]()
-    # Up to two lines of text may precede the first line of numbers.
-    while len(above) < 3:
-        comments = ABOVE.match(data, start)
-        start = comments.end() if comments else start
+    while len(above) <= 2:
+        if comments := ABOVE.match(data, start):
+            start = comments.end()
         line = FIRST.match(data, start)
         if line is None or b'"' in line[0] or b"#" in line[0]:
             return None
@@ -57,20 +79,10 @@ def read(data: bytes) -> NumberTable | None:
         separator = next((mark for mark in ";\t,|" if mark in text), None)
         cells = split_row("", text, separator)
         if len(cells) > 1 and all(map(str.isdecimal, cells)):
-            break
+            return _Head(above, end=start, separator=separator or " ", width=len(cells))
         above.append(cells)
         start = line.end()
-    else:
-        return None
-    # The last line may have no line break.
-    if data.endswith(b"\n"):
-        body = data[start:]
-    else:
-        body = data[start:] + b"\n"
-    columns = _columns(body, separator or " ", len(cells))
-    if columns is None:
-        return None
-    return NumberTable(above, data.count(b"\n", 0, start) + 1, columns)
+    return None
 
 
 def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]] | None:
@@ -81,34 +93,39 @@ def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]]
     if width not in (2, 3):
         return None
     names = [str(place) for place in range(width)]
+    column_types = dict.fromkeys(names, pa.int64())
     try:
         table = csv.read_csv(
             pa.BufferReader(body),
             read_options=csv.ReadOptions(column_names=names, block_size=1 << 22),
             parse_options=csv.ParseOptions(delimiter=separator, quote_char=False),
-            convert_options=csv.ConvertOptions(
-                column_types=dict.fromkeys(names, pa.int64()), null_values=[], check_utf8=False
-            ),
+            convert_options=csv.ConvertOptions(column_types=column_types, null_values=[], check_utf8=False),
         )
     except pa.ArrowInvalid:
-        if separator not in " \t":
-            return None
-        return _between_blanks(body, width)
-    # Read the numbers from Arrow's buffers, because `to_numpy` would import pandas.
-    # Buffer 1 of a chunk has its values, and the offset counts numbers of 8 bytes.
-    columns = [
-        np.concatenate(
-            [np.frombuffer(part.buffers()[1], np.int64, len(part), 8 * part.offset) for part in column.chunks]
-        )
-        for column in table.columns
-    ]
+        return _between_blanks(body, width) if separator in " \t" else None
+    columns = [_int64_array(column) for column in table.columns]
+    return columns if _is_written_plainly(body, columns) else None
+
+
+def _int64_array(column: Any) -> NDArray[np.int64]:
+    """Copy an Arrow column of int64 from its buffers, because `to_numpy` would import pandas."""
+    parts = []
+    for chunk in column.chunks:
+        _validity, values = chunk.buffers()
+        parts.append(np.frombuffer(values, np.int64, count=len(chunk), offset=8 * chunk.offset))
+    return np.concatenate(parts)
+
+
+def _is_written_plainly(body: bytes, columns: list[NDArray[np.int64]]) -> bool:
+    """Return whether the text of these columns has no leading zeros, signs, blanks or empty lines.
+
+    Each of them would make the text longer than its digits, separators and line ends.
+    """
     n_rows = len(columns[0])
-    # Leading zeros, signs, blanks and empty lines need the general reader. They make the text longer than the numbers.
-    line_ends = n_rows * (2 if body.find(b"\r\n", 0, 1000) >= 0 else 1)
-    expected_length = sum(map(_digits, columns)) + n_rows * (width - 1) + line_ends
-    if min(int(column.min()) for column in columns) >= 0 and expected_length == len(body):
-        return columns
-    return None
+    line_end_length = 2 if b"\r\n" in body[:1000] else 1
+    n_separators = len(columns) - 1
+    expected_length = sum(map(_digits, columns)) + n_rows * (n_separators + line_end_length)
+    return all(column.min() >= 0 for column in columns) and expected_length == len(body)
 
 
 def _between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] | None:
