@@ -17,7 +17,7 @@ from fedsim.certify import events
 from fedsim.certify.certificate import DIGITS, SLOWEST, Inequalities, fastest
 from fedsim.certify.decomposition import Direction, rests_at_optimum, split
 from fedsim.certify.exact import meant, simple
-from fedsim.certify.recursion import extract
+from fedsim.certify.recursion import Recursion, extract
 from fedsim.certify.rounds import Claim, RoundInequalities
 from fedsim.components.factory import build
 from fedsim.errors import InputError, Unsupported
@@ -137,30 +137,20 @@ class RoundCase(Case):
         Raises:
             Unsupported: the method has no certificate.
         """
-        spectrum = {}
-        if p.setting.mixing is not None:
-            p.setting.require("certify", "symmetric mixing")
-            spectrum["W"] = p.setting.mixing_eigenvalues
-        assert isinstance(p.algorithm, SyncAlgorithm)
-        # Nodes with the same number of neighbours behave alike, so one of them is enough.
-        _, representatives = np.unique(_degrees(p), return_index=True)
-        first, later = extract(p.algorithm, p.problem, representatives.tolist(), p.setting.common_start)
-        if any(operator.kind == "laplacian" for operator in later.operators):
-            spectrum["laplacian"] = p.setting.laplacian_eigenvalues
-        # `_bound` rounds outwards to fractions, so that the intervals contain the computed eigenvalues.
-        intervals = {kind: (_bound(low, -1), _bound(high, 1)) for kind, (low, high) in spectrum.items()}
+        first, later, intervals = _recursions_and_intervals(p)
         mean, disagreement = split(first, later, intervals)
         # If the matrix changes, its earlier products say nothing about the current one.
         if changing:
             disagreement = replace(disagreement, remembered=())
         stays_at_optimum = rests_at_optimum(mean, disagreement, intervals, changing)
-        if not stays_at_optimum and any(operator.kind == "error" for operator in later.operators):
+        compresses = any(operator.kind == "error" for operator in later.operators)
+        if compresses and not stays_at_optimum:
             raise Unsupported(
                 f"certify: {p.algorithm.called} does not converge to the minimiser, so the error of a "
                 "compressor is unbounded. Use compress: identity"
             )
-        claim = Claim(*_curvature(p), intervals, changing, stays_at_optimum)
-        return cls(p, claim, mean, disagreement)
+        L, mu = _curvature(p)
+        return cls(p, Claim(L, mu, spectrum=intervals, changing=changing, rests=stays_at_optimum), mean, disagreement)
 
     def needed(self) -> RoundInequalities:
         """Return the inequalities of the fastest proof."""
@@ -305,6 +295,23 @@ def read(p: Prepared, changing: bool = False) -> Case:
         f"certify: {p.algorithm.called}: only asynchronous methods with a table of coefficients "
         "(DynamicsAlgorithm) can be certified"
     )
+
+
+def _recursions_and_intervals(p: Prepared) -> tuple[Recursion, Recursion, dict[str, tuple[Fraction, Fraction]]]:
+    """Return the recursions of a run's first and later rounds, and the eigenvalue interval of each of its matrices."""
+    spectrum = {}
+    if p.setting.mixing is not None:
+        p.setting.require("certify", "symmetric mixing")
+        spectrum["W"] = p.setting.mixing_eigenvalues
+    assert isinstance(p.algorithm, SyncAlgorithm)
+    # Nodes with the same number of neighbours behave alike, so one of them is enough.
+    _, representatives = np.unique(_degrees(p), return_index=True)
+    first, later = extract(p.algorithm, p.problem, representatives.tolist(), p.setting.common_start)
+    if any(operator.kind == "laplacian" for operator in later.operators):
+        spectrum["laplacian"] = p.setting.laplacian_eigenvalues
+    # `_bound` rounds outwards to fractions, so that the intervals contain the computed eigenvalues.
+    intervals = {kind: (_bound(low, side=-1), _bound(high, side=1)) for kind, (low, high) in spectrum.items()}
+    return first, later, intervals
 
 
 def _event_network(p: Prepared, L: Fraction, mu: Fraction) -> events.Network:

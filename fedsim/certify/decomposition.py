@@ -174,26 +174,26 @@ def _remembered(first: Direction, later: Direction) -> Iterator[Operator]:
     LEAD has such a pair: one state is the sum of all vectors before mixing, and the other is the sum of the results.
     """
     size, width = later.next.shape
+    states = identity(width)[:size]
     # The change of each state in a round, next to its value at the start.
-    gains = np.hstack([later.next - identity(width)[:size], first.next])
+    gains = np.hstack([later.next - states, first.next])
     for kind in ("W", "laplacian"):
-        later_operators = [operator for operator in later.operators if operator.kind == kind and operator.value.any()]
-        first_operators = [operator for operator in first.operators if operator.kind == kind and operator.value.any()]
-        if not later_operators:
+        later_arguments, later_values = _rows_of_operators(later, kind)
+        if len(later_arguments) == 0:
             continue
-        arguments = _block_diagonal(
-            np.array([operator.argument for operator in later_operators]),
-            np.array([operator.argument for operator in first_operators]),
-        )
-        values = _block_diagonal(
-            np.array([operator.value for operator in later_operators]),
-            np.array([operator.value for operator in first_operators]),
-        )
+        first_arguments, first_values = _rows_of_operators(first, kind)
+        arguments = _block_diagonal(later_arguments, first_arguments)
+        values = _block_diagonal(later_values, first_values)
         # A pair gains the same combination of the arguments and of the values in every round.
         equations = np.vstack([_block_diagonal(gains, gains), -np.hstack([arguments, values])])
-        states = identity(width)[:size]
         for solution in null_space(equations.T, later.noise).T:
-            yield Operator(kind, solution[:size] @ states, solution[size : 2 * size] @ states)
+            yield Operator(kind, argument=solution[:size] @ states, value=solution[size : 2 * size] @ states)
+
+
+def _rows_of_operators(direction: Direction, kind: str) -> tuple[Exact, Exact]:
+    """Return the arguments and the values of the operators of one kind, without those whose value is always 0."""
+    operators = [operator for operator in direction.operators if operator.kind == kind and operator.value.any()]
+    return np.array([operator.argument for operator in operators]), np.array([operator.value for operator in operators])
 
 
 def _awake(direction: Direction, space: Exact) -> NDArray[np.bool_]:

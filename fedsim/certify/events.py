@@ -84,24 +84,27 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
         raise Unsupported("its jumps change from event to event or have a momentum. Certificates need constant jumps")
     if table.dual or not table.node_clocks:
         raise Unsupported("its nodes have no gradient clocks, which certificates need")
-    # All numbers become fractions together, so that they have one level of noise.
-    columns = np.stack([table.gradient_jump, table.gossip_jump, *table.start.T])
-    rows = np.stack([table.point, table.residual, table.message, table.output])
-    exact_rows, noise = fractions(np.vstack([table.flow, columns, rows]))
-    flow, exact_columns, readings = np.split(exact_rows, [table.k, table.k + 5])
-    gradient, gossip, x0, own, mean = exact_columns
-    point, residual, message, output = readings
-    whole = Table(flow, gradient, gossip, point, residual, message, output)
+    whole, (x0, own, mean), noise = _in_fractions(table)
+    readings = [whole.point, whole.residual, whole.output]
     starts = [own] if common_start else [x0, own]
-    mean_table = _minimal_table(whole, [gradient, x0, own + mean], [point, residual, output], noise)
-    rest_table = _minimal_table(whole, [gradient, gossip, *starts], [point, residual, output, message], noise)
+    mean_table = _minimal_table(whole, [whole.gradient, x0, own + mean], readings, noise)
+    rest_table = _minimal_table(whole, [whole.gradient, whole.gossip, *starts], [*readings, whole.message], noise)
     # At the optimum, the mean has any point and the gradient 0. The disagreement has the point 0 and any gradient.
-    mean_stays = _has_fixed_point(mean_table, 1, 0, [], noise)
-    disagreement_stays = _has_fixed_point(rest_table, 0, 1, [rest_table.message], noise)
+    mean_stays = _has_fixed_point(mean_table, point=1, gradient=0, silent=[], noise=noise)
+    disagreement_stays = _has_fixed_point(rest_table, point=0, gradient=1, silent=[rest_table.message], noise=noise)
     if not (mean_stays and disagreement_stays):
         raise Unsupported("it converges only to a neighbourhood of the minimiser if the gradients of the nodes differ")
     mean_table = replace(mean_table, gossip=0 * mean_table.gossip)  # exchanges do not change the mean
     return mean_table, rest_table
+
+
+def _in_fractions(table: Dynamics) -> tuple[Table, list[Exact], Fraction]:
+    """Return a table and the three columns of its start in fractions, and their common level of noise."""
+    columns = np.stack([table.gradient_jump, table.gossip_jump, *table.start.T])
+    rows = np.stack([table.point, table.residual, table.message, table.output])
+    exact_rows, noise = fractions(np.vstack([table.flow, columns, rows]))
+    gradient, gossip, *starts, point, residual, message, output = exact_rows[table.k :]
+    return Table(exact_rows[: table.k], gradient, gossip, point, residual, message, output), starts, noise
 
 
 def _minimal_table(table: Table, columns: list[Exact], rows: list[Exact], noise: Fraction) -> Table:

@@ -10,7 +10,6 @@ import unicodedata
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import takewhile
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -311,17 +310,25 @@ def _text_or_numbers(column: pyarrow.ChunkedArray, point: str) -> NDArray[Any]:
     """Return a text column without blanks around its cells. It becomes numeric if all cells are numbers."""
     levels, codes = levels_of_text(column)
     texts = [_trimmed(text) for text in levels]
-    # Stop at the first cell that is not a number.
-    numbers = list(takewhile(lambda number: number is not None, (_number(text, point) for text in texts)))
-    if texts and len(numbers) == len(texts) and not all(map(np.isnan, numbers)):  # type: ignore[arg-type]
-        values = np.append(np.array(numbers, np.float64), np.nan)[codes]
-        are_whole = all(re.fullmatch(r"[-+−]?\d{1,15}", text) for text in texts if text not in MISSING)
-        if are_whole and not np.isnan(values).any():
-            return values.astype(np.int64)
-        return values
-    # Cells with the same text share one object.
-    cells = [None if text in MISSING else text for text in texts]
-    return np.array([*cells, None], dtype=object)[codes]  # The code -1 selects the last None.
+    numbers = _as_numbers(texts, point)
+    # The code -1 of a missing cell selects the appended last entry.
+    if numbers is None:
+        cells = [None if text in MISSING else text for text in texts]
+        return np.array([*cells, None], dtype=object)[codes]
+    values = np.append(numbers, np.nan)[codes]
+    are_whole = all(re.fullmatch(r"[-+−]?\d{1,15}", text) for text in texts if text not in MISSING)
+    return values.astype(np.int64) if are_whole and not np.isnan(values).any() else values
+
+
+def _as_numbers(texts: list[str], point: str) -> NDArray[np.float64] | None:
+    """Return cells as numbers, with NaN for missing ones. Return None if one is text, or if all are missing."""
+    numbers = []
+    for text in texts:
+        number = _number(text, point)
+        if number is None:
+            return None
+        numbers.append(number)
+    return None if np.isnan(numbers).all() else np.array(numbers, np.float64)
 
 
 def _trimmed(text: str) -> str:

@@ -150,29 +150,33 @@ def read_by_arrow(path: Path, ending: str) -> Columns:
 
 def _frame(path: Path, where: str, function: str, arguments: dict[str, Any]) -> Any:
     """Return the frame that the reader of pandas with the name `function` returns for a file."""
+    try:
+        return _read_by_pandas(path, where, function, arguments)
+    except ImportError as error:
+        mention = re.search(r"['`](?:Import )?(\w+)['`]", str(error))
+        package = mention[1] if mention else "the package that pandas names"
+        raise InputError(
+            f"{where}: pandas needs {package} to read this format. Run `pip install {package}`, or save the"
+            " table as CSV (of Excel: CSV UTF-8)."
+        ) from None
+    except InputError:
+        raise
+    except (ValueError, OSError, KeyError, TypeError, AttributeError, UnicodeError) as error:
+        raise InputError(f"{where} is not a readable {path.suffix} file: {error}") from None
+
+
+def _read_by_pandas(path: Path, where: str, function: str, arguments: dict[str, Any]) -> Any:
+    """Call the reader of pandas with the name `function`. A compressed file is unpacked first."""
     import pandas as pd
 
+    if function == "read_excel":
+        with opened(path, where) as file:
+            return first_sheet(file.read(), where)
     read: Callable[..., Any] = getattr(pd, function)
-    try:
-        if function == "read_excel":
-            with opened(path, where) as file:
-                return first_sheet(file.read(), where)
-        if path.suffix.lower() in ENDINGS:
-            with opened(path, where) as file:
-                return read(io.BytesIO(file.read()), **arguments)
-        return read(path, **arguments)
-    except ImportError as error:
-        package = re.search(r"['`](?:Import )?(\w+)['`]", str(error))
-        if package:
-            name = package[1]
-        else:
-            name = "the package that pandas names"
-        raise InputError(f"{where}: pandas needs {name} to read this format. Run `pip install {name}`, or save the"
-                         " table as CSV (of Excel: CSV UTF-8).") from None  # fmt: skip
-    except (ValueError, OSError, KeyError, TypeError, AttributeError, UnicodeError) as error:
-        if isinstance(error, InputError):
-            raise
-        raise InputError(f"{where} is not a readable {path.suffix} file: {error}") from None
+    if path.suffix.lower() in ENDINGS:
+        with opened(path, where) as file:
+            return read(io.BytesIO(file.read()), **arguments)
+    return read(path, **arguments)
 
 
 def _of_json(path: Path, where: str, lines: bool) -> Columns:

@@ -175,22 +175,32 @@ class _Pajek:
         if self.section == "*vertices":
             self.titles[fields[0]] = fields[1] if len(fields) > 1 else fields[0]
         elif self.section in ("*edges", "*arcs"):
-            # The number of a relation may precede the edge, as in `1: 4 5`.
-            fields = fields[1:] if fields[0].endswith(":") else fields
-            if len(fields) < 2:
-                raise InputError(f"{where}: two nodes are needed: {line!r}")
-            self._add(*fields[:3])
+            self._read_edge(fields, where, line)
         elif self.section in ("*edgeslist", "*arcslist"):
-            # A minus sign means a negative edge, and is not part of the node's name.
-            node, *others = (field.removeprefix("-") for field in fields)
-            for other in others:
-                self._add(node, other)
+            self._read_neighbours(fields)
         elif self.section == "*matrix":
-            self._matrix_row += 1
-            # In a two-mode network, the columns are the nodes of the second type.
-            for column, weight in enumerate(fields, start=self._first_mode + 1):
-                if float(weight):
-                    self._add(str(self._matrix_row), str(column), weight)
+            self._read_matrix_row(fields)
+
+    def _read_edge(self, fields: list[str], where: str, line: str) -> None:
+        """Read two nodes and an optional weight. The number of a relation may precede them, as in `1: 4 5`."""
+        if fields[0].endswith(":"):
+            fields = fields[1:]
+        if len(fields) < 2:
+            raise InputError(f"{where}: two nodes are needed: {line!r}")
+        self._add(*fields[:3])
+
+    def _read_neighbours(self, fields: list[str]) -> None:
+        """Read a node and its neighbours. A minus sign means a negative edge, and is not part of a name."""
+        node, *neighbours = (field.removeprefix("-") for field in fields)
+        for neighbour in neighbours:
+            self._add(node, neighbour)
+
+    def _read_matrix_row(self, weights: list[str]) -> None:
+        """Read the next row of a matrix. In a two-mode network, the columns are the nodes of the second type."""
+        self._matrix_row += 1
+        for column, weight in enumerate(weights, start=self._first_mode + 1):
+            if float(weight) != 0:
+                self._add(str(self._matrix_row), str(column), weight)
 
     def _add(self, source: str, target: str, weight: str | None = None) -> None:
         self.ends.append((source, target))
@@ -215,28 +225,32 @@ def pajek(file: str, text: str) -> ListedGraph:
     Raises:
         InputError: the file contains no network, or several ones.
     """
-    network = _Pajek()
-    for number, line in enumerate(text.split("\n"), start=1):
-        bare = line.strip()
-        if not bare or bare.startswith("%"):
-            continue
-        where = f"{file}:{number}"
-        fields = split_row(where, bare, None)
-        if fields and fields[0].startswith("*"):
-            network.begin_section(fields)
-        elif fields:
-            network.read(fields, where, line)
-        if network.networks > 1:
-            raise InputError(f"{where}: the file holds several networks. Save one of them as a .net file")
+    network = _read_pajek_lines(file, text)
     if not network.networks and not network.ends:
         raise InputError(f"{file}: no line *Vertices, so this is no network of Pajek")
     listed = of_names(file, network.ends, network.nodes or None, attributes=_weighted(network.weights), form="Pajek")
-    return replace(
-        listed,
-        titles=[network.titles.get(str(name), name) for name in listed.ids],
-        directed=network.directed(),
-        two_way=np.array(network.two_way, dtype=bool),
-    )
+    titles = [network.titles.get(str(name), name) for name in listed.ids]
+    return replace(listed, titles=titles, directed=network.directed(), two_way=np.array(network.two_way, dtype=bool))
+
+
+def _read_pajek_lines(file: str, text: str) -> _Pajek:
+    """Read all lines of a Pajek file but its comments. A second network raises an InputError."""
+    network = _Pajek()
+    for number, line in enumerate(text.split("\n"), start=1):
+        content = line.strip()
+        if not content or content.startswith("%"):
+            continue
+        where = f"{file}:{number}"
+        fields = split_row(where, content, between=None)
+        if not fields:
+            continue
+        if fields[0].startswith("*"):
+            network.begin_section(fields)
+        else:
+            network.read(fields, where, line)
+        if network.networks > 1:
+            raise InputError(f"{where}: the file holds several networks. Save one of them as a .net file")
+    return network
 
 
 def tgf(file: str, text: str) -> ListedGraph:
