@@ -38,35 +38,47 @@ def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vecto
 
 def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: Vector, linear: Vector) -> Vector:
     """Return the same for the cross-entropy of the classes `labels`. x has one row of weights for each class."""
-    from scipy.linalg import block_diag
     from scipy.special import softmax
 
-    def logits(x: Vector) -> Vector:
-        return a @ x.reshape(-1, a.shape[1]).T
-
     def gradient(x: Vector) -> tuple[Vector, Vector]:
-        chances = softmax(logits(x), axis=1)
+        """Return the gradient, and the probabilities `[records, classes]`, which determine the curvature."""
+        chances = softmax(_logits(a, x), axis=1)
         one_hot = labels[:, None] == np.arange(chances.shape[1])
         errors = chances - one_hot
         return ridge * x - linear + weight * (a.T @ errors).T.ravel(), chances
 
-    def solved(chances: Vector, g: Vector) -> Vector:
-        """Return Newton's step for the gradient g. Only small dense problems form the Hessian."""
+    def margins(step: Vector) -> Vector:
+        # The curvature depends on the differences between the logits.
+        return np.ptp(_logits(a, step), axis=1)
 
-        def product(v: Vector) -> Vector:
-            changes = logits(v)
-            curved = chances * (changes - (chances * changes).sum(axis=1, keepdims=True))
-            return weight * (a.T @ curved).T.ravel() + ridge * v
+    return _newton(gradient, partial(_softmax_step, a, weight=weight, ridge=ridge), margins, len(linear))
 
-        if not (isinstance(a, np.ndarray) and len(g) <= DENSE):
-            return conjugate_gradients(product, g, 1e-8 * float(np.linalg.norm(g)))
-        # The Hessian of a record is `(diag(p) - p p') kron (a a')`. `weighted` has the rows `p kron a`.
-        weighted = (chances[:, :, None] * a[:, None, :]).reshape(len(a), -1)
-        blocks = block_diag(*np.split(weighted.T @ a, chances.shape[1]))
-        return np.linalg.solve(weight * (blocks - weighted.T @ weighted) + np.diag(ridge), g)
 
-    # The curvature depends on the differences between the logits.
-    return _newton(gradient, solved, lambda step: np.ptp(logits(step), axis=1), len(linear))
+def _logits(a: Any, x: Vector) -> Vector:
+    """Return the logits `[records, classes]` of the records a. The flat x has one row of weights for each class."""
+    return a @ x.reshape(-1, a.shape[1]).T
+
+
+def _softmax_step(a: Any, chances: Vector, weight: float, ridge: Vector, g: Vector) -> Vector:
+    """Return Newton's step of softmax regression for the gradient g. Only small dense problems form the Hessian."""
+    if isinstance(a, np.ndarray) and len(g) <= DENSE:
+        return np.linalg.solve(weight * _softmax_hessian(a, chances) + np.diag(ridge), g)
+
+    def hessian_times(v: Vector) -> Vector:
+        changes = _logits(a, v)
+        curved = chances * (changes - (chances * changes).sum(axis=1, keepdims=True))
+        return weight * (a.T @ curved).T.ravel() + ridge * v
+
+    return conjugate_gradients(hessian_times, g, tolerance=1e-8 * float(np.linalg.norm(g)))
+
+
+def _softmax_hessian(a: Vector, chances: Vector) -> Vector:
+    """Return the sum of `(diag(p) - p p') kron (a a')` over the records a and their class probabilities p."""
+    from scipy.linalg import block_diag
+
+    p_kron_a = (chances[:, :, None] * a[:, None, :]).reshape(len(a), -1)
+    blocks = np.split(p_kron_a.T @ a, chances.shape[1])
+    return block_diag(*blocks) - p_kron_a.T @ p_kron_a
 
 
 def _newton(

@@ -86,6 +86,13 @@ class Quadratic(CompiledProblem):
         self._refuse_unusable(curvature, centre)
         self.records = np.zeros(self.n, dtype=np.int64)
         self._scratch = self.dim
+        self._store_coefficients(curvature, centre, numbers)
+        self._set_constants(self._extreme_eigenvalues(curvature) if extremes is None else extremes)
+
+    def _store_coefficients(
+        self, curvature: NDArray[np.float64], centre: NDArray[np.float64], numbers: NDArray[np.float64] | None
+    ) -> None:
+        """Set the arrays that the compiled functions read."""
         # `_reals` has the curvatures and then the centres. `numbers` already has this layout, which saves a copy.
         if numbers is None:
             self._reals = np.concatenate([curvature.ravel(), centre.ravel()])
@@ -95,13 +102,15 @@ class Quadratic(CompiledProblem):
         self._centre = self._reals[curvature.size :].reshape(centre.shape)
         # `_ints` has dim, n, the number of entries of one curvature, and the node of each slot.
         self._ints = np.concatenate([[self.dim, self.n, curvature[0].size], np.arange(self.n)]).astype(np.int64)
-        if extremes is None:
-            if self.diagonal:
-                values = np.sort(curvature, axis=1)
-            else:
-                values = np.linalg.eigvalsh(curvature)
-            extremes = np.asarray(values[:, [0, -1]], dtype=np.float64)
-        smallest, largest = np.ascontiguousarray(extremes.T)  # `extremes` is [n, 2]
+
+    def _extreme_eigenvalues(self, curvature: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Return the smallest and the largest eigenvalue of each node's curvature, `[n, 2]`."""
+        ascending = np.sort(curvature, axis=1) if self.diagonal else np.linalg.eigvalsh(curvature)
+        return np.asarray(ascending[:, [0, -1]], dtype=np.float64)
+
+    def _set_constants(self, extremes: NDArray[np.float64]) -> None:
+        """Set mu and L from the smallest and largest eigenvalues `[n, 2]`, which must be positive."""
+        smallest, largest = np.ascontiguousarray(extremes.T)
         self.mu = smallest
         self.L = largest
         if not (smallest > 0).all():

@@ -101,30 +101,37 @@ class BlackBox(Problem):
         Raises:
             RunError: the function of a client has failed many times and never returned a value.
         """
-        # `_seeds` has the seeds of the current query, if any. Retries overwrite it, and it is cleared at the end.
-        seeds = self._seeds
+        query_seeds = self._seeds  # retries overwrite the attribute
         values = self.values(points, nodes)
-        n_failed = 0
         # Infinite points come from a diverging method, not from a broken function.
         is_finite_point = points.isfinite().all(dim=2)
+        n_failed = 0
         for retries_left in reversed(range(self.failures.retries + 1)):
-            row, place = (values.isnan() & is_finite_point).nonzero(as_tuple=True)
-            if not len(row):
+            rows, places = (values.isnan() & is_finite_point).nonzero(as_tuple=True)
+            if not len(rows):
                 break
-            # Only the first failure gives a warning.
-            if not n_failed and not self._missing.any():
+            is_first_failure = n_failed == 0 and not self._missing.any()
+            if is_first_failure:
                 warnings.warn(f"{self.reason}; further failures are counted as `failures`", stacklevel=2)
-            n_failed += len(row)
+            n_failed += len(rows)
             if retries_left:
-                # A retry gets another seed, because the same seed could repeat the failure.
-                if seeds is not None:
-                    self._seeds = seeds[row.numpy(), place.numpy()][:, None] + np.uint64(retries_left)
-                values[row, place] = self.values(points[row, place][:, None], nodes[row.numpy()])[:, 0]
+                seeds = None if query_seeds is None else query_seeds[rows.numpy(), places.numpy()]
+                values[rows, places] = self._retry(points[rows, places], nodes[rows.numpy()], seeds, retries_left)
         self._seeds = None
+
         self._refuse_broken(values.isnan() & is_finite_point, nodes)
         if self.failures.penalty is not None:
             values = values.nan_to_num(self.failures.penalty)
         return values, n_failed
+
+    def _retry(
+        self, points: torch.Tensor, nodes: Nodes, query_seeds: NDArray[np.uint64] | None, retries_left: int
+    ) -> torch.Tensor:
+        """Evaluate failed points `[count, dim]` again, each on its node."""
+        if query_seeds is not None:
+            # A retry gets another seed, because the same seed could repeat the failure.
+            self._seeds = query_seeds[:, None] + np.uint64(retries_left)
+        return self.values(points[:, None], nodes)[:, 0]
 
     def _refuse_broken(self, missing: torch.Tensor, nodes: Nodes) -> None:
         """Count the `missing [rows, count]` values. Raise a RunError for a client with many, and no value so far."""

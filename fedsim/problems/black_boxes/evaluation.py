@@ -97,13 +97,28 @@ class InProcesses:
 
     def __call__(self, x: Point, node: int, seed: int) -> float:
         """Return the value of the function, computed by an idle process."""
-        try:
-            child = self._idle.pop()
-        except IndexError:
-            child = _started(self._name, self._base)
+        child = self._take_idle_child()
         self._busy.add(child)
         try:
-            value, reason = child.ask((x, node, seed), self._timeout)
+            value, failure = self._ask(child, (x, node, seed))
+        finally:
+            self._busy.discard(child)
+        self._idle.append(child)
+        if failure:
+            raise Failed(failure)
+        return value
+
+    def _take_idle_child(self) -> Child:
+        """Take a process from the idle ones, or start a new one."""
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return _started(self._name, self._base)
+
+    def _ask(self, child: Child, question: tuple[Point, int, int]) -> tuple[float, str]:
+        """Return the answer of a process. If it takes too long or crashes, end it and raise `Failed`."""
+        try:
+            return child.ask(question, self._timeout)
         except TimeoutError:
             child.end()
             raise Failed(f"{self._name} did not finish within {self._timeout:g} seconds") from None
@@ -113,12 +128,6 @@ class InProcesses:
             child.end()
             how = _ended(child.process.returncode or 0)
             raise Failed(f"{self._name}: its process {how} before it answered") from None
-        finally:
-            self._busy.discard(child)
-        self._idle.append(child)
-        if reason:
-            raise Failed(reason)
-        return value
 
     def stop(self) -> None:
         """End the processes that are evaluating."""
@@ -172,21 +181,17 @@ class Command:
         """Return the number in the last line of the command's output."""
         command = [word.replace("{node}", str(node)) for word in self._words]
         command_line = shlex.join(command)
+        point_as_text = "".join(f"{coordinate!r}\n" for coordinate in x.tolist())
         try:
-            code, out, err = self._output(command, "".join(f"{v!r}\n" for v in x.tolist()), seed % 2**32)
+            exit_code, output, errors = self._output(command, point_as_text, seed % 2**32)
         except subprocess.TimeoutExpired:
             raise Failed(f"{command_line} did not finish within {self._timeout:g} seconds") from None
         except OSError as error:
             raise Failed(f"{command_line}: cannot be started: {error}") from None
-        if code:
-            raise Failed(f"{command_line}: {_ended(code)}: {err.strip()[-500:] or 'without an error message'}")
-        last_line = (out.strip().splitlines() or [""])[-1]
-        try:
-            return _finite(float(last_line))
-        except ValueError:
-            raise Failed(
-                f"{command_line}: printed {last_line[-500:]!r} as its last line. Print a finite number"
-            ) from None
+        if exit_code != 0:
+            message = errors.strip()[-500:] or "without an error message"
+            raise Failed(f"{command_line}: {_ended(exit_code)}: {message}")
+        return _printed_number(output, command_line)
 
     def _output(self, command: list[str], text: str, seed: int) -> tuple[int, str, str]:
         """Return the exit code, output and error output of a command.
@@ -224,6 +229,16 @@ class Command:
         """End all running commands."""
         for process in list(self._running):
             end(process)
+
+
+def _printed_number(output: str, command_line: str) -> float:
+    """Return the finite number in the last line of a command's output, or raise `Failed`."""
+    lines = output.strip().splitlines()
+    last_line = lines[-1] if lines else ""
+    try:
+        return _finite(float(last_line))
+    except ValueError:
+        raise Failed(f"{command_line}: printed {last_line[-500:]!r} as its last line. Print a finite number") from None
 
 
 def _ended(code: int) -> str:

@@ -41,6 +41,19 @@ class RankingParameters(OwnParameters):
         return Ranking(self, n, base, own_function(self.function, "problem.function", base))
 
 
+def _checked_order(answer: Any, count: int, node: int) -> np.ndarray:
+    """Return a client's answer as an array. It must list some of the `count` points, and none of them twice."""
+    order = np.asarray(answer).reshape(-1)
+    if order.dtype.kind in "iu" and len(order) > 0:
+        distinct_known_points = np.intersect1d(order, np.arange(count))
+        if len(distinct_known_points) == len(order):
+            return order
+    raise RunError(
+        f"problem.function: client {node} returned {quoted(answer)}. Return different numbers of"
+        f" points from 0 to {count - 1}, starting with the best one"
+    )
+
+
 class Ranking(OwnBlackBox):
     """Black box whose value at a point is its place among the points of the same call."""
 
@@ -54,21 +67,14 @@ class Ranking(OwnBlackBox):
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the places `[rows, count]`. Points that the function does not list share the last one."""
         inside = self.inside(points.double())
-        count = points.shape[1]
-        places = np.full(points.shape[:2], float(count))
+        rows, count = points.shape[:2]
+        places = np.full((rows, count), float(count))
         seeds = self.seeds_of(inside, nodes)
         with seeded():
             for row, node in enumerate(nodes.tolist()):
                 follow(seeds[row, 0])
                 answer = self._rank(self.real(inside[row].numpy()), node)
-                order = np.asarray(answer).reshape(-1)
-                # The order must not be empty. The intersection is shorter if it has repeated or unknown numbers.
-                is_integer = order.dtype.kind in "iu"
-                if not is_integer or len(np.intersect1d(order, np.arange(count))) < max(len(order), 1):
-                    raise RunError(
-                        f"problem.function: client {node} returned {quoted(answer)}. Return different numbers of"
-                        f" points from 0 to {count - 1}, starting with the best one"
-                    )
+                order = _checked_order(answer, count, node)
                 places[row, order] = np.arange(len(order))
                 self.evaluations += 1
         return torch.from_numpy(places)

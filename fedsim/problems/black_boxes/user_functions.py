@@ -149,18 +149,25 @@ def code_of_command(command: str) -> list[str]:
 def _refuse_what_cannot_start(words: list[str], base: Path) -> None:
     """Raise an InputError for unknown placeholders, and if the program or its script does not exist."""
     for word in words:
-        unknown = re.search(r"\{(?!node\})\w+\}", word)
-        if unknown and not re.search(r"[\s\"'()$]", word):  # otherwise it is code, which may contain braces
-            raise InputError(
-                f"problem.command: {unknown[0]} is unknown. Only {{node}} is replaced, by the number of the client"
-            )
+        _refuse_unknown_placeholder(word)
     program, *arguments = (word.replace("{node}", "0") for word in words)
     is_path = Path(program).name != program
-    if shutil.which((base / program).absolute() if is_path else program) is None:
+    location = (base / program).absolute() if is_path else program
+    if shutil.which(location) is None:
         raise InputError(f"problem.command: there is no program {program}, or it is not executable")
-    script = next((word for word in arguments if not word.startswith("-")), "")
-    if script.endswith(SCRIPTS) and not (base / script).exists():
-        raise InputError(f"problem.command: there is no file {base / script}")
+    first_operand = next((word for word in arguments if not word.startswith("-")), "")
+    if first_operand.endswith(SCRIPTS) and not (base / first_operand).exists():
+        raise InputError(f"problem.command: there is no file {base / first_operand}")
+
+
+def _refuse_unknown_placeholder(word: str) -> None:
+    """Raise an InputError if a word of a command has a `{name}` other than `{node}`. Code may contain braces."""
+    is_code = re.search(r"[\s\"'()$]", word) is not None
+    unknown = re.search(r"\{(?!node\})\w+\}", word)
+    if unknown and not is_code:
+        raise InputError(
+            f"problem.command: {unknown[0]} is unknown. Only {{node}} is replaced, by the number of the client"
+        )
 
 
 class OwnBlackBox(BlackBox):
@@ -175,6 +182,13 @@ class OwnBlackBox(BlackBox):
         self._evaluate = evaluate
         self._named = named
         self.failures = p.failures
+        self._units = self._checked_box(p)
+        self._feasible = None if p.constraints is None else p.constraints.within(self._units, base)
+        self._start = torch.from_numpy(self._unit_start(p.start))
+        self._pool: ThreadPoolExecutor | None = None
+
+    def _checked_box(self, p: OwnParameters) -> Box:
+        """Return the user's box. Each upper bound must be above its lower bound."""
         low = self._corner("lower", p.lower)
         high = self._corner("upper", p.upper)
         if not (low < high).all():
@@ -182,13 +196,7 @@ class OwnBlackBox(BlackBox):
             raise InputError(
                 f"problem.upper: got {high[where]:g} at coordinate {where}, which is not above lower = {low[where]:g}"
             )
-        self._units = Box(low, high)
-        if p.constraints is None:
-            self._feasible = None
-        else:
-            self._feasible = p.constraints.within(self._units, base)
-        self._start = torch.from_numpy(self._unit_start(p.start))
-        self._pool: ThreadPoolExecutor | None = None
+        return Box(low, high)
 
     def _corner(self, name: str, given: float | list[float]) -> NDArray[np.float64]:
         """Return the value of the key `name` as `[dim]` numbers. A single number applies to all coordinates."""
@@ -232,23 +240,33 @@ class OwnBlackBox(BlackBox):
 
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the values of the user code, `[rows, count]`. With several workers, it runs them in parallel."""
+        answers = self._run_tasks(self._tasks_for(points, nodes))
+        failures = [reason for _, reason in answers if reason]
+        if failures:
+            self.reason = failures[0]
+        return torch.tensor([value for value, _ in answers], dtype=torch.float64).view(points.shape[:2])
+
+    def _tasks_for(self, points: torch.Tensor, nodes: Nodes) -> list[tuple[NDArray[np.float64], int, int]]:
+        """Return `(x, node, seed)` for each of the points `[rows, count, dim]`, with x in the user's units."""
         inside = self.inside(points.double())
         real_points = self.real(inside.numpy())
         seeds = self.seeds_of(inside, nodes).tolist()
         tasks = []
         for node_points, node, node_seeds in zip(real_points, nodes, seeds, strict=True):
             tasks += [(x, int(node), seed) for x, seed in zip(node_points, node_seeds, strict=True)]
+        return tasks
+
+    def _run_tasks(self, tasks: list[tuple[NDArray[np.float64], int, int]]) -> list[tuple[float, str]]:
+        """Return the answers to the tasks in their order. Several workers get a thread each."""
         if self._p.workers > 1 and self._pool is None:
             self._pool = ThreadPoolExecutor(self._p.workers)
+        apply = self._pool.map if self._pool else map
         try:
             with seeded():
-                apply = self._pool.map if self._pool else map
-                answers = list(apply(self._answer, tasks))
+                return list(apply(self._answer, tasks))
         except BaseException:  # for example after Ctrl-C: end the remaining evaluations
             self._evaluate.stop()
             raise
-        self.reason = next((reason for _, reason in answers if reason), self.reason)
-        return torch.tensor([value for value, _ in answers], dtype=torch.float64).view(points.shape[:2])
 
     def _answer(self, task: tuple[NDArray[np.float64], int, int]) -> tuple[float, str]:
         """Return a value and "", or nan and the reason of the failure."""
