@@ -108,6 +108,14 @@ class ElasticNet(Term):
         return soft(v, step * self.l1) / (1.0 + step * self.l2)
 
 
+def _shorten_rows(rows: torch.Tensor, norms: torch.Tensor, by: float) -> torch.Tensor:
+    """Return the rows with their `norms [rows]` reduced by a length. Shorter rows become +0.0."""
+    survives = ~(norms <= by)  # this also keeps nan, which must not be hidden
+    safe_norms = torch.where(survives, norms, torch.ones_like(norms))
+    factors = torch.where(survives, 1.0 - by / safe_norms, 0.0)[:, None]
+    return torch.where(survives[:, None], rows * factors.to(rows.dtype), torch.zeros_like(factors))
+
+
 @dataclass(frozen=True)
 class GroupLasso(Term):
     """Group lasso, `weight sum_g sqrt(size) ||x_g||_2`, for groups g of `size` consecutive coordinates.
@@ -129,14 +137,8 @@ class GroupLasso(Term):
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Reduce the norm of every group by `step weight sqrt(size)`. Groups with a smaller norm become 0."""
         out = torch.empty_like(v)
-        for columns, root_of_size, norm in self._groups(v):
-            limit = step * self.weight * root_of_size
-            survives = ~(norm <= limit)  # this also keeps nan, which must not be hidden
-            safe_norm = torch.where(survives, norm, torch.ones_like(norm))
-            factor = torch.where(survives, 1.0 - limit / safe_norm, 0.0)[:, None]
-            out[:, columns] = torch.where(
-                survives[:, None], v[:, columns] * factor.to(v.dtype), torch.zeros_like(factor)
-            )
+        for columns, root_of_size, norms in self._groups(v):
+            out[:, columns] = _shorten_rows(v[:, columns], norms, by=step * self.weight * root_of_size)
         return out
 
     def _groups(self, x: torch.Tensor) -> list[tuple[slice, float, torch.Tensor]]:
@@ -233,8 +235,10 @@ class Box(Term):
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
         """Return 0 inside (to rounding), infinity outside."""
-        low, high = (bound + side * rounding(x) * abs(bound) for bound, side in ((self.low, -1), (self.high, 1)))
-        return _indicator(((x >= low) & (x <= high)).all(dim=1), x)
+        low = self.low - rounding(x) * abs(self.low)
+        high = self.high + rounding(x) * abs(self.high)
+        is_inside = ((x >= low) & (x <= high)).all(dim=1)
+        return _indicator(is_inside, x)
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Clip v to the box, for any step."""

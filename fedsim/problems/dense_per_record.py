@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -88,46 +88,56 @@ class DenseSignals(Gradients):
         return DenseDifference(self, other)
 
 
+class _LayerDifference(NamedTuple):
+    """The factors of one layer's gradient differences `u a' + s_ w'`, with one row for each record."""
+
+    signal_change: torch.Tensor  # u
+    new_input: torch.Tensor  # a
+    old_signal: torch.Tensor  # s_
+    input_change: torch.Tensor | None  # w, or None in the first layer, whose input is the record itself
+
+    def squared_norm_bounds(self, has_bias: bool) -> torch.Tensor:
+        """Return upper bounds `[m]` of `|u a' + s_ w'|^2`, including rounding. A bias is an input of 1."""
+        u, a, s_, w = self
+        first = _square(u) * (_square(a) + has_bias)
+        if w is None:
+            return first
+        second = _square(s_) * _square(w)
+        mixed = 2 * _inner(u, s_) * _inner(a, w)
+        # The mixed term can cancel the others, so the bound allows for rounding in proportion to their sizes.
+        square = first + second + mixed + SUMMING * (first + second)
+        rounding_error = ROUNDING * torch.finfo(u.dtype).eps * (first.sqrt() + second.sqrt())
+        return (square.clamp(min=0).sqrt() + rounding_error).square()
+
+
 class DenseDifference(Signals):
     """Differences `u a' + s_ w'` of every layer. In the first layer, `w` is zero and omitted."""
 
     def __init__(self, new: DenseSignals, old: DenseSignals) -> None:
         self.layers = new.layers
-        # Each layer has (u, a, s_, w): the change of the output gradient, the new input, the old output gradient,
-        # and the change of the input.
-        self._parts = [
-            (p.s - q.s, p.a, q.s, p.a - q.a if place else None)  # the first layer's input is the record itself
-            for place, (p, q) in enumerate(zip(new.parts, old.parts, strict=True))
-        ]
+        self._parts: list[_LayerDifference] = []
+        for place, (after, before) in enumerate(zip(new.parts, old.parts, strict=True)):
+            # The first layer's input is the record itself, which does not change.
+            input_change = None if place == 0 else after.a - before.a
+            self._parts.append(_LayerDifference(after.s - before.s, after.a, before.s, input_change))
 
     def squared_norms(self) -> torch.Tensor:
         """Return upper bounds `[m, layers]` for the squared norms of the terms that `sum` adds, including rounding."""
-        bounds = []
-        for layer, (u, a, s_, w) in zip(self.layers, self._parts, strict=True):
-            # `|u a' + s_ w'|^2` is the sum of both squared norms and a mixed term. A bias is an input of 1.
-            first = _square(u) * (_square(a) + layer.bias)
-            if w is None:
-                bounds.append(first)
-                continue
-            second = _square(s_) * _square(w)
-            # The mixed term can cancel the others, so the bound allows for rounding in proportion to their sizes.
-            square = first + second + 2 * _inner(u, s_) * _inner(a, w) + SUMMING * (first + second)
-            rounding_error = ROUNDING * torch.finfo(u.dtype).eps * (first.sqrt() + second.sqrt())
-            bounds.append((square.clamp(min=0).sqrt() + rounding_error).square())
-        return torch.stack(bounds, dim=1)
+        pairs = zip(self.layers, self._parts, strict=True)
+        return torch.stack([part.squared_norm_bounds(layer.bias) for layer, part in pairs], dim=1)
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
         """Return the weighted sum `[dim]`: at most two matrix products per layer."""
         sums = []
-        for group, (layer, (u, a, s_, w)) in enumerate(zip(self.layers, self._parts, strict=True)):
-            layer_weights = weights[:, group, None].to(u.dtype)
-            weighted_u = layer_weights * u
-            total = weighted_u.T @ a
-            if w is not None:
-                total = total + (layer_weights * s_).T @ w
-            sums.append(total.reshape(-1))
+        for group, (layer, part) in enumerate(zip(self.layers, self._parts, strict=True)):
+            record_weights = weights[:, group, None].to(part.signal_change.dtype)
+            weighted_change = record_weights * part.signal_change
+            matrix = weighted_change.T @ part.new_input
+            if part.input_change is not None:
+                matrix = matrix + (record_weights * part.old_signal).T @ part.input_change
+            sums.append(matrix.reshape(-1))
             if layer.bias:
-                sums.append(weighted_u.sum(dim=0))
+                sums.append(weighted_change.sum(dim=0))
         return torch.cat(sums)
 
 
@@ -157,24 +167,28 @@ class DenseRecords:
         """Return the inputs and output gradients of every layer, from one forward and one backward pass."""
         features, labels = self._records(node, records)
         weights = self._weights(x)
-        inputs = [features.to(x.dtype)]
-        outputs = []
-        for place, (weight, bias) in enumerate(weights):
-            if bias is None:
-                output = inputs[-1] @ weight.T
-            else:
-                output = torch.addmm(bias, inputs[-1], weight.T)
-            outputs.append(output)
-            if place + 1 < len(weights):
-                inputs.append(self._value(output))
+        inputs, outputs = self._forward(features.to(x.dtype), weights)
+
         signal = self._output_gradient(outputs[-1], labels)
-        parts = [LayerSignals(inputs[-1], signal)]
-        # Backpropagation, from the last hidden layer to the first one.
+        last_to_first = [LayerSignals(inputs[-1], signal)]
         for place in reversed(range(len(weights) - 1)):
             next_weight, _ = weights[place + 1]
             signal = (signal @ next_weight) * self._slope(outputs[place], inputs[place + 1])
-            parts.append(LayerSignals(inputs[place], signal))
-        return DenseSignals(self.layers, parts[::-1])
+            last_to_first.append(LayerSignals(inputs[place], signal))
+        return DenseSignals(self.layers, last_to_first[::-1])
+
+    def _forward(
+        self, features: torch.Tensor, weights: list[tuple[torch.Tensor, torch.Tensor | None]]
+    ) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        """Return the input of each layer, and its output before the activation."""
+        inputs: list[torch.Tensor] = []
+        outputs: list[torch.Tensor] = []
+        for weight, bias in weights:
+            layer_input = self._value(outputs[-1]) if outputs else features
+            output = layer_input @ weight.T if bias is None else torch.addmm(bias, layer_input, weight.T)
+            inputs.append(layer_input)
+            outputs.append(output)
+        return inputs, outputs
 
     def _weights(self, x: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor | None]]:
         """Return the weight matrix and the bias of each layer, as views of x."""

@@ -21,6 +21,14 @@ def waves(phase: float, *shape: int) -> NDArray[np.float64]:
     return np.sin(phase + (i + 1) * (j + 2) * (k + 3))
 
 
+def _saddle_point(a: torch.Tensor, b: torch.Tensor, c: torch.Tensor, l2: float) -> torch.Tensor:
+    """Return the point `(x, y)` at which the gradient of `(l2/2)(x'x - y'y) + x'a y + b'x - c'y` is 0."""
+    ridge = l2 * torch.eye(len(a), dtype=a.dtype)
+    x_rows = torch.cat([ridge, a], dim=1)
+    y_rows = torch.cat([-a.T, ridge], dim=1)
+    return torch.linalg.solve(torch.cat([x_rows, y_rows]), -torch.cat([b, c]))
+
+
 @dataclass(frozen=True)
 class GameParameters(Parameters):
     """Quadratic game: minimum over x and maximum over y of `f_i = (l2/2)(x'x - y'y) + x'A_i y + b_i'x - c_i'y`.
@@ -43,20 +51,15 @@ class GameParameters(Parameters):
         d = self.dim
         l2 = self.l2
         # Each node has a coupling matrix a, and the linear terms b of x and c of y.
-        w = torch.from_numpy(waves(self.phase, n, self.dim, self.dim + 2))
-        eye = torch.eye(d, dtype=w.dtype)
-        a = eye + w[..., :d] / 2
+        w = torch.from_numpy(waves(self.phase, n, d, d + 2))
+        a = torch.eye(d, dtype=w.dtype) + w[..., :d] / 2
         b = w[..., d]
         c = w[..., d + 1]
-        # At the saddle point, the mean of the gradient in x and of the negative gradient in y is 0.
-        x_rows = torch.cat([l2 * eye, a.mean(0)], 1)
-        y_rows = torch.cat([-a.mean(0).T, l2 * eye], 1)
-        operator = torch.cat([x_rows, y_rows])
-        solution = torch.linalg.solve(operator, -torch.cat([b.mean(0), c.mean(0)]))
 
         def value(i: int, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
             return l2 / 2 * (x @ x - y @ y) + x @ a[i] @ y + b[i] @ x - c[i] @ y
 
+        solution = _saddle_point(a.mean(0), b.mean(0), c.mean(0), l2)
         game = Formula(value, n, {"x": d, "y": d}, maximised=["y"], solution=solution)
         game.kind = "game"
         return game

@@ -33,26 +33,43 @@ def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | Non
         return None
     inverse_root_kappa = math.sqrt(mu / L)
     # The bound on the error falls by exp(-inverse_root_kappa / 2) per step, and exp(-35) is near the rounding error.
-    if 70 / inverse_root_kappa > MOST:
+    needed_steps = 70 / inverse_root_kappa
+    if needed_steps > MOST:
         return None
     momentum = (1 - inverse_root_kappa) / (1 + inverse_root_kappa)
+    gradient = _mean_gradient_function(problem, np.asarray(nodes), pooled)
+    return _accelerated_descent(problem, gradient, L, momentum, restarts=pooled is not None)
+
+
+def _mean_gradient_function(
+    problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | None
+) -> Callable[[torch.Tensor], torch.Tensor]:
+    """Return a function from a point `[1, dim]` to the mean gradient of these nodes. It uses `pooled` if given."""
+    if pooled is not None:
+        return lambda x: torch.from_numpy(pooled(x[0].numpy()))[None]
+
+    def mean_of_nodes(x: torch.Tensor) -> torch.Tensor:
+        copies = x.expand(len(nodes), -1).contiguous()
+        return problem.gradient(copies, nodes).mean(dim=0, keepdim=True)
+
+    return mean_of_nodes
+
+
+def _accelerated_descent(
+    problem: Problem, gradient: Callable[[torch.Tensor], torch.Tensor], L: float, momentum: float, restarts: bool
+) -> torch.Tensor | None:
+    """Take accelerated proximal gradient steps from 0. Return the limit `[dim]`, or None if they do not converge."""
     x = previous = torch.zeros(1, problem.dim, dtype=torch.float64)
-    nodes = np.asarray(nodes)
-    # Accelerated proximal gradient descent.
     for _ in range(MOST):
         y = x + momentum * (x - previous)
-        if pooled is None:
-            g = problem.gradient(y.expand(len(nodes), -1).contiguous(), nodes).mean(dim=0, keepdim=True)
-        else:
-            g = torch.from_numpy(pooled(y[0].numpy()))[None]
         previous = x
-        x = problem.prox(y - g / L, 1.0 / L)
+        x = problem.prox(y - gradient(y) / L, 1.0 / L)
         moved = float((x - y).abs().max())
         if not math.isfinite(moved):
             return None
         if moved <= TOLERANCE * max(1.0, float(x.abs().max())):
             return x[0]
-        # Restart the momentum if it points uphill.
-        if pooled is not None and float(((y - x) * (x - previous)).sum()) > 0:
+        # Drop the momentum if it points uphill.
+        if restarts and float(((y - x) * (x - previous)).sum()) > 0:
             previous = x
     return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import Any
 
 import torch
 
@@ -24,22 +25,26 @@ def mlp(
     In scenarios, the keys `hidden`, `activation` and `initial` of the problem describe the layers. The initial weights
     only depend on `seed`. Global generators are not used.
     """
+    generator = torch.Generator().manual_seed(seed)
     layers: list[torch.nn.Module] = []
     for inner, outer in pairwise([features, *hidden, outputs]):
-        layers += [torch.nn.Linear(inner, outer, device="meta", dtype=torch.float64), ACTIVATIONS[activation]()]
-    generator = torch.Generator().manual_seed(seed)
-    # Give the linear layers on the meta device new parameters. `to_empty` would import much of torch's compiler.
-    for layer in layers[::2]:
-        inputs = layer.get_parameter("weight").shape[1]
-        for name, p in list(layer.named_parameters()):
-            if initial == "normal":  # weights with the variance 1/inputs, and biases of 0
-                values = torch.randn(p.shape, generator=generator, dtype=p.dtype) * (
-                    inputs**-0.5 if p.ndim > 1 else 0.0
-                )
-            else:  # torch's default
-                values = (2 * torch.rand(p.shape, generator=generator, dtype=p.dtype) - 1) * inputs**-0.5
-            setattr(layer, name, torch.nn.Parameter(values))
-    return torch.nn.Sequential(*layers[:-1])
+        layers += [_linear_layer(inner, outer, initial, generator), ACTIVATIONS[activation]()]
+    return torch.nn.Sequential(*layers[:-1])  # no activation follows the last layer
+
+
+def _linear_layer(inputs: int, outputs: int, initial: str, generator: torch.Generator) -> torch.nn.Linear:
+    """Return a float64 layer whose `normal` or `uniform` initial parameters come from the generator."""
+    # The meta device draws no random numbers. `to_empty` would import much of torch's compiler.
+    layer = torch.nn.Linear(inputs, outputs, device="meta", dtype=torch.float64)
+    scale = inputs**-0.5
+    for name, p in list(layer.named_parameters()):
+        if initial == "normal":
+            deviation = scale if name == "weight" else 0.0
+            values = torch.randn(p.shape, generator=generator, dtype=p.dtype) * deviation
+        else:  # torch's default
+            values = (2 * torch.rand(p.shape, generator=generator, dtype=p.dtype) - 1) * scale
+        setattr(layer, name, torch.nn.Parameter(values))
+    return layer
 
 
 def stack(model: torch.nn.Module) -> tuple[list[Layer], Activation] | None:
@@ -47,19 +52,21 @@ def stack(model: torch.nn.Module) -> tuple[list[Layer], Activation] | None:
 
     `fedsim.problems.dense_per_record` computes gradients and other quantities of such models.
     """
-    if not isinstance(model, torch.nn.Sequential):
+    # Linear layers must alternate with activations, and a linear layer must come last.
+    if not isinstance(model, torch.nn.Sequential) or len(model) % 2 == 0:
         return None
-    # Linear layers must alternate with one known kind of activation, and a linear layer must come last.
-    linear = list(model)[::2]
-    activations = list(model)[1::2]
-    kinds = {type(layer) for layer in activations}
-    names: dict[type, Activation] = {torch.nn.Tanh: "tanh", Softplus: "softplus"}
-    if len(kinds) > 1 or not kinds <= set(names) or len(linear) != len(activations) + 1:
+    linear: list[Any] = list(model)[::2]
+    activation = _common_activation(list(model)[1::2])
+    if activation is None or any(type(module) is not torch.nn.Linear for module in linear):
         return None
-    layers = []
-    for module in linear:
-        if type(module) is not torch.nn.Linear:
-            return None
-        layers.append(Layer(module.in_features, module.out_features, module.bias is not None))
-    activation = names[kinds.pop()] if kinds else "none"
+    layers = [Layer(module.in_features, module.out_features, bias=module.bias is not None) for module in linear]
     return layers, activation
+
+
+def _common_activation(modules: list[torch.nn.Module]) -> Activation | None:
+    """Return the name of the activation that all these modules are, or None if they differ or are unknown."""
+    if not modules:
+        return "none"
+    names: dict[type, Activation] = {torch.nn.Tanh: "tanh", Softplus: "softplus"}
+    kinds = {type(module) for module in modules}
+    return names.get(kinds.pop()) if len(kinds) == 1 else None

@@ -43,6 +43,27 @@ class Block(nn.Module):
         return torch.relu(skip + self.scale * hidden + self.bias2)
 
 
+def _check_sizes(widths: Sequence[int], depth: int) -> None:
+    """Raise an InputError unless the depth and the widths are positive, and the widths do not decrease."""
+    if not widths or list(widths) != sorted(widths) or min(widths) < 1 or depth < 1:
+        raise InputError(
+            f"problem.arguments: got widths {list(widths)} and depth {depth}. Use widths that do "
+            "not decrease, and a depth of at least 1"
+        )
+
+
+def _stages(widths: Sequence[int], depth: int) -> nn.Sequential:
+    """Return `depth` blocks for each width. Each stage after the first halves the sides of the image."""
+    blocks = []
+    inner = widths[0]
+    for stage, outer in enumerate(widths):
+        for place in range(depth):
+            stride = 2 if stage > 0 and place == 0 else 1
+            blocks.append(Block(inner, outer, stride, depth=depth * len(widths)))
+            inner = outer
+    return nn.Sequential(*blocks)
+
+
 class ResidualCNN(nn.Module):
     """A 3 x 3 convolution, stages of residual blocks, a mean over the pixels, and a linear layer.
 
@@ -62,25 +83,13 @@ class ResidualCNN(nn.Module):
 
     def __init__(self, features: int, outputs: int, widths: Sequence[int] = (8, 16), depth: int = 1) -> None:
         super().__init__()
-        if not widths or list(widths) != sorted(widths) or min(widths) < 1 or depth < 1:
-            raise InputError(
-                f"problem.arguments: got widths {list(widths)} and depth {depth}. Use widths that do "
-                "not decrease, and a depth of at least 1"
-            )
-        self._colours, self._side = shape(features, "residual_cnn", 8)
-        self.conv = nn.Conv2d(self._colours, widths[0], 3, padding=1)
+        _check_sizes(widths, depth)
+        self._colours, self._side = shape(features, "residual_cnn", least=8)
+        self.conv = nn.Conv2d(self._colours, widths[0], kernel_size=3, padding=1)
         nn.init.normal_(self.conv.weight, std=(2 / (9 * self._colours)) ** 0.5)
         nn.init.zeros_(self.conv.bias)  # pyright: ignore[reportArgumentType]
-        blocks = []
-        inner = widths[0]
-        for stage, outer in enumerate(widths):
-            for place in range(depth):
-                starts_later_stage = stage > 0 and place == 0
-                stride = 2 if starts_later_stage else 1
-                blocks.append(Block(inner, outer, stride, depth * len(widths)))
-                inner = outer
-        self.blocks = nn.Sequential(*blocks)
-        self.linear = nn.Linear(inner, outputs)
+        self.blocks = _stages(widths, depth)
+        self.linear = nn.Linear(widths[-1], outputs)
         nn.init.zeros_(self.linear.weight)
         nn.init.zeros_(self.linear.bias)
 

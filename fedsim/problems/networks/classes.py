@@ -61,26 +61,32 @@ def classes_of(output: Any, label: torch.Tensor, loss: Loss, predict: Predict | 
         InputError: `predict` does not return one class for each label.
     """
     if predict is not None:
-        try:
-            Classes(predict=predict)(output, label)
-        except FAILURES as error:
-            raise InputError(
-                f"problem.predict: it must return classes in the shape of the labels, {list(label.shape)}: {error}"
-            ) from None
-        if torch.as_tensor(predict(output)).double().frac().nan_to_num().any():
-            raise InputError("problem.predict: it returns fractions. Return classes, as with outputs > 0 or argmax")
+        _check_predict(predict, output, label)
         return Classes(predict=predict)
     if label.is_floating_point() or not isinstance(output, torch.Tensor):
         return None
     output = output.detach()
     if output.numel() == label.numel():
-        return _of_single_score(output, label, loss)
+        return _rule_of_single_score(output, label, loss)
     # An axis may hold the classes if the output without it has the shape of the labels.
     axes = [k for k in range(1, output.dim()) if output.shape[:k] + output.shape[k + 1 :] == label.shape]
-    return _among(axes, output, label, loss) if axes else None
+    return _rule_of_best_axis(axes, output, label, loss) if axes else None
 
 
-def _value(loss: Loss, output: torch.Tensor, label: torch.Tensor) -> float:
+def _check_predict(predict: Predict, output: Any, label: torch.Tensor) -> None:
+    """Raise an InputError unless the user's `predict` returns a whole number for each label."""
+    try:
+        Classes(predict=predict)(output, label)
+    except FAILURES as error:
+        raise InputError(
+            f"problem.predict: it must return classes in the shape of the labels, {list(label.shape)}: {error}"
+        ) from None
+    fractions = torch.as_tensor(predict(output)).double().frac()
+    if fractions.nan_to_num().any():
+        raise InputError("problem.predict: it returns fractions. Return classes, as with outputs > 0 or argmax")
+
+
+def _loss_or_nan(loss: Loss, output: torch.Tensor, label: torch.Tensor) -> float:
     """Return the loss of made-up outputs, or nan if it does not accept them."""
     try:
         with torch.no_grad(), warnings.catch_warnings(action="ignore"):
@@ -89,11 +95,11 @@ def _value(loss: Loss, output: torch.Tensor, label: torch.Tensor) -> float:
         return math.nan
 
 
-def _of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
+def _rule_of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
     """Return the rule for one score. Negative logits fit class 0 better than 0 does, but probabilities do not."""
 
     def value(score: float, answer: int) -> float:
-        return _value(loss, torch.full_like(output, score), torch.full_like(label, answer))
+        return _loss_or_nan(loss, torch.full_like(output, score), torch.full_like(label, answer))
 
     # Both rules prefer the score nearer to the label. They only differ for negative scores.
     prefers_nearer_score = value(0.1, 0) < value(0.9, 0) and value(0.9, 1) < value(0.1, 1)
@@ -105,27 +111,32 @@ def _of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss) -> C
     return Classes(note=f"{unknown}. {SETTLE}")
 
 
-def _among(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
+def _rule_of_best_axis(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
     """Return the rule with the axis on which right answers lower the loss most."""
     if len(axes) == 1:
-        return Classes(axes[0])
-    count = output.shape[axes[0]]
-    answers = torch.randint(count, label.shape, generator=torch.Generator().manual_seed(0))
-
-    def value(axis: int, classes: torch.Tensor) -> float:
-        """Return the loss of outputs that predict these classes along an axis."""
-        scores = torch.full_like(output, 0.1 / count).scatter(axis, classes.unsqueeze(axis), 0.9)
-        return _value(loss, scores, answers)
-
-    wrong_answers = (answers + 1) % count
-    gains = {axis: value(axis, wrong_answers) - value(axis, answers) for axis in axes}
+        return Classes(axis=axes[0])
+    gains = _gains_of_right_answers(axes, output, label, loss)
     best = max(axes, key=gains.__getitem__)
-    reason = "as the loss does"
-    if not gains[best] > 0:
+    if gains[best] > 0:
+        reason = "as the loss does"
+    else:
         best = axes[-1]
         reason = "although the loss does not show this"
     note = (
         f"several axes of the outputs {list(output.shape[1:])} of a record could hold the classes. The accuracy takes "
         f"axis {best} of a batch, {reason}. If that is wrong, set problem.loss, or problem.predict"
     )
-    return Classes(best, note=note)
+    return Classes(axis=best, note=note)
+
+
+def _gains_of_right_answers(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> dict[int, float]:
+    """Return, for each axis, by how much the loss falls if made-up scores on it are right instead of wrong."""
+    n_classes = output.shape[axes[0]]
+    answers = torch.randint(n_classes, label.shape, generator=torch.Generator().manual_seed(0))
+    wrong_answers = (answers + 1) % n_classes
+
+    def loss_of_predicting(classes: torch.Tensor, axis: int) -> float:
+        scores = torch.full_like(output, 0.1 / n_classes).scatter(axis, classes.unsqueeze(axis), 0.9)
+        return _loss_or_nan(loss, scores, answers)
+
+    return {axis: loss_of_predicting(wrong_answers, axis) - loss_of_predicting(answers, axis) for axis in axes}

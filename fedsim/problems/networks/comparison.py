@@ -31,26 +31,33 @@ class Samples(NamedTuple):
 def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
     """Return records of the first and the last node, and of the whole data set, with as many labels as possible."""
 
-    def spread(records: Any, count: int) -> torch.Tensor:
-        return torch.from_numpy(np.asarray(records)[np.linspace(0, len(records) - 1, count).astype(np.int64)])
-
-    rng = np.random.default_rng(0)
-    labels_per_record = labels[0].numel()
-    # The candidates are random records with about a million labels in total. Places index their flattened labels.
-    candidates = rng.permutation(len(labels))[: max(48, (1 << 20) // labels_per_record)]
-    _, first_places, counts = np.unique(labels[candidates].numpy(force=True), return_index=True, return_counts=True)
-    # Padding usually has the smallest, the largest or the most frequent label.
-    padding_places = first_places[[0, -1, counts.argmax()]]
-    with_each_label = candidates[np.r_[padding_places, first_places[:60]] // labels_per_record]
-
     def on_device(records: Any) -> torch.Tensor:
         return torch.as_tensor(records).to(labels.device)
 
-    # The samples are two small batches, 48 records for further steps, and records that cover the labels.
-    first_node_records = on_device(spread(parts[0], 4))
-    last_node_records = on_device(spread(parts[len(parts) - 1], 3))
-    further = on_device(np.resize(candidates, 48))
-    return Samples((first_node_records, last_node_records), further, on_device(np.r_[with_each_label, candidates[:8]]))
+    # The candidates are random records with about a million labels in total.
+    n_candidates = max(48, (1 << 20) // labels[0].numel())
+    candidates = np.random.default_rng(0).permutation(len(labels))[:n_candidates]
+    of_first_node = _evenly_spaced(parts[0], count=4)
+    of_last_node = _evenly_spaced(parts[len(parts) - 1], count=3)
+    return Samples(
+        batches=(on_device(of_first_node), on_device(of_last_node)),
+        further=on_device(np.resize(candidates, 48)),
+        labels=on_device(np.r_[_covering_the_labels(candidates, labels), candidates[:8]]),
+    )
+
+
+def _evenly_spaced(records: Any, count: int) -> np.ndarray:
+    return np.asarray(records)[np.linspace(0, len(records) - 1, count).astype(np.int64)]
+
+
+def _covering_the_labels(records: np.ndarray, labels: torch.Tensor) -> np.ndarray:
+    """Return one of the records for each label that could be padding, and for each of the 60 smallest labels."""
+    _, first_places, counts = np.unique(labels[records].numpy(force=True), return_index=True, return_counts=True)
+    # Padding usually has the smallest, the largest or the most frequent label.
+    padding_places = first_places[[0, -1, counts.argmax()]]
+    places = np.r_[padding_places, first_places[:60]]  # in the flattened labels
+    labels_per_record = labels[0].numel()
+    return records[places // labels_per_record]
 
 
 class Summary(NamedTuple):
@@ -81,14 +88,16 @@ def close(expected: torch.Tensor, actual: torch.Tensor, tolerance: float, floor:
 def difference(expected: Sequence[Summary], actual: Sequence[Summary], tolerance: float) -> str | None:
     """Describe a difference beyond rounding between two summaries of the same steps, or return None."""
     for plain, other in zip(expected, actual, strict=True):
-        # Each tensor's norm is compared too, because the whole gradient hides errors in tensors with small gradients.
-        is_norm_different = (plain.norms - other.norms).abs() > tolerance * (
-            plain.norms + 0.1 * plain.norms.norm() + 1e-3
-        )
-        if not close(plain.gradient, other.gradient, tolerance) or is_norm_different.any():
+        if not close(plain.gradient, other.gradient, tolerance) or _any_differs(plain.norms, other.norms, tolerance):
             return "other gradients"
         if not close(plain.buffers, other.buffers, tolerance):
             return "other buffers"
         if not close(plain.loss, other.loss, tolerance, floor=0.1):
             return "another loss"
     return None
+
+
+def _any_differs(expected_norms: torch.Tensor, actual_norms: torch.Tensor, tolerance: float) -> bool:
+    """Return whether the norm of one tensor differs. The whole gradient hides errors in tensors with small ones."""
+    allowed = tolerance * (expected_norms + 0.1 * expected_norms.norm() + 1e-3)
+    return bool(((expected_norms - actual_norms).abs() > allowed).any())

@@ -44,27 +44,29 @@ class Recorded:
             return self._function(*arguments)
         shapes = tuple((tuple(argument.shape), argument.dtype) for argument in arguments)
         if shapes not in self._graphs:
-            # Recording only pays for shapes that come again, and the number of graphs is limited.
-            self._calls[shapes] += 1
-            if self._calls[shapes] <= CALLS or len(self._graphs) == GRAPHS:
-                return self._function(*arguments)
-            self._alone()
-            try:
-                self._graphs[shapes] = self._record(arguments)
-            except RuntimeError:
-                # The function cannot be captured, so it runs directly from now on.
-                self._refused = True
-                return self._function(*arguments)
-        return self._graphs[shapes](*arguments)
+            self._record_if_frequent(shapes, arguments)
+        function = self._graphs.get(shapes, self._function)
+        return function(*arguments)
 
-    def _alone(self) -> None:
+    def _record_if_frequent(self, shapes: Any, arguments: tuple[torch.Tensor, ...]) -> None:
+        """Count a call with these shapes. Record a graph if they have come often, and there is room for one."""
+        self._calls[shapes] += 1
+        if self._calls[shapes] <= CALLS or len(self._graphs) == GRAPHS:
+            return
+        self._delete_other_graphs()
+        try:
+            self._graphs[shapes] = self._record(arguments)
+        except RuntimeError:
+            # The function cannot be captured, so it runs directly from now on.
+            self._refused = True
+
+    def _delete_other_graphs(self) -> None:
         """Delete the graphs of other functions, because a study keeps all its problems but runs them one by one."""
-        # `_holder` is None, or a weak reference to the object that has recorded the last graph.
-        holder = Recorded._holder and Recorded._holder()
-        if holder is not None and holder is not self:
-            holder._graphs = {}
-            holder._calls = Counter()
-            holder._pool = None
+        last_recorder = None if Recorded._holder is None else Recorded._holder()
+        if last_recorder is not None and last_recorder is not self:
+            last_recorder._graphs = {}
+            last_recorder._calls = Counter()
+            last_recorder._pool = None
         Recorded._holder = weakref.ref(self)
 
     def _record(self, arguments: tuple[torch.Tensor, ...]) -> Function:

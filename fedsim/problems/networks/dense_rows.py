@@ -259,27 +259,33 @@ def _add_five(to, factors, p, q, r, s, t, fresh):  # pragma: no cover - compiled
 
 def dense_rows(layout: ModelLayout, per_record: PerRecord, a: object, b: torch.Tensor) -> DenseRows | None:
     """Return the compiled gradients of a model, or None if they do not support the model, its loss or its records."""
-    model = layout.model
     if per_record is not cross_entropy or not isinstance(a, torch.Tensor) or a.ndim != 2 or a.device.type != "cpu":
         return None
-    # The kernel reads the parameters in the order of the layers, and calls no hooks.
-    if layout.names != [name for name, _ in model.named_parameters()]:
+    model = layout.model
+    layers: list[Any] = list(model) if type(model) is torch.nn.Sequential else [model]
+    if not _is_in_order_without_hooks(layout) or not _is_perceptron(layers):
         return None
-    if any(module._forward_hooks or module._forward_pre_hooks for module in model.modules()):
-        return None
-    layers = list(model) if type(model) is torch.nn.Sequential else [model]
     linear = layers[::2]
-    activation_types = {type(layer) for layer in layers[1::2]}
-    is_alternating = len(layers) == 2 * len(linear) - 1
-    if len(activation_types) > 1 or not activation_types <= set(ACTIVATIONS) or not is_alternating:
+    n_parameters = sum((layer.in_features + 1) * layer.out_features for layer in linear)
+    if n_parameters != layout.dim:  # Some parameters are tied or frozen.
         return None
-    sizes = []
-    for layer in linear:
-        if type(layer) is not torch.nn.Linear or layer.bias is None:
-            return None
-        sizes.append((layer.in_features, layer.out_features))
-    if sum((inputs + 1) * outputs for inputs, outputs in sizes) != layout.dim:  # Some parameters are tied or frozen.
-        return None
-    widths = [sizes[0][0], *(outputs for _, outputs in sizes)]
-    activation = activation_types.pop() if activation_types else torch.nn.ReLU
+    widths = [linear[0].in_features, *(layer.out_features for layer in linear)]
+    activation = type(layers[1]) if len(layers) > 1 else torch.nn.ReLU  # a single layer does not use it
     return DenseRows(widths, activation, a, b)
+
+
+def _is_in_order_without_hooks(layout: ModelLayout) -> bool:
+    """Return whether a row has the parameters in the order of the layers, and no layer has a forward hook."""
+    model = layout.model
+    if layout.names != [name for name, _ in model.named_parameters()]:
+        return False
+    return not any(module._forward_hooks or module._forward_pre_hooks for module in model.modules())
+
+
+def _is_perceptron(layers: list[Any]) -> bool:
+    """Return whether these are linear layers with biases, with the same supported activation between each two."""
+    ends_with_linear = len(layers) % 2 == 1
+    activation_types = {type(layer) for layer in layers[1::2]}
+    if not ends_with_linear or len(activation_types) > 1 or not activation_types <= set(ACTIVATIONS):
+        return False
+    return all(type(layer) is torch.nn.Linear and layer.bias is not None for layer in layers[::2])

@@ -64,16 +64,24 @@ class Converted(Feed):
             self.inputs = characters[:, :-1].contiguous()
             self.labels = characters[:, 1:].contiguous()
             return
-        labels = torch.as_tensor(data.labels if form.values is None else form.values[data.labels])
-        if form.values is None and data.classes[-1:] == (str(form.ignored),):
-            # Partitions need numbers from 0, so records with a negative label form the last class.
-            labels = labels.masked_fill(labels == len(data.classes) - 1, form.ignored)
-        are_numbers = data.task == "regression" or form.are_numbers or labels.is_floating_point()
-        labels = labels.to(device, dtype if are_numbers else torch.int64)
-        self.labels = labels[:, None] if form.has_axis else labels
+        self.labels = self._labels_in(form)
         # `Batches` are read on demand, so `inputs` stays None for them.
         if not isinstance(data.features, Batches):
             self.inputs = self._typed(torch.as_tensor(data.features))
+
+    def _labels_in(self, form: LabelForm) -> torch.Tensor:
+        """Return the labels of all records on the device, in the form that the loss gets."""
+        data = self._data
+        if form.values is not None:
+            labels = torch.as_tensor(form.values[data.labels])
+        else:
+            labels = torch.as_tensor(data.labels)
+            # Partitions need numbers from 0, so records with a negative label form the last class.
+            if data.classes[-1:] == (str(form.ignored),):
+                labels = labels.masked_fill(labels == len(data.classes) - 1, form.ignored)
+        are_numbers = data.task == "regression" or form.are_numbers or labels.is_floating_point()
+        labels = labels.to(self._device, self._dtype if are_numbers else torch.int64)
+        return labels[:, None] if form.has_axis else labels
 
     def __call__(self, places: torch.Tensor) -> tuple[Any, torch.Tensor]:
         if self.inputs is not None:
@@ -127,36 +135,43 @@ class AsGiven(Feed):
         """Return a batch on the device, and its labels, or None if they cannot be found."""
         records = self._records
         if not isinstance(records, Originals):
-            return self._of_pairs(places)
-        numbers = places.numpy(force=True)
-        if self._collate is None and records.stacked is not None:
-            batch = self._moved(records.stacked(records.places[numbers]))
-        else:
-            batch = self._moved((self._collate or default_collate)(records.fetch(numbers)))
+            return self._batch_of_pairs(places)
+        batch = self._to_device(self._collated(records, places))
+        if callable(records.label):  # such a function needs single records
+            return batch, None
         try:
-            return batch, None if callable(records.label) else label_in(batch, records.label)
+            return batch, label_in(batch, records.label)
         except FAILURES:
             return batch, None
 
-    def _of_pairs(self, places: torch.Tensor) -> tuple[Any, Any]:
+    def _collated(self, records: Originals, places: torch.Tensor) -> Any:
+        """Return the batch that a DataLoader would make of the records at these places."""
+        numbers = places.numpy(force=True)
+        if self._collate is not None:
+            return self._collate(records.fetch(numbers))
+        if records.stacked is not None:
+            return records.stacked(records.places[numbers])
+        return default_collate(records.fetch(numbers))
+
+    def _batch_of_pairs(self, places: torch.Tensor) -> tuple[Any, Any]:
         """Return a batch of converted records and its labels. A custom `collate` gets them as single pairs."""
         if self._collate is None:
             inputs, labels = self._converted(places)
             return [inputs, labels], labels
         pair = self._converted(places.cpu())
         records = [tree_map(lambda values, k=k: values[k], pair) for k in range(len(places))]
-        batch = self._moved(self._collate(records))
+        batch = self._to_device(self._collate(records))
         return batch, label_in(batch, None)
 
-    def _moved(self, value: Any) -> Any:
+    def _to_device(self, value: Any) -> Any:
         """Return a batch on the device. Graphs, packed sequences and outputs of tokenizers move themselves."""
         if self._device.type == "cpu":
             return value
         if callable(getattr(value, "to", None)):
             return value.to(self._device)
         if isinstance(value, Mapping):
-            return {key: self._moved(part) for key, part in value.items()}
+            return {key: self._to_device(part) for key, part in value.items()}
         if isinstance(value, list | tuple):
             # A named tuple is rebuilt with `_make`.
-            return getattr(value, "_make", type(value))(map(self._moved, value))
+            return getattr(value, "_make", type(value))(map(self._to_device, value))
         return value

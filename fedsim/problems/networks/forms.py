@@ -8,6 +8,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import compress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -42,6 +43,21 @@ class Custom(NamedTuple):
     task: str | None = None
 
 
+def _class_names_of(data: Data) -> tuple[Any, ...]:
+    """Return the names of the classes by their number. Classes that are just numbers have no names."""
+    if data.class_names:
+        return data.class_names
+    # A last class of negative labels only serves partitions.
+    are_own_numbers = all(name == str(k) or (k > 0 and name.startswith("-")) for k, name in enumerate(data.classes))
+    if are_own_numbers or data.label_values is not None:
+        return ()
+    return data.classes
+
+
+def _is_binary_cross_entropy(function: Any) -> bool:
+    return function in BINARY or type(function) in BINARY
+
+
 class Form(ABC):
     """Creates the step and the batches of a model.
 
@@ -57,12 +73,7 @@ class Form(ABC):
         self._data = data
         self._precision = precision
         self._dtype = next(p.dtype.to_real() for p in model.parameters() if p.requires_grad)
-        # Classes that are just their own numbers need no names. A last class of negative labels only serves partitions.
-        are_numbers = all(name == str(k) or (k and name.startswith("-")) for k, name in enumerate(data.classes))
-        self.class_names = data.class_names
-        if not self.class_names:
-            has_names = not are_numbers and data.label_values is None
-            self.class_names = data.classes if has_names else ()
+        self.class_names = _class_names_of(data)
         self.notes: list[str] = []
 
     @abstractmethod
@@ -137,24 +148,37 @@ class ShortForm(Form):
         self._names = data.features.names if isinstance(data.features, Batches) else ()
         self._loss = Loss(function, data)
         self._labels = LabelForm(self._loss.ignored, are_numbers=asked == "mean_square")
-        self._places = torch.arange(4) % len(data)
-        self._create_lazy_layers(model, lambda: self._reader(model)(self.feed(data, CPU)(self._places)[0]))
+        self._places = torch.arange(4) % len(data)  # the records of all trials
+
+        self._create_lazy_layers(model, lambda: self._trial_outputs(model))
         if data.label_values is not None:
             self._choose_numbers(model, data.label_values.astype(np.int64), renumbers)
         output, labels = self._settle(model, function)
         self.task = self._task_of(output, labels, predict, type(model).__name__)
         # The trial's copy of the loss could keep its copy of the model in memory.
         self._loss = self._loss.like(function, data)
+
         self.notes += self._omissions(model)
         if self._loss.is_of_user or not renumbers:
             self.notes += _renumbering_notes(data)
-        # A large batch may be read in parts whose outputs are joined for the loss. The loss must then not refer
-        # to the model, for example to a stored activation, which would belong to the last part only.
+        self._joins_parts = self._may_join_parts(model, function) and isinstance(output, torch.Tensor)
+
+    def _trial_outputs(self, model: torch.nn.Module) -> Any:
+        """Return the model's outputs for the few records of the trials."""
+        read = self._reader(model)
+        inputs, _ = self.feed(self._data, CPU)(self._places)
+        return read(inputs)
+
+    def _may_join_parts(self, model: torch.nn.Module, function: Any) -> bool:
+        """Return whether a large batch may be read in parts, whose outputs are joined for the loss."""
+        # The loss must not refer to the model, for example to a stored activation, which is that of the last part.
         is_separate = isinstance(function, torch.nn.Module) and model not in function.modules()
-        is_separate = is_separate or copied(model, function, share_frozen=True)[1] is function
+        if not is_separate:
+            _, function_of_copy = copied(model, function, share_frozen=True)
+            is_separate = function_of_copy is function
         loss = self._loss
         needs_all_outputs = not (loss.by_records or loss.of_model or loss.auxiliary or loss.gets_all)
-        self._joins_parts = needs_all_outputs and is_separate and isinstance(output, torch.Tensor)
+        return needs_all_outputs and is_separate
 
     def step(self, model: torch.nn.Module, function: Any) -> DefaultStep:
         return DefaultStep(self._reader(model), self._loss.like(function, self._data), self._joins_parts)
@@ -179,15 +203,18 @@ class ShortForm(Form):
 
     def _choose_numbers(self, model: torch.nn.Module, values: Any, renumbers: bool) -> None:
         """Give the model the whole labels of a frame as they are, unless they exceed its outputs."""
-        counted_values = values[values != self._loss.ignored]
+        is_ignored = values == self._loss.ignored
+        counted_values = values[~is_ignored]
         # The rank of a label is its place among the labels that count. The ignored label stays as it is.
-        ranks = np.where(values == self._loss.ignored, values, np.searchsorted(counted_values, values))
+        ranks = np.where(is_ignored, values, np.searchsorted(counted_values, values))
         self._labels = self._labels._replace(values=values)
-        if np.array_equal(ranks, values) or not (renumbers or self._exceeds_outputs(model, counted_values)):
+        if np.array_equal(ranks, values):
             return
+        if not renumbers and not self._exceeds_outputs(model, counted_values):
+            return
+
         self._labels = self._labels._replace(values=ranks)
-        pairs = zip(self._data.classes, values, strict=True)
-        self.class_names = tuple(name for name, value in pairs if value != self._loss.ignored)
+        self.class_names = tuple(compress(self._data.classes, ~is_ignored))
         if not renumbers or self._loss.function is mean_square:
             self.notes.append(
                 f"the labels {few(map(str, counted_values))} count as classes, so the loss gets the numbers 0 to "
@@ -196,13 +223,12 @@ class ShortForm(Form):
 
     def _exceeds_outputs(self, model: torch.nn.Module, labels: Any) -> bool:
         """Return whether a label has no output of the model. If the model fails, the answer is True."""
-        function = self._loss.function
-        if function in BINARY or type(function) in BINARY:
+        if _is_binary_cross_entropy(self._loss.function):
             return bool(labels.min() < 0 or labels.max() > 1)
         with torch.no_grad(), suppress(*FAILURES):
             twin = copied(model, share_frozen=True)[0].eval()
-            width = self._reader(twin)(self.feed(self._data, CPU)(self._places)[0])[0].numel()
-            return width > 1 and bool(labels.min() < 0 or labels.max() >= width)
+            n_outputs = self._trial_outputs(twin)[0].numel()
+            return n_outputs > 1 and bool(labels.min() < 0 or labels.max() >= n_outputs)
         return True
 
     def _settle(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor]:
@@ -210,74 +236,82 @@ class ShortForm(Form):
         may_be_own = self._asked == OF_MODEL or (self._asked is None and self._reader(model).label_name)
         prefers_axis = self._data.has_label_axis and (self._loss.is_of_user or may_be_own)
         # Labels [N, 1] are tried as they are first, and then without their axis.
-        attempts = (True, False) if prefers_axis else (False,)
-        for has_axis in attempts:
-            twin, twin_function = copied(model, function, share_frozen=True)
-            step = DefaultStep(self._reader(twin), Loss(twin_function, self._data), joins_parts=False)
-            self._labels = self._labels._replace(has_axis=has_axis)
-            feed = self.feed(self._data, CPU)
-            try:
-                output, notes = settle(step.read, step.loss, self._asked, feed, self._places)
-            except InputError:
-                if has_axis:
-                    continue
-                raise
-            # Only a loss of the user or the model keeps the label axis, and only if it does not broadcast it.
-            is_users_loss = step.loss.is_of_user or step.loss.of_model
-            if has_axis and (not is_users_loss or _broadcasts(step, feed)):
-                continue
-            if prefers_axis and is_users_loss and not has_axis:
-                notes.append("the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step")
-            self._loss = step.loss
-            self.notes += notes
-            labels = feed(self._places)[1]
-            return output, labels[:, 0] if has_axis else labels
-        raise AssertionError
+        if prefers_axis:
+            result = self._settle_with_label_axis(model, function)
+            if result is not None:
+                return result
+
+        step, feed = self._prepare_trial(model, function, has_axis=False)
+        output, notes = settle(step.read, step.loss, self._asked, feed, self._places)
+        self._loss = step.loss
+        self.notes += notes
+        if prefers_axis and (step.loss.is_of_user or step.loss.of_model):
+            self.notes.append("the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step")
+        _, labels = feed(self._places)
+        return output, labels
+
+    def _settle_with_label_axis(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor] | None:
+        """Choose the loss for labels `[m, 1]`. Return some scores and labels `[m]`, or None if it does not fit."""
+        step, feed = self._prepare_trial(model, function, has_axis=True)
+        try:
+            output, notes = settle(step.read, step.loss, self._asked, feed, self._places)
+        except InputError:
+            return None
+        # Only a loss of the user or the model keeps the label axis, and only if it does not broadcast it.
+        is_users_loss = step.loss.is_of_user or step.loss.of_model
+        if not is_users_loss or _broadcasts(step, feed):
+            return None
+        self._loss = step.loss
+        self.notes += notes
+        _, labels = feed(self._places)
+        return output, labels[:, 0]
+
+    def _prepare_trial(self, model: torch.nn.Module, function: Any, has_axis: bool) -> tuple[DefaultStep, Feed]:
+        """Set the shape of the labels. Return a step on copies of the model and the loss, and its batches."""
+        twin, twin_function = copied(model, function, share_frozen=True)
+        step = DefaultStep(self._reader(twin), Loss(twin_function, self._data), joins_parts=False)
+        self._labels = self._labels._replace(has_axis=has_axis)
+        return step, self.feed(self._data, CPU)
 
     def _task_of(self, output: Any, labels: torch.Tensor, predict: Predict | None, model: str) -> Task:
         """Return how the outputs predict the labels. The loss decides this, unless there is `predict`."""
         loss = self._loss
         all_labels = self.feed(self._data, CPU).labels
-        has_axis = self._labels.has_axis
         refuse_width(output, labels, self._data, model, loss)
         if not loss.of_model:
             stride = 1 + all_labels.numel() // 2**20  # About a million labels suffice.
             loss.find_ignored(output, all_labels[::stride])
-        # Labels are amounts if they are floats, or if a single output predicts values other than 0 and 1.
+
         has_one_output_per_label = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
-        is_binary = bool(((all_labels == 0) | (all_labels == 1) | (all_labels == loss.ignored)).all())
-        has_numbers = labels.is_floating_point() or (has_one_output_per_label and not is_binary)
-        is_one_hot = (
-            has_one_output_per_label and is_binary and predict is None and self._has_one_hot(output, labels, all_labels)
-        )
+        has_binary_outputs = has_one_output_per_label and _are_zero_or_one(all_labels, loss.ignored)
+        if has_binary_outputs and predict is None and self._has_one_hot(output, labels, all_labels):
+            return Task(_with_class_numbers, Classes(axis=1), has_accuracy=not labels.is_floating_point())
 
-        def compared(outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
-            if is_one_hot:
-                return outputs, labels.argmax(dim=1)
-            return outputs, self._loss.targets(labels[:, 0] if has_axis else labels)
-
-        if is_one_hot:
-            return Task(compared, Classes(axis=1), has_accuracy=not labels.is_floating_point())
+        # Labels are amounts if they are floats, or if a single output predicts values other than 0 and 1.
+        has_numbers = labels.is_floating_point() or (has_one_output_per_label and not has_binary_outputs)
         if not has_numbers or predict is not None:
             rule = classes_of(output, loss.targets(labels), loss, predict)
-        else:
-            rule = None
-        if rule is not None:
-            if rule.note:
-                self.notes.append(rule.note)
-            return Task(compared, rule, has_accuracy=True, has_numbers=has_numbers)
+            if rule is not None:
+                if rule.note:
+                    self.notes.append(rule.note)
+                return Task(self._with_targets, rule, has_accuracy=True, has_numbers=has_numbers)
         # Losses of torch need two classes as the numbers 0.0 and 1.0. Such labels have scores such as the AUC.
-        rule = classes_of(output, labels.long(), loss, None) if has_one_output_per_label and is_binary else None
-        return Task(compared, rule, has_numbers=has_numbers)
+        rule = classes_of(output, labels.long(), loss, predict=None) if has_binary_outputs else None
+        return Task(self._with_targets, rule, has_numbers=has_numbers)
 
-    def _has_one_hot(self, output: torch.Tensor, labels: torch.Tensor, every: torch.Tensor) -> bool:
-        """Return whether the labels are one-hot. `every` has the labels of all records, which are 0 or 1."""
-        function = self._loss.function
+    def _with_targets(self, outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
+        """Return the outputs, and the labels that the loss compares them with."""
+        return outputs, self._loss.targets(labels[:, 0] if self._labels.has_axis else labels)
+
+    def _has_one_hot(self, output: torch.Tensor, labels: torch.Tensor, all_labels: torch.Tensor) -> bool:
+        """Return whether the labels, which are known to be 0 or 1, are one-hot."""
         # Binary cross-entropy asks a separate question for each class.
-        if function in BINARY or type(function) in BINARY:
+        if _is_binary_cross_entropy(self._loss.function):
             return False
-        has_columns = every.dim() > 1 and every.shape[1] > 1
-        return has_columns and output.shape == labels.shape and bool((every.sum(dim=1) == 1).all())
+        has_columns = all_labels.dim() > 1 and all_labels.shape[1] > 1
+        if not has_columns or output.shape != labels.shape:
+            return False
+        return bool((all_labels.sum(dim=1) == 1).all())
 
     def _omissions(self, model: torch.nn.Module) -> Iterator[str]:
         """Yield notes on the parts of a model that the run leaves out."""
@@ -289,6 +323,14 @@ class ShortForm(Form):
         unused = [key for key in self._data.left_out if key in accepted_by(model).names]
         if unused:
             yield f"the model accepts {few(unused)}, which the data leave out. Pass these keys to as_data as `accepted`"
+
+
+def _are_zero_or_one(labels: torch.Tensor, ignored: int) -> bool:
+    return bool(((labels == 0) | (labels == 1) | (labels == ignored)).all())
+
+
+def _with_class_numbers(outputs: Any, one_hot_labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
+    return outputs, one_hot_labels.argmax(dim=1)
 
 
 def _renumbering_notes(data: Data) -> list[str]:

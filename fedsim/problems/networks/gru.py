@@ -51,25 +51,30 @@ def _gru(
     batch_first: bool,
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the outputs and the last states, as `torch.gru` does."""
-    x = x.transpose(0, 1) if batch_first else x
+    if batch_first:
+        x = x.transpose(0, 1)
     last_states = []
     directions = 2 if both_directions else 1
     for layer in range(layers):
-        outputs = []
-        for is_reversed in range(directions):
-            place = layer * directions + is_reversed
-            input_weight, state_weight, input_bias, state_bias = parameters[4 * place : 4 * place + 4]
-            inputs = torch.nn.functional.linear(x.flip(0) if is_reversed else x, input_weight, input_bias)
-            states = _Recurrence.apply(inputs, start[place], state_weight, state_bias)
-            last_states.append(states[-1])
-            outputs.append(states.flip(0) if is_reversed else states)
+        place = layer * directions
+        forward = _states(x, start, parameters, place)
+        last_states.append(forward[-1])
         if both_directions:
-            x = torch.cat(outputs, dim=-1)
+            backward = _states(x.flip(0), start, parameters, place + 1)
+            last_states.append(backward[-1])
+            x = torch.cat([forward, backward.flip(0)], dim=-1)
         else:
-            x = outputs[0]
+            x = forward
     if batch_first:
         x = x.transpose(0, 1)
     return x, torch.stack(last_states)
+
+
+def _states(x: torch.Tensor, start: torch.Tensor, parameters: Sequence[torch.Tensor], place: int) -> torch.Tensor:
+    """Return the states `[steps, batch, hidden]` of one direction of one layer. `place` numbers all of these."""
+    input_weight, state_weight, input_bias, state_bias = parameters[4 * place : 4 * place + 4]
+    gate_inputs = torch.nn.functional.linear(x, input_weight, input_bias)
+    return _Recurrence.apply(gate_inputs, start[place], state_weight, state_bias)
 
 
 class _Recurrence(torch.autograd.Function):
