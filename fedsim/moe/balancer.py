@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import fields
 from typing import Any
 
@@ -13,6 +14,20 @@ from fedsim.errors import InputError
 from fedsim.moe.model import gates_of, scores_of
 from fedsim.moe.rules import BY_LOADS, Balancing, quantile_bias, refuse_senseless, updated
 from fedsim.moe.selection import refuse_impossible
+
+
+def _refuse_unsupported(bias_rule: str, given_keys: Collection[str], score_func: str) -> None:
+    """Raise an InputError for a rule, a key or a score function that `LoadBalancer` does not have."""
+    if bias_rule not in (*BY_LOADS, "none", "qb"):
+        raise InputError(
+            f"LoadBalancer: bias_rule {bias_rule} selects experts within each batch and "
+            f"keeps no bias. Use {', '.join(BY_LOADS)}, qb or none"
+        )
+    for key in ("bias_delay", "bias_sync"):
+        if key in given_keys:
+            raise InputError(f"LoadBalancer: {key} is only available in scenarios. Remove it")
+    if score_func not in ("sigmoid", "softmax", "sqrtsoftplus"):
+        raise InputError(f"LoadBalancer: got score_func {score_func!r}. Use sigmoid, softmax or sqrtsoftplus")
 
 
 class LoadBalancer(torch.nn.Module):
@@ -79,16 +94,7 @@ class LoadBalancer(torch.nn.Module):
         self.rule: Balancing = make(Balancing, rule, at=("LoadBalancer",))
         refuse_senseless(self.rule)
         refuse_impossible(num_experts, top_k, groups, limited)
-        if self.rule.bias_rule not in (*BY_LOADS, "none", "qb"):
-            raise InputError(
-                f"LoadBalancer: bias_rule {self.rule.bias_rule} selects experts within each batch and "
-                f"keeps no bias. Use {', '.join(BY_LOADS)}, qb or none"
-            )
-        for key in ("bias_delay", "bias_sync"):
-            if key in rule:
-                raise InputError(f"LoadBalancer: {key} is only available in scenarios. Remove it")
-        if score_func not in ("sigmoid", "softmax", "sqrtsoftplus"):
-            raise InputError(f"LoadBalancer: got score_func {score_func!r}. Use sigmoid, softmax or sqrtsoftplus")
+        _refuse_unsupported(self.rule.bias_rule, given_keys=rule, score_func=score_func)
         self.top_k = top_k
         self.score_func = score_func
         self.groups = groups
@@ -97,6 +103,7 @@ class LoadBalancer(torch.nn.Module):
         self.route_norm = route_norm
         self.route_scale = route_scale
         self._scores: torch.Tensor | None = None  # of the last micro-batch, for qb
+
         self.register_buffer("bias", torch.zeros(num_experts))
         self.register_buffer("velocity", torch.zeros(num_experts))
         self.register_buffer("steps", torch.zeros((), dtype=torch.int64))
@@ -110,6 +117,16 @@ class LoadBalancer(torch.nn.Module):
             mask: `[...]`, 0 or False for padding. Padding has experts, but does not count as load. None means no
                 padding.
         """
+        self._check_shapes(logits, mask)
+        float_logits = logits.float()  # in half precision, different experts could have equal scores
+        experts = self._select_and_count(float_logits, mask)
+        gates = gates_of(self._scores_of_chosen(float_logits, experts), self.route_norm, self.route_scale)
+        if self.shared:
+            experts, gates = self._with_shared_experts(experts, gates)
+        return experts, gates.to(logits.dtype)
+
+    def _check_shapes(self, logits: torch.Tensor, mask: torch.Tensor | None) -> None:
+        """Raise an InputError unless the mask has a value for each token, and each token a logit for each expert."""
         if mask is not None and mask.shape != logits.shape[:-1]:
             raise InputError(
                 f"LoadBalancer: the mask has shape {list(mask.shape)}, and there are tokens {list(logits.shape[:-1])}."
@@ -117,50 +134,56 @@ class LoadBalancer(torch.nn.Module):
             )
         if logits.shape[-1] != len(self.bias):
             raise InputError(f"LoadBalancer: got logits of {logits.shape[-1]} experts, but it has {len(self.bias)}")
-        float_logits = logits.float()  # in half precision, different experts could have equal scores
+
+    def _select_and_count(self, logits: torch.Tensor, mask: torch.Tensor | None) -> torch.Tensor:
+        """Return the experts `[..., K]` of the tokens. In training, also keep what the next update needs."""
         with torch.no_grad():
-            if self.score_func == "sigmoid":
-                scores = float_logits.sigmoid()
-            else:
-                scores = scores_of(float_logits, self.score_func)
+            scores = logits.sigmoid() if self.score_func == "sigmoid" else scores_of(logits, self.score_func)
             if self.training and self.rule.bias_rule == "qb":
                 by_token = scores.flatten(0, -2)
                 self._scores = by_token.clone() if mask is None else by_token[mask.flatten().bool()]
             experts = self._choose(scores)
             if self.training:
-                # Each token adds 1 to the count of its experts, and padding adds 0.
-                increments = torch.ones((), dtype=torch.int64, device=logits.device)
-                if mask is not None:
-                    increments = mask.bool().long()[..., None]
-                self.counts.scatter_add_(0, experts.flatten(), increments.expand(experts.shape).flatten())
-        # Only the scores of the selected experts need gradients. This saves the memory for all other scores.
-        chosen = float_logits.gather(-1, experts)
-        if self.score_func == "softmax":
-            chosen = (chosen - float_logits.logsumexp(dim=-1, keepdim=True)).exp()
-        else:
-            chosen = scores_of(chosen, self.score_func)
-        gates = gates_of(chosen, self.route_norm, self.route_scale)
-        if self.shared:
-            shared_experts = torch.arange(len(self.bias), len(self.bias) + self.shared, device=logits.device)
-            experts = torch.cat([experts, shared_experts.expand(*experts.shape[:-1], -1)], dim=-1)
-            gates = torch.cat([gates, gates.new_ones(*gates.shape[:-1], self.shared)], dim=-1)
-        return experts, gates.to(logits.dtype)
+                self._count_tokens(experts, mask)
+        return experts
 
-    def _choose(self, biased: torch.Tensor) -> torch.Tensor:
-        """Return the experts with the largest biased scores. The function overwrites the scores."""
-        if self.rule.bias_rule == "mult":
-            biased = biased.mul_(1 + self.bias)
+    def _count_tokens(self, experts: torch.Tensor, mask: torch.Tensor | None) -> None:
+        """Add 1 to the counts of each token's experts `[..., K]`, except for padding."""
+        if mask is None:
+            increments = torch.ones((), dtype=torch.int64, device=experts.device)
         else:
-            biased = biased.add_(self.bias)
+            increments = mask.bool().long()[..., None]
+        self.counts.scatter_add_(0, experts.flatten(), increments.expand(experts.shape).flatten())
+
+    def _scores_of_chosen(self, logits: torch.Tensor, experts: torch.Tensor) -> torch.Tensor:
+        """Return the scores `[..., K]` of these experts. Only they need gradients, which saves memory."""
+        chosen_logits = logits.gather(-1, experts)
+        if self.score_func == "softmax":
+            return (chosen_logits - logits.logsumexp(dim=-1, keepdim=True)).exp()
+        return scores_of(chosen_logits, self.score_func)
+
+    def _with_shared_experts(self, experts: torch.Tensor, gates: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Append the shared experts, with the gate 1, to the experts and gates of every token."""
+        token_shape = experts.shape[:-1]
+        n_routed = len(self.bias)
+        shared_experts = torch.arange(n_routed, n_routed + self.shared, device=experts.device).expand(*token_shape, -1)
+        shared_gates = gates.new_ones(*token_shape, self.shared)
+        return torch.cat([experts, shared_experts], dim=-1), torch.cat([gates, shared_gates], dim=-1)
+
+    def _choose(self, scores: torch.Tensor) -> torch.Tensor:
+        """Return the experts with the largest biased scores. The function overwrites the scores."""
+        biased = scores.mul_(1 + self.bias) if self.rule.bias_rule == "mult" else scores.add_(self.bias)
         if self.groups > self.limited:
-            # A group scores the sum of its two best experts, and only the `limited` best groups stay open.
-            grouped = biased.unflatten(-1, (self.groups, -1))
-            group_scores = grouped.topk(min(2, grouped.shape[-1]), dim=-1).values.sum(dim=-1)
-            is_closed = torch.ones_like(group_scores, dtype=torch.bool).scatter(
-                -1, group_scores.topk(self.limited, dim=-1).indices, False
-            )
-            biased = grouped.masked_fill(is_closed[..., None], -torch.inf).flatten(-2)
+            biased = self._only_best_groups(biased)
         return biased.topk(self.top_k, dim=-1).indices
+
+    def _only_best_groups(self, scores: torch.Tensor) -> torch.Tensor:
+        """Return the scores with -inf outside the `limited` groups whose two best scores have the largest sum."""
+        grouped = scores.unflatten(-1, (self.groups, -1))
+        group_scores = grouped.topk(min(2, grouped.shape[-1]), dim=-1).values.sum(dim=-1)
+        best_groups = group_scores.topk(self.limited, dim=-1).indices
+        is_closed = torch.ones_like(group_scores, dtype=torch.bool).scatter(-1, best_groups, False)
+        return grouped.masked_fill(is_closed[..., None], -torch.inf).flatten(-2)
 
     def update(self) -> None:
         """Update the biases from the loads since the last update. All processes of a job must call it together."""
@@ -218,6 +241,7 @@ class LoadBalancer(torch.nn.Module):
 
     def extra_repr(self) -> str:
         """Return the description for `print(model)`."""
-        keys = {f.name: field_values(self.rule)[f.name] for f in fields(Balancing)}
-        changed = [f"{name}={value}" for name, value in keys.items() if value != field_values(Balancing())[name]]
+        values = field_values(self.rule)
+        defaults = field_values(Balancing())
+        changed = [f"{f.name}={values[f.name]}" for f in fields(Balancing) if values[f.name] != defaults[f.name]]
         return ", ".join([f"{len(self.bias)} experts, top {self.top_k}, {self.score_func}", *changed])

@@ -17,6 +17,24 @@ from fedsim.problems.networks.module import ModuleProblem
 BYTES = 64 << 20  # memory for the gradients of the nodes that are computed at the same time
 
 
+def _relative_record_weights(problem: Problem, shares: np.ndarray) -> np.ndarray:
+    """Return the weight of each record divided by the mean weight, for nodes with these shares of the objective."""
+    amounts = problem.amounts if isinstance(problem, ModuleProblem) else problem.records.astype(np.float64)
+    weight_by_node = shares * amounts.sum() / np.where(amounts > 0, amounts, 1.0)
+    return np.repeat(weight_by_node, problem.records)
+
+
+def _padded_minibatch(indices: np.ndarray, weights: np.ndarray, counts: np.ndarray) -> Minibatch:
+    """Cut flat indices and weights into rows with these numbers of entries. Shorter rows get padding of weight 0."""
+    width = int(counts.max(initial=1))
+    is_filled = np.arange(width) < counts[:, None]
+    padded_indices = np.zeros(is_filled.shape, np.int64)
+    padded_weights = np.zeros(is_filled.shape)
+    padded_indices[is_filled] = indices
+    padded_weights[is_filled] = weights
+    return Minibatch(padded_indices, padded_weights)
+
+
 class Pooled(Problem):
     """A problem with a single node that has all records of another problem.
 
@@ -28,10 +46,19 @@ class Pooled(Problem):
 
     def __init__(self, problem: Problem) -> None:
         self._problem = problem
-        self.kind = problem.kind
         self.n = 1
-        self.dim = problem.dim
         self.records = np.array([problem.records.sum()])
+        self._copy_properties_of(problem)
+        self._shares = problem.shares / problem.shares.sum()
+        self._ends = np.cumsum(problem.records)
+        # Networks may use statistics of the whole batch, and are much faster on a batch than on single records.
+        self._network = problem.on_one_node() if isinstance(problem, ModuleProblem) else None
+        self._weights = _relative_record_weights(problem, self._shares)
+
+    def _copy_properties_of(self, problem: Problem) -> None:
+        """Copy the attributes that do not depend on how the records are distributed."""
+        self.kind = problem.kind
+        self.dim = problem.dim
         self.box = problem.box
         self.notes = problem.notes
         self.block_bytes = problem.block_bytes
@@ -43,20 +70,6 @@ class Pooled(Problem):
         self.initial_buffers = problem.initial_buffers
         self.skipped_tensors = problem.skipped_tensors
         self.skips_vary = problem.skips_vary
-        self._shares = problem.shares / problem.shares.sum()
-        self._ends = np.cumsum(problem.records)
-        # Networks may use statistics of the whole batch, and are much faster on a batch than on single records.
-        if isinstance(problem, ModuleProblem):
-            self._network = problem.on_one_node()
-        else:
-            self._network = None
-        # Weight of each record relative to the mean weight. It is 1 if all records have the same weight.
-        if isinstance(problem, ModuleProblem):
-            amounts = problem.amounts
-        else:
-            amounts = problem.records.astype(np.float64)
-        weight_by_node = self._shares * amounts.sum() / np.where(amounts > 0, amounts, 1.0)
-        self._weights = np.repeat(weight_by_node, problem.records)
 
     @property
     def dtype(self) -> torch.dtype:
@@ -111,50 +124,47 @@ class Pooled(Problem):
         return Minibatch(batch.indices, batch.weights * self._weights[batch.indices], batch.draws)
 
     def _mean_gradient(self, x: torch.Tensor, batch: Minibatch | None, row: int) -> torch.Tensor:
-        """Return the gradient at one point, added up over the nodes in ascending order."""
+        """Return the gradient at one point `[1, dim]`, on all records or on those in this row of the minibatch."""
         if batch is None:
-            nodes = np.arange(self._problem.n)
-            shares = self._shares
-            node_batches = None
-        else:
-            nodes, shares, node_batches = self._of_nodes(batch.indices[row], batch.weights[row])
+            return self._sum_over_nodes(x, np.arange(self._problem.n), self._shares, node_batches=None)
+        nodes, shares, node_batches = self._split_by_node(batch.indices[row], batch.weights[row])
+        return self._sum_over_nodes(x, nodes, shares, node_batches)
+
+    def _sum_over_nodes(
+        self, x: torch.Tensor, nodes: Nodes, shares: Any, node_batches: Minibatch | None
+    ) -> torch.Tensor:
+        """Return the nodes' gradients at `x [1, dim]`, weighted by their shares and added up in ascending order."""
+        # The gradients of the nodes contain their scales, which the shares must not apply a second time.
         scales = self._problem.scale[nodes]
         factors = torch.from_numpy(shares / np.where(scales > 0, scales, 1.0)).to(x)[:, None]
         total = torch.zeros_like(x)
         nodes_at_once = max(1, BYTES // (x.numel() * x.element_size()))
         for begin in range(0, len(nodes), nodes_at_once):
-            chosen = np.arange(begin, min(begin + nodes_at_once, len(nodes)))
-            chunk_batch: Any = None if node_batches is None else node_batches.of(chosen)
-            points = x.expand(len(chosen), -1).contiguous()
-            total += (self._problem.gradient(points, nodes[chosen], chunk_batch) * factors[chosen]).sum(
-                dim=0, keepdim=True
-            )
+            chunk = np.arange(begin, min(begin + nodes_at_once, len(nodes)))
+            batch: Any = None if node_batches is None else node_batches.of(chunk)
+            points = x.expand(len(chunk), -1).contiguous()
+            total += (self._problem.gradient(points, nodes[chunk], batch) * factors[chunk]).sum(dim=0, keepdim=True)
         return total
 
-    def _of_nodes(self, indices: Any, weights: Any) -> tuple[Nodes, Any, Minibatch]:
+    def _split_by_node(self, indices: Any, weights: Any) -> tuple[Nodes, Any, Minibatch]:
         """Return the nodes whose records a batch contains, the weights of these nodes, and their minibatches.
 
         The weights within the minibatch of a node add up to 1, so that a penalty in the objective counts only once.
         """
+        indices, weights = self._sorted_without_padding(indices, weights)
+        owners = np.searchsorted(self._ends, indices, side="right")
+        nodes, node_begins, counts = np.unique(owners, return_index=True, return_counts=True)
+        node_weights = np.add.reduceat(weights, node_begins) if len(nodes) else np.zeros(0)
+
+        first_records = self._ends[nodes] - self._problem.records[nodes]
+        indices_in_node = indices - np.repeat(first_records, counts)
+        weights_in_node = weights / np.repeat(node_weights, counts)
+        return nodes, node_weights, _padded_minibatch(indices_in_node, weights_in_node, counts)
+
+    def _sorted_without_padding(self, indices: Any, weights: Any) -> tuple[Any, Any]:
+        """Return the records of a batch in ascending order, and their weights times those in the objective."""
         used = np.flatnonzero(weights)
         indices = indices[used]
         weights = weights[used] * self._weights[indices]
-        # Sort the records, so that those of each node are adjacent.
         order = np.argsort(indices, kind="stable")
-        indices = indices[order]
-        weights = weights[order]
-        owners = np.searchsorted(self._ends, indices, side="right")
-        nodes, node_begins, counts = np.unique(owners, return_index=True, return_counts=True)
-        if len(node_begins):
-            totals = np.add.reduceat(weights, node_begins)
-        else:
-            totals = np.zeros(0)
-        # The minibatches are `[nodes, largest count]`, padded with the weight 0. Their indices count within a node.
-        shape = len(nodes), int(counts.max(initial=1))
-        is_filled = np.arange(shape[1]) < counts[:, None]
-        local_indices = np.zeros(shape, np.int64)
-        local_weights = np.zeros(shape)
-        first_records = self._ends[nodes] - self._problem.records[nodes]
-        local_indices[is_filled] = indices - np.repeat(first_records, counts)
-        local_weights[is_filled] = weights / np.repeat(totals, counts)
-        return nodes, totals, Minibatch(local_indices, local_weights)
+        return indices[order], weights[order]

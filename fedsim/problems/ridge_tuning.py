@@ -16,6 +16,43 @@ from fedsim.problems.formula import Formula
 from fedsim.problems.parameters import Records
 
 
+class _RidgeFunctions:
+    """The inner and outer functions of the logarithms x of the penalties and of the coefficients y."""
+
+    def __init__(self, data: Data, parts: Parts, l2: float) -> None:
+        self._l2 = l2
+        self._a = a = torch.tensor(data.features, dtype=torch.float64)
+        self._b = b = torch.tensor(data.labels, dtype=torch.float64)
+        # Each node trains on the first half of its records, and validates on the second one.
+        halves = [np.array_split(np.array(part), 2) for part in parts]
+        self.train = [first for first, _ in halves]
+        self.validation = [second for _, second in halves]
+        # With these two means, the inner solution is `y(x) = (gram + diag(exp x))^-1 moment`.
+        self._gram = torch.stack([a[part].T @ a[part] / len(part) for part in self.train]).mean(0)
+        self._moment = torch.stack([a[part].T @ b[part] / len(part) for part in self.train]).mean(0)
+
+    def inner(self, node: int, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        """Return the penalised loss of each training record of a node."""
+        return (self._squared_errors(self.train[node], y) + x.exp() @ y**2) / 2
+
+    def outer(self, node: int, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        """Return the loss of each validation record of a node, with the penalty on x."""
+        return (self._squared_errors(self.validation[node], y) + self._l2 * x @ x) / 2
+
+    def outer_loss(self, x: torch.Tensor, _y: torch.Tensor) -> torch.Tensor:
+        """Return the mean outer function at x, with the exact inner solution in place of y."""
+        exact_y = torch.linalg.solve(self._gram + x.exp().diag(), self._moment)
+        by_node = [self.outer(node, x, exact_y).mean() for node in range(len(self.validation))]
+        return torch.stack(by_node).mean()
+
+    def squared_hypergradient(self, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        """Return the squared norm of the gradient of `outer_loss` with respect to x."""
+        return torch.func.grad(self.outer_loss)(x, y).square().sum()
+
+    def _squared_errors(self, records: np.ndarray, y: torch.Tensor) -> torch.Tensor:
+        return (self._a[records] @ y - self._b[records]) ** 2
+
+
 @dataclass(frozen=True, kw_only=True)
 class TuningParameters(Records):
     """Bilevel tuning of ridge regression, in which feature k has the penalty `exp(x_k) y_k^2 / 2`.
@@ -36,33 +73,18 @@ class TuningParameters(Records):
             raise InputError("problem.partition: a node has only one record. Give every node at least two")
         if data.task != "regression":
             raise InputError(f"problem.data: {data.name!r} has classes as labels. Use data with numbers as labels")
-        a = torch.tensor(data.features, dtype=torch.float64)
-        b = torch.tensor(data.labels, dtype=torch.float64)
-        # Each node trains on the first half of its records, and validates on the second one.
-        train, validation = zip(*(np.array_split(np.array(part), 2) for part in parts), strict=True)
-        n = len(train)
-        sizes = {"x": a.shape[1], "y": a.shape[1]}
-        # With these two means, the inner solution is `y(x) = (gram + diag(exp x))^-1 moment`.
-        gram = torch.stack([a[part].T @ a[part] / len(part) for part in train]).mean(0)
-        moment = torch.stack([a[part].T @ b[part] / len(part) for part in train]).mean(0)
-
-        def inner(i: int, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
-            return ((a[train[i]] @ y - b[train[i]]) ** 2 + x.exp() @ y**2) / 2
-
-        def outer(i: int, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
-            return ((a[validation[i]] @ y - b[validation[i]]) ** 2 + self.l2 * x @ x) / 2
-
-        def outer_loss(x: torch.Tensor) -> torch.Tensor:
-            y = torch.linalg.solve(gram + x.exp().diag(), moment)
-            return torch.stack([outer(i, x, y).mean() for i in range(n)]).mean()
-
-        metrics = {
-            "outer_loss": lambda x, _: outer_loss(x),
-            "hypergradient": lambda x, _: torch.func.grad(outer_loss)(x).square().sum(),
-        }
-        functions = {"inner": Formula(inner, n, sizes, records=[len(part) for part in train])}
+        ridge = _RidgeFunctions(data, parts, self.l2)
+        n = len(parts)
+        dim = data.features.shape[1]
+        sizes = {"x": dim, "y": dim}
+        inner = Formula(ridge.inner, n, sizes, records=[len(part) for part in ridge.train])
         tuning = Formula(
-            outer, n, sizes, records=[len(part) for part in validation], functions=functions, metrics=metrics
+            ridge.outer,
+            n,
+            sizes,
+            records=[len(part) for part in ridge.validation],
+            functions={"inner": inner},
+            metrics={"outer_loss": ridge.outer_loss, "hypergradient": ridge.squared_hypergradient},
         )
         tuning.kind = "ridge_tuning"
         tuning.notes = data.notes

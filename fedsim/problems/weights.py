@@ -21,26 +21,32 @@ def scale_of(weights: Weights, records: NDArray[np.int64]) -> NDArray[np.float64
     """
     n = len(records)
     if isinstance(weights, str):
-        is_valid = weights in ("uniform", "samples")
-    else:
-        is_valid = np.ndim(weights) == 1
-    if not is_valid:
-        raise InputError(
-            f"problem.weights: got {quoted(weights)}. Use uniform, samples, or a list with one number for each node"
-        )
-    if isinstance(weights, str):
-        by_records = weights == "samples" and np.ptp(records) > 0
-        if not by_records:
+        if weights == "uniform":
             return np.ones(n)
-        return records.astype(np.float64) * (n / int(records.sum()))
+        if weights == "samples":
+            return _with_mean_one(records, total=int(records.sum()))
+    elif np.ndim(weights) == 1:
+        _check_listed_weights(weights, n)
+        return _with_mean_one(weights, total=sum(weights))
+    raise InputError(
+        f"problem.weights: got {quoted(weights)}. Use uniform, samples, or a list with one number for each node"
+    )
+
+
+def _check_listed_weights(weights: list[float], n: int) -> None:
+    """Raise an InputError unless there are n weights, none is negative, and their sum is positive and finite."""
     if len(weights) != n or not 0 < sum(weights) < np.inf or min(weights) < 0:
         raise InputError(
             f"problem.weights: got {len(weights)} numbers for {n} nodes. Give one for each node, none "
             "below 0 and not all 0"
         )
-    if not np.ptp(weights):
-        return np.ones(n)
-    return np.array(weights, dtype=np.float64) * (n / sum(weights))
+
+
+def _with_mean_one(values: list[float] | NDArray[np.int64], total: float) -> NDArray[np.float64]:
+    """Scale values whose sum is `total` to the mean 1. Equal values become exactly 1."""
+    if np.ptp(values) == 0:
+        return np.ones(len(values))
+    return np.array(values, dtype=np.float64) * (len(values) / total)
 
 
 def intercept_under(l2: float, is_penalised: bool, what: str = "the intercept", term: str = "l2") -> str:

@@ -49,6 +49,16 @@ class PlainRecords:
         return gradients
 
 
+def _stack_leaves(batches: list[Any]) -> tuple[list[torch.Tensor | None], Any]:
+    """Stack the corresponding tensors of nested batches. Return the stacks and the structure that all batches have."""
+    leaves_by_batch, structures = zip(*map(tree_flatten, batches), strict=True)
+    are_tensors = all(isinstance(leaf, torch.Tensor | None) for leaves in leaves_by_batch for leaf in leaves)
+    if not are_tensors or any(structure != structures[0] for structure in structures):
+        raise ValueError("the records have different forms")
+    stacks = [None if leaves[0] is None else torch.stack(leaves) for leaves in zip(*leaves_by_batch, strict=True)]
+    return stacks, structures[0]
+
+
 class MappedRecords(PlainRecords):
     """Gradients of batches of one record by `vmap`, or by the loop for records on which `vmap` fails.
 
@@ -67,22 +77,16 @@ class MappedRecords(PlainRecords):
             ValueError: the records do not consist of tensors of the same shapes.
         """
         loop = self.loop
-        leaves, forms = zip(*(tree_flatten(loop.feed(place)) for place in places.split(1)), strict=True)
-        are_tensors = all(
-            leaf is None or isinstance(leaf, torch.Tensor) for record_leaves in leaves for leaf in record_leaves
-        )
-        if not are_tensors or any(form != forms[0] for form in forms):
-            raise ValueError("the records have different forms")
-        # Each tensor of a record is stacked with those of the others, so that `vmap` gets one batch of them.
-        stacks = [None if parts[0] is None else torch.stack(parts) for parts in zip(*leaves, strict=True)]
+        stacks, structure = _stack_leaves([loop.feed(place) for place in places.split(1)])
 
-        def loss(point: torch.Tensor, batch: list[Any]) -> torch.Tensor:
-            return loop.step.loss_at(loop.layout.named(point), *tree_unflatten(batch, forms[0]))
+        def loss(point: torch.Tensor, leaves: list[Any]) -> torch.Tensor:
+            inputs, labels = tree_unflatten(leaves, structure)
+            return loop.step.loss_at(loop.layout.named(point), inputs, labels)
 
-        axes = None, [None if stack is None else 0 for stack in stacks]
+        record_axes = [None if stack is None else 0 for stack in stacks]
         loop.layout.load(x, loop.layout.initial_buffers)
         with loop.in_state({}):
-            return vmap(grad(loss), in_dims=axes, randomness="error")(x.clone(), stacks)
+            return vmap(grad(loss), in_dims=(None, record_axes), randomness="error")(x.clone(), stacks)
 
 
 @contextmanager
@@ -117,32 +121,33 @@ def first_that_agrees(
     shortcuts: Iterable[RecordGradients], plain: PlainRecords, records: NDArray[np.int64]
 ) -> RecordGradients:
     """Return the first shortcut that gives the plain gradients of two records at two points, or else the plain way."""
-    start = plain.loop.layout.initial
-    trial_records = np.array([0, records[0] - 1])
-
-    def summary(gradients: Gradients) -> tuple[torch.Tensor, torch.Tensor]:
-        norms = gradients.squared_norms()
-        return gradients.sum(torch.ones_like(norms)), norms.sum(dim=1).sqrt()
-
-    # The second point is one gradient step from the first.
-    expected = [summary(plain.at(0, trial_records, start))]
-    gradient, _ = expected[0]
-    step_size = STEP * start.norm().clamp(min=1) / gradient.norm().clamp(min=1e-6)
-    points = start, start - step_size * gradient
-    expected.append(summary(plain.at(0, trial_records, points[1])))
+    trial_records = np.array([0, records[0] - 1])  # the first and the last record of node 0
+    points, expected = _plain_results(plain, trial_records)
+    tolerance = plain.loop.effects.epsilon**0.5
     for shortcut in shortcuts:
         try:
             with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
                 if isinstance(shortcut, MappedRecords):
                     # If this fails, every call would waste an attempt.
-                    shortcut.mapped(plain.table.of(0)[trial_records], start)
-                actual = [summary(shortcut.at(0, trial_records, x)) for x in points]
+                    shortcut.mapped(plain.table.of(0)[trial_records], points[0])
+                actual = [part for x in points for part in _sum_and_norms(shortcut.at(0, trial_records, x))]
         except FAILURES:
             continue
-        pairs = []
-        for plain_summary, shortcut_summary in zip(expected, actual, strict=True):
-            pairs += zip(plain_summary, shortcut_summary, strict=True)
-        tolerance = plain.loop.effects.epsilon**0.5
-        if all(close(one, other, tolerance) for one, other in pairs):
+        if all(close(one, other, tolerance) for one, other in zip(expected, actual, strict=True)):
             return shortcut
     return plain
+
+
+def _plain_results(plain: PlainRecords, records: NDArray[np.int64]) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+    """Return the initial model and one a step away, and the sum and norms of node 0's gradients at each of them."""
+    start = plain.loop.layout.initial
+    gradient, norms = _sum_and_norms(plain.at(0, records, start))
+    step_size = STEP * start.norm().clamp(min=1) / gradient.norm().clamp(min=1e-6)
+    after_step = start - step_size * gradient
+    return [start, after_step], [gradient, norms, *_sum_and_norms(plain.at(0, records, after_step))]
+
+
+def _sum_and_norms(gradients: Gradients) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the sum `[dim]` of the gradients of some records, and the norm of each."""
+    squared_norms = gradients.squared_norms()
+    return gradients.sum(torch.ones_like(squared_norms)), squared_norms.sum(dim=1).sqrt()

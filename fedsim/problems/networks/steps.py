@@ -99,6 +99,25 @@ class Step(ABC):
                 layer.after_step()
 
 
+def _checked_outcome(result: Any) -> Outcome:
+    """Return the result of a user's step as an Outcome. It must be a loss, or a dictionary with the known keys."""
+    fields: dict[str, Any] = dict(result) if isinstance(result, Mapping) else {"loss": result}
+    loss = fields.get("loss")
+    if not isinstance(loss, torch.Tensor) or loss.dim() > 0:
+        got = f"has the shape {list(loss.shape)}" if isinstance(loss, torch.Tensor) else f"is {type(loss).__name__}"
+        raise InputError(
+            f"problem.step: its loss {got}. Return a tensor without axes, or a dictionary with such a loss, and "
+            "optionally outputs, labels and count"
+        )
+    unknown = [key for key in fields if key not in Outcome._fields]
+    if unknown:
+        raise InputError(
+            f"problem.step: it returned the key {unknown[0]!r}. Use loss, outputs, labels and count, and define "
+            "further metrics in record.scores"
+        )
+    return Outcome(**fields)
+
+
 class CustomStep(Step):
     """The user's function `step(model, batch)`. Its inputs are the whole batch, which fedsim does not interpret."""
 
@@ -113,27 +132,14 @@ class CustomStep(Step):
             with self._precision(), self._differentiable():
                 result = self.function(self.model, inputs)
         except RuntimeError as error:
-            if torch.is_grad_enabled() or "does not require grad" not in str(error):
+            needs_gradients = not torch.is_grad_enabled() and "does not require grad" in str(error)
+            if not needs_gradients:
                 raise
             # A loss with derivatives, such as a gradient penalty, needs them in an evaluation, too.
             with torch.enable_grad():
                 outcome = self(inputs, labels)
             return Outcome(*(part.detach() if isinstance(part, torch.Tensor) else part for part in outcome))
-        fields: dict[str, Any] = dict(result) if isinstance(result, Mapping) else {"loss": result}
-        loss = fields.get("loss")
-        if not isinstance(loss, torch.Tensor) or loss.dim():
-            got = f"has the shape {list(loss.shape)}" if isinstance(loss, torch.Tensor) else f"is {type(loss).__name__}"
-            raise InputError(
-                f"problem.step: its loss {got}. Return a tensor without axes, or a dictionary with such a loss, and "
-                "optionally outputs, labels and count"
-            )
-        unknown = [key for key in fields if key not in Outcome._fields]
-        if unknown:
-            raise InputError(
-                f"problem.step: it returned the key {unknown[0]!r}. Use loss, outputs, labels and count, and define "
-                "further metrics in record.scores"
-            )
-        return Outcome(**fields)
+        return _checked_outcome(result)
 
     def outputs(self, inputs: Any, tensors: Tensors | None = None) -> Any:
         return _with_tensors(self.model, tensors or {}, lambda: self(inputs, None).outputs)
@@ -154,20 +160,30 @@ class DefaultStep(Step):
         self.needs_pass = bool(loss.of_model or loss.auxiliary or loss.gets_all)
 
     def __call__(self, inputs: Any, labels: Any) -> Outcome:
+        count = self.loss.amounts(labels).sum() if self.loss.some else None  # None: every record counts once
+        if self.loss.of_model:
+            value, scores = self._models_own_loss(inputs, labels)
+        else:
+            value, scores = self._loss_of_result(self.read.result(inputs), labels)
+        return Outcome(value, scores, labels, count)
+
+    def _models_own_loss(self, inputs: Any, labels: Any) -> tuple[torch.Tensor, Any]:
+        """Return the mean of the loss that the model computes itself, and its scores."""
+        result = self.read.result(inputs, labels if self.read.label_name else None)
+        value, scores = loss_and_scores_in(result)
+        assert value is not None
+        return self.loss.if_labelled(value.mean(), labels), scores
+
+    def _loss_of_result(self, result: Any, labels: Any) -> tuple[torch.Tensor, Any]:
+        """Return the loss of a model's result, with its `aux_loss` if this counts, and its scores."""
         loss = self.loss
-        count = loss.amounts(labels).sum() if loss.some else None
-        if loss.of_model:
-            value, scores = loss_and_scores_in(self.read.result(inputs, labels if self.read.label_name else None))
-            assert value is not None
-            return Outcome(loss.if_labelled(value.mean(), labels), scores, labels, count)
-        result = self.read.result(inputs)
         scores = scores_in(result)
         gets_whole_result = loss.gets_all and not isinstance(result, torch.Tensor)
         value = loss(result if gets_whole_result else scores, labels)
         auxiliary_term = field_of(result, "aux_loss") if loss.auxiliary else None
         if auxiliary_term is not None:
             value = value + loss.auxiliary * auxiliary_term
-        return Outcome(value, scores, labels, count)
+        return value, scores
 
     def outputs(self, inputs: Any, tensors: Tensors | None = None) -> Any:
         return self.read(inputs, tensors)

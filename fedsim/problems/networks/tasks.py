@@ -38,8 +38,14 @@ class Task:
     @property
     def kinds(self) -> tuple[str, ...]:
         """The result of `Problem.answer_kinds`."""
-        kinds = {"classes": self.rule, "scores": self.rule and self.rule.predict is None, "numbers": self.has_numbers}
-        return tuple(kind for kind, applies in kinds.items() if applies) or ("loss",)
+        kinds = []
+        if self.rule is not None:
+            kinds.append("classes")
+            if self.rule.predict is None:
+                kinds.append("scores")
+        if self.has_numbers:
+            kinds.append("numbers")
+        return tuple(kinds) if kinds else ("loss",)
 
     def has_no_label(self, labels: Any) -> bool:
         """Return whether all labels that `compared` has returned are missing."""
@@ -134,20 +140,26 @@ class Answers:
     def add(self, outcome: Outcome) -> None:
         """Add a batch, whose `count` is known."""
         outputs, labels = self._task.compared(outcome.outputs, outcome.labels)
-        rule = self._task.rule
-        if isinstance(labels, torch.Tensor) and labels.dim() and (rule or self._with_outputs):
-            self._labels.append(labels.cpu())
-            if rule is not None:
-                self._classes.append(rule(outputs, labels).cpu())
-            if self._with_outputs and isinstance(outputs, torch.Tensor) and outputs.dim():
-                full_precision = outputs.float() if outputs.dtype == torch.bfloat16 else outputs
-                self._outputs.append(full_precision.cpu())
+        needs_labels = self._task.rule is not None or self._with_outputs
+        if needs_labels and _has_axes(labels):
+            self._keep_answers(outputs, labels)
+
         loss = float(outcome.loss)
+        count = float(outcome.count)
         # The mean over no label is nan in torch. Such a batch has no loss, but its model has not diverged.
         is_undefined = math.isnan(loss) and self._task.has_no_label(labels)
-        if float(outcome.count) and not is_undefined:
-            self._total += float(outcome.count) * loss
-            self._count += float(outcome.count)
+        if count and not is_undefined:
+            self._total += count * loss
+            self._count += count
+
+    def _keep_answers(self, outputs: Any, labels: torch.Tensor) -> None:
+        """Keep on the CPU a batch's labels, its predicted classes if there are any, and its outputs if wanted."""
+        self._labels.append(labels.cpu())
+        if self._task.rule is not None:
+            self._classes.append(self._task.rule(outputs, labels).cpu())
+        if self._with_outputs and _has_axes(outputs):
+            full_precision = outputs.float() if outputs.dtype == torch.bfloat16 else outputs
+            self._outputs.append(full_precision.cpu())
 
     @property
     def loss(self) -> float:
@@ -165,6 +177,10 @@ class Answers:
         weights = torch.full_like(losses, self._count / max(len(labels), 1))
         classes = _joined(self._classes) if self._classes else None
         return Predictions(outputs, labels, classes, scores, losses, weights)
+
+
+def _has_axes(value: Any) -> bool:
+    return isinstance(value, torch.Tensor) and value.dim() > 0
 
 
 def _joined(parts: Sequence[torch.Tensor]) -> torch.Tensor:
