@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal
 
@@ -106,29 +107,35 @@ class ByteLanguage(Problem):
         self.p = p
         self.n = n
         self.shape = p.shape()
-        self._refuse(text)
-        held_out_bytes = p.validation * (p.sequence + 1)
+        self._check_sizes(text)
+
         self.text = torch.from_numpy(text.astype(np.int64))
-        training_bytes = len(text) - held_out_bytes
+        training_bytes = len(text) - p.validation * (p.sequence + 1)
         self.held_out = self.text[training_bytes:].view(p.validation, p.sequence + 1)
-        if p.shard == "shared":
-            parts = [(0, training_bytes)] * n
-        else:
-            parts = [(training_bytes * i // n, training_bytes * (i + 1) // n) for i in range(n)]
-        self.parts = np.array(parts, dtype=np.int64)
-        # A record is a place at which a sequence can begin.
-        self.records = self.parts[:, 1] - self.parts[:, 0] - p.sequence
-        rng = np.random.default_rng(seed)
-        common_shapes = self.shape.common()
-        expert_shapes = self.shape.one_expert()
-        self.common = model.count(common_shapes)
-        self.per_host = model.count(expert_shapes) * self.shape.layers * p.moe_num_experts // n
+        self.parts = self._ranges_of_hosts(training_bytes)
+        begins, ends = self.parts.T
+        self.records = ends - begins - p.sequence  # a record is a place at which a sequence can begin
+
+        self.common = model.count(self.shape.common())
+        self.per_host = model.count(self.shape.one_expert()) * self.shape.layers * p.moe_num_experts // n
         self.dim = self.common + n * self.per_host
-        experts = [model.initial(expert_shapes, rng) for _ in range(self.shape.layers * p.moe_num_experts)]
-        # A model has the common weights, and then the experts of each host, layer by layer.
-        whole = np.concatenate([model.initial(common_shapes, rng), *experts])
-        self.initial = torch.from_numpy(whole).to(self.dtype)
+        self.initial = self._initial_model(seed)
         self._evaluated: tuple[bytes, dict[str, Any]] | None = None
+
+    def _ranges_of_hosts(self, training_bytes: int) -> NDArray[np.int64]:
+        """Return the begin and the end of each host's part of the text, `[n, 2]`."""
+        if self.p.shard == "shared":
+            return np.array([(0, training_bytes)] * self.n, dtype=np.int64)
+        borders = [training_bytes * host // self.n for host in range(self.n + 1)]
+        return np.array(list(pairwise(borders)), dtype=np.int64)
+
+    def _initial_model(self, seed: int) -> torch.Tensor:
+        """Return random weights `[dim]`: the common ones, and then the experts of each host, layer by layer."""
+        rng = np.random.default_rng(seed)
+        expert_sizes = self.shape.one_expert()
+        experts = [model.initial(expert_sizes, rng) for _ in range(self.shape.layers * self.shape.experts)]
+        common = model.initial(self.shape.common(), rng)
+        return torch.from_numpy(np.concatenate([common, *experts])).to(self.dtype)
 
     @property
     def dtype(self) -> torch.dtype:
@@ -157,12 +164,16 @@ class ByteLanguage(Problem):
     def evaluate(self, weights: torch.Tensor, bias: NDArray[np.float64], rule: str) -> dict[str, Any]:
         """Return `loss` (nats per byte) and `loads [layers, E]` on the validation text, with constant biases."""
         key = weights.numpy().tobytes() + bias.tobytes() + rule.encode()
-        if self._evaluated is None or self._evaluated[0] != key:
-            common, experts = self.taken_apart(weights.to(self.text.device, self.dtype))
-            with torch.no_grad():
-                loss, loads = model.dense_loss(self.shape, common, experts, bias, self.held_out, rule)
-            self._evaluated = key, {"loss": float(loss), "loads": loads}
-        return self._evaluated[1]
+        if self._evaluated is not None:
+            last_key, last_result = self._evaluated
+            if key == last_key:
+                return last_result
+        common, experts = self.taken_apart(weights.to(self.text.device, self.dtype))
+        with torch.no_grad():
+            loss, loads = model.dense_loss(self.shape, common, experts, bias, self.held_out, rule)
+        result = {"loss": float(loss), "loads": loads}
+        self._evaluated = key, result
+        return result
 
     def taken_apart(self, whole: torch.Tensor) -> tuple[Weights, list[list[Weights]]]:
         """Split a model `[dim]` into the common weights by name, and the experts of every layer in order."""
@@ -186,12 +197,18 @@ class ByteLanguage(Problem):
 
     def facts(self) -> dict[str, Any]:
         """Return the corpus, its hash (Python's own text differs between versions), and the sizes."""
-        sizes = {"parameters": self.dim, "experts": self.shape.experts, "top_k": self.shape.top_k}
-        text = hashlib.sha256(self.text.to(torch.uint8).numpy(force=True).tobytes()).hexdigest()
-        names = {"corpus": self.p.corpus, "bytes": len(self.text), "sha256": text}
-        return {**names, "layers": self.shape.layers, **sizes, "device": str(self.text.device)}
+        return {
+            "corpus": self.p.corpus,
+            "bytes": len(self.text),
+            "sha256": hashlib.sha256(self.text.to(torch.uint8).numpy(force=True).tobytes()).hexdigest(),
+            "layers": self.shape.layers,
+            "parameters": self.dim,
+            "experts": self.shape.experts,
+            "top_k": self.shape.top_k,
+            "device": str(self.text.device),
+        }
 
-    def _refuse(self, text: NDArray[np.uint8]) -> None:
+    def _check_sizes(self, text: NDArray[np.uint8]) -> None:
         """Raise an InputError if the sizes do not fit each other, the hosts or the text."""
         p = self.p
         s = self.shape

@@ -79,15 +79,17 @@ class Host:
 
     def dispatch(self, layer: int) -> tuple[torch.Tensor, NDArray[np.int64]]:
         """Return the rows to send, ordered by expert, and the number of rows for each expert, int64 `[E]`."""
-        x, h = model.before_experts(self.shape, self.weights, layer + 1, self._x)
-        gating = model.gate(self.shape, self.weights, layer + 1, h, self.bias[layer], self.rule)
+        block = layer + 1  # block 0 is dense
+        residual, expert_inputs = model.before_experts(self.shape, self.weights, block, self._x)
+        gating = model.gate(self.shape, self.weights, block, expert_inputs, self.bias[layer], self.rule)
         self.micro_loads[layer] = gating.loads
         self.loads[layer] += gating.loads
-        order, counts = self._order(gating)
+
+        slots, counts = self._slots_to_send(gating)  # a slot is `token * top_k + choice`
         self.sent[layer] += counts
-        # `order` has slots, which are numbered `token * top_k + choice`. `combine` continues from these values.
-        self._pending = x, h[order // self.shape.top_k], gating, order
-        return self._pending[1].detach(), counts
+        rows = expert_inputs[slots // self.shape.top_k]
+        self._pending = residual, rows, gating, slots  # `combine` continues from these values
+        return rows.detach(), counts
 
     def combine(self, returned: torch.Tensor) -> None:
         """Add the results that the experts returned. The next piece starts here."""
@@ -121,15 +123,18 @@ class Host:
             share: weight of this micro-batch.
         """
         cut = self._cuts[layer]
-        outputs = [cut.sent, cut.x, cut.gating.gates]
-        gradients = [sent, _gradient(cut.x_leaf), _gradient(cut.gates_leaf)]
+        outputs_with_gradients = [
+            (cut.sent, sent),
+            (cut.x, _gradient(cut.x_leaf)),
+            (cut.gating.gates, _gradient(cut.gates_leaf)),
+        ]
         if bool(aux.any()):
-            outputs = [*outputs, cut.gating.mean]
-            gradients = [*gradients, aux.to(cut.gating.mean)]
-        local_loss = losses.of(self.shape, cut.gating, self.weights[f"{layer + 1}.router"], len(self._targets))
-        if local_loss is not None:
-            outputs = [*outputs, local_loss]
-            gradients = [*gradients, torch.full_like(local_loss, share)]
+            outputs_with_gradients.append((cut.gating.mean, aux.to(cut.gating.mean)))
+        router = self.weights[f"{layer + 1}.router"]
+        balancing_loss = losses.of(self.shape, cut.gating, router, sequences=len(self._targets))
+        if balancing_loss is not None:
+            outputs_with_gradients.append((balancing_loss, torch.full_like(balancing_loss, share)))
+        outputs, gradients = zip(*outputs_with_gradients, strict=True)
         torch.autograd.backward(outputs, gradients)
 
     def play_experts(self, layer: int, received: torch.Tensor, counts: NDArray[np.int64]) -> torch.Tensor:
@@ -154,7 +159,7 @@ class Host:
         torch.autograd.backward([self._away[layer].results], [gradient])
         return _gradient(self._away[layer].received)
 
-    def _order(self, gating: Gating) -> tuple[torch.Tensor, NDArray[np.int64]]:
+    def _slots_to_send(self, gating: Gating) -> tuple[torch.Tensor, NDArray[np.int64]]:
         """Return the slots to send, ordered by expert, and their number for each expert."""
         if self._capacity is None:
             return torch.argsort(gating.experts.reshape(-1), stable=True), gating.loads

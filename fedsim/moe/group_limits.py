@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from itertools import combinations
 from math import comb
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,69 +47,79 @@ def limited_assignment(scores: NDArray, top_k: int, groups: int, limited: int) -
     Raises:
         InputError: there are too many ways to select groups.
     """
-    if comb(groups, limited) > MOST:
-        raise InputError(
-            f"oracle: there are {comb(groups, limited)} ways to select {limited} of {groups} groups, "
-            f"and the limit is {MOST}. Use oracle: none"
-        )
+    group_sets = _group_sets(groups, limited)
     gamma = np.ascontiguousarray(scores, dtype=np.float64)
-    group_sets = np.array(list(combinations(range(groups), limited)))
     prices, bound = _prices(gamma, top_k, groups, group_sets)
     choices = _choices(gamma + prices, group_sets, groups, top_k)
+
     # The program only gets the choices within `slack` of each token's best one. If its result is within `slack` of
     # the bound, no other choice can be part of a better one. Otherwise, the slack grows.
     slack = 1e-3 * float(gamma.std())
     while True:
         allowed = _allowed(gamma + prices, choices, group_sets, groups, slack)
-        chosen = _solved(gamma, top_k, groups, limited, allowed)
-        if chosen is None:
-            gap = np.inf
-        else:
-            gap = bound - float(gamma[chosen].sum())
+        chosen = _solve_integer_program(gamma, top_k, groups, limited, allowed)
+        value = -np.inf if chosen is None else float(gamma[chosen].sum())
+        gap = bound - value
         if chosen is not None and gap <= slack + 1e-9:
-            return Assignment(float(gamma[chosen].sum()), bound, prices, chosen, chosen.sum(axis=0))
+            return Assignment(value, bound, prices, chosen, loads=chosen.sum(axis=0))
         if slack > 2 * np.ptp(gamma) * top_k:
             raise RunError("exact assignment: no balanced one within the group limits was found")
         slack = min(gap + 1e-9, 8 * slack)
 
 
-def _prices(gamma: Floats, top_k: int, groups: int, opened: NDArray[np.int64]) -> tuple[Floats, float]:
+def _group_sets(groups: int, limited: int) -> NDArray[np.int64]:
+    """Return all ways to select `limited` of the groups, `[sets, limited]`, unless there are too many."""
+    if comb(groups, limited) > MOST:
+        raise InputError(
+            f"oracle: there are {comb(groups, limited)} ways to select {limited} of {groups} groups, "
+            f"and the limit is {MOST}. Use oracle: none"
+        )
+    return np.array(list(combinations(range(groups), limited)))
+
+
+def _prices(gamma: Floats, top_k: int, groups: int, group_sets: NDArray[np.int64]) -> tuple[Floats, float]:
     """Return prices near the dual optimum, and the dual value there.
 
     They are the best point of a subgradient method.
     """
     tokens, experts = gamma.shape
-    prices = np.zeros(experts)
-    best_prices = prices
-    lowest_value = np.inf
     target = tokens * top_k / experts
     step = 0.5 * float(gamma.std())
-    group = np.arange(experts) * groups // experts
+    prices = best_prices = np.zeros(experts)
+    lowest_value = np.inf
     for n in range(1, STEPS + 1):
         biased = gamma + prices
-        choices = _choices(biased, opened, groups, top_k)
-        favourite = choices.value.argmax(axis=1)
+        choices = _choices(biased, group_sets, groups, top_k)
         value = dual_value(float(choices.value.max(axis=1).sum()), prices, tokens, top_k)
         if value < lowest_value:
             best_prices = prices
             lowest_value = value
-        # A token uses the experts of its favourite groups whose scores reach its K-th best one.
-        # `opened [sets, limited]` lists the groups of each set, and `favourite` is each token's best set.
-        is_open = (opened[favourite][:, :, None] == group).any(axis=1)
-        threshold = np.take_along_axis(choices.least, favourite[:, None], 1)
-        loads = (is_open & (biased >= threshold)).sum(axis=0)
+        loads = _loads_of_best_choices(biased, choices, group_sets, groups)
         prices = prices + step / n**0.7 * (target - loads) / target
     return best_prices, lowest_value
 
 
+def _loads_of_best_choices(
+    biased: Floats, choices: Choices, group_sets: NDArray[np.int64], groups: int
+) -> NDArray[np.int64]:
+    """Return the loads `[E]` if every token takes its best experts within its best set of groups."""
+    experts = biased.shape[1]
+    group_of_expert = np.arange(experts) * groups // experts
+    best_set = choices.value.argmax(axis=1)
+    open_groups = group_sets[best_set]  # [T, limited]
+    is_open = (open_groups[:, :, None] == group_of_expert).any(axis=1)
+    kth_best_score = np.take_along_axis(choices.least, best_set[:, None], axis=1)
+    return (is_open & (biased >= kth_best_score)).sum(axis=0)
+
+
 def _allowed(
-    biased: Floats, choices: Choices, opened: NDArray[np.int64], groups: int, slack: float
+    biased: Floats, choices: Choices, group_sets: NDArray[np.int64], groups: int, slack: float
 ) -> NDArray[np.bool_]:
     """Return the experts `[T, E]` with which a token loses at most `slack` against its best choice."""
     best = choices.value.max(axis=1, keepdims=True)
     is_allowed = np.zeros(biased.shape, np.bool_)
     width = biased.shape[1] // groups
-    for place, chosen in enumerate(opened):
+    for place, chosen in enumerate(group_sets):
         value = choices.value[:, place, None]
         least = choices.least[:, place, None]
         for group in chosen:
@@ -119,75 +129,92 @@ def _allowed(
     return is_allowed
 
 
-def _solved(
+class _Variables:
+    """The variables of the integer program, which are 0 or 1, and the matrices of their sums.
+
+    The first `n_uses` say whether a token uses an allowed expert. The other `n_pairs` say whether it uses a group.
+    """
+
+    def __init__(self, allowed: NDArray[np.bool_], groups: int) -> None:
+        self._n_tokens, self._n_experts = allowed.shape
+        self.token, self.expert = np.nonzero(allowed)
+        group = self.expert * groups // self._n_experts
+        pairs, pair_of_use = np.unique(np.c_[self.token, group], axis=0, return_inverse=True)
+        self.n_uses = len(self.token)
+        self.n_pairs = len(pairs)
+        self._token_of_pair = pairs[:, 0]
+        self._pair_of_use = pair_of_use.ravel()
+
+    def experts_per_token(self) -> Any:
+        return self._ones_at(self.token, np.arange(self.n_uses), n_rows=self._n_tokens)
+
+    def tokens_per_expert(self) -> Any:
+        return self._ones_at(self.expert, np.arange(self.n_uses), n_rows=self._n_experts)
+
+    def groups_per_token(self) -> Any:
+        return self._ones_at(self._token_of_pair, self.n_uses + np.arange(self.n_pairs), n_rows=self._n_tokens)
+
+    def expert_minus_its_group(self) -> Any:
+        """Return the matrix of the differences between each use of an expert and the token's use of its group."""
+        uses = np.arange(self.n_uses)
+        of_experts = self._ones_at(uses, uses, n_rows=self.n_uses)
+        of_groups = self._ones_at(uses, self.n_uses + self._pair_of_use, n_rows=self.n_uses)
+        return of_experts - of_groups
+
+    def _ones_at(self, rows: NDArray[np.int64], variables: NDArray[np.int64], n_rows: int) -> Any:
+        """Return a sparse matrix with a column for each variable, and ones in these places."""
+        from scipy import sparse
+
+        return sparse.csr_array((np.ones(len(rows)), (rows, variables)), (n_rows, self.n_uses + self.n_pairs))
+
+
+def _solve_integer_program(
     gamma: Floats, top_k: int, groups: int, limited: int, allowed: NDArray[np.bool_]
 ) -> NDArray[np.bool_] | None:
     """Return the best balanced assignment among the allowed choices, or None if there is none."""
-    from scipy import sparse
     from scipy.optimize import Bounds, LinearConstraint, milp
 
     tokens, experts = gamma.shape
-    low, extra = divmod(tokens * top_k, experts)
-    token, expert = np.nonzero(allowed)
-    token_groups, pair_of_use = np.unique(np.c_[token, expert * groups // experts], axis=0, return_inverse=True)
-    # The variables are 0 or 1: whether a token uses an expert (`n_uses` of them), and a group (`n_pairs` of them).
-    n_uses, n_pairs = len(token), len(token_groups)
-    ones = np.ones(n_uses)
-    expert_variables = np.arange(n_uses)
-    group_variables = np.arange(n_pairs)
-    experts_per_token = sparse.csr_array((ones, (token, expert_variables)), (tokens, n_uses + n_pairs))
-    loads_of_experts = sparse.csr_array((ones, (expert, expert_variables)), (experts, n_uses + n_pairs))
-    # A token may only use an expert if it uses its group.
-    within_groups = sparse.csr_array(
-        (
-            np.r_[ones, -ones],
-            (np.r_[expert_variables, expert_variables], np.r_[expert_variables, n_uses + pair_of_use.ravel()]),
-        )
-    )
-    groups_of_token = sparse.csr_array(
-        (np.ones(n_pairs), (token_groups[:, 0], n_uses + group_variables)), (tokens, n_uses + n_pairs)
-    )
-    answer = milp(
-        np.r_[-gamma[token, expert], np.zeros(n_pairs)],
-        constraints=[
-            LinearConstraint(experts_per_token, top_k, top_k),
-            LinearConstraint(loads_of_experts, low, low + (extra > 0)),
-            LinearConstraint(within_groups, -np.inf, 0),
-            LinearConstraint(groups_of_token, -np.inf, limited),
-        ],
-        bounds=Bounds(0, 1),
-        integrality=1,
-        options={"mip_rel_gap": 0},
-    )
+    least_load, remainder = divmod(tokens * top_k, experts)
+    variables = _Variables(allowed, groups)
+    constraints = [
+        LinearConstraint(variables.experts_per_token(), top_k, top_k),
+        LinearConstraint(variables.tokens_per_expert(), least_load, least_load + (remainder > 0)),
+        # A token may only use an expert if it uses its group.
+        LinearConstraint(variables.expert_minus_its_group(), -np.inf, 0),
+        LinearConstraint(variables.groups_per_token(), -np.inf, limited),
+    ]
+    costs = np.r_[-gamma[variables.token, variables.expert], np.zeros(variables.n_pairs)]
+    answer = milp(costs, constraints=constraints, bounds=Bounds(0, 1), integrality=1, options={"mip_rel_gap": 0})
     if answer.x is None:
         return None
     chosen = np.zeros(gamma.shape, np.bool_)
-    chosen[token, expert] = answer.x[:n_uses] > 0.5
+    chosen[variables.token, variables.expert] = answer.x[: variables.n_uses] > 0.5
     return chosen
 
 
-def _choices(biased: Floats, opened: NDArray[np.int64], groups: int, top_k: int) -> Choices:
+def _choices(biased: Floats, group_sets: NDArray[np.int64], groups: int, top_k: int) -> Choices:
     """Return each token's sum of its top-k scores, and the least of them, for every set of open groups."""
-    choices = Choices(np.empty((len(biased), len(opened))), np.empty((len(biased), len(opened))))
+    choices = Choices(np.empty((len(biased), len(group_sets))), np.empty((len(biased), len(group_sets))))
     # Each group's scores descend, and end in -inf, so that the merge never runs past a group.
     ordered = -np.sort(-biased.reshape(len(biased), groups, -1), axis=2)
-    _merge(np.pad(ordered, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf), opened, top_k, *choices)
+    _merge(np.pad(ordered, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf), group_sets, top_k, *choices)
     return choices
 
 
 @njit(cache=True)
-def _merge(ordered, opened, top_k, value, least):  # pragma: no cover - compiled
+def _merge(ordered, group_sets, top_k, value, least):  # pragma: no cover - compiled
     """Write the sum and the smallest of each token's K best scores in the selected groups, whose scores are sorted."""
     # `n_taken` counts the scores that each group has contributed. Each step takes the largest next score.
     n_taken = np.zeros(ordered.shape[1], np.int64)
     for i in range(ordered.shape[0]):
-        for s in range(opened.shape[0]):
+        for s in range(group_sets.shape[0]):
             n_taken[:] = 0
             total, last = 0.0, 0.0
             for _ in range(top_k):
-                best = opened[s, 0]
-                for place in range(1, opened.shape[1]):
-                    g = opened[s, place]
+                best = group_sets[s, 0]
+                for place in range(1, group_sets.shape[1]):
+                    g = group_sets[s, place]
                     if ordered[i, g, n_taken[g]] > ordered[i, best, n_taken[best]]:
                         best = g
                 last = ordered[i, best, n_taken[best]]

@@ -39,35 +39,46 @@ class Part:
             self.logits = batch.logits[layer][tokens]
         self._routed = len(self.scores)  # number of tokens with at least one expert
         first = int(s.records[:node].sum())
-        self.selected = self._selected(first)
+        self.selected = self._select(first)
 
-    def _selected(self, first: int) -> Selected:
+    def _select(self, first: int) -> Selected:
         """Return the experts under the balancing rule. `first` is the number of tokens on the earlier hosts."""
-        rule = self.rule
-        s = self.s
+        problem = self.s
         scores = self.scores
-        if rule.bias_rule == "force_balanced":
-            return self._of(rules.forced(len(scores), first, s.experts, s.top_k, s.n))
-        if rule.bias_rule == "bip":
-            return s.select(scores, rules.integer_programme_bias(scores, s.top_k, rule.rule_rounds))
-        if rule.bias_rule == "sinkhorn":
-            base = scores if self.logits is None else self.logits
-            return self._of(s.select(base, rules.sinkhorn_bias(base, rule.rule_rounds)).experts)
-        if rule.bias_rule == "expert_choice":
-            is_taken = rules.expert_choice(scores, s.top_k)
-            self._routed = int(is_taken.any(axis=1).sum())
-            score = float(scores[is_taken].sum())
-            return Selected(np.empty((len(scores), 0), np.int64), is_taken.sum(axis=0), score, score)
-        if rule.bias_rule == "aux_loss":
-            return self._of(s.select(self._shifted(), np.zeros(s.experts)).experts)
-        return s.select(scores, self.bias, multiply=rule.bias_rule == "mult")
+        match self.rule.bias_rule:
+            case "force_balanced":
+                return self._selection_of(rules.forced(len(scores), first, problem.experts, problem.top_k, problem.n))
+            case "bip":
+                return problem.select(
+                    scores, rules.integer_programme_bias(scores, problem.top_k, self.rule.rule_rounds)
+                )
+            case "sinkhorn":
+                values = scores if self.logits is None else self.logits
+                bias = rules.sinkhorn_bias(values, self.rule.rule_rounds)
+                return self._selection_of(problem.select(values, bias).experts)
+            case "expert_choice":
+                return self._let_experts_choose()
+            case "aux_loss":
+                return self._selection_of(
+                    problem.select(self._shifted_scores(), bias=np.zeros(problem.experts)).experts
+                )
+            case _:
+                return problem.select(scores, self.bias, multiply=self.rule.bias_rule == "mult")
 
-    def _of(self, experts: NDArray[np.int64]) -> Selected:
+    def _let_experts_choose(self) -> Selected:
+        """Let each expert take its best tokens, and count the tokens that get an expert."""
+        is_taken = rules.expert_choice(self.scores, self.s.top_k)
+        self._routed = int(is_taken.any(axis=1).sum())
+        score = float(self.scores[is_taken].sum())
+        no_lists = np.empty((len(self.scores), 0), np.int64)  # tokens have different numbers of experts
+        return Selected(experts=no_lists, loads=is_taken.sum(axis=0), score=score, biased=score)
+
+    def _selection_of(self, experts: NDArray[np.int64]) -> Selected:
         chosen = np.take_along_axis(self.scores, experts, axis=1).sum()
         loads = np.bincount(experts.ravel(), minlength=self.s.experts)
         return Selected(experts, loads, float(chosen), float(chosen))
 
-    def _shifted(self) -> NDArray[np.float64]:
+    def _shifted_scores(self) -> NDArray[np.float64]:
         assert self.logits is not None
         return to_scores(self.logits + self.bias, self.s.p.score_func)
 
@@ -76,39 +87,42 @@ class Part:
         if self.rule.bias_rule == "qb":
             return rules.quantile_bias(self.scores, self.bias, self.s.top_k, self.rule.rule_rounds)
         if self.rule.bias_rule == "aux_loss":
-            return _aux_slope(self._shifted(), self.logits, self.bias, self.selected.loads, self.s)
+            return _aux_slope(self._shifted_scores(), self.logits, self.bias, self.selected.loads, self.s)
         return np.zeros(self.s.experts)
 
     def sums(self, best: NDArray[np.float64] | None) -> dict[str, float]:
         """Return this host's contribution to every sum over tokens."""
-        s = self.s
         selected = self.selected
-        values = {"score": selected.score, "biased": selected.biased, "kept": selected.score}
-        # Normalised gates add up to 1 for each token that has an expert.
-        if s.p.route_norm and s.top_k > 1:
-            values["gate"] = s.p.route_scale * self._routed
-        else:
-            values["gate"] = s.p.route_scale * selected.score
-        if self._drops:
-            chosen = np.take_along_axis(self.scores, selected.experts, axis=1)
-            capacity = math.ceil(self.rule.capacity_factor * s.top_k * len(self.scores) / s.experts)  # type: ignore[operator]
-            fits = kept(selected.experts, self.scores, capacity, self.rule.drop_policy)
-            values["dropped"] = float((~fits).sum())
-            values["kept"] = float((chosen * fits).sum())
+        sums = {"score": selected.score, "biased": selected.biased, "kept": selected.score, "gate": self._gate_sum()}
+        if self.rule.capacity_factor is not None:
+            sums["dropped"], sums["kept"] = self._dropped_slots_and_kept_score(self.rule.capacity_factor)
         if self.rule.bias_rule == "aux_loss":
-            values["aux"] = rules.aux_loss(self._shifted(), selected.loads, s.top_k)[0] * len(self.scores)
-        # `best` has the best fixed biases. The regret is the dual value at this host's bias minus that at the best one.
+            mean_loss, _ = rules.aux_loss(self._shifted_scores(), selected.loads, self.s.top_k)
+            sums["aux"] = mean_loss * len(self.scores)
         if best is not None:
-            target = len(self.scores) * s.top_k / s.experts
-            at_best = s.select(self.scores, best[self.layer])
-            dual_value = selected.biased - target * self.bias.sum()
-            best_dual_value = at_best.biased - target * best[self.layer].sum()
-            values["regret"] = dual_value - best_dual_value
-        return values
+            sums["regret"] = self._regret(best_bias=best[self.layer])
+        return sums
 
-    @property
-    def _drops(self) -> bool:
-        return self.rule.capacity_factor is not None
+    def _gate_sum(self) -> float:
+        """Return the sum of all gates. Normalised gates add up to 1 for each token that has an expert."""
+        options = self.s.p
+        are_normalised = options.route_norm and self.s.top_k > 1
+        return options.route_scale * (self._routed if are_normalised else self.selected.score)
+
+    def _dropped_slots_and_kept_score(self, capacity_factor: float) -> tuple[float, float]:
+        """Return the number of slots beyond the capacity of their experts, and the total score of the others."""
+        experts = self.selected.experts
+        capacity = math.ceil(capacity_factor * self.s.top_k * len(self.scores) / self.s.experts)
+        fits = kept(experts, self.scores, capacity, self.rule.drop_policy)
+        chosen_scores = np.take_along_axis(self.scores, experts, axis=1)
+        return float((~fits).sum()), float((chosen_scores * fits).sum())
+
+    def _regret(self, best_bias: NDArray[np.float64]) -> float:
+        """Return the dual value of these tokens at the host's bias, minus that at the best fixed bias."""
+        target = len(self.scores) * self.s.top_k / self.s.experts
+        at_own_bias = self.selected.biased - target * self.bias.sum()
+        at_best_bias = self.s.select(self.scores, best_bias).biased - target * best_bias.sum()
+        return at_own_bias - at_best_bias
 
 
 def _aux_slope(

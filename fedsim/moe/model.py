@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -103,26 +102,35 @@ def count(sizes: Sizes) -> int:
 
 def named(vector: torch.Tensor, sizes: Sizes) -> Weights:
     """Return views of a flat vector by name."""
-    ends = np.cumsum([0, *(math.prod(size) for size in sizes.values())])
-    return {n: vector[a:b].view(s) for (n, s), (a, b) in zip(sizes.items(), pairwise(ends), strict=True)}
+    views = {}
+    begin = 0
+    for name, size in sizes.items():
+        end = begin + math.prod(size)
+        views[name] = vector[begin:end].view(size)
+        begin = end
+    return views
 
 
 def initial(sizes: Sizes, generator: np.random.Generator) -> NDArray[np.float64]:
     """Return the initial weights as a flat vector: matrices N(0, 1/inputs), embeddings N(0, 0.02^2), norms 1."""
     parts = []
     for name, size in sizes.items():
-        if name in ("embedding", "position"):
-            scale = 0.02
+        is_norm = len(size) == 1
+        if is_norm:
+            parts.append(np.ones(size))
         else:
-            scale = size[0] ** -0.5
-        parts.append(generator.standard_normal(math.prod(size)) * scale if len(size) > 1 else np.ones(size))
+            deviation = 0.02 if name in ("embedding", "position") else size[0] ** -0.5
+            parts.append(generator.standard_normal(math.prod(size)) * deviation)
     return np.concatenate(parts)
 
 
 def decayed(sizes: Sizes, device: torch.device | None = None) -> torch.Tensor:
     """Return 1 for weights with weight decay (matrices), and 0 for the others (norms, embeddings)."""
-    keep = {n: float(len(s) > 1 and n not in ("embedding", "position")) for n, s in sizes.items()}
-    return torch.cat([torch.full((math.prod(s),), keep[n], device=device) for n, s in sizes.items()])
+    parts = []
+    for name, size in sizes.items():
+        has_decay = len(size) > 1 and name not in ("embedding", "position")
+        parts.append(torch.full((math.prod(size),), float(has_decay), device=device))
+    return torch.cat(parts)
 
 
 def embed(w: Weights, tokens: torch.Tensor) -> torch.Tensor:
@@ -215,19 +223,25 @@ def dense_loss(
     rule: str = "",
 ) -> tuple[torch.Tensor, NDArray[np.int64]]:
     """Return the loss with all experts in one place, and the loads `[layers, E]`, for `text [B, S + 1]`."""
-    x = embed(w, text[:, :-1])
+    x, _ = before_experts(shape, w, block=0, x=embed(w, text[:, :-1]))
     loads = []
-    x, _ = before_experts(shape, w, 0, x)
     for layer in range(shape.layers):
-        x, h = before_experts(shape, w, layer + 1, x)
-        g = gate(shape, w, layer + 1, h, bias[layer], rule)
-        # Sort the slots `token * top_k + choice` by expert, so that each expert gets one block of tokens.
-        order = torch.argsort(g.experts.reshape(-1), stable=True)
-        parts = h[order // shape.top_k].split(g.loads.tolist())
-        results = torch.cat([feed_forward(weights, part) for weights, part in zip(experts[layer], parts, strict=True)])
-        x = combined(x, g.gates, order, results)
-        loads.append(g.loads)
-    return cross_entropy(w, x, text[:, 1:]), np.stack(loads)
+        block = layer + 1  # block 0 is dense
+        x, expert_inputs = before_experts(shape, w, block, x)
+        gating = gate(shape, w, block, expert_inputs, bias[layer], rule)
+        x = _add_experts(x, expert_inputs, gating, experts[layer])
+        loads.append(gating.loads)
+    return cross_entropy(w, x, targets=text[:, 1:]), np.stack(loads)
+
+
+def _add_experts(x: torch.Tensor, inputs: torch.Tensor, gating: Gating, experts: list[Weights]) -> torch.Tensor:
+    """Return the residual x plus the gated results of the selected experts for their `inputs [T, d]`."""
+    top_k = gating.experts.shape[1]
+    # Sort the slots `token * top_k + choice` by expert, so that each expert gets one block of tokens.
+    slots = torch.argsort(gating.experts.reshape(-1), stable=True)
+    blocks = inputs[slots // top_k].split(gating.loads.tolist())
+    results = torch.cat([feed_forward(weights, block) for weights, block in zip(experts, blocks, strict=True)])
+    return combined(x, gating.gates, slots, results)
 
 
 def normalised(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:

@@ -61,14 +61,14 @@ def exact_assignment(scores: NDArray, top_k: int, rounds: int = 200) -> Assignme
         RunError: the bound differs from the value by more than 1e-9, because of rounding errors.
     """
     gamma = np.ascontiguousarray(scores, dtype=np.float64)
-    bias = _warm(gamma, top_k, rounds)
+    bias = _subgradient_biases(gamma, top_k, rounds)
     low, extra = divmod(len(gamma) * top_k, gamma.shape[1])
     chosen = np.zeros(gamma.shape, np.bool_)
     np.put_along_axis(chosen, select(gamma, bias, top_k).experts, True, axis=1)
     # If the load is no whole number, `extra` experts get one more token. The most popular ones start with it.
     pooled = np.zeros(gamma.shape[1], np.bool_)
     pooled[np.argsort(bias, kind="stable")[:extra]] = True
-    prices = _paths(gamma, chosen, pooled, low)
+    prices = _balance_by_paths(gamma, chosen, pooled, low)
     prices -= prices.mean()
     value = float(gamma[chosen].sum())
     bound = dual_value(select(gamma, prices, top_k).biased, prices, len(gamma), top_k)
@@ -82,7 +82,7 @@ def exact_prices(scores: NDArray, top_k: int) -> Floats:
     return exact_assignment(scores, top_k, rounds=25).prices
 
 
-def _warm(gamma: Floats, top_k: int, rounds: int) -> Floats:
+def _subgradient_biases(gamma: Floats, top_k: int, rounds: int) -> Floats:
     """Return biases near the dual optimum: the best point of a subgradient method with steps `spread / sqrt(n)`."""
     bias = np.zeros(gamma.shape[1])
     best_bias = np.zeros(gamma.shape[1])
@@ -102,7 +102,7 @@ def _warm(gamma: Floats, top_k: int, rounds: int) -> Floats:
 
 
 @njit(cache=True)
-def _cheapest(gamma, chosen, k, cost, token):  # pragma: no cover - compiled
+def _write_cheapest_moves(gamma, chosen, k, cost, token):  # pragma: no cover - compiled
     """Write the smallest loss from moving one token from k to each other expert, and the number of that token."""
     experts = gamma.shape[1]
     for other in range(experts):
@@ -118,7 +118,7 @@ def _cheapest(gamma, chosen, k, cost, token):  # pragma: no cover - compiled
 
 
 @njit(cache=True)
-def _gained(gamma, chosen, i, k, cost, token):  # pragma: no cover - compiled
+def _add_moves_of_token(gamma, chosen, i, k, cost, token):  # pragma: no cover - compiled
     """Update the cheapest moves from k after k has received a token."""
     for other in range(gamma.shape[1]):
         loss = gamma[i, k] - gamma[i, other]
@@ -128,116 +128,149 @@ def _gained(gamma, chosen, i, k, cost, token):  # pragma: no cover - compiled
 
 
 @njit(cache=True)
-def _bellman(cost, pooled, sources, distance, before):  # pragma: no cover - compiled
-    """Compute the shortest distances from the sources, by Bellman and Ford.
+def _edge_cost(cost, pooled, start, end):  # pragma: no cover - compiled
+    """Return the cost of an edge between two experts, or between an expert and the pool, which is node E.
 
-    Node E is a pool that lends one place beyond floor(L), and `pooled` marks the experts that have borrowed one. Such
-    an expert can be reached from the pool, to return its place. Any other one can reach the pool, to borrow a place.
+    The pool lends places beyond floor(L), and `pooled` marks the experts that have borrowed one. Such an expert can be
+    reached from the pool, to return its place. Any other one can reach the pool, to borrow a place.
     """
-    experts = len(pooled)
-    for k in range(experts + 1):
-        distance[k] = 0.0 if sources[k] else np.inf
-        before[k] = -1
-    changed = True
-    sweeps = 0
-    # Without negative cycles, E sweeps suffice. The limit ends cycles that rounding errors cause.
-    while changed and sweeps <= 2 * experts:
-        changed = False
-        sweeps = sweeps + 1
-        for k in range(experts + 1):
-            if distance[k] == np.inf:
-                continue
-            for other in range(experts + 1):
-                if k == other:
-                    continue
-                if k == experts:
-                    step = 0.0 if pooled[other] else np.inf
-                elif other == experts:
-                    step = np.inf if pooled[k] else 0.0
-                else:
-                    step = cost[k, other]
-                if distance[k] + step < distance[other] - 1e-15:
-                    distance[other] = distance[k] + step
-                    before[other] = k
-                    changed = True
+    pool = len(pooled)
+    if start == pool:
+        return 0.0 if pooled[end] else np.inf
+    if end == pool:
+        return np.inf if pooled[start] else 0.0
+    return cost[start, end]
 
 
 @njit(cache=True)
-def _paths(gamma, chosen, pooled, low):  # pragma: no cover - compiled
+def _relax_edges(cost, pooled, distance, before):  # pragma: no cover - compiled
+    """Shorten the distances along every edge once, and update the predecessors. Return whether one has changed."""
+    has_changed = False
+    for start in range(len(distance)):
+        if distance[start] == np.inf:
+            continue
+        for end in range(len(distance)):
+            if end == start:
+                continue
+            through_start = distance[start] + _edge_cost(cost, pooled, start, end)
+            if through_start < distance[end] - 1e-15:
+                distance[end] = through_start
+                before[end] = start
+                has_changed = True
+    return has_changed
+
+
+@njit(cache=True)
+def _write_shortest_paths(cost, pooled, sources, distance, before):  # pragma: no cover - compiled
+    """Write the shortest distance of each node from the sources, and its predecessor or -1, by Bellman and Ford."""
+    for node in range(len(distance)):
+        distance[node] = 0.0 if sources[node] else np.inf
+        before[node] = -1
+    # Without negative cycles, E sweeps suffice. The limit ends cycles that rounding errors cause.
+    for _ in range(2 * len(pooled) + 1):
+        if not _relax_edges(cost, pooled, distance, before):
+            break
+
+
+@njit(cache=True)
+def _nearest_underloaded(excess, distance):  # pragma: no cover - compiled
+    """Return the expert with the smallest distance among those whose excess of tokens is negative."""
+    nearest = -1
+    least = np.inf
+    for k in range(len(excess)):
+        if excess[k] < 0 and distance[k] < least:
+            nearest = k
+            least = distance[k]
+    return nearest
+
+
+@njit(cache=True)
+def _path_to(end, before):  # pragma: no cover - compiled
+    """Return the edges (from, to) of the shortest path to `end`, last edge first. `before` has the predecessors."""
+    path = np.empty((2 * len(before), 2), np.int64)
+    length = 0
+    node = end
+    while before[node] >= 0:
+        path[length, 0] = before[node]
+        path[length, 1] = node
+        node = before[node]
+        length += 1
+    return path[:length]
+
+
+@njit(cache=True)
+def _balance_by_paths(gamma, chosen, pooled, low):  # pragma: no cover - compiled
     """Move tokens along shortest paths until every load is `low`, or `low + 1` if pooled, and return the prices."""
     experts = gamma.shape[1]
     cost = np.full((experts, experts), np.inf)
     token = np.full((experts, experts), -1)
     for k in range(experts):
-        _cheapest(gamma, chosen, k, cost, token)
+        _write_cheapest_moves(gamma, chosen, k, cost, token)
     loads = chosen.sum(axis=0)
+    excess = np.empty(experts, np.int64)
+    # The graph has a node for each expert, and a last one for the pool.
     distance = np.empty(experts + 1)
     before = np.empty(experts + 1, np.int64)
-    sources = np.zeros(experts + 1, np.bool_)
+    is_overloaded = np.zeros(experts + 1, np.bool_)
+
     while True:
-        # Experts with too many tokens are sources. The path ends at the nearest one with too few.
         for k in range(experts):
-            sources[k] = loads[k] - low - pooled[k] > 0
-        if not sources.any():
+            excess[k] = loads[k] - low - pooled[k]
+            is_overloaded[k] = excess[k] > 0
+        if not is_overloaded.any():
             break
-        _bellman(cost, pooled, sources, distance, before)
-        end = -1
-        least = np.inf
-        for k in range(experts):
-            if loads[k] - low - pooled[k] < 0 and distance[k] < least:
-                end = k
-                least = distance[k]
-        node = end
-        moves = 0
-        # The edges (from, to) of the path are collected backwards from its end.
-        path = np.empty((2 * experts + 2, 2), np.int64)
-        while before[node] >= 0:
-            path[moves, 0] = before[node]
-            path[moves, 1] = node
-            node = before[node]
-            moves += 1
-        _shift(gamma, chosen, pooled, loads, path[:moves], cost, token)
+        _write_shortest_paths(cost, pooled, is_overloaded, distance, before)
+        path = _path_to(_nearest_underloaded(excess, distance), before)
+        moves = _move_along(path, chosen, pooled, loads, token)
+        _update_cheapest_moves(gamma, chosen, moves, cost, token)
+
     # The distances from all nodes are prices at which no move gains anything.
-    everything = np.ones(experts + 1, np.bool_)
-    _bellman(cost, pooled, everything, distance, before)
+    all_nodes = np.ones(experts + 1, np.bool_)
+    _write_shortest_paths(cost, pooled, all_nodes, distance, before)
     return distance[:experts].copy()
 
 
 @njit(cache=True)
-def _shift(gamma, chosen, pooled, loads, path, cost, token):  # pragma: no cover - compiled
-    """Move one token along every edge of a path, then update the cheapest moves."""
-    experts = gamma.shape[1]
-    moved = np.full((len(path), 3), -1, np.int64)  # token, old expert and new expert; -1 for edges of the pool
-    for move in range(len(path)):
-        k, other = path[move]
-        if other == experts:
-            pooled[k] = True
-        elif k == experts:
-            pooled[other] = False
+def _move_along(path, chosen, pooled, loads, token):  # pragma: no cover - compiled
+    """Move the cheapest token along each edge of a path. Return the moves as rows (token, old expert, new expert)."""
+    pool = len(pooled)
+    moves = np.empty((len(path), 3), np.int64)
+    n_moves = 0
+    for edge in range(len(path)):
+        old, new = path[edge]
+        if new == pool:
+            pooled[old] = True  # the expert borrows a place
+        elif old == pool:
+            pooled[new] = False  # the expert returns its place
         else:
-            moved[move, 0] = token[k, other]
-            moved[move, 1] = k
-            moved[move, 2] = other
-    for move in range(len(moved)):
-        mover, old, new = moved[move]
-        if mover >= 0:
+            mover = token[old, new]
             chosen[mover, old] = False
             chosen[mover, new] = True
             loads[old] -= 1
             loads[new] += 1
-    # `stale` marks the experts whose cheapest moves must be computed again from all their tokens.
-    stale = np.zeros(experts, np.bool_)
-    for move in range(len(moved)):
-        mover, old, new = moved[move]
-        if mover < 0:
-            continue
-        stale[old] = True
+            moves[n_moves, 0] = mover
+            moves[n_moves, 1] = old
+            moves[n_moves, 2] = new
+            n_moves += 1
+    return moves[:n_moves]
+
+
+@njit(cache=True)
+def _update_cheapest_moves(gamma, chosen, moves, cost, token):  # pragma: no cover - compiled
+    """Bring the tables `cost` and `token` up to date after the moves (token, old expert, new expert)."""
+    experts = gamma.shape[1]
+    # The cheapest moves of a stale expert must be computed again from all its tokens.
+    is_stale = np.zeros(experts, np.bool_)
+    for move in range(len(moves)):
+        mover, old, new = moves[move]
+        is_stale[old] = True
         for k in range(experts):  # moves of this token may have disappeared or become possible
-            if chosen[mover, k] and not stale[k]:
-                if token[k, new] == mover:
-                    stale[k] = True
-                else:
-                    _gained(gamma, chosen, mover, k, cost, token)
+            if not chosen[mover, k] or is_stale[k]:
+                continue
+            if token[k, new] == mover:
+                is_stale[k] = True
+            else:
+                _add_moves_of_token(gamma, chosen, mover, k, cost, token)
     for k in range(experts):
-        if stale[k]:
-            _cheapest(gamma, chosen, k, cost, token)
+        if is_stale[k]:
+            _write_cheapest_moves(gamma, chosen, k, cost, token)

@@ -117,26 +117,32 @@ class RouterReplay(Balancing, SyncAlgorithm):
         if not isinstance(problem, RouterScores):
             raise InputError(f"router_replay needs problem 'router_scores', got {problem.kind!r}")
         rules.refuse_senseless(self)
-        if self.bias_rule == "aux_loss" and problem.p.file is not None and problem.p.file_holds == "scores":
-            raise InputError(
-                "algorithm.bias_rule: aux_loss shifts logits, but the recording contains scores. "
-                "Record logits, and set problem.file_holds: logits"
-            )
-        if self.bias_rule == "expert_choice" and (self.capacity_factor is not None or problem.limited_groups):
-            raise InputError(
-                "algorithm.bias_rule: expert_choice fills every expert to its capacity. Remove "
-                "capacity_factor and group limits"
-            )
+        self._check_rule_fits(problem)
         ready = self.derived(_problem=problem)
-        if self.regret and not ready._is_dual:
+        if not self.regret:
+            return ready
+        if not ready._is_dual:
             raise InputError(
                 "algorithm.regret: the regret needs selection by score plus a bias that is equal on "
                 "all hosts. Use bias_rule sign, prop, tanh, qb or none, bias_sync global, and no "
                 "group limits"
             )
-        if not self.regret:
-            return ready
         return ready.derived(_best=ready._comparator())
+
+    def _check_rule_fits(self, problem: RouterScores) -> None:
+        """Raise an InputError if the rule needs logits that were not recorded, or cannot respect limits."""
+        has_only_scores = problem.p.file is not None and problem.p.file_holds == "scores"
+        if self.bias_rule == "aux_loss" and has_only_scores:
+            raise InputError(
+                "algorithm.bias_rule: aux_loss shifts logits, but the recording contains scores. "
+                "Record logits, and set problem.file_holds: logits"
+            )
+        has_limits = self.capacity_factor is not None or problem.limited_groups
+        if self.bias_rule == "expert_choice" and has_limits:
+            raise InputError(
+                "algorithm.bias_rule: expert_choice fills every expert to its capacity. Remove "
+                "capacity_factor and group limits"
+            )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return L, the floor of maxvio, the curvature at the optimal biases, the stable rate, and the regret."""
@@ -146,65 +152,70 @@ class RouterReplay(Balancing, SyncAlgorithm):
             Constant("L", problem.tokens * problem.top_k / problem.experts, "K T / E, tokens per expert"),
             Constant("maxvio_floor", floor, "kappa_E sqrt((1 - K/E)/L E/(E - 1)), mean MaxVio of i.i.d. batches at p*"),
         ]
-        if not self._is_dual or not problem.bends:
-            return tuple(constants)
-        smallest = min(bend.smallest for _, bend in problem.bends)
-        spread = max(float(np.ptp(prices)) for prices, _ in problem.bends)
-        unit = {"relative": "K/(E lambda_max)", "fraction": "1/lambda_max", "tokens": "1/(T lambda_max)"}
-        formula = f"{self.error_unit} u below 2 sin(pi/(2(2d+1))) {unit[self.error_unit]} is stable"
-        constants += [
-            Constant("lambda_2", smallest, "smallest positive eigenvalue of the tie-density Laplacian (estimate)"),
-            Constant("lambda_max", self._largest, "its largest eigenvalue (estimate)"),
-            Constant("prop_limit", self._limit, formula),
-            Constant("spread", spread, "range of the optimal biases; sign needs u >= spread/steps"),
-        ]
-        growth = self._growth
-        if growth is not None:
-            if growth.rate is None:
-                value = growth.power
-            else:
-                value = growth.rate * problem.layers
-            constants.append(Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}"))
+        if self._is_dual and problem.bends:
+            constants += self._curvature_constants()
+            growth = self._growth
+            if growth is not None:
+                value = growth.power if growth.rate is None else growth.rate * problem.layers
+                constants.append(Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}"))
         return tuple(constants)
 
+    def _curvature_constants(self) -> list[Constant]:
+        """Return the extreme curvatures of the dual function, the stable rate, and the range of the optimal biases."""
+        by_layer = self._problem.bends
+        smallest = min(curvature.smallest for _, curvature in by_layer)
+        spread = max(float(np.ptp(prices)) for prices, _ in by_layer)
+        unit = {"relative": "K/(E lambda_max)", "fraction": "1/lambda_max", "tokens": "1/(T lambda_max)"}
+        formula = f"{self.error_unit} u below 2 sin(pi/(2(2d+1))) {unit[self.error_unit]} is stable"
+        return [
+            Constant("lambda_2", smallest, "smallest positive eigenvalue of the tie-density Laplacian (estimate)"),
+            Constant("lambda_max", self._largest_curvature, "its largest eigenvalue (estimate)"),
+            Constant("prop_limit", self._stable_rate, formula),
+            Constant("spread", spread, "range of the optimal biases; sign needs u >= spread/steps"),
+        ]
+
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        s = self._problem
-        u = self.bias_update_rate
-        notes = [*rules.notes(self, s.p.score_func)]
-        has_constant_rate = self.bias_rule == "prop" and self.bias_schedule == "const" and self._is_dual
-        if has_constant_rate and s.bends and u > self._limit:
-            notes.append(f"bias_update_rate {u:g} is above prop_limit {self._limit:.3g}: loads will swing")
+        problem = self._problem
+        rate = self.bias_update_rate
+        notes = [*rules.notes(self, problem.p.score_func)]
+        is_constant_prop = self.bias_rule == "prop" and self.bias_schedule == "const"
+        knows_stable_rate = is_constant_prop and self._is_dual and bool(problem.bends)
+        if knows_stable_rate and rate > self._stable_rate:
+            notes.append(f"bias_update_rate {rate:g} is above prop_limit {self._stable_rate:.3g}: loads will swing")
         if self.oracle == "auto" and not self._has_optimum:
-            size = f"{s.layers} x {s.tokens} x {s.experts} scores"
-            if not s.limited_groups:
-                why = "are new in every step"
-            else:
-                why = "with group limits are a long integer program"
+            size = f"{problem.layers} x {problem.tokens} x {problem.experts} scores"
+            why = "with group limits are a long integer program" if problem.limited_groups else "are new in every step"
             notes.append(f"no optimum: {size} {why}; oracle: each computes it")
         return tuple(notes)
 
     @property
-    def _largest(self) -> float:
+    def _largest_curvature(self) -> float:
         return max(bend.largest for _, bend in self._problem.bends)
 
     @property
-    def _limit(self) -> float:
+    def _stable_rate(self) -> float:
         """Largest stable rate of `prop`, in the unit of its error."""
         s = self._problem
         target = s.tokens * s.top_k / s.experts
         unit = {"relative": 1.0, "fraction": s.experts / s.top_k, "tokens": 1 / target}[self.error_unit]
-        return unit * rules.stable_rate(s.top_k, s.experts, self._largest, self.bias_delay)
+        return unit * rules.stable_rate(s.top_k, s.experts, self._largest_curvature, self.bias_delay)
 
     @property
     def _growth(self) -> theory.Growth | None:
         """Expected growth of one layer's regret, if batches are i.i.d. and every step uses its own loads."""
-        s = self._problem
-        plain = not self.bias_delay and self.bias_update_interval == 1 and self.bias_freeze_step is None
-        if not (s.iid and plain and self.bias_cap is None):
+        problem = self._problem
+        updates_every_step = self.bias_update_interval == 1 and self.bias_freeze_step is None
+        if not problem.iid or not updates_every_step or self.bias_delay or self.bias_cap is not None:
             return None
-        curvature = s.bends[0][1]
+        _, curvature = problem.bends[0]
         return theory.predicted_regret(
-            self.bias_rule, self.bias_schedule, self.bias_update_rate, self.error_unit, s.tokens, s.top_k, curvature
+            self.bias_rule,
+            self.bias_schedule,
+            self.bias_update_rate,
+            self.error_unit,
+            problem.tokens,
+            problem.top_k,
+            curvature,
         )
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ReplayState:
@@ -215,7 +226,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
     async def round(self, s: ReplayState, k: int, f: Oracle, rng: Draws) -> ReplayState:
         """Update the biases from the last loads, then route batch k + 1."""
-        bias, velocity = await self._updated(s, k + 1)
+        bias, velocity = await self._next_biases(s, k + 1)
         return await self._route(self._problem.batch(k + 1, rng.shared("router scores")), bias, velocity, s, f)
 
     def local_model(self, s: ReplayState, f: Oracle) -> torch.Tensor:
@@ -229,32 +240,30 @@ class RouterReplay(Balancing, SyncAlgorithm):
     def metrics(self, setting: Setting) -> dict[str, Callable[[torch.Tensor], float]]:
         """Return all metrics that have a meaning for this rule and these scores."""
         problem = self._problem
-        names = [*theory.load_metrics(np.ones((1, problem.experts)), 1), "score_ratio", "gap", "lagrangian", "benefit"]
-        names += ["penalty", "bias_spread", "bias_range", "maxvio_floor", "dropped", "gate", "aux", "regret"]
-        names += ["maxvio_global"]
-        left_out = set()
-        by_bias = self.bias_rule in ("none", "qb", *rules.BY_LOADS) and self.bias_sync == "global"
-        if problem.stationary or problem.moving or not by_bias:
-            left_out |= {"maxvio_global"}
-        if not self._is_dual:
-            left_out |= {"gap", "lagrangian", "benefit", "penalty"}
-        if problem.stationary:
-            left_out |= {"maxvio_floor"}
-        else:
-            left_out |= {"benefit", "penalty"}
-        if self.bias_rule != "aux_loss":
-            left_out |= {"aux"}
-        if not self._has_optimum:
-            left_out |= {"gap", "score_ratio"}
-        if self.capacity_factor is None:
-            left_out |= {"dropped"}
-        if not self.regret:
-            left_out |= {"regret"}
-        names = [
-            *(name for name in names if name not in left_out),
-            *theory.names_by_expert(problem.layers, problem.experts),
-        ]
+        names = list(theory.load_metrics(np.ones((1, problem.experts)), hosts=1))
+        names += [name for name, applies in self._whether_metrics_apply().items() if applies]
+        names += theory.names_by_expert(problem.layers, problem.experts)
         return {name: partial(self._metric, name) for name in names}
+
+    def _whether_metrics_apply(self) -> dict[str, bool]:
+        """Return for each metric beyond those of the loads whether it has a meaning, in the order of the columns."""
+        problem = self._problem
+        selects_by_common_bias = self.bias_rule in ("none", "qb", *rules.BY_LOADS) and self.bias_sync == "global"
+        return {
+            "score_ratio": self._has_optimum,
+            "gap": self._is_dual and self._has_optimum,
+            "lagrangian": self._is_dual,
+            "benefit": self._is_dual and problem.stationary,
+            "penalty": self._is_dual and problem.stationary,
+            "bias_spread": True,
+            "bias_range": True,
+            "maxvio_floor": not problem.stationary,
+            "dropped": self.capacity_factor is not None,
+            "gate": True,
+            "aux": self.bias_rule == "aux_loss",
+            "regret": self.regret,
+            "maxvio_global": selects_by_common_bias and not problem.stationary and not problem.moving,
+        }
 
     def _metric(self, name: str, mean: torch.Tensor) -> float:
         return View(mean[0].numpy(), self._problem).metric(name, self.bias_rule == "mult")
@@ -286,7 +295,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
             return biases
         return s.best_fixed
 
-    async def _updated(self, s: ReplayState, n: int) -> tuple[torch.Tensor, torch.Tensor]:
+    async def _next_biases(self, s: ReplayState, n: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the biases and velocities after step n, from the oldest known loads or from the proposals."""
         if self.bias_rule not in ("qb", "aux_loss"):
             return rules.updated(self, s.bias, s.velocity, s.known[:, -1], self._problem.top_k, n)
@@ -313,30 +322,42 @@ class RouterReplay(Balancing, SyncAlgorithm):
     ) -> ReplayState:
         """Route the hosts' tokens, and return the state that follows `last`, which is None for the first batch."""
         problem: RouterScores = self._problem
-        host_loads = torch.zeros_like(bias, dtype=torch.int64)
+        host_loads, proposal, sums = self._route_on_hosts(batch, bias, last, f.nodes)
+        loads = (await Sum(host_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
+
+        # `known` has the loads of the last `bias_delay + 1` batches, the newest first.
+        visible = host_loads if self.bias_sync == "local" else loads.expand_as(host_loads)
+        if last is None:
+            known = visible[:, None].repeat(1, self.bias_delay + 1, 1, 1)
+        else:
+            known = torch.cat([visible[:, None], last.known[:, :-1]], dim=1)
+            self._continue_sums(sums, last, bias)
+        optimum = bias.new_full((1, 1), problem.optimum_of(batch) if self._has_optimum else 0.0)
+        return ReplayState(bias, velocity, proposal, host_loads, known, sums.flatten(1), loads, optimum)
+
+    def _route_on_hosts(
+        self, batch: Batch, bias: torch.Tensor, last: ReplayState | None, nodes: NDArray[np.int64]
+    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Return the hosts' loads and proposals, `[rows, layers, E]` each, and their sums `[rows, SUMS, layers]`."""
+        problem: RouterScores = self._problem
+        loads = torch.zeros_like(bias, dtype=torch.int64)
         proposal = torch.zeros_like(bias)
         sums = bias.new_zeros(len(bias), len(SUMS), problem.layers)
         for row, layer in np.ndindex(len(bias), problem.layers):
-            part = Part(self, problem, batch, int(f.nodes[row]), layer, bias[row, layer].numpy())
-            host_loads.numpy()[row, layer] = part.selected.loads
+            part = Part(self, problem, batch, int(nodes[row]), layer, bias[row, layer].numpy())
+            loads.numpy()[row, layer] = part.selected.loads
             proposal.numpy()[row, layer] = part.proposal()
             values = part.sums(self._best)
             if last is not None:
                 # The benefit is the biased score of the new selection, minus that of the last one with the new bias.
-                # Its bias is subtracted here, and its score below.
+                # Its bias is subtracted here, and its score in `_continue_sums`.
                 values["benefit"] = values["biased"] - float((bias[row, layer] * last.own[row, layer]).sum())
             sums.numpy()[row, :, layer] = [values.get(name, 0.0) for name in SUMS]
-        loads = (await Sum(host_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
-        # `known` has the loads of the last `bias_delay + 1` batches, the newest first.
-        visible = host_loads if self.bias_sync == "local" else loads.expand_as(host_loads)
-        newest = visible[:, None]
-        if last is None:
-            known = newest.repeat(1, self.bias_delay + 1, 1, 1)
-        else:
-            known = torch.cat([newest, last.known[:, :-1]], dim=1)
-            previous_sums = last.sums.reshape(sums.shape)
-            sums[:, SUMS.index("benefit")] -= previous_sums[:, SUMS.index("score")]
-            sums[:, SUMS.index("penalty")] = self._penalty(last, bias)
-            sums[:, SUMS.index("regret")] += previous_sums[:, SUMS.index("regret")]
-        optimum = bias.new_full((1, 1), problem.optimum_of(batch) if self._has_optimum else 0.0)
-        return ReplayState(bias, velocity, proposal, host_loads, known, sums.flatten(1), loads, optimum)
+        return loads, proposal, sums
+
+    def _continue_sums(self, sums: torch.Tensor, last: ReplayState, bias: torch.Tensor) -> None:
+        """Complete the sums `[rows, SUMS, layers]` that depend on the last step: benefit, penalty and regret."""
+        last_sums = last.sums.reshape(sums.shape)
+        sums[:, SUMS.index("benefit")] -= last_sums[:, SUMS.index("score")]
+        sums[:, SUMS.index("penalty")] = self._penalty(last, bias)
+        sums[:, SUMS.index("regret")] += last_sums[:, SUMS.index("regret")]

@@ -34,25 +34,43 @@ class View:
 
     def metric(self, name: str, multiply: bool = False) -> float:
         """Return one metric by its name. `multiply` selects experts by scores times 1 + bias."""
-        problem = self.s
-        if name in ("gate", "aux"):
-            return float(self.sums[name].mean() / problem.tokens)
-        if name == "dropped":
-            return float(self.sums[name].sum() / (problem.tokens * problem.top_k * problem.layers))
         if name in self.sums:
-            return float(self.sums[name].sum())
-        if name == "score_ratio":
-            return float(self.sums["kept"].sum() / self.optimum)
-        if name == "lagrangian":
-            target = problem.tokens * problem.top_k / problem.experts
-            return float(self.sums["biased"].sum() - target * self.first_bias.sum())
-        if name == "gap":
-            pairs = zip(self.sums["biased"], self.first_bias, strict=True)
-            return sum(dual_value(biased, bias, problem.tokens, problem.top_k) for biased, bias in pairs) - self.optimum
-        if name == "maxvio_global":
-            pairs = zip(problem.held_out, self.first_bias, strict=True)
-            loads = np.stack([problem.select(scores, bias, multiply).loads for scores, bias in pairs])
-            return theory.load_metrics(loads.astype(float), problem.n)["maxvio"]
-        if name == "maxvio_floor":
-            return theory.sampling_floor(problem.tokens, problem.experts, problem.top_k)
-        return theory.balance_metric(name, self.loads, self.first_bias, self.bias)
+            return self._metric_of_sum(name)
+        match name:
+            case "score_ratio":
+                return float(self.sums["kept"].sum() / self.optimum)
+            case "lagrangian":
+                return self._lagrangian()
+            case "gap":
+                return self._dual_value() - self.optimum
+            case "maxvio_global":
+                return self._maxvio_of_held_out(multiply)
+            case "maxvio_floor":
+                return theory.sampling_floor(self.s.tokens, self.s.experts, self.s.top_k)
+            case _:
+                return theory.balance_metric(name, self.loads, self.first_bias, self.bias)
+
+    def _metric_of_sum(self, name: str) -> float:
+        """Return a sum over tokens as a metric: per token and layer, as a share of all slots, or as the total."""
+        problem = self.s
+        by_layer = self.sums[name]
+        if name in ("gate", "aux"):
+            return float(by_layer.mean() / problem.tokens)
+        if name == "dropped":
+            return float(by_layer.sum() / (problem.tokens * problem.top_k * problem.layers))
+        return float(by_layer.sum())
+
+    def _lagrangian(self) -> float:
+        target_load = self.s.tokens * self.s.top_k / self.s.experts
+        return float(self.sums["biased"].sum() - target_load * self.first_bias.sum())
+
+    def _dual_value(self) -> float:
+        layers = zip(self.sums["biased"], self.first_bias, strict=True)
+        return sum(dual_value(biased, bias, self.s.tokens, self.s.top_k) for biased, bias in layers)
+
+    def _maxvio_of_held_out(self, multiply: bool) -> float:
+        """Return maxvio of the current biases on tokens that represent the whole stream."""
+        problem = self.s
+        layers = zip(problem.held_out, self.first_bias, strict=True)
+        loads = np.stack([problem.select(scores, bias, multiply).loads for scores, bias in layers])
+        return theory.load_metrics(loads.astype(float), problem.n)["maxvio"]

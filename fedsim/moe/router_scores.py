@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -111,23 +112,27 @@ class RouterScores(Problem):
         self._base = base
         self._recorded = None if p.file is None else recorded(base / p.file)
         self.steps, self.layers, self.tokens, self.experts = self._sizes()
+        self.dim = self.layers * self.experts
         self.top_k = p.moe_top_k
         self.groups = p.num_expert_groups
-        if p.num_limited_groups is None:
-            self.limited = self.groups
-        else:
-            self.limited = p.num_limited_groups
+        self.limited = self.groups if p.num_limited_groups is None else p.num_limited_groups
         refuse_impossible(self.experts, self.top_k, self.groups, self.limited)
-        if self.tokens < n:
-            raise InputError(f"problem.tokens: got {self.tokens} tokens for {n} hosts. Use at least one for each host")
-        self.dim = self.layers * self.experts
-        self.records = np.array([len(part) for part in self._shares()], dtype=np.int64)
-        if not self.records.all():
+        self.records = self._tokens_per_host()
+        self._last: tuple[Any, Batch] | None = None  # the last batch, after its key
+
+    def _tokens_per_host(self) -> NDArray[np.int64]:
+        """Return the number of tokens of each host. Raise an InputError if a host would have none."""
+        if self.tokens < self.n:
             raise InputError(
-                f"problem.shard: {p.shard} leaves host {int(self.records.argmin())} of {n} without "
+                f"problem.tokens: got {self.tokens} tokens for {self.n} hosts. Use at least one for each host"
+            )
+        counts = np.array([len(part) for part in self._shares()], dtype=np.int64)
+        if not counts.all():
+            raise InputError(
+                f"problem.shard: {self.p.shard} leaves host {int(counts.argmin())} of {self.n} without "
                 f"any of the {self.tokens} tokens"
             )
-        self._last: tuple[Any, Batch] | None = None
+        return counts
 
     def _sizes(self) -> tuple[int, int, int, int]:
         """Return the numbers of steps, layers, tokens and experts. If there is a file, they are those of the file."""
@@ -172,13 +177,15 @@ class RouterScores(Problem):
         if is_sampled:
             # The generator of each step has its own key, so equal keys give equal batches.
             key = tuple(fresh.bit_generator.state["state"]["key"])
-        elif self.stationary:
-            key = 0
         else:
-            key = step
-        if self._last is None or self._last[0] != key:
-            self._last = key, self._made(step, fresh if is_sampled else None)
-        return self._last[1]
+            key = 0 if self.stationary else step
+        if self._last is not None:
+            last_key, last_batch = self._last
+            if key == last_key:
+                return last_batch
+        batch = self._make_batch(step, fresh if is_sampled else None)
+        self._last = key, batch
+        return batch
 
     def select(self, scores: NDArray, bias: NDArray, multiply: bool = False) -> Selected:
         """Return the selection of tokens `[T, E]` under a bias `[E]`, within the group limits."""
@@ -204,27 +211,29 @@ class RouterScores(Problem):
         For recorded scores, and for one batch that all steps use, these are tokens of the simulation itself. If steps
         have new batches, they are other tokens. If the distribution changes, they are spread over a period.
         """
-        # Both divisions of the form `-(-a // b)` round up.
-        n_batches = -(-tokens // self.tokens)
         if self.steps > 1:
-            steps = np.unique(np.linspace(0, self.steps - 1, n_batches).round().astype(int))
-            return np.concatenate([self._made(int(step), None).scores for step in steps], axis=1)
+            return self._sample_of_recording(tokens)
         if self.stationary:
             return self.batch(0, generator(self._seed, "router scores")).scores
-        # A moving distribution needs batches from its whole period. Without fresh noise, only `period` differ.
+        return self._sample_of_random_stream(tokens)
+
+    def _sample_of_recording(self, tokens: int) -> NDArray:
+        """Return the scores of evenly spaced steps that have about this number of tokens together."""
+        n_batches = math.ceil(tokens / self.tokens)
+        steps = np.unique(np.linspace(0, self.steps - 1, n_batches).round().astype(int))
+        return np.concatenate([self._make_batch(int(step), fresh=None).scores for step in steps], axis=1)
+
+    def _sample_of_random_stream(self, tokens: int) -> NDArray:
+        """Return the scores of about this number of tokens, from random batches that are spread over one period."""
+        p = self.p
+        n_batches = math.ceil(tokens / self.tokens)
         if self.moving:
-            if self.p.fresh:
-                n_batches = max(n_batches, min(self.p.period, 32))
-            else:
-                n_batches = min(n_batches, self.p.period)
-        if self.p.fresh:
-            streams = generators(self._seed, "router sample", range(n_batches))
-        else:
-            streams = [None] * n_batches
-        logits = [self._drawn(k * self.p.period // n_batches, fresh) for k, fresh in enumerate(streams)]
-        return to_scores(
-            np.concatenate([part[:, : -(-tokens // n_batches)] for part in logits], axis=1), self.p.score_func
-        )
+            # A moving distribution needs batches from its whole period. Without fresh noise, only `period` differ.
+            n_batches = max(n_batches, min(p.period, 32)) if p.fresh else min(n_batches, p.period)
+        streams = generators(self._seed, "router sample", range(n_batches)) if p.fresh else [None] * n_batches
+        batches = [self._draw_logits(step=k * p.period // n_batches, rng=rng) for k, rng in enumerate(streams)]
+        tokens_per_batch = math.ceil(tokens / n_batches)
+        return to_scores(np.concatenate([logits[:, :tokens_per_batch] for logits in batches], axis=1), p.score_func)
 
     @cached_property
     def held_out(self) -> NDArray:
@@ -282,21 +291,19 @@ class RouterScores(Problem):
             source["sha256"] = hashlib.sha256((self._base / self.p.file).read_bytes()).hexdigest()
         return {**names, **source, "maxvio_floor": floor}
 
-    def _made(self, step: int, fresh: np.random.Generator | None) -> Batch:
+    def _make_batch(self, step: int, fresh: np.random.Generator | None) -> Batch:
         """Return the batch of a step: from the recording, which repeats, or from random logits."""
-        if self._recorded is not None:
-            raw = self._recorded[step % self.steps]
-            logits = raw if self.p.file_holds == "logits" else None
-            if logits is None:
-                scores = raw
-            else:
-                scores = to_scores(logits, self.p.score_func)
+        if self._recorded is None:
+            logits = self._draw_logits(step, fresh)
+        elif self.p.file_holds == "logits":
+            logits = self._recorded[step % self.steps]
         else:
-            logits = self._drawn(step, fresh)
-            scores = to_scores(logits, self.p.score_func)
-        return Batch(logits, scores, self._hosts(scores))
+            scores = self._recorded[step % self.steps]
+            return Batch(logits=None, scores=scores, hosts=self._tokens_of_hosts(scores))
+        scores = to_scores(logits, self.p.score_func)
+        return Batch(logits, scores, self._tokens_of_hosts(scores))
 
-    def _drawn(self, step: int, rng: np.random.Generator | None) -> NDArray[np.float64]:
+    def _draw_logits(self, step: int, rng: np.random.Generator | None) -> NDArray[np.float64]:
         """Return random logits `[layers, T, E]`. Without a generator, every step has the same noise."""
         if rng is None:
             rng = np.random.default_rng(self._seed)
@@ -316,7 +323,7 @@ class RouterScores(Problem):
         ends = np.round(np.cumsum(weights) / weights.sum() * self.tokens).astype(np.int64)
         return np.split(np.arange(self.tokens), ends[:-1])
 
-    def _hosts(self, scores: NDArray) -> list[NDArray[np.int64] | slice]:
+    def _tokens_of_hosts(self, scores: NDArray) -> list[NDArray[np.int64] | slice]:
         """Return the tokens of each host. With `shard: favourite`, the scores of the first layer decide."""
         shares = self._shares()
         if self.p.shard != "favourite":

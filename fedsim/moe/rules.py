@@ -68,9 +68,12 @@ class Balancing:
 
     def rate(self, n: int) -> float:
         """Return u at step n = 1, 2, ..., or 0 in steps without an update."""
-        if (self.bias_freeze_step is not None and n >= self.bias_freeze_step) or n % self.bias_update_interval:
+        is_frozen = self.bias_freeze_step is not None and n >= self.bias_freeze_step
+        is_due = n % self.bias_update_interval == 0
+        if is_frozen or not is_due:
             return 0.0
-        return self.bias_update_rate / {"const": 1.0, "inv_sqrt": math.sqrt(n), "inv_n": float(n)}[self.bias_schedule]
+        divisors = {"const": 1.0, "inv_sqrt": math.sqrt(n), "inv_n": float(n)}
+        return self.bias_update_rate / divisors[self.bias_schedule]
 
 
 def refuse_senseless(rule: Balancing) -> None:
@@ -109,24 +112,32 @@ def updated(
     rate = rule.rate(n)
     if rule.bias_rule not in BY_LOADS or rate == 0.0:
         return bias, velocity
-    load = loads.to(bias.dtype)
-    target = load.sum(dim=-1, keepdim=True) / load.shape[-1]
-    unit = {"relative": target, "fraction": target * (load.shape[-1] / top_k), "tokens": torch.ones_like(target)}
-    error = (target - load) / unit[rule.error_unit]
-    if rule.bias_rule in ("sign", "mult"):
-        step = torch.sign(error)
-    elif rule.bias_rule == "tanh":
+    error = _load_error(loads.to(bias.dtype), top_k, rule.error_unit)
+    if rule.bias_rule == "tanh":
         velocity = rule.momentum * velocity + torch.tanh(rule.kappa * error)
-        step = velocity
+        direction = velocity
+    elif rule.bias_rule == "prop":
+        direction = error
     else:
-        step = error
-    step = (rate * step).expand_as(bias)
+        direction = torch.sign(error)
+    return _after_step(rule, bias, step=(rate * direction).expand_as(bias)), velocity
+
+
+def _load_error(loads: torch.Tensor, top_k: int, unit: str) -> torch.Tensor:
+    """Return the mean load minus each expert's load, `[..., E]`, in the unit `relative`, `fraction` or `tokens`."""
+    experts = loads.shape[-1]
+    target = loads.sum(dim=-1, keepdim=True) / experts
+    sizes = {"relative": target, "fraction": target * (experts / top_k), "tokens": torch.ones_like(target)}
+    return (target - loads) / sizes[unit]
+
+
+def _after_step(rule: Balancing, bias: torch.Tensor, step: torch.Tensor) -> torch.Tensor:
+    """Return the bias plus a step, with the centring and the cap that the rule asks for."""
     if rule.center_bias and rule.bias_rule != "mult":  # a shift of p changes the selection by gamma (1 + p)
         step = step - step.mean(dim=-1, keepdim=True)
-    bias = bias + step
-    if rule.bias_cap is not None:
-        bias = bias.clamp(-rule.bias_cap, rule.bias_cap)
-    return bias, velocity
+    if rule.bias_cap is None:
+        return bias + step
+    return (bias + step).clamp(-rule.bias_cap, rule.bias_cap)
 
 
 def stable_rate(top_k: int, experts: int, largest: float, delay: int = 0) -> float:
@@ -146,7 +157,7 @@ def quantile_bias(scores: NDArray, bias: NDArray, top_k: int, rounds: int) -> ND
     beta = -bias
     for _ in range(rounds):
         a = _descending(scores - beta, top_k, axis=1)
-        beta = _descending(scores - a[:, None], _places(scores, top_k), axis=0)
+        beta = _descending(scores - a[:, None], _target_load(scores, top_k), axis=0)
     return beta.mean() - beta
 
 
@@ -158,7 +169,7 @@ def integer_programme_bias(scores: NDArray, top_k: int, rounds: int) -> NDArray[
     q = np.zeros(scores.shape[1])
     for _ in range(rounds):
         p = np.maximum(0.0, _descending(scores - q, top_k, axis=1))
-        q = np.maximum(0.0, _descending(scores - p[:, None], _places(scores, top_k), axis=0))
+        q = np.maximum(0.0, _descending(scores - p[:, None], _target_load(scores, top_k), axis=0))
     return -q
 
 
@@ -186,7 +197,7 @@ def expert_choice(scores: NDArray, top_k: int) -> NDArray[np.bool_]:
     so a causal language model must not train with it.
     """
     is_taken = np.zeros(scores.shape, bool)
-    order = np.argsort(-scores, axis=0, kind="stable")[: _places(scores, top_k)]
+    order = np.argsort(-scores, axis=0, kind="stable")[: _target_load(scores, top_k)]
     np.put_along_axis(is_taken, order, True, axis=0)
     return is_taken
 
@@ -216,7 +227,7 @@ def aux_loss(scores: NDArray, loads: NDArray[np.int64], top_k: int) -> tuple[flo
     return float(scores.shape[1] * (share * mean).sum()), mean
 
 
-def _places(scores: NDArray, top_k: int) -> int:
+def _target_load(scores: NDArray, top_k: int) -> int:
     return len(scores) * top_k // scores.shape[1]
 
 

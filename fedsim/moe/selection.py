@@ -50,9 +50,9 @@ def select(
     loads = np.zeros(scores.shape[1], np.int64)
     work = np.ascontiguousarray(scores)
     if groups > limited:
-        score, biased = _in_groups(work, bias, groups, limited, multiply, experts, loads)
+        score, biased = _select_in_groups(work, bias, groups, limited, multiply, experts, loads)
     else:
-        score, biased = _plainly(work, bias, multiply, experts, loads)
+        score, biased = _select_from_all(work, bias, multiply, experts, loads)
     return Selected(experts, loads, float(score), float(biased))
 
 
@@ -87,71 +87,93 @@ def _insert(value, expert, best, chosen, count, top_k):  # pragma: no cover - co
     chosen[place] = expert
 
 
+@njit(inline="always")
+def _write_biased(scores, token, bias, multiply, row):  # pragma: no cover - compiled
+    """Write the biased scores of one token to `row [E]`."""
+    for e in range(scores.shape[1]):
+        if multiply:
+            row[e] = scores[token, e] * (1.0 + bias[e])
+        else:
+            row[e] = scores[token, e] + bias[e]
+
+
+@njit(inline="always")
+def _write_top_k(row, best, chosen):  # pragma: no cover - compiled
+    """Write the K largest values of the row to `best [K]` in descending order, and their places to `chosen [K]`."""
+    top_k = len(best)
+    for e in range(top_k):
+        _insert(row[e], e, best, chosen, e, top_k)
+    least = best[top_k - 1]
+    for e in range(top_k, len(row)):
+        if row[e] > least:
+            _insert(row[e], e, best, chosen, top_k, top_k)
+            least = best[top_k - 1]
+
+
 @njit(cache=True)
-def _plainly(scores, bias, multiply, experts, loads):  # pragma: no cover - compiled
+def _select_from_all(scores, bias, multiply, experts, loads):  # pragma: no cover - compiled
     """Write the K best experts of each token and count their loads. Return their total score, also with biases."""
-    top_k = experts.shape[1]
     score = 0.0
     biased = 0.0
-    best = np.empty(top_k)
+    best = np.empty(experts.shape[1])
     row = np.empty(scores.shape[1])
-    for i in range(scores.shape[0]):
-        for e in range(scores.shape[1]):
-            if multiply:
-                row[e] = scores[i, e] * (1.0 + bias[e])
-            else:
-                row[e] = scores[i, e] + bias[e]
-        chosen = experts[i]
-        for e in range(top_k):
-            _insert(row[e], e, best, chosen, e, top_k)
-        least = best[top_k - 1]
-        for e in range(top_k, scores.shape[1]):
-            if row[e] > least:
-                _insert(row[e], e, best, chosen, top_k, top_k)
-                least = best[top_k - 1]
-        for slot in range(top_k):
+    for token in range(len(scores)):
+        chosen = experts[token]
+        _write_biased(scores, token, bias, multiply, row)
+        _write_top_k(row, best, chosen)
+        for slot in range(len(best)):
             loads[chosen[slot]] += 1
-            score += scores[i, chosen[slot]]
+            score += scores[token, chosen[slot]]
             biased += best[slot]
     return score, biased
 
 
+@njit(inline="always")
+def _write_best_groups(row, width, group_scores, best_groups):  # pragma: no cover - compiled
+    """Write the best groups of `width` experts, and their scores: the sum of their two largest values in the row."""
+    limited = len(best_groups)
+    for group in range(len(row) // width):
+        first = second = -np.inf
+        for e in range(group * width, (group + 1) * width):
+            if row[e] > first:
+                first, second = row[e], first
+            elif row[e] > second:
+                second = row[e]
+        total = first + second if width > 1 else first
+        if group < limited or total > group_scores[limited - 1]:
+            _insert(total, group, group_scores, best_groups, min(group, limited), limited)
+
+
+@njit(inline="always")
+def _write_top_k_of_groups(row, width, groups, best, chosen):  # pragma: no cover - compiled
+    """Write the K largest values in these groups of `width` experts to `best [K]`, and their places to `chosen`."""
+    top_k = len(best)
+    n_chosen = 0
+    for group in np.sort(groups):  # of equal values, the expert with the lower number wins
+        for e in range(group * width, (group + 1) * width):
+            if n_chosen < top_k or row[e] > best[top_k - 1]:
+                _insert(row[e], e, best, chosen, n_chosen, top_k)
+                n_chosen = min(n_chosen + 1, top_k)
+
+
 @njit(cache=True)
-def _in_groups(scores, bias, groups, limited, multiply, experts, loads):  # pragma: no cover - compiled
-    """Do the same within the `limited` best groups. The score of a group is the sum of its two best biased scores."""
-    top_k = experts.shape[1]
+def _select_in_groups(scores, bias, groups, limited, multiply, experts, loads):  # pragma: no cover - compiled
+    """Write each token's K best experts in its `limited` best groups, and count their loads. Return both totals."""
     score = 0.0
     biased = 0.0
     width = scores.shape[1] // groups
-    best = np.empty(top_k)
+    best = np.empty(experts.shape[1])
     row = np.empty(scores.shape[1])
-    sums = np.empty(limited)
+    group_scores = np.empty(limited)
     open_groups = np.empty(limited, np.int64)
-    for i in range(scores.shape[0]):
-        for g in range(groups):
-            first = second = -np.inf
-            for e in range(g * width, (g + 1) * width):
-                if multiply:
-                    row[e] = scores[i, e] * (1.0 + bias[e])
-                else:
-                    row[e] = scores[i, e] + bias[e]
-                if row[e] > first:
-                    first, second = row[e], first
-                elif row[e] > second:
-                    second = row[e]
-            total = first + second if width > 1 else first
-            if g < limited or total > sums[limited - 1]:
-                _insert(total, g, sums, open_groups, min(g, limited), limited)
-        n_chosen = 0
-        chosen = experts[i]
-        for g in np.sort(open_groups):
-            for e in range(g * width, (g + 1) * width):
-                if n_chosen < top_k or row[e] > best[top_k - 1]:
-                    _insert(row[e], e, best, chosen, n_chosen, top_k)
-                    n_chosen = min(n_chosen + 1, top_k)
-        for slot in range(top_k):
+    for token in range(len(scores)):
+        chosen = experts[token]
+        _write_biased(scores, token, bias, multiply, row)
+        _write_best_groups(row, width, group_scores, open_groups)
+        _write_top_k_of_groups(row, width, open_groups, best, chosen)
+        for slot in range(len(best)):
             loads[chosen[slot]] += 1
-            score += scores[i, chosen[slot]]
+            score += scores[token, chosen[slot]]
             biased += best[slot]
     return score, biased
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from functools import lru_cache
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 from zipfile import BadZipFile
 
 import numpy as np
@@ -32,24 +32,31 @@ def offsets(workload: Workload, size: float, experts: int, hosts: int, step: int
     cosine over the experts, which makes one turn per period.
     """
     expert = np.arange(experts)
-    host = expert * hosts // experts
-    eighth = max(1, experts // 8)
-    blocks = math.ceil(experts / eighth)
+    host_of_expert = expert * hosts // experts
     if workload == "skew":
         return size * np.linspace(-1, 1, experts)
     if workload == "drift":
         return size * np.cos(2 * np.pi * (expert / experts - step / period))
     if workload == "zero_expert_host":
-        return np.where(host == hosts - 1, -20.0 * size, 0.0)
-    hot = {
+        return np.where(host_of_expert == hosts - 1, -20.0 * size, 0.0)
+    return size * _preferred_experts(workload, host_of_expert, step, period)
+
+
+def _preferred_experts(workload: Workload, host_of_expert: NDArray[np.int64], step: int, period: int) -> NDArray:
+    """Return which experts a workload prefers at a step, bool `[E]`."""
+    experts = len(host_of_expert)
+    block_size = max(1, experts // 8)
+    block = np.arange(experts) // block_size
+    n_blocks = math.ceil(experts / block_size)
+    is_burst = step % period < max(1, period // 4)
+    return {
         "balanced": np.zeros(experts, bool),
-        "hot_experts": expert < eighth,
-        "hot_host": host == 0,
-        "spread_hot": np.concatenate([[True], np.diff(host) > 0]),
-        "rotating": (expert // eighth) == (step // period) % blocks,
-        "burst": (expert < eighth) & (step % period < max(1, period // 4)),
+        "hot_experts": block == 0,
+        "hot_host": host_of_expert == 0,
+        "spread_hot": np.concatenate([[True], np.diff(host_of_expert) > 0]),  # the first expert of each host
+        "rotating": block == (step // period) % n_blocks,
+        "burst": (block == 0) & is_burst,
     }[workload]
-    return size * hot
 
 
 def to_scores(logits: NDArray, score_func: ScoreFunc) -> NDArray:
@@ -78,10 +85,15 @@ def recorded(file: Path) -> NDArray:
         raise InputError(f"problem.file: there is no file {file}. Give a .npy, .npz or .parquet file of router scores")
     if file.suffix not in (".npy", ".npz", ".parquet"):
         raise InputError(f"problem.file: {file.name}: use a .npy, .npz or .parquet file")
-    if file.suffix == ".parquet":
-        array = _from_parquet(file)
-    else:
-        array = _from_numpy(file)
+    array = _from_parquet(file) if file.suffix == ".parquet" else _from_numpy(file)
+    _check_scores(array, file)
+    four_axes = (1,) * (4 - array.ndim) + array.shape
+    dtype = np.float32 if array.dtype.itemsize < 8 else np.float64
+    return np.ascontiguousarray(array.reshape(four_axes), dtype=dtype)
+
+
+def _check_scores(array: NDArray, file: Path) -> None:
+    """Raise an InputError unless the array of a file has two to four axes of finite floats."""
     if array.ndim not in (2, 3, 4) or 0 in array.shape:
         raise InputError(
             f"problem.file: {file}: got the shape {array.shape}. Use [tokens, experts], [layers, "
@@ -89,16 +101,13 @@ def recorded(file: Path) -> NDArray:
         )
     if array.dtype.kind != "f" or array.dtype.itemsize > 8:
         raise InputError(f"problem.file: {file}: got {array.dtype}. Use float16, float32 or float64 scores")
-    bad = np.argwhere(~np.isfinite(array))
-    if len(bad):
-        place = tuple(bad[0].tolist())
+    not_finite = np.argwhere(~np.isfinite(array))
+    if len(not_finite):
+        place = tuple(not_finite[0].tolist())
         raise InputError(
-            f"problem.file: {file}: scores must be finite; {len(bad)} are not, the first at {list(place)}"
+            f"problem.file: {file}: scores must be finite; {len(not_finite)} are not, the first at {list(place)}"
             f" ({array[place]})"
         )
-    four_axes = (1,) * (4 - array.ndim) + array.shape
-    dtype = np.float32 if array.dtype.itemsize < 8 else np.float64
-    return np.ascontiguousarray(array.reshape(four_axes), dtype=dtype)
 
 
 def _from_numpy(file: Path) -> NDArray:
@@ -124,29 +133,44 @@ def _from_parquet(file: Path) -> NDArray:
         table = pq.read_table(file)
     except (OSError, pa.ArrowException) as error:
         raise InputError(f"problem.file: {file}: not a readable Parquet file ({error})") from error
-    experts = [name for name in table.column_names if name not in KEYS]
-    for name in experts:
-        if not pa.types.is_floating(table.schema.field(name).type) or table[name].null_count:
+    experts = _expert_columns(table, file)
+    # A missing key has the same value in all rows.
+    step, layer, token = (
+        table[key].to_numpy() if key in table.column_names else np.zeros(table.num_rows) for key in KEYS
+    )
+    shape = _steps_layers_and_tokens(step, layer, file)
+    scores = np.stack([table[name].to_numpy() for name in experts], axis=1)
+    return scores[np.lexsort((token, layer, step))].reshape(*shape, len(experts))
+
+
+def _expert_columns(table: Any, file: Path) -> list[str]:
+    """Return the names of the experts' columns in a Parquet table. There must be some, and they must be floats."""
+    import pyarrow as pa
+
+    names = [name for name in table.column_names if name not in KEYS]
+    for name in names:
+        kind = table.schema.field(name).type
+        if not pa.types.is_floating(kind) or table[name].null_count:
             raise InputError(
-                f"problem.file: {file}: column {name!r} is {table.schema.field(name).type} with"
-                f" {table[name].null_count} nulls. Except for {', '.join(KEYS)}, every column must have the scores of"
-                " an expert, as floats"
+                f"problem.file: {file}: column {name!r} is {kind} with {table[name].null_count} nulls. Except for"
+                f" {', '.join(KEYS)}, every column must have the scores of an expert, as floats"
             )
-    if not experts or not table.num_rows:
+    if not names or not table.num_rows:
         raise InputError(
-            f"problem.file: {file}: got {table.num_rows} rows and {len(experts)} columns of experts. "
+            f"problem.file: {file}: got {table.num_rows} rows and {len(names)} columns of experts. "
             "Give at least one of each"
         )
-    # A missing key has the same value in all rows.
-    keys = [table[key].to_numpy() if key in table.column_names else np.zeros(table.num_rows) for key in KEYS]
-    step, layer, token = keys
-    pairs, counts = np.unique(np.stack([step, layer], axis=1), axis=0, return_counts=True)
+    return names
+
+
+def _steps_layers_and_tokens(step: NDArray, layer: NDArray, file: Path) -> tuple[int, int, int]:
+    """Return these three numbers from two columns. Every layer of every step must have equally many tokens."""
+    pairs, tokens = np.unique(np.stack([step, layer], axis=1), axis=0, return_counts=True)
     steps = len(np.unique(step))
     layers = len(np.unique(layer))
-    if len(set(counts)) > 1 or len(pairs) != steps * layers:
+    if len(set(tokens)) > 1 or len(pairs) != steps * layers:
         raise InputError(
-            f"problem.file: {file}: has {len(pairs)} pairs (step, layer) with {sorted(set(counts.tolist()))} tokens."
+            f"problem.file: {file}: has {len(pairs)} pairs (step, layer) with {sorted(set(tokens.tolist()))} tokens."
             f" Give all {steps} x {layers} pairs, each with the same number of tokens"
         )
-    values = np.stack([table[name].to_numpy() for name in experts], axis=1)
-    return values[np.lexsort((token, layer, step))].reshape(steps, layers, counts[0], len(experts))
+    return steps, layers, int(tokens[0])

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from functools import cache
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -61,8 +62,8 @@ def balance_metric(name: str, loads: Floats, bias: Floats, biases: Floats) -> fl
 
 def starts(experts: int, hosts: int) -> list[int]:
     """Return the first expert of every host that has experts. The experts of host h start at `h E // hosts`."""
-    found = [h * experts // hosts for h in range(hosts)]
-    return [a for a, b in zip(found, [*found[1:], experts], strict=True) if b > a]
+    borders = [host * experts // hosts for host in range(hosts + 1)]
+    return [begin for begin, end in pairwise(borders) if end > begin]
 
 
 @cache
@@ -112,27 +113,32 @@ def curvature(scores: NDArray, bias: Floats, top_k: int) -> Curvature:
     The estimate uses the smallest 5 % of the gaps between these scores. If this gives fewer than 20 gaps per expert, it
     uses more, up to 30 %. More gaps increase the bias of the densities, and fewer gaps increase their variance.
     """
-    values = scores + bias
-    order = np.argsort(-values, axis=1, kind="stable")[:, : top_k + 1]
-    weakest_chosen = order[:, top_k - 1]
-    runner_up = order[:, top_k]
-    rows = np.arange(len(values))
-    gap = values[rows, weakest_chosen] - values[rows, runner_up]
-    positive_gaps = gap[gap > 1e-12]  # exact prices cause exact ties, which do not belong to the density
-    share = min(0.3, max(0.05, 20 * values.shape[1] / len(values)))
-    window = float(np.quantile(positive_gaps, share)) if len(positive_gaps) else 1.0
-    is_close = (gap > 1e-12) & (gap <= window)
-    # `density[j, k]` estimates how often experts j and k tie for the last place, per token and unit of the gap.
-    density = np.zeros((values.shape[1], values.shape[1]))
-    np.add.at(density, (weakest_chosen[is_close], runner_up[is_close]), 1.0)
-    density = (density + density.T) / (2 * len(values) * window)
+    biased = scores + bias
+    ranking = np.argsort(-biased, axis=1, kind="stable")
+    density = _tie_density(biased, weakest_chosen=ranking[:, top_k - 1], runner_up=ranking[:, top_k])
     laplacian = np.diag(density.sum(axis=1)) - density
     eigenvalues, vectors = np.linalg.eigh(laplacian)
-    # `variances` are those of a token's choices along the eigenvectors. The first eigenvalue is 0, and is left out.
-    chosen = np.zeros(values.shape)
-    np.put_along_axis(chosen, order[:, :top_k], 1.0, axis=1)
-    variances = (chosen @ vectors).var(axis=0)
+
+    is_chosen = np.zeros(biased.shape)
+    np.put_along_axis(is_chosen, ranking[:, :top_k], 1.0, axis=1)
+    variances = (is_chosen @ vectors).var(axis=0)  # of a token's choices along the eigenvectors
+    # The first eigenvalue is 0, and is left out.
     return Curvature(float(eigenvalues[1]), float(eigenvalues[-1]), eigenvalues[1:], variances[1:], laplacian)
+
+
+def _tie_density(biased: Floats, weakest_chosen: NDArray[np.int64], runner_up: NDArray[np.int64]) -> Floats:
+    """Estimate how often two experts tie for a token's last place, per token and unit of the gap, `[E, E]`."""
+    tokens, experts = biased.shape
+    rows = np.arange(tokens)
+    gap = biased[rows, weakest_chosen] - biased[rows, runner_up]
+    is_positive = gap > 1e-12  # exact prices cause exact ties, which do not belong to the density
+    share = min(0.3, max(0.05, 20 * experts / tokens))
+    window = float(np.quantile(gap[is_positive], share)) if is_positive.any() else 1.0
+    is_close = is_positive & (gap <= window)
+
+    ties = np.zeros((experts, experts))
+    np.add.at(ties, (weakest_chosen[is_close], runner_up[is_close]), 1.0)
+    return (ties + ties.T) / (2 * tokens * window)
 
 
 def best_fixed(scores: NDArray, top_k: int) -> Floats:

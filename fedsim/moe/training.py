@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -51,6 +51,13 @@ class TrainingState:
     sent: Rows
     known: Rows
     loss: Rows
+
+
+class _Ways(NamedTuple):
+    """The addresses of a layer's tokens in both directions: their destination hosts, and their senders' rows."""
+
+    to_experts: tuple[Any, Any]
+    to_owners: tuple[Any, Any]
 
 
 @dataclass(frozen=True)
@@ -137,14 +144,19 @@ class MoETraining(Step, SyncAlgorithm):
                 "bias_rule none; router_replay supports the other rules"
             )
         rules.refuse_senseless(self)
+        return self.derived(_problem=problem, _steps=self._steps_of_schedule(setting.rounds))
+
+    def _steps_of_schedule(self, rounds: int) -> int:
+        """Return the step in which the cosine schedule ends, or 0 if there is none. It must fall after the warm-up."""
         end = self.learning_rate_end
-        if end is not None and (end > self.learning_rate or setting.rounds <= self.warmup):
+        if end is None:
+            return 0
+        if end > self.learning_rate or rounds <= self.warmup:
             raise InputError(
                 f"algorithm.learning_rate_end: {end:g} given; it must not be above learning_rate"
-                f" ({self.learning_rate:g}), and the schedule ({setting.rounds} steps) must outlast warmup"
-                f" ({self.warmup})"
+                f" ({self.learning_rate:g}), and the schedule ({rounds} steps) must outlast warmup ({self.warmup})"
             )
-        return self.derived(_problem=problem, _steps=0 if end is None else setting.rounds)
+        return rounds
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
         return rules.notes(self, self._problem.p.score_func)
@@ -165,27 +177,56 @@ class MoETraining(Step, SyncAlgorithm):
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrainingState:
         """Start from the problem's initial weights, with biases of 0. The scenario's `start` is not used."""
-        p: ByteLanguage = self._problem
+        problem: ByteLanguage = self._problem
+        shape = problem.shape
         rows = len(f.nodes)
-        s = p.shape
-        weights = p.initial[None, : p.common].to(x0.device, copy=True)
-        experts = p.initial[p.common :].view(p.n, -1)[f.nodes].to(x0.device)
-        bias = torch.zeros(rows, s.layers, s.experts, dtype=torch.float64)
-        known = torch.zeros(rows, self.bias_delay + 1, s.layers, s.experts, dtype=torch.int64)
-        # These zeros are both moments of AdamW. The zero biases are also their velocity.
-        moment = torch.zeros_like(weights)
-        expert_moment = torch.zeros_like(experts)
-        loss = torch.zeros(rows, 1, dtype=torch.float64)
-        loads = known[:, 0]
+        weights = problem.initial[None, : problem.common].to(x0.device, copy=True)
+        experts = problem.initial[problem.common :].view(problem.n, -1)[f.nodes].to(x0.device)
+        zero_moment = torch.zeros_like(weights)
+        zero_expert_moment = torch.zeros_like(experts)
+        zero_bias = torch.zeros(rows, shape.layers, shape.experts, dtype=torch.float64)
+        zero_loads = torch.zeros(rows, self.bias_delay + 1, shape.layers, shape.experts, dtype=torch.int64)
+        last_loads = zero_loads[:, 0]
         return TrainingState(
-            weights, moment, moment, experts, expert_moment, expert_moment, bias, bias, loads, loads, known, loss
+            weights=weights,
+            m=zero_moment,
+            v=zero_moment,
+            experts=experts,
+            m_experts=zero_expert_moment,
+            v_experts=zero_expert_moment,
+            bias=zero_bias,
+            velocity=zero_bias,
+            own=last_loads,
+            sent=last_loads,
+            known=zero_loads,
+            loss=torch.zeros(rows, 1, dtype=torch.float64),
         )
 
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
-        problem: ByteLanguage = self._problem
-        # Forward and backward passes over all micro-batches, which add up the gradients.
-        places = rng.integers("sequences", self.sequences * self.accumulation, problem.records[f.nodes])
+        shape = self._problem.shape
         hosts = [self._host(s, row) for row in range(len(f.nodes))]
+        losses = await self._accumulate_gradients(hosts, f, rng)
+
+        # One clipped AdamW step for the common weights, and one for each host's experts.
+        common_gradient, expert_gradients = await self._mean_gradients(hosts)
+        scale = await self._clipping_factor(common_gradient, expert_gradients)
+        common = self._adamw(s.weights, s.m, s.v, common_gradient * scale, k, shape.common())
+        experts = self._adamw(s.experts, s.m_experts, s.v_experts, expert_gradients * scale, k, shape.one_expert())
+
+        host_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
+        known = await self._with_newest_loads(s.known, host_loads)
+        # Before round `bias_delay`, no loads are known. With equal ones, the error is 0.
+        delayed_loads = known[:, -1] if k >= self.bias_delay else torch.ones_like(host_loads)
+        bias, velocity = rules.updated(self, s.bias, s.velocity, delayed_loads, shape.top_k, k + 1)
+
+        sent = torch.from_numpy(np.stack([host.sent for host in hosts]))
+        loss = torch.from_numpy(losses)[:, None]
+        return TrainingState(*common, *experts, bias, velocity, own=host_loads, sent=sent, known=known, loss=loss)
+
+    async def _accumulate_gradients(self, hosts: list[Host], f: Oracle, rng: Draws) -> NDArray[np.float64]:
+        """Run all micro-batches of a step, whose gradients add up in the hosts. Return each host's mean loss."""
+        problem: ByteLanguage = self._problem
+        places = rng.integers("sequences", self.sequences * self.accumulation, problem.records[f.nodes])
         losses = np.zeros(len(hosts))
         for micro in range(self.accumulation):
             part = slice(micro * self.sequences, (micro + 1) * self.sequences)
@@ -193,32 +234,20 @@ class MoETraining(Step, SyncAlgorithm):
                 host.begin(problem.sequences(int(node), host_places[part]))
             losses += await self._micro_batch(hosts, f)
         f.charge(gradients=len(hosts) * self.accumulation, samples=places.numel())
-        # One clipped AdamW step for the common weights, and one for each host's experts.
-        common = await Mean(torch.stack([_flat([host.weights]) for host in hosts]))
-        # The loss is a mean over the hosts. The gradient of an expert already sums over their tokens.
-        expert_gradients = [_flat([expert for layer in host.experts for expert in layer]) for host in hosts]
-        experts = torch.stack(expert_gradients) / problem.n
-        scale = await self._clipping(common, experts)
-        weights = self._adamw(s.weights, s.m, s.v, common * scale, k, problem.shape.common())
-        own_experts = self._adamw(s.experts, s.m_experts, s.v_experts, experts * scale, k, problem.shape.one_expert())
-        # Update the biases from the loads.
-        host_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
-        loads = await self._total_loads(host_loads)
-        if self.bias_sync == "local":
-            newest = host_loads
-        else:
-            newest = loads.expand_as(host_loads)
-        # `known [rows, bias_delay + 1, layers, E]` has the loads of the last steps, the newest first.
-        known = torch.cat([newest[:, None], s.known[:, :-1]], dim=1)
-        # Before round `bias_delay`, no loads are known. With equal ones, the error is 0.
-        if k >= self.bias_delay:
-            delayed_loads = known[:, -1]
-        else:
-            delayed_loads = torch.ones_like(host_loads)
-        bias, velocity = rules.updated(self, s.bias, s.velocity, delayed_loads, problem.shape.top_k, k + 1)
-        sent = torch.from_numpy(np.stack([host.sent for host in hosts]))
-        loss = torch.from_numpy(losses)[:, None]
-        return TrainingState(*weights, *own_experts, bias, velocity, host_loads, sent, known, loss)
+        return losses
+
+    async def _mean_gradients(self, hosts: list[Host]) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the gradients of the mean loss of all hosts: for the common weights, and for each host's experts."""
+        common = await Mean(torch.stack([_flat_gradients([host.weights]) for host in hosts]))
+        # The gradient of an expert already sums over the tokens of all hosts.
+        by_host = [_flat_gradients([expert for layer in host.experts for expert in layer]) for host in hosts]
+        return common, torch.stack(by_host) / self._problem.n
+
+    async def _with_newest_loads(self, known: torch.Tensor, host_loads: torch.Tensor) -> torch.Tensor:
+        """Return the history `[rows, steps, layers, E]` with this step's loads in front, and without the oldest."""
+        total = await self._total_loads(host_loads)
+        newest = host_loads if self.bias_sync == "local" else total.expand_as(host_loads)
+        return torch.cat([newest[:, None], known[:, :-1]], dim=1)
 
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:
         """Return for each host the common weights, and its experts, biases and loads at its position."""
@@ -266,49 +295,46 @@ class MoETraining(Step, SyncAlgorithm):
         The gradients are added up in the hosts' leaves.
         """
         share = 1.0 / self.accumulation
-        addresses = []
-        for layer in range(self._problem.shape.layers):
-            addresses.append(await self._forward(hosts, layer, f))
+        layers = range(self._problem.shape.layers)
+        ways = [await self._forward(hosts, layer, f) for layer in layers]
         losses = np.array([host.loss(share) * share for host in hosts])
         aux_gradients = await self._aux_gradients(hosts)
-        for layer in reversed(range(self._problem.shape.layers)):
-            to_experts, to_owners = addresses[layer]
-            # The gradients take the same ways as the tokens in the forward pass.
-            gradients = [host.returned_gradient(layer) for host in hosts]
-            arrived = await Route(torch.cat(gradients), *to_experts)
-            input_gradients = [
-                host.back_experts(layer, part) for host, part in zip(hosts, arrived.by_row(), strict=True)
-            ]
-            returned = await Route(torch.cat(input_gradients), *to_owners)
-            for row, (host, part) in enumerate(zip(hosts, returned.by_row(), strict=True)):
-                host.back(layer, part, aux_gradients[row, layer], self._losses, share)
+        for layer in reversed(layers):
+            await self._backward(hosts, layer, ways[layer], aux_gradients[:, layer])
         return losses
 
-    async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> tuple[Any, Any]:
-        """Send tokens to their experts and back. Return the addresses (destinations, sources) for both directions."""
-        n = f.n
-        experts_per_host = self._problem.shape.experts // f.n
-        sends = [host.dispatch(layer) for host in hosts]
-        row = np.arange(len(hosts))
-        table = torch.from_numpy(np.concatenate([counts.reshape(n, experts_per_host) for _, counts in sends]))
+    async def _backward(self, hosts: list[Host], layer: int, ways: _Ways, aux_gradients: torch.Tensor) -> None:
+        """Run the backward pass of a layer. The gradients take the same ways as the tokens in the forward pass."""
+        output_gradients = [host.returned_gradient(layer) for host in hosts]
+        arrived = await Route(torch.cat(output_gradients), *ways.to_experts)
+        input_gradients = [host.back_experts(layer, rows) for host, rows in zip(hosts, arrived.by_row(), strict=True)]
+        returned = await Route(torch.cat(input_gradients), *ways.to_owners)
+        for host, rows, aux_gradient in zip(hosts, returned.by_row(), aux_gradients, strict=True):
+            host.back(layer, rows, aux_gradient, self._losses, share=1.0 / self.accumulation)
+
+    async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> _Ways:
+        """Send the tokens of a layer to their experts and back. Return the addresses of both directions."""
+        tokens, counts = zip(*(host.dispatch(layer) for host in hosts), strict=True)
+        # There is one table `[experts of a host]` for each pair of a local sender and a destination host.
+        tables = np.stack(counts).reshape(len(hosts) * f.n, -1)
+        destinations = np.tile(np.arange(f.n), len(hosts))
+        senders = np.arange(len(hosts)).repeat(f.n)
         # The hosts first learn how many tokens each of their experts gets from each host.
-        counts_here = await Route(table.to(self._problem.text.device), np.tile(np.arange(n), len(hosts)), row.repeat(n))
-        tokens_per_host = np.stack([counts.reshape(n, experts_per_host).sum(axis=1) for _, counts in sends])
-        # `tokens_per_host` is [local hosts, n]. Each token gets its destination host, and the row of its sender.
-        to_experts = (
-            np.tile(np.arange(n), len(hosts)).repeat(tokens_per_host.ravel()),
-            row.repeat(tokens_per_host.sum(axis=1)),
-        )
-        arrived = await Route(torch.cat([rows for rows, _ in sends]), *to_experts)
+        announced = await Route(torch.from_numpy(tables).to(self._problem.text.device), destinations, senders)
+
+        tokens_per_pair = tables.sum(axis=1)
+        to_experts = destinations.repeat(tokens_per_pair), senders.repeat(tokens_per_pair)
+        arrived = await Route(torch.cat(tokens), *to_experts)
         results = [
-            host.play_experts(layer, rows, counts.numpy(force=True))
-            for host, rows, counts in zip(hosts, arrived.by_row(), counts_here.by_row(), strict=True)
+            host.play_experts(layer, rows, table.numpy(force=True))
+            for host, rows, table in zip(hosts, arrived.by_row(), announced.by_row(), strict=True)
         ]
-        to_owners = arrived.source, row.repeat(np.diff(arrived.offsets))
+
+        to_owners = arrived.source, np.arange(len(hosts)).repeat(np.diff(arrived.offsets))
         returned = await Route(torch.cat(results), *to_owners)
-        for host, part in zip(hosts, returned.by_row(), strict=True):
-            host.combine(part)
-        return to_experts, to_owners
+        for host, rows in zip(hosts, returned.by_row(), strict=True):
+            host.combine(rows)
+        return _Ways(to_experts, to_owners)
 
     async def _total_loads(self, own: torch.Tensor) -> torch.Tensor:
         """Return the sum `[1, layers, E]` of the hosts' loads. Messages start on the device of the run."""
@@ -347,7 +373,7 @@ class MoETraining(Step, SyncAlgorithm):
             + (self.learning_rate - self.learning_rate_end) * (1 + math.cos(math.pi * progress)) / 2
         )
 
-    async def _clipping(self, common: torch.Tensor, experts: torch.Tensor) -> float:
+    async def _clipping_factor(self, common: torch.Tensor, experts: torch.Tensor) -> float:
         """Return the factor that reduces the norm of the gradient to at most `clip`."""
         squares = await Sum((experts * experts).sum(dim=1, keepdim=True))
         norm = math.sqrt(float((common * common).sum()) + float(squares[0, 0]))
@@ -369,7 +395,7 @@ class MoETraining(Step, SyncAlgorithm):
         return x - rate * (step + self.weight_decay * is_decayed * x), m, v
 
 
-def _flat(groups: list[model.Weights]) -> torch.Tensor:
+def _flat_gradients(groups: list[model.Weights]) -> torch.Tensor:
     """Return the gradients of all leaves as one vector. Missing gradients are 0."""
     leaves = [leaf for group in groups for leaf in group.values()]
     return torch.cat([(torch.zeros_like(w) if w.grad is None else w.grad).reshape(-1) for w in leaves])

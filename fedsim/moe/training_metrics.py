@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -60,42 +60,48 @@ class TrainingView:
     def metric(self, name: str) -> float | None:
         """Return one metric by its name, or None if it belongs to the last step and there is none yet."""
         problem = self.problem
-        rule = self.rule
-        if name in ("val_loss", "maxvio_global"):
-            evaluation = problem.evaluate(torch.from_numpy(self.model), self.first_bias, rule.bias_rule)
-            if name == "val_loss":
-                return evaluation["loss"]
-            return theory.load_metrics(evaluation["loads"].astype(float), problem.n)["maxvio"]
+        if name == "val_loss":
+            return self._validation()["loss"]
+        if name == "maxvio_global":
+            return theory.load_metrics(self._validation()["loads"].astype(float), problem.n)["maxvio"]
         if name == "maxvio_floor":
-            return theory.sampling_floor(rule.tokens(problem), problem.shape.experts, problem.shape.top_k)
+            return theory.sampling_floor(self.rule.tokens(problem), problem.shape.experts, problem.shape.top_k)
+        if name.startswith("bias"):
+            return theory.balance_metric(name, self.loads, self.first_bias, self.bias)
         has_trained = self.loads.any()
-        if not name.startswith("bias") and not has_trained:
-            return None
+        return self._metric_of_last_step(name) if has_trained else None
+
+    def _validation(self) -> dict[str, Any]:
+        return self.problem.evaluate(torch.from_numpy(self.model), self.first_bias, self.rule.bias_rule)
+
+    def _metric_of_last_step(self, name: str) -> float:
+        """Return a metric of the last step's loss, traffic or loads."""
         if name == "train_loss":
             return self.train_loss
         if name == "dropped":
             return float(1 - self.sent.sum() / self.loads.sum())
         if name == "bytes_per_route":
-            return float(self._crossing().sum() * self._width / problem.shape.layers / rule.accumulation)
+            crossing_bytes = self._rows_to_other_hosts().sum() * self._bytes_per_row
+            return float(crossing_bytes / self.problem.shape.layers / self.rule.accumulation)
         if name == "modelled_seconds":
-            return self._seconds()
+            return self._modelled_seconds()
         return theory.balance_metric(name, self.loads, self.first_bias, self.bias)
 
     @property
-    def _width(self) -> int:
+    def _bytes_per_row(self) -> int:
         return self.problem.shape.d * (4 if self.problem.p.dtype == "float32" else 8)
 
-    def _between(self) -> NDArray[np.float64]:
+    def _rows_between_hosts(self) -> NDArray[np.float64]:
         """Return the number of rows sent from host to host in the last step, `[layers, n, n]`, without dropped rows."""
         n = self.problem.n
         shape = self.problem.shape
         return self.sent.reshape(n, shape.layers, n, -1).sum(axis=3).transpose(1, 0, 2)
 
-    def _crossing(self) -> NDArray[np.float64]:
-        rows = self._between()
+    def _rows_to_other_hosts(self) -> NDArray[np.float64]:
+        rows = self._rows_between_hosts()
         return rows * (1 - np.eye(self.problem.n))
 
-    def _seconds(self) -> float:
+    def _modelled_seconds(self) -> float:
         """Return `latency * messages + bytes of the busiest host * seconds_per_byte + flops * seconds_per_flop`.
 
         Every layer sends rows in both directions, in the forward and in the backward pass. The host with the most
@@ -104,16 +110,16 @@ class TrainingView:
         """
         problem = self.problem
         rule = self.rule
-        crossing = self._crossing()
+        crossing = self._rows_to_other_hosts()
         shape = problem.shape
         busiest_rows = np.maximum(crossing.sum(axis=2).max(axis=1), crossing.sum(axis=1).max(axis=1)).sum()
-        tokens = self._between().sum(axis=1).max(axis=1).sum()
+        tokens = self._rows_between_hosts().sum(axis=1).max(axis=1).sum()
         # Forward and backward cost three passes, with two operations for each entry of an expert's three matrices.
         flops = 3 * 2 * 3 * shape.d * shape.expert * tokens
         # A layer has five exchanges: the counts, and the four of the rows.
         messages = 5 * shape.layers * rule.accumulation * (problem.n - 1)
         return float(
             rule.latency * messages
-            + 4 * busiest_rows * self._width * rule.seconds_per_byte
+            + 4 * busiest_rows * self._bytes_per_row * rule.seconds_per_byte
             + flops * rule.seconds_per_flop
         )
