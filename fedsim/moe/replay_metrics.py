@@ -28,7 +28,7 @@ class View:
         self.bias = parts[0].reshape(n, s.layers, s.experts)
         self.first_bias = self.bias[0]
         self.loads = np.round(parts[1]).reshape(s.layers, s.experts)
-        self.sums = dict(zip(SUMS, parts[2].reshape(len(SUMS), s.layers), strict=True))
+        self.sums: dict[str, NDArray[np.float64]] = dict(zip(SUMS, parts[2].reshape(len(SUMS), s.layers), strict=True))
         # Every host reports the same optimum, so it is read from the mean and not from the total.
         self.optimum = float(mean[-1])
 

@@ -65,49 +65,67 @@ def _gradients(widths, tanh, records, labels, x, places, weights, out):  # pragm
 @njit(inline="always")
 def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma: no cover - compiled
     """Write the gradient of one row. Outputs of layers, and the gradients with respect to them, are `[outputs, m]`."""
-    has_few_records = len(which) <= FEW
     m = len(which)
+    has_few_records = m <= FEW
     # Plain constants have types of their own, for which numba would compile `_layer` again.
-    # `begin` is the start of the current layer's parameters in x.
-    begin = np.int64(0)
+    start = np.int64(0)
     first_layer = np.int64(1)
-    # Forward pass. With few records, the first layer reads them where they are.
+
+    # With few records, the first layer reads them where they are.
     a = _taken(records, which, 0 if has_few_records else m)
-    w, bias = _layer(x, begin, widths, first_layer)
+    w, bias = _layer(x, start, widths, first_layer)
     z = np.empty((len(w), m), x.dtype)
     if has_few_records:
         _products(w, records, which, z)
     else:
         np.dot(w, a.T, z)
     _add_bias(z, bias)
-    # `inputs` keeps the activations of the hidden layers for the backward pass.
-    inputs = []
+
+    outputs, activations = _forward_through_later_layers(widths, tanh, x, z)
+    _softmax_slopes(outputs, labels, which, weights)
+    slopes = _back_through_later_layers(widths, tanh, x, activations, outputs, out)
+
+    dw, db = _layer(out, start, widths, first_layer)
+    if has_few_records:
+        _write_sums(slopes, records, which, dw)
+    else:
+        np.dot(slopes, a, dw)
+    _sum_records(slopes, db)
+
+
+@njit(inline="always")
+def _forward_through_later_layers(widths, tanh, x, first_outputs):  # pragma: no cover - compiled
+    """Return the outputs of the last layer, and the list of the hidden activations, from those of the first layer."""
+    z = first_outputs
+    activations = []
+    begin = np.int64(0)  # the start of the current layer's parameters in x
     for layer in range(1, len(widths) - 1):
         _activate(z, tanh)
-        inputs.append(z)
+        activations.append(z)
         begin += (widths[layer - 1] + 1) * widths[layer]
         w, bias = _layer(x, begin, widths, layer + 1)
-        z = np.empty((len(w), m), x.dtype)
-        np.dot(w, inputs[layer - 1], z)
+        z = np.empty((len(w), first_outputs.shape[1]), x.dtype)
+        np.dot(w, activations[layer - 1], z)
         _add_bias(z, bias)
-    # Backward pass. s is the gradient with respect to the outputs of the current layer.
-    s = z
-    _softmax_slopes(s, labels, which, weights)
+    return z, activations
+
+
+@njit(inline="always")
+def _back_through_later_layers(widths, tanh, x, activations, last_slopes, out):  # pragma: no cover - compiled
+    """Write the gradients of all layers after the first to `out`. Return the slopes of the first layer's outputs."""
+    slopes = last_slopes
+    begin = len(x)  # the start of the current layer's parameters in x
     for layer in range(len(widths) - 2, 0, -1):
+        begin -= (widths[layer] + 1) * widths[layer + 1]
+        w, _ = _layer(x, begin, widths, layer + 1)
         dw, db = _layer(out, begin, widths, layer + 1)
-        np.dot(s, inputs[layer - 1].T, dw)
-        _sum_records(s, db)
-        earlier_slopes = np.empty((widths[layer], m), x.dtype)
-        np.dot(_layer(x, begin, widths, layer + 1)[0].T, s, earlier_slopes)
-        s = earlier_slopes
-        _through_activation(s, inputs[layer - 1], tanh)
-        begin -= (widths[layer - 1] + 1) * widths[layer]
-    dw, db = _layer(out, begin, widths, first_layer)
-    if has_few_records:
-        _write_sums(s, records, which, dw)
-    else:
-        np.dot(s, a, dw)
-    _sum_records(s, db)
+        np.dot(slopes, activations[layer - 1].T, dw)
+        _sum_records(slopes, db)
+        earlier_slopes = np.empty((widths[layer], last_slopes.shape[1]), x.dtype)
+        np.dot(w.T, slopes, earlier_slopes)
+        _through_activation(earlier_slopes, activations[layer - 1], tanh)
+        slopes = earlier_slopes
+    return slopes
 
 
 @_part

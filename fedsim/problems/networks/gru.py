@@ -162,28 +162,30 @@ def _backward(slopes, w, states, gates, of_inputs, of_products, of_state):  # pr
     of_recurrence = np.empty((batch, hidden), slopes.dtype)
     for t in range(steps - 1, -1, -1):
         for row in range(batch):
-            gate = gates[t, row]
-            before = states[t, row]
-            slope = slopes[t, row]
-            of_input = of_inputs[t, row]
-            of_product = of_products[t, row]
-            of_before = of_state[row]
-            for i in range(hidden):
-                r = gate[i]
-                z = gate[hidden + i]
-                n = gate[2 * hidden + i]
-                q = gate[3 * hidden + i]
-                # s is the gradient for the new state. `of_n`, `of_r` and `of_z` are those for the gates' arguments.
-                s = of_before[i] + slope[i]
-                of_n = s * (1 - z) * (1 - n * n)
-                of_r = of_n * q * r * (1 - r)
-                of_z = s * (before[i] - n) * z * (1 - z)
-                of_input[i] = of_r
-                of_input[hidden + i] = of_z
-                of_input[2 * hidden + i] = of_n
-                of_product[i] = of_r
-                of_product[hidden + i] = of_z
-                of_product[2 * hidden + i] = of_n * r
-                of_before[i] = s * z
+            _backward_through_gates(
+                gates[t, row], states[t, row], slopes[t, row], of_inputs[t, row], of_products[t, row], of_state[row]
+            )
         np.dot(of_products[t], w, of_recurrence)
         of_state += of_recurrence
+
+
+@njit(cache=True, error_model="numpy", inline="always")
+def _backward_through_gates(gate, old_state, slope, of_input, of_product, of_state):  # pragma: no cover - compiled
+    """Write the gradients of one GRU step of one sequence. `of_state` passes from the new state to the old one."""
+    hidden = len(old_state)
+    for i in range(hidden):
+        # r is the reset gate, z the update gate, n the candidate for the new state, and q its recurrent part.
+        r = gate[i]
+        z = gate[hidden + i]
+        n = gate[2 * hidden + i]
+        q = gate[3 * hidden + i]
+        of_new_state = of_state[i] + slope[i]
+        # These are the gradients with respect to the arguments of tanh and of the two sigmoids.
+        of_n = of_new_state * (1 - z) * (1 - n * n)
+        of_r = of_n * q * r * (1 - r)
+        of_z = of_new_state * (old_state[i] - n) * z * (1 - z)
+        of_input[i] = of_product[i] = of_r
+        of_input[hidden + i] = of_product[hidden + i] = of_z
+        of_input[2 * hidden + i] = of_n
+        of_product[2 * hidden + i] = of_n * r
+        of_state[i] = of_new_state * z
