@@ -59,6 +59,14 @@ class Here:
 
     def __call__(self, x: Point, node: int, seed: int) -> float:
         """Return the function's value."""
+        answer = self._seeded_answer(x, node, seed)
+        try:
+            return _finite(float(answer))
+        except (TypeError, ValueError):
+            raise Failed(f"{self._name} returned {answer!r}; a finite number is needed") from None
+
+    def _seeded_answer(self, x: Point, node: int, seed: int) -> Any:
+        """Call the function with random numbers that follow the seed. Any error of it becomes `Failed`."""
         follow(seed)
         had_torch = "torch" in sys.modules
         try:
@@ -70,10 +78,7 @@ class Here:
         except (Exception, SystemExit) as error:
             what = traceback.format_exception_only(error)[-1].strip()
             raise Failed(f"{self._name} raised {what} ({own_line(error)})") from error
-        try:
-            return _finite(float(answer))
-        except (TypeError, ValueError):
-            raise Failed(f"{self._name} returned {answer!r}; a finite number is needed") from None
+        return answer
 
     def stop(self) -> None:
         """Do nothing, because evaluations run in the calling thread."""
@@ -194,36 +199,37 @@ class Command:
         return _printed_number(output, command_line)
 
     def _output(self, command: list[str], text: str, seed: int) -> tuple[int, str, str]:
-        """Return the exit code, output and error output of a command.
-
-        The command runs in a separate session, so that fedsim can also end all processes that it has started.
+        """Return the exit code, output and error output of a command that gets this text as its input.
 
         Raises:
             subprocess.TimeoutExpired: the command has exceeded the time limit.
             OSError: the command cannot be started.
         """
-        pipe = subprocess.PIPE
-        with subprocess.Popen(
+        with self._start(command, seed) as process:
+            self._running.add(process)
+            try:
+                output, errors = process.communicate(text, self._timeout)
+            except BaseException:
+                end(process)
+                raise
+            finally:
+                self._running.discard(process)
+            return process.returncode, output, errors
+
+    def _start(self, command: list[str], seed: int) -> subprocess.Popen[str]:
+        """Start a command in a separate session, so that fedsim can also end all processes that it starts."""
+        return subprocess.Popen(
             command,
-            stdin=pipe,
-            stdout=pipe,
-            stderr=pipe,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
             cwd=self._folder,
             env={**os.environ, "FEDSIM_SEED": str(seed)},
             text=True,
             errors="replace",
             start_new_session=True,
             creationflags=GROUP,
-        ) as process:
-            self._running.add(process)
-            try:
-                out, err = process.communicate(text, self._timeout)
-            except BaseException:
-                end(process)
-                raise
-            finally:
-                self._running.discard(process)
-            return process.returncode, out, err
+        )
 
     def stop(self) -> None:
         """End all running commands."""
