@@ -25,14 +25,12 @@ class Checkpoints:
         keys = section or {}
         self._every = float(keys.get("every") or math.inf)
         minutes = keys.get("minutes")
-        self._adapts = minutes is None
-        if minutes is None:
-            minutes = MINUTES if self._every == math.inf else 0
-        # An interval of 0 minutes means never.
-        self._seconds = 60 * float(minutes) or math.inf
-        self.saves_end = section is not None and min(self._every, self._seconds) < math.inf
+        self._limits_share = minutes is None
+        self._seconds = _seconds_between_checkpoints(minutes, self._every)
+        has_interval = min(self._every, self._seconds) < math.inf
+        self.saves_end = section is not None and has_interval
         self._start = self._last = monotonic()
-        self._spent = self._cost = 0.0  # seconds of all checkpoints so far, and of the last one
+        self._total_cost = self._last_cost = 0.0  # in seconds
         self.next = _next_multiple(self._every, now)
 
     def is_due(self) -> bool:
@@ -41,7 +39,7 @@ class Checkpoints:
         if now - self._last < self._seconds:
             return False
         # Without a setting, checkpoints may take only a share of the run's time.
-        return not self._adapts or self._spent + self._cost <= SHARE * (now - self._start)
+        return not self._limits_share or self._total_cost + self._last_cost <= SHARE * (now - self._start)
 
     @contextmanager
     def saving(self, now: float) -> Iterator[None]:
@@ -49,9 +47,17 @@ class Checkpoints:
         begun = monotonic()
         yield
         self._last = monotonic()
-        self._cost = self._last - begun
-        self._spent += self._cost
+        self._last_cost = self._last - begun
+        self._total_cost += self._last_cost
         self.next = _next_multiple(self._every, now)
+
+
+def _seconds_between_checkpoints(minutes: float | None, every: float) -> float:
+    """Return the real time between two checkpoints, or infinity if real time does not trigger any."""
+    if minutes is None:
+        has_planned_checkpoints = every != math.inf
+        minutes = 0 if has_planned_checkpoints else MINUTES
+    return math.inf if float(minutes) == 0 else 60 * float(minutes)
 
 
 def _next_multiple(every: float, now: float) -> float:

@@ -32,6 +32,12 @@ class Observation(NamedTuple):
     frame: Frame | None
 
 
+def _group_key(entry: tuple[Observation, Sequence[str]]) -> tuple[bool, Sequence[str]]:
+    """Return what the observations of one call must share: whether all rows are equal, and their metrics."""
+    observation, names = entry
+    return alike(as_tensor(observation.models)), names
+
+
 class Backlog:
     """The observations of a run that are not recorded yet.
 
@@ -43,10 +49,10 @@ class Backlog:
 
     def __init__(self, observer: Observer, names: Sequence[str], size: int) -> None:
         self._observer = observer
-        self._most = NUMBERS // max(size, 1)
-        self.names = tuple(names) if self._most > 1 else ()
+        self._largest_group = NUMBERS // max(size, 1)
+        self.names = tuple(names) if self._largest_group > 1 else ()
         self._waiting: list[tuple[Observation, Sequence[str]]] = []
-        self._group = 1
+        self._group_size = 1
         self._since = time.perf_counter()
 
     def add(self, observation: Observation, skipped: Collection[str]) -> None:
@@ -65,7 +71,7 @@ class Backlog:
     @property
     def is_due(self) -> bool:
         """Whether the waiting observations should be recorded now."""
-        return len(self._waiting) >= self._group or time.perf_counter() - self._since > DELAY
+        return len(self._waiting) >= self._group_size or time.perf_counter() - self._since > DELAY
 
     def take(self) -> list[Observation]:
         """Remove the waiting observations, and return them with all their metrics."""
@@ -73,19 +79,21 @@ class Backlog:
         self._waiting = []
         if not waiting:
             return []
-
-        def kind_of(entry: tuple[Observation, Sequence[str]]) -> tuple[bool, Sequence[str]]:
-            """Return what the observations of one call must share: whether all rows are equal, and their metrics."""
-            observation, names = entry
-            return alike(as_tensor(observation.models)), names
-
-        for (_, names), similar in groupby(waiting, kind_of):
-            _, rows, models, _ = zip(*(observation for observation, _ in similar), strict=True)
-            for row, metrics in zip(rows, self._observer.of_group(models, names), strict=True):
-                row |= metrics
-        # The next group should take about as long as the delay, including its metrics.
-        now = time.perf_counter()
-        n_within_delay = int(len(waiting) * DELAY / max(now - self._since, 1e-6))
-        self._group = max(1, min(n_within_delay, self._most))
-        self._since = now
+        for (_, names), entries in groupby(waiting, _group_key):
+            self._fill_in_metrics([observation for observation, _ in entries], names)
+        self._adapt_group_size(len(waiting))
         return [observation for observation, _ in waiting]
+
+    def _fill_in_metrics(self, observations: Sequence[Observation], names: Sequence[str]) -> None:
+        """Compute these metrics for all observations in one call, and add them to their rows."""
+        models = [as_tensor(observation.models) for observation in observations]
+        for observation, metrics in zip(observations, self._observer.of_group(models, names), strict=True):
+            observation.row.update(metrics)
+
+    def _adapt_group_size(self, last_size: int) -> None:
+        """Choose the size of the next group so that it takes about `DELAY` seconds, including its metrics."""
+        now = time.perf_counter()
+        last_seconds = max(now - self._since, 1e-6)
+        n_within_delay = int(last_size * DELAY / last_seconds)
+        self._group_size = max(1, min(n_within_delay, self._largest_group))
+        self._since = now

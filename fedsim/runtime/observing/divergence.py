@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -39,7 +39,7 @@ class Growth:
         # The consensus error starts at 0 if the nodes start together, and so it also grows in healthy runs.
         preferred = [name for name in errors if name != "consensus"] or errors
         self._metric = preferred[0] if preferred else ""
-        self._first = math.nan
+        self._first_value = math.nan
         self._lowest = math.inf
         self._lowest_at = 0.0
         self._last_at = 0.0
@@ -50,49 +50,33 @@ class Growth:
         value = row.get(self._metric)
         if value is None:
             return
-        self._first = value if math.isnan(self._first) else self._first
+        if math.isnan(self._first_value):
+            self._first_value = value
         self._last_at = row[self._p.kind.clock]
-        # A metric that is back at its first value has recovered, so an earlier sign of growth no longer counts.
-        if value <= self._first:
+        has_recovered = value <= self._first_value
+        if has_recovered:
             self._place = ""
         if value < self._lowest:
             self._lowest = value
             self._lowest_at = self._last_at
-            return
-        # Growth is clear if the value exceeds both the first one and `GROWN` times the lowest (if that is positive).
-        threshold = max(self._first, self._lowest + (GROWN - 1) * abs(self._lowest))
-        has_grown = not value <= threshold  # This includes NaN.
-        if has_grown and not self._place:
+        elif self._has_clearly_grown(value) and not self._place:
             self._place = self._locate(x, value)
+
+    def _has_clearly_grown(self, value: float) -> bool:
+        """Return whether a value is NaN, or exceeds the first one and `GROWN` times the lowest (if that is positive)."""
+        threshold = max(self._first_value, self._lowest + (GROWN - 1) * abs(self._lowest))
+        return not value <= threshold
 
     def _locate(self, x: Models, value: float) -> str:
         """Return a sentence about the metric's last value, with the layer and the node of the largest parameter."""
         p = self._p
-        words = f"At {self._p.kind.clock} {self._last_at:g}, it was {value:.3g}"
+        opening = f"At {p.kind.clock} {self._last_at:g}, it was {value:.3g}"
         # The guarantee of a private run does not cover single nodes.
         if p.setting.privacy is not None or not p.kind.has_models or not math.isfinite(value):
-            return f"{words}."
-        dim = p.problem.dim
-
-        def largest_magnitudes(rows: Any) -> Any:
-            return rows[:, :dim].abs().amax(dim=1).double().numpy(force=True)
-
-        sizes = in_blocks(x).of_each_row(largest_magnitudes)
-        sizes[np.isnan(sizes)] = math.inf
-        largest = np.flatnonzero(sizes == sizes.max())
-        row = int(largest[p.layout.nodes[largest].argmin()])
-        # The largest size of all ranks wins. The node is negated, so that the lowest one wins a tie.
-        candidate = np.array([sizes[row], -p.layout.nodes[row], int(x[row][:dim].abs().argmax())], float)
-        candidates = [tuple(part.view(np.float64)) for part in p.layout.transport.all_gather(as_bytes(candidate))]
-        _, negated_node, index = max(candidates)
-        tensors, _ = p.problem.tensors()
-        layers = [tensor["name"] for tensor in tensors if tensor.get("begin", 0) <= index < tensor.get("end", 0)]
-        places = [f"in {layers[0]}"] if layers else []
-        if not p.topology.is_server:
-            places += [f"on node {p.topology.label(int(-negated_node))}"]
-        if not places:
-            return f"{words}."
-        return f"{words}, and the largest parameter was {' '.join(places)}."
+            return f"{opening}."
+        node, index = _largest_parameter(p, x)
+        place = _describe_place(p, node, index)
+        return f"{opening}, and the largest parameter was {place}." if place else f"{opening}."
 
     def explanation(self) -> str:
         """Return sentences for the message of `Diverged`."""
@@ -103,6 +87,35 @@ class Growth:
         elif math.isfinite(self._lowest):
             began = f"Up to {self._p.kind.clock} {self._last_at:g}, {self._metric} did not grow (see record.every)."
         return " ".join(filter(None, (began, self._place, _advice(self._p) + _hint_for_authors(self._p))))
+
+
+def _largest_parameter(p: Prepared, x: Models) -> tuple[int, int]:
+    """Return the node and the index of the parameter of largest magnitude on any rank. The lowest node wins a tie."""
+    dim = p.problem.dim
+    nodes = p.layout.nodes
+
+    def largest_magnitudes(rows: Any) -> Any:
+        return rows[:, :dim].abs().amax(dim=1).double().numpy(force=True)
+
+    sizes = in_blocks(x).of_each_row(largest_magnitudes)
+    sizes[np.isnan(sizes)] = math.inf
+    tied_rows = np.flatnonzero(sizes == sizes.max())
+    row = int(tied_rows[nodes[tied_rows].argmin()])
+
+    own_candidate = np.array([sizes[row], -nodes[row], int(x[row][:dim].abs().argmax())], float)
+    of_ranks = p.layout.transport.all_gather(as_bytes(own_candidate))
+    _, negated_node, index = max(tuple(candidate.view(np.float64)) for candidate in of_ranks)
+    return int(-negated_node), int(index)
+
+
+def _describe_place(p: Prepared, node: int, index: int) -> str:
+    """Return words such as `in fc.weight on node 3` for a parameter. They are empty if neither has a name."""
+    tensors, _ = p.problem.tensors()
+    layers = [tensor["name"] for tensor in tensors if tensor.get("begin", 0) <= index < tensor.get("end", 0)]
+    words = [f"in {layers[0]}"] if layers else []
+    if not p.topology.is_server:
+        words.append(f"on node {p.topology.label(node)}")
+    return " ".join(words)
 
 
 def _hint_for_authors(p: Prepared) -> str:
@@ -117,23 +130,30 @@ def _hint_for_authors(p: Prepared) -> str:
 
 def _advice(p: Prepared) -> str:
     """Return a step size to try: the algorithm's default from theory, or else 1/L, or else a tenth."""
-    chosen = p.scenario.provided.algorithm or p.scenario.make_algorithm()
-    defaults = {field.name: field.default for field in fields(chosen)} if is_dataclass(chosen) else {}
+    as_given = p.scenario.provided.algorithm or p.scenario.make_algorithm()
     for key in ("eta", "gamma"):
-        # Only a step size that the user has changed from `auto` has a better default.
-        if defaults.get(key) != "auto" or vars(chosen)[key] == "auto":
-            continue
-        with suppress(InputError):
-            automatic = chosen.derived(**{key: "auto"})
-            step = vars(automatic.scheduled(math.ceil(p.scenario.schedule["horizon"]), p.setting))[key]
-            if isinstance(step, float) and step < vars(p.algorithm)[key]:
-                return f"The step size is probably too large. Try algorithm.{key}=auto, which theory sets to {step:.3g}"
+        step = _smaller_automatic_step(p, as_given, key)
+        if step is not None:
+            return f"The step size is probably too large. Try algorithm.{key}=auto, which theory sets to {step:.3g}"
     eta = vars(p.algorithm).get("eta")
     L = p.setting.L
     if isinstance(eta, int | float) and L and eta > 1 / L:
         return f"The step size {eta:.3g} is probably too large. Try algorithm.eta={1 / L:.3g}, which is 1/L"
-    if p.rates is None:
-        rates = ""
-    else:
-        rates = ", or the gossip rates are below those that theory needs (see `fedsim check`)"
-    return f"The step size is probably too large{rates}. Try a tenth of it"
+    other_cause = ""
+    if p.rates is not None:
+        other_cause = ", or the gossip rates are below those that theory needs (see `fedsim check`)"
+    return f"The step size is probably too large{other_cause}. Try a tenth of it"
+
+
+def _smaller_automatic_step(p: Prepared, as_given: Any, key: str) -> float | None:
+    """Return the step size that `key: auto` would give, if the user has replaced this default with a larger one."""
+    defaults = {field.name: field.default for field in fields(as_given)} if is_dataclass(as_given) else {}
+    if defaults.get(key) != "auto" or vars(as_given)[key] == "auto":
+        return None
+    horizon = math.ceil(p.scenario.schedule["horizon"])
+    with suppress(InputError):
+        automatic = cast(Any, as_given).derived(**{key: "auto"}).scheduled(horizon, p.setting)
+        step = vars(automatic)[key]
+        if isinstance(step, float) and step < vars(p.algorithm)[key]:
+            return step
+    return None

@@ -14,6 +14,7 @@ from fedsim.parallel.collectives import reduce_counts
 from fedsim.runtime.start import start_rows
 
 if TYPE_CHECKING:
+    from fedsim.engine.row_blocks import Models
     from fedsim.engine.runner import Runner
     from fedsim.runtime.build import Prepared
     from fedsim.runtime.observing.metrics import Observer
@@ -36,7 +37,11 @@ def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
     # A higher loss only means failure if the method minimises it.
     if goal_of(p.problem) != "minimum":
         return []
-    x = runner.models()
+    return _note_on_spread(p, runner.models(), observer)
+
+
+def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
+    """Return a note if the final models x have drifted apart, and otherwise an empty list."""
     mean = observer.mean_of(x)
     spread = observer.mean_square(x, mean)
     mean_squared_norm = float((mean[:, : p.problem.dim] ** 2).sum())

@@ -35,11 +35,11 @@ def most_frames(p: Prepared) -> int:
     """
     is_wanted = p.scenario.engine.get("frames", True) and not p.scenario.is_tuning and p.setting.privacy is None
     has_graph = p.kind.has_models and not p.topology.is_server and p.topology.m > 0 and not p.algorithm.pools_records
-    if is_wanted and has_graph:
-        most = min(MOST, VALUES // (p.topology.n + p.topology.m))
-    else:
-        most = 0
-    return most if most > 2 else 0
+    if not is_wanted or not has_graph:
+        return 0
+    values_per_frame = p.topology.n + p.topology.m
+    limit = min(MOST, VALUES // values_per_frame)
+    return limit if limit > 2 else 0
 
 
 class Frame(NamedTuple):
@@ -72,25 +72,30 @@ class Framer:
         self._runner = runner
         self._folder = folder
         has_lost_traffic = done > 0 and traffic is None  # A checkpoint without the traffic cannot continue the frames.
-        self._most = 0 if has_lost_traffic else most_frames(p)
+        self._max_frames = 0 if has_lost_traffic else most_frames(p)
         every = float(p.scenario.record.get("every", 1.0))
         self._count = done
         self._clock = (done - 1) * every
         self._stride = 1
-        self._written = time.monotonic()
+        self._written_at = time.monotonic()
         self._frames: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
-        self._offset = np.zeros(1)
+        self._earlier_traffic = np.zeros(1)
         self._kept_stride = 0
         # A cell of a sweep that runs to its horizon knows its number of observations, and so its final stride.
         rows = float(p.scenario.schedule["horizon"]) // every
-        self._planned = rows if p.scenario.cell and not p.scenario.stop else 0
-        if self._most and traffic is not None:
-            # The runner counts traffic from its own start, so the offset adds that before the checkpoint.
-            self._offset = traffic - self._traffic()
-            saved = read_frames(folder) if p.layout.rank == 0 else None
-            if saved:
-                frames = zip(saved.clock, saved.log_error, saved.bytes, strict=True)
-                self._frames = {int(row): frame for row, frame in zip(saved.rows, frames, strict=True) if row < done}
+        self._planned_rows = rows if p.scenario.cell and not p.scenario.stop else 0
+        if self._max_frames and traffic is not None:
+            self._resume(done, traffic)
+
+    def _resume(self, n_observed: int, traffic: NDArray) -> None:
+        """Continue from a checkpoint: take over its traffic, and the frames of the observations before it."""
+        # The runner counts traffic from its own start, so the offset adds that before the checkpoint.
+        self._earlier_traffic = traffic - self._traffic()
+        saved = read_frames(self._folder) if self._p.layout.rank == 0 else None
+        if not saved:
+            return
+        frames = zip(saved.rows, saved.clock, saved.log_error, saved.bytes, strict=True)
+        self._frames = {int(row): (clock, error, sent) for row, clock, error, sent in frames if row < n_observed}
 
     def take(self, x: Models, clock: float) -> Frame | None:
         """Return a frame of the models of an observation on rank 0, if one is due."""
@@ -98,14 +103,13 @@ class Framer:
         if clock == self._clock:
             return None
         row = self._count
-        self._count = self._count + 1
+        self._count += 1
         self._clock = clock
-        # The stride doubles whenever the frames would exceed their limit.
-        while self._most and max(row, self._planned) // self._stride >= self._most - 1:
+        if self._max_frames == 0:
+            return None
+        while max(row, self._planned_rows) // self._stride >= self._max_frames - 1:
             self._stride *= 2
-        if self._most and row % self._stride == 0:
-            return self._frame_of(x)
-        return None
+        return self._frame_of(x) if row % self._stride == 0 else None
 
     def keep(self, frame: Frame | None) -> None:
         """Add the frame of an observation that has been recorded."""
@@ -115,26 +119,28 @@ class Framer:
             self._frames = {row: kept for row, kept in self._frames.items() if row % frame.stride == 0}
         self._frames[frame.row] = (frame.clock, frame.log_error, frame.traffic)
         self._kept_stride = frame.stride
-        if time.monotonic() - self._written > PAUSE:
+        if time.monotonic() - self._written_at > PAUSE:
             self.write()
 
     def ended(self) -> None:
         """Add the frame of the last observation, if it is missing."""
-        if self._most and (self._count - 1) % self._stride:
+        if self._max_frames and (self._count - 1) % self._stride:
             self.keep(self._frame_of(self._runner.models()))
 
     def saved(self) -> dict[str, NDArray[Any]]:
         """Write the frames, and return what a checkpoint needs to continue them."""
         self.write()
-        return {TRAFFIC: self._traffic()} if self._most else {}
+        return {TRAFFIC: self._traffic()} if self._max_frames else {}
 
     def _traffic(self) -> NDArray[np.float64]:
+        """Return the bytes that each edge has carried since the run first started, summed over the ranks."""
         if self._p.layout.size == 1:
-            return self._offset + self._runner.traffic()
+            return self._earlier_traffic + self._runner.traffic()
         parts = self._p.layout.transport.all_gather(as_bytes(self._runner.traffic()))
-        return sum((part.view(np.float64) for part in parts), self._offset)
+        return sum((part.view(np.float64) for part in parts), self._earlier_traffic)
 
     def _frame_of(self, x: Models) -> Frame | None:
+        """Return the frame of the current observation on rank 0, and None on the other ranks."""
         errors = gather_rows(self._observer.errors(x), self._p.layout)
         traffic = self._traffic()
         if errors is None:
@@ -146,7 +152,7 @@ class Framer:
 
     def write(self) -> None:
         """Replace the file. This needs no other rank. A full disk is left to the files that matter."""
-        self._written = time.monotonic()
+        self._written_at = time.monotonic()
         topology = self._p.topology
         attack = self._p.setting.adversary
         if not self._frames:

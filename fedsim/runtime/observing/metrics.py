@@ -111,69 +111,77 @@ class Observer:
         attack: Attack | None = None,
         evaluation: Evaluation | None = None,
     ) -> None:
-        self._models, scores, tuned_on, self._prediction = evaluation or Evaluation()
-        # `prediction(model, inputs, ...)` names further models by its other arguments.
-        self._predicts_with = tuple(signature(self._prediction).parameters)[2:] if self._prediction else ()
-        unknown = [name for name in self._predicts_with if name not in self._models]
-        if unknown:
-            raise InputError(
-                f"algorithm: its method `prediction` has the argument {unknown[0]}, but there is no such model. Return "
-                "one under this name from the method `models`"
-            )
+        self._model_names, scores, tuned_on, self._prediction = evaluation or Evaluation()
+        self._predicts_with = _models_of_prediction(self._prediction, self._model_names)
         self._scores = scores or Scores(problem, layout, {}, Path())
         self.named: Callable[[str], Models] | None = None
         self._problem = problem
         self._layout = layout
         self._is_builtin = comes_with_fedsim(problem)
         self.optimum = _optimum_for(problem, None if names is None else (*names, tuned_on))
-        self._count = layout.n
-        self._bad = None
         self._goal = goal_of(problem)
-        self._private = private_dim(problem)
-        if self.optimum is not None and self._private:
+        self._private_dim = private_dim(problem)
+        if self.optimum is not None and self._private_dim:
             self.optimum = self.optimum[layout.nodes]
         self._notes: list[str] = []
-        self._left_out = np.arange(layout.n) >= layout.n - problem.unseen_clients
+        self._choose_counted_nodes(attack)
+        self._collect_metrics(own)
+        self.names = self._recorded_names(names, tuned_on)
+        self._note_unrecorded_scores()
+        self._step = self._checked_step(step)
+        self._optimal_loss: float | None = None  # objective at the optimum
+        self._refuse_unknown()
+        self._refuse_undefined()
+        self.times = MetricTimes(self.names, {}, 1.0)
+
+    def _choose_counted_nodes(self, attack: Attack | None) -> None:
+        """Decide which nodes count in the metrics: all but the Byzantine ones and the unseen clients."""
+        n = self._layout.n
+        n_unseen = self._problem.unseen_clients
+        self._n_counted = n
+        self._bad = None
+        self._left_out = np.arange(n) >= n - n_unseen
         # The weights of the other clients must have the mean 1.
-        if problem.unseen_clients:
-            self._mean_scale = float(problem.scale[~self._left_out].mean())
-        else:
-            self._mean_scale = 1.0
+        self._mean_scale = float(self._problem.scale[~self._left_out].mean()) if n_unseen else 1.0
         if attack is not None:
-            self._left_out |= attack.bad(layout.n)
-        if attack is not None or problem.unseen_clients:
+            self._left_out |= attack.bad(n)
+        if attack is not None or n_unseen:
             self._leave_out(self._left_out)
-        self._has_own_metrics = own is not None
-        extra = problem.metrics() if own is None else own
-        self._extra: Mapping[str, Callable[[torch.Tensor], float | None]] = extra
-        self._local = {} if own is not None else dict(problem.local_metrics())
-        # `_extra` has metrics of the mean model, `_local` those of each node's model, and `client_metrics` those of
-        # each node's model on its own held-out records.
-        self._notes += filter(None, map(direction_note, dict.fromkeys([*extra, *self._local])))
-        of_own_records = {} if own is not None else problem.own_metrics()
-        self.client_metrics = of_own_records
-        # The scorer computes these metrics of the problem, together with all other scores of the same predictions.
-        self._scored = {
-            name for name, metric in {**extra, **self._local, **of_own_records}.items() if isinstance(metric, TestScore)
-        }
-        self._local |= {name: partial(_of_nodes, metric, layout.nodes) for name, metric in of_own_records.items()}
-        if names is None:
+
+    def _collect_metrics(self, of_algorithm: Mapping[str, Callable[[torch.Tensor], float | None]] | None) -> None:
+        """Store the functions of the problem's metrics, or those of the algorithm, which replace them all."""
+        problem = self._problem
+        self._has_own_metrics = of_algorithm is not None
+        self._of_mean_model = problem.metrics() if of_algorithm is None else of_algorithm
+        self._of_node_models = {} if self._has_own_metrics else dict(problem.local_metrics())
+        names = dict.fromkeys([*self._of_mean_model, *self._of_node_models])
+        self._notes += filter(None, map(direction_note, names))
+        # These are metrics of each node's model on its own held-out records.
+        self.client_metrics = {} if self._has_own_metrics else problem.own_metrics()
+        # `Scores` computes those of type `TestScore`, together with all other scores of the same predictions.
+        all_metrics = {**self._of_mean_model, **self._of_node_models, **self.client_metrics}
+        self._scored = {name for name, metric in all_metrics.items() if isinstance(metric, TestScore)}
+        for name, metric in self.client_metrics.items():
+            self._of_node_models[name] = partial(_of_nodes, metric, self._layout.nodes)
+
+    def _recorded_names(self, requested: Sequence[str] | None, tuned_on: str) -> tuple[str, ...]:
+        """Return the requested metrics or the default ones, followed by those that tuning needs."""
+        if requested is None:
             chosen = self._default_names()
         else:
-            of_nodes = (f"{name}.{node}" for name in self._local for node in range(layout.n))
-            chosen = _expanded(names, [*extra, *of_nodes])
-        self.names = tuple(dict.fromkeys((*chosen, *self._needed_for(tuned_on, with_worst=names is None))))
+            of_nodes = (f"{name}.{node}" for name in self._of_node_models for node in range(self._layout.n))
+            chosen = _expanded(requested, [*self._of_mean_model, *of_nodes])
+        for_tuning = self._needed_for(tuned_on, with_worst=requested is None)
+        return tuple(dict.fromkeys((*chosen, *for_tuning)))
+
+    def _note_unrecorded_scores(self) -> None:
+        """Add a note for each custom score that no recorded metric uses."""
         recorded = {score["score"] for score in map(score_in, self.names) if score}
         self._notes += [
             f"record.scores: {name} has no column. It needs held-out records, and test_{name} among the metrics"
             for name in self._scores.custom
             if name not in recorded
         ]
-        self._step = self._checked_step(step)
-        self._least: float | None = None  # objective at the optimum
-        self._refuse_unknown()
-        self._refuse_undefined()
-        self.times = MetricTimes(self.names, {}, 1.0)
 
     def _checked_step(self, step: float | None) -> float | None:
         """Return the step size of `stationarity`, or None if no metric needs one."""
@@ -182,13 +190,13 @@ class Observer:
                 "record.step: only the metric stationarity uses it. Add stationarity to record.metrics, "
                 "or remove the step"
             )
-        if step is None and any(self._split(name)[1] == "stationarity" for name in self.names):
+        if step is None and any(self._model_and_metric(name)[1] == "stationarity" for name in self.names):
             return _default_step(self._problem)
         return step
 
     def _default_names(self) -> list[str]:
         """Return the metrics of a run that names none. Those such as `load.3` are only recorded on request."""
-        families = [name for name in self._extra if "." not in name]
+        families = [name for name in self._of_mean_model if "." not in name]
         if self._has_own_metrics:
             return families
         names = ["consensus"] if self.optimum is None else ["distance", "consensus"]
@@ -202,7 +210,7 @@ class Observer:
         """Return the scores that are recorded by default if the run has their records."""
         problem = self._problem
         custom = self._scores.custom
-        if "accuracy" in self._extra or "test_accuracy" in self._extra:
+        if "accuracy" in self._of_mean_model or "test_accuracy" in self._of_mean_model:
             usual = ["accuracy", "loss"]
         else:
             usual = ["loss"]
@@ -219,8 +227,8 @@ class Observer:
     def _needed_for(self, tuned_on: str, with_worst: bool) -> list[str]:
         """Return the score that a study is tuned for, and the same one on the test records."""
         score = score_in(tuned_on)
-        name = self._split(tuned_on)[1]
-        if score is None or name in (*BUILT_IN, *self._extra) or not self._problem.answer_kinds():
+        name = self._model_and_metric(tuned_on)[1]
+        if score is None or name in (*BUILT_IN, *self._of_mean_model) or not self._problem.answer_kinds():
             return []
         if not self._problem.has_records("test", own=score["scope"] in ("own_", "pooled_")):
             return [tuned_on]
@@ -232,7 +240,7 @@ class Observer:
 
     def _leave_out(self, bad: NDArray[np.bool_]) -> None:
         """Leave the Byzantine nodes out of metrics and optimum."""
-        self._count = int((~bad).sum())
+        self._n_counted = int((~bad).sum())
         self._bad = torch.from_numpy(bad[self._layout.nodes])[:, None]
         if self.optimum is not None:
             if self._goal == "minimum":
@@ -251,8 +259,8 @@ class Observer:
         facts: dict[str, Any] = {"scores": self._scores.directions} if self._scores.custom else {}
         if "stationarity" in self.names and self._step is not None:
             facts["stationarity_step"] = self._step
-        if self._least is not None:
-            facts["optimal_loss"] = self._least
+        if self._optimal_loss is not None:
+            facts["optimal_loss"] = self._optimal_loss
         return facts
 
     def __call__(self, x: Models, skipped: Collection[str] = ()) -> dict[str, float | None]:
@@ -296,7 +304,9 @@ class Observer:
     @property
     def needs_only_models(self) -> bool:
         """Whether the metrics are known to depend on nothing but the nodes' models, so that they can wait."""
-        is_plain = self._is_builtin and not (self._models or self._prediction or self._private or self._has_own_metrics)
+        is_plain = self._is_builtin and not (
+            self._model_names or self._prediction or self._private_dim or self._has_own_metrics
+        )
         return is_plain and not self._scores.custom and self._problem.is_compiled
 
     def of_group(self, xs: Sequence[torch.Tensor], names: Sequence[str]) -> list[dict[str, float | None]]:
@@ -326,20 +336,20 @@ class Observer:
 
     def common(self, x: Models) -> torch.Tensor:
         """Return the server's model if the algorithm names one, and otherwise the mean of x, `[1, dim + buffers]`."""
-        return self.mean_of(self._rows_of("server") if "server" in self._models else x)
+        return self.mean_of(self._rows_of("server") if "server" in self._model_names else x)
 
     def _rows_of(self, model: str) -> Models:
         assert self.named is not None
         return self.named(model)
 
-    def _split(self, name: str) -> tuple[str, str]:
+    def _model_and_metric(self, name: str) -> tuple[str, str]:
         """Return the name of the model, which is empty for the one that the nodes use, and the name of the metric."""
         model, _, metric = name.partition(".")
-        if metric and model in ("server", *self._models) and name not in self._extra:
+        if metric and model in ("server", *self._model_names) and name not in self._of_mean_model:
             return (model, metric)
         return ("", name)
 
-    def _chosen(self, model: str, models: dict[str, _Models]) -> _Models:
+    def _cached_model(self, model: str, models: dict[str, _Models]) -> _Models:
         """Return a model by its name, and compute it only once for an observation."""
         if model == "server":
             x, common, _ = models[""]
@@ -351,16 +361,16 @@ class Observer:
 
     def _of_model(self, name: str, models: dict[str, _Models]) -> float | None:
         """Return a metric whose name may begin with that of a model, such as `server.test_loss`."""
-        model, metric = self._split(name)
-        x, common, predictions = self._chosen(model, models)
+        model, metric = self._model_and_metric(name)
+        x, common, predictions = self._cached_model(model, models)
         if metric == "test_perplexity":
             if "test_loss" in self._scored:
                 return _perplexity(self._scores("test_loss", x, common, self._left_out, predictions))
-            return _perplexity(self._extra["test_loss"](common))
+            return _perplexity(self._of_mean_model["test_loss"](common))
         if not self._is_provided(metric):
             return self._scores(metric, x, common, self._left_out, predictions)
         # `common` may be the server's model, but consensus refers to the mean of these models.
-        if metric == "consensus" and self._models:
+        if metric == "consensus" and self._model_names:
             return self._metric(metric, x, self.mean_of(x))
         return self._metric(metric, x, common)
 
@@ -368,31 +378,38 @@ class Observer:
         """Return whether the observer, the problem or the algorithm computes this metric. Others may be scores."""
         if name.partition(".")[0] in self._scored:
             return False
-        return name in BUILT_IN or name in self._extra or name in self._local or self._is_of_a_node(name)
+        return (
+            name in BUILT_IN or name in self._of_mean_model or name in self._of_node_models or self._is_of_a_node(name)
+        )
 
     def of_clients(self, x: Models) -> dict[str, torch.Tensor]:
         """Return the metrics of each node's model on its own held-out records, `[rows]` by name."""
         cache = self._new_cache()
-        values = {}
+        columns = {}
         with self._repeatable():
             for name, metric in self.client_metrics.items():
                 if name in self._scored:
-                    values[name] = self._scores.of_nodes(name, x, cache)
+                    columns[name] = self._scores.of_nodes(name, x, cache)
                 else:
-                    values[name] = metric(as_tensor(x), self._layout.nodes)
-        # Further columns are the recorded `own_` scores that are not there yet, also those of named models.
+                    columns[name] = metric(as_tensor(x), self._layout.nodes)
+        self._add_own_scores(columns, x, cache)
+        return columns
+
+    def _add_own_scores(self, columns: dict[str, torch.Tensor], x: Models, cache: Cache) -> None:
+        """Add the recorded `own_` scores that the clients' columns still lack, also those of named models."""
         models: dict[str, _Models] = {}
         for name in self.names:
-            model, metric = self._split(name)
+            model, metric = self._model_and_metric(name)
             family = metric.partition(".")[0]
             column = f"{model}.{family}".lstrip(".")
             score = score_in(family)
             is_own_score = score is not None and score["scope"] == "own_"
-            if is_own_score and self._problem.answer_kinds() and column not in values:
-                models = models or {"": _Models(x, self.common(x), cache)}
-                rows, _, predictions = self._chosen(model, models)
-                values[column] = self._scores.of_nodes(family, rows, predictions)
-        return values
+            if not is_own_score or not self._problem.answer_kinds() or column in columns:
+                continue
+            if not models:
+                models[""] = _Models(x, self.common(x), cache)
+            chosen = self._cached_model(model, models)
+            columns[column] = self._scores.of_nodes(family, chosen.rows, chosen.predictions)
 
     def _repeatable(self) -> AbstractContextManager[None]:
         """Return a context with a fixed seed, because custom problems may use random numbers for a metric."""
@@ -405,22 +422,22 @@ class Observer:
             value = built_in(self, x, self._with_private(mean, x))
             missing = isinstance(self._problem, BlackBox) and math.isnan(value)  # a client could not evaluate the mean
             return None if missing else value
-        if name.partition(".")[0] in self._local:
+        if name.partition(".")[0] in self._of_node_models:
             family, _, node = name.partition(".")
             return self._local_metric(family, node, x)
-        value = self._extra[name](mean)
+        value = self._of_mean_model[name](mean)
         return None if value is None else float(value)
 
     def _with_private(self, mean: torch.Tensor, rows: Models) -> torch.Tensor:
         """Return the mean `[1, dim]`, or, if nodes have private variables, the mean with those of each row."""
-        if not self._private:
+        if not self._private_dim:
             return mean
-        private = as_tensor(rows)[:, -self._private :]
-        return torch.cat([mean[:, : -self._private].expand(len(rows), -1), private], dim=1)
+        private = as_tensor(rows)[:, -self._private_dim :]
+        return torch.cat([mean[:, : -self._private_dim].expand(len(rows), -1), private], dim=1)
 
     def _local_metric(self, name: str, node: str, x: Models) -> float | None:
         """Return the mean over nodes of a metric of their own models, that of one node, or one of `OVER_NODES`."""
-        values = self._local[name](as_tensor(x)).double()
+        values = self._of_node_models[name](as_tensor(x)).double()
         if node in OVER_NODES:
             return self._scores.summary(f"{name}.{node}", node, values, ~self._left_out)
         if not node:
@@ -431,7 +448,7 @@ class Observer:
 
     def objective(self, mean: torch.Tensor) -> float:
         """Return `(1/n) sum f_i + r` at one point `[1, dim]`, or with private variables at one for each node."""
-        if self._private:
+        if self._private_dim:
             values = self._problem.loss(mean, self._layout.nodes) + self._problem.composite(mean)
             return float(self.mean_of(values[:, None])[0, 0])
         return float(self._objectives(mean)[0])
@@ -470,10 +487,10 @@ class Observer:
     def suboptimality(self, mean: torch.Tensor) -> float:
         """Return the objective at one point minus its minimum. A negative rounding error becomes 0."""
         assert self.optimum is not None
-        if self._least is None:
-            self._least = self.objective(self.optimum[None])
-        gap = self.objective(mean) - self._least
-        rounding = ROUNDING * torch.finfo(self._problem.dtype).eps * max(abs(self._least), 1.0)
+        if self._optimal_loss is None:
+            self._optimal_loss = self.objective(self.optimum[None])
+        gap = self.objective(mean) - self._optimal_loss
+        rounding = ROUNDING * torch.finfo(self._problem.dtype).eps * max(abs(self._optimal_loss), 1.0)
         is_clearly_negative = gap < -rounding
         if not is_clearly_negative:
             return 0.0 if gap < 0 else gap
@@ -495,7 +512,7 @@ class Observer:
         assert self._step is not None
         mean = mean[:, : self._problem.dim]
         mapping = (mean - self._problem.prox(mean - self._step * g, self._step)) / self._step
-        if self._private:
+        if self._private_dim:
             return float(self.mean_of(squares(mapping)[:, None]))
         return float((mapping**2).sum())
 
@@ -503,9 +520,9 @@ class Observer:
         """Return the mean over honest nodes `[1, d]`."""
         if isinstance(values, RowBlocks):
             honest = values if self._bad is None else values.without(self._bad.numpy()[:, 0])
-            return torch.from_numpy(honest.total(self._layout)[None] / self._count)
+            return torch.from_numpy(honest.total(self._layout)[None] / self._n_counted)
         if alike(values):
-            return (total_of_equal(values[0], self._count) / self._count)[None]
+            return (total_of_equal(values[0], self._n_counted) / self._n_counted)[None]
         return torch.from_numpy(self._mean_row(values.numpy(force=True))[None])
 
     def _mean_row(self, values: NDArray) -> NDArray:
@@ -514,11 +531,11 @@ class Observer:
             honest = values
         else:
             honest = np.where(self._bad.numpy(), values.dtype.type(0), values)
-        return total_of_array(honest, self._layout) / self._count
+        return total_of_array(honest, self._layout) / self._n_counted
 
     def mean_square(self, x: Models, point: torch.Tensor) -> float:
         """Return `(1/n) sum_i ||x_i - point||^2`, buffers of models aside."""
-        if self._private or isinstance(x, RowBlocks):
+        if self._private_dim or isinstance(x, RowBlocks):
             return float(self._mean_row(self._squares(x, point)[:, None])[0])
         return float(self._mean_squares(x[:, None], point)[0])
 
@@ -543,47 +560,57 @@ class Observer:
         """Return the squared distance of each row from a point, or with private variables from its own one."""
         dim = self._problem.dim
         points = point.detach().reshape(-1, point.shape[-1])[:, :dim]
-        if self._private:
+        if self._private_dim:
             return squares(as_tensor(x)[:, :dim] - points).numpy(force=True)
         blocks = in_blocks(x)
         return blocks.of_each_row(partial(_squares_from, points.to(blocks[0].device, torch.float64)))
 
     def _is_of_a_node(self, name: str) -> bool:
         family, _, node = name.partition(".")
-        return family in self._local and (node in OVER_NODES or (node.isdigit() and int(node) < self._layout.n))
+        return family in self._of_node_models and (
+            node in OVER_NODES or (node.isdigit() and int(node) < self._layout.n)
+        )
 
     def _refuse_unknown(self) -> None:
         """Raise an error for a metric that is unknown, or has no meaning for this problem."""
-        has_test_scores = {"test_loss", "test_accuracy"} <= self._extra.keys()
-        missing = () if has_test_scores else ("test_perplexity",)
-        meaningless = MEANINGLESS[self._goal]
-        if self._private:
-            meaningless += ("relative_error",)
+        meaningless = self._meaningless_metrics()
+        has_test_scores = {"test_loss", "test_accuracy"} <= self._of_mean_model.keys()
+        excluded = meaningless if has_test_scores else (*meaningless, "test_perplexity")
+        allowed = [name for name in (*BUILT_IN, *self._of_mean_model, *self._of_node_models) if name not in excluded]
+        for full_name in self.names:
+            _, name = self._model_and_metric(full_name)
+            is_score = not self._is_provided(name) and self._scores.knows(name)
+            if not is_score:
+                self._check_metric(name, allowed, meaningless)
+
+    def _meaningless_metrics(self) -> tuple[str, ...]:
+        """Return the built-in metrics that have no meaning for this problem."""
+        names = MEANINGLESS[self._goal]
+        if self._private_dim:
+            names += ("relative_error",)
         if self._problem.only_ranks:
-            meaningless += ("loss", "suboptimality", "stationarity")
+            names += ("loss", "suboptimality", "stationarity")
         if not self._problem.has_gradient:
-            meaningless += ("stationarity",)
-        allowed = [name for name in (*BUILT_IN, *self._extra, *self._local) if name not in (*missing, *meaningless)]
-        metrics = [self._split(name)[1] for name in self.names]
-        for name in metrics:
-            if not self._is_provided(name) and self._scores.knows(name):
-                continue
-            model, _, rest = name.partition(".")
-            if score_in(rest) and not self._is_provided(name):
-                models = ", ".join(dict.fromkeys(("server", *self._models)))
-                raise InputError(f"record.metrics: this method has no model {model!r}, as in {name!r}. Use {models}")
-            if name in meaningless:
-                raise InputError(
-                    f"record.metrics: {name!r} has no meaning for problem {self._problem.kind!r}. Use one of"
-                    f" {few(allowed)}"
-                )
-            if name not in allowed and not self._is_of_a_node(name):
-                hint = _hint_for(name, allowed)
-                raise InputError(f"record.metrics: {name!r} is unknown{hint}. This problem has {', '.join(allowed)}")
+            names += ("stationarity",)
+        return names
+
+    def _check_metric(self, name: str, allowed: Sequence[str], meaningless: Collection[str]) -> None:
+        """Raise an error if a metric names an unknown model, has no meaning, or is unknown itself."""
+        model, _, rest = name.partition(".")
+        if score_in(rest) and not self._is_provided(name):
+            models = ", ".join(dict.fromkeys(("server", *self._model_names)))
+            raise InputError(f"record.metrics: this method has no model {model!r}, as in {name!r}. Use {models}")
+        if name in meaningless:
+            raise InputError(
+                f"record.metrics: {name!r} has no meaning for problem {self._problem.kind!r}. Use one of {few(allowed)}"
+            )
+        if name not in allowed and not self._is_of_a_node(name):
+            hint = _hint_for(name, allowed)
+            raise InputError(f"record.metrics: {name!r} is unknown{hint}. This problem has {', '.join(allowed)}")
 
     def _refuse_undefined(self) -> None:
         """Raise an error if a metric needs an optimum or a step size that this run does not have."""
-        metrics = [self._split(name)[1] for name in self.names]
+        metrics = [self._model_and_metric(name)[1] for name in self.names]
         lacking = [name for name in OF_OPTIMUM if name in metrics]
         if lacking and self.optimum is None:
             kind = self._problem.kind
@@ -597,6 +624,20 @@ class Observer:
             raise InputError("record.metrics: 'stationarity' needs record.step, because L is unknown for this problem")
         if "stationarity" in metrics and self._step is not None:
             refuse_step(self._problem, self._step, "record.step")
+
+
+def _models_of_prediction(prediction: Callable[..., Any] | None, models: Sequence[str]) -> tuple[str, ...]:
+    """Return the further models that `prediction(model, inputs, ...)` names by its other arguments."""
+    if not prediction:
+        return ()
+    arguments = tuple(signature(prediction).parameters)[2:]
+    unknown = [name for name in arguments if name not in models]
+    if unknown:
+        raise InputError(
+            f"algorithm: its method `prediction` has the argument {unknown[0]}, but there is no such model. Return "
+            "one under this name from the method `models`"
+        )
+    return arguments
 
 
 def _optimum_for(problem: Problem, names: Sequence[str] | None) -> torch.Tensor | None:

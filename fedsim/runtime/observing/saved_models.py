@@ -65,14 +65,21 @@ class Keeper:
         self._best = self._sign * value
         mean = self._observer.common(x)
         if self._prepared.layout.rank == 0:
-            write_rows(self._folder / BEST, self._common(mean[0].numpy()))
+            write_rows(self._folder / BEST, self._without_private(mean[0].numpy()))
 
     def ended(self, runner: Runner) -> None:
         """Write the final models, unless only an app knows them."""
-        if not self._prepared.kind.has_models:
-            return
         p = self._prepared
-        models = runner.models()
+        if not p.kind.has_models:
+            return
+        self._write_final_models(runner.models())
+        self._keep_clients(runner)
+        if p.layout.rank == 0 and p.problem.box is not None:
+            write_points(self._folder, p.problem.in_user_units)
+
+    def _write_final_models(self, models: Models) -> None:
+        """Write the mean model, and the models of all nodes if they differ, are wanted and are small enough."""
+        p = self._prepared
         mean = self._observer.common(models)[0].numpy()
         are_equal = self._are_equal(models)
         tensors, fixed = p.problem.tensors()
@@ -80,18 +87,19 @@ class Keeper:
         remember(self._folder, p.problem.module, p.problem.node_states)
         if p.layout.rank == 0:
             n_equal_nodes = p.layout.n if are_equal else 0
-            write_mean(self._folder, self._common(mean), tensors, fixed, n_equal_nodes)
-        # A sweep has many runs, and nodes of a graph that approach one model would fill its disk.
-        are_personal = p.topology.is_server or has_personal_models(p)
-        is_wanted = not p.scenario.cell or (are_personal and not p.scenario.is_tuning)
-        if is_wanted and not are_equal and p.layout.n * mean.nbytes <= LARGE:
+            write_mean(self._folder, self._without_private(mean), tensors, fixed, n_equal_nodes)
+        if self._wants_node_models() and not are_equal and p.layout.n * mean.nbytes <= LARGE:
             rows = gather_rows(as_tensor(models).numpy(), p.layout)
             if rows is not None:
                 write_rows(self._folder / NODES, rows, p.topology.position)
-        del models
-        self._keep_clients(runner)
-        if p.layout.rank == 0 and p.problem.box is not None:
-            write_points(self._folder, p.problem.in_user_units)
+
+    def _wants_node_models(self) -> bool:
+        """Return whether the model of each node is worth saving."""
+        p = self._prepared
+        # A sweep has many runs, and nodes of a graph that approach one model would fill its disk.
+        are_personal = p.topology.is_server or has_personal_models(p)
+        is_in_sweep = bool(p.scenario.cell)
+        return not is_in_sweep or (are_personal and not p.scenario.is_tuning)
 
     def _are_equal(self, models: Models) -> bool:
         """Return whether all nodes of all ranks use the server's model, or the same model if there is no such name."""
@@ -113,7 +121,7 @@ class Keeper:
         digests = p.layout.transport.all_gather(np.frombuffer(digest, np.uint8).copy())
         return is_equal and all(other.tobytes() == digest for other in digests)
 
-    def _common(self, mean: NDArray[Any]) -> NDArray[Any]:
+    def _without_private(self, mean: NDArray[Any]) -> NDArray[Any]:
         """Return the mean model without the private variables of the nodes, whose mean has no meaning."""
         return mean[: len(mean) - private_dim(self._prepared.problem)]
 
@@ -131,7 +139,11 @@ class Keeper:
         rows = gather_rows(columns, p.layout)
         if rows is None:
             return
-        by_client = dict(zip(values, rows[p.topology.position].T, strict=True))
+        self._write_clients(dict(zip(values, rows[p.topology.position].T, strict=True)))
+
+    def _write_clients(self, by_client: dict[str, NDArray[Any]]) -> None:
+        """Write these metrics of the clients, after their numbers of training and test records."""
+        p = self._prepared
         data = getattr(p.problem, "data", None)
         own_tests = getattr(data, "own_tests", None)
         if own_tests:

@@ -174,23 +174,10 @@ class Scores:
         self.directions = score_directions({"scores": custom})
         self._guesses: list[str] = []
         self._custom_scores: list[CustomScore] = []
-        for name, score in custom.items():
-            function = score["function"] if isinstance(score, Mapping) else score
-            function = (objects or {}).get(name, function)
-            if str(function).startswith(OF_SCRIPT):
-                raise InputError(
-                    f"record.scores.{name}: it was a function of a script, which the folder does not contain. Run the "
-                    "script again, or name such functions as file.py:function"
-                )
-            if isinstance(function, str):
-                function = registry.find("model", function, base)
-            if name in BUILT_IN or not name.isidentifier() or not callable(function):
-                raise InputError(
-                    f"record.scores.{name}: give a function of outputs and labels, under a name of letters and digits "
-                    f"other than {', '.join(BUILT_IN)}"
-                )
-            self._custom_scores.append(CustomScore(name, function))
-            self._functions[name] = partial(_of_user, name, self._custom_scores[-1])
+        for name, entry in custom.items():
+            score = _load_custom_score(name, entry, base, objects or {})
+            self._custom_scores.append(score)
+            self._functions[name] = partial(_of_user, name, score)
         self.custom = tuple(custom)
         self._needs_outputs = False
         self._undefined: dict[str, str] = {}
@@ -218,39 +205,43 @@ class Scores:
         Raises:
             InputError: it is one, but the run does not have its records, its clients or its kind of labels.
         """
-        match = SCORED.fullmatch(name)
         problem = self._problem
-        if not match or not problem.answer_kinds():
+        if not SCORED.fullmatch(name) or not problem.answer_kinds():
             return False
         # For example, `own_test_accuracy.worst` has these four parts.
         scope, records, score, over = self._parts(name)
         if records not in ("test", "validation") and scope in ("own_", "pooled_"):
             raise InputError(f"record.metrics: all nodes share the records of {name!r}. Remove {scope}")
-        if score not in self._functions:
-            if score in BUILT_IN:
-                why = "does not fit these labels"
-            else:
-                why = f"is unknown{did_you_mean(score, self._functions)}"
-            raise InputError(
-                f"record.metrics: the score {score} in {name!r} {why}. Use one of {', '.join(self._functions)}, or "
-                "define it in record.scores"
-            )
-        if not problem.has_records(records, own=scope in ("own_", "pooled_")):
-            key = "held_out" if records == "test" else "validation"
-            if records == "test" and scope not in ("own_", "pooled_"):
-                common = "data.held_out or problem."
-            else:
-                common = ""
-            raise InputError(
-                f"record.metrics: {name!r} has no {records} records. Set problem.{common}partition.{key}: 0.2"
-            )
+        self._check_score_exists(name, score)
+        self._check_records_exist(name, scope, records)
         if over == "unseen" and not problem.unseen_clients:
             raise InputError(f"record.metrics: {name!r} has no clients. Set problem.partition.unseen")
         self._needs_outputs |= score not in WITHOUT_OUTPUTS
         if not over:
             return True
-        is_of_nodes = scope in ("own_", "node_")
-        return is_of_nodes and (not over.isdigit() or int(over) < problem.n)
+        names_missing_node = over.isdigit() and int(over) >= problem.n
+        return scope in ("own_", "node_") and not names_missing_node
+
+    def _check_score_exists(self, metric: str, score: str) -> None:
+        """Raise an error if the score in the name of a metric is unknown, or does not fit the labels."""
+        if score in self._functions:
+            return
+        why = "does not fit these labels" if score in BUILT_IN else f"is unknown{did_you_mean(score, self._functions)}"
+        raise InputError(
+            f"record.metrics: the score {score} in {metric!r} {why}. Use one of {', '.join(self._functions)}, or "
+            "define it in record.scores"
+        )
+
+    def _check_records_exist(self, metric: str, scope: str, records: str) -> None:
+        """Raise an error if the problem lacks the test or validation records that a metric needs."""
+        are_own = scope in ("own_", "pooled_")
+        if self._problem.has_records(records, own=are_own):
+            return
+        key = "held_out" if records == "test" else "validation"
+        alternative = "data.held_out or problem." if records == "test" and not are_own else ""
+        raise InputError(
+            f"record.metrics: {metric!r} has no {records} records. Set problem.{alternative}partition.{key}: 0.2"
+        )
 
     def __call__(
         self, name: str, x: Models, common: torch.Tensor, left_out: NDArray[np.bool_], cache: Cache
@@ -286,22 +277,28 @@ class Scores:
         if self._layout.size > 1:
             values = np.concatenate(self._layout.transport.all_gather(as_bytes(values))).view(np.float64)
         ranked = np.sort(values[~np.isnan(values)])
-        family = name.removesuffix(".worst").removesuffix(".spread")
-        self._undefined.pop(family, None)
-        if len(ranked) < len(values) and not over.isdigit():
-            self._undefined[family] = (
-                f"{family} is undefined for {len(values) - len(ranked)} of {len(values)} clients, which its "
-                "summaries leave out"
-            )
-        if not len(ranked):
+        is_of_one_node = over.isdigit()
+        self._note_undefined(
+            name, n_undefined=0 if is_of_one_node else len(values) - len(ranked), n_clients=len(values)
+        )
+        if len(ranked) == 0:
             return None
-        if over == "worst":
-            worst_first = ranked if higher_is_better(name, self.directions) else ranked[::-1]
-            ranked = worst_first[: math.ceil(len(ranked) / 10)]
         if over == "spread":
             with np.errstate(over="ignore"):
                 return float(ranked.std()) if np.isfinite(ranked).all() else math.inf
+        if over == "worst":
+            worst_first = ranked if higher_is_better(name, self.directions) else ranked[::-1]
+            return float(worst_first[: math.ceil(len(ranked) / 10)].mean())
         return float(ranked.mean())
+
+    def _note_undefined(self, name: str, n_undefined: int, n_clients: int) -> None:
+        """Replace the note on the clients for which a metric is undefined, or remove it if there are none."""
+        family = name.removesuffix(".worst").removesuffix(".spread")
+        self._undefined.pop(family, None)
+        if n_undefined > 0:
+            self._undefined[family] = (
+                f"{family} is undefined for {n_undefined} of {n_clients} clients, which its summaries leave out"
+            )
 
     def of_nodes(self, name: str, x: Models, cache: Cache) -> torch.Tensor:
         """Return the score of each of this rank's nodes, `[rows]`, with nan where it is undefined."""
@@ -378,6 +375,25 @@ class Scores:
         order = np.argsort(all_owners, kind="stable")
         is_counted = counted[all_owners[order]]
         return torch.from_numpy(values[order[is_counted]])
+
+
+def _load_custom_score(name: str, entry: Any, base: Path, objects: Mapping[str, Any]) -> CustomScore:
+    """Return the score of an entry of `record.scores`. A script's function in `objects` takes precedence."""
+    function = entry["function"] if isinstance(entry, Mapping) else entry
+    function = objects.get(name, function)
+    if str(function).startswith(OF_SCRIPT):
+        raise InputError(
+            f"record.scores.{name}: it was a function of a script, which the folder does not contain. Run the "
+            "script again, or name such functions as file.py:function"
+        )
+    if isinstance(function, str):
+        function = registry.find("model", function, base)
+    if name in BUILT_IN or not name.isidentifier() or not callable(function):
+        raise InputError(
+            f"record.scores.{name}: give a function of outputs and labels, under a name of letters and digits "
+            f"other than {', '.join(BUILT_IN)}"
+        )
+    return CustomScore(name, function)
 
 
 def _of_user(name: str, score: CustomScore, p: Predictions) -> float:
