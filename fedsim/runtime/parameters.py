@@ -127,38 +127,38 @@ def _has_object(plain: Any) -> bool:
     return plain is _OBJECT or any(map(_has_object, inner))
 
 
-def _restored_list(present: Any, saved: list[Any]) -> Any:
+def _restored_list(now: Any, saved: list[Any]) -> Any:
     """Convert a saved list to the type of the current value, which may be a tuple or a named tuple."""
-    has_same_length = isinstance(present, list | tuple) and len(present) == len(saved)
-    before: Sequence[Any] = present if has_same_length else [None] * len(saved)
+    has_same_length = isinstance(now, list | tuple) and len(now) == len(saved)
+    before: Sequence[Any] = now if has_same_length else [None] * len(saved)
     values = [_restored(current, value) for current, value in zip(before, saved, strict=True)]
-    if not isinstance(present, tuple):
+    if not isinstance(now, tuple):
         return values
-    return type(present)(*values) if hasattr(present, "_fields") else tuple(values)
+    return type(now)(*values) if hasattr(now, "_fields") else tuple(values)
 
 
-def _restored(present: Any, saved: Any) -> Any:
+def _restored(now: Any, saved: Any) -> Any:
     """Convert a saved value to the type of the current one. An object that was not saved stays unchanged."""
-    if isinstance(saved, Mapping) and is_dataclass(present) and not isinstance(present, type):
-        present = _of_class(present, saved.get(CLASS))
-        names = {field.name for field in fields(present)} & saved.keys()
-        return with_fields(present, **{name: _restored(getattr(present, name, None), saved[name]) for name in names})
+    if isinstance(saved, Mapping) and is_dataclass(now) and not isinstance(now, type):
+        now = _of_class(now, saved.get(CLASS))
+        names = {field.name for field in fields(now)} & saved.keys()
+        return with_fields(now, **{name: _restored(getattr(now, name, None), saved[name]) for name in names})
     if isinstance(saved, Mapping) and CLASS in saved:
         fresh = _of_class(None, saved[CLASS])
-        return present if fresh is None else _restored(fresh, saved)
+        return now if fresh is None else _restored(fresh, saved)
     if isinstance(saved, list):
-        return _restored_list(present, saved)
+        return _restored_list(now, saved)
     if isinstance(saved, Mapping):
-        return _restored_dict(present, saved)
+        return _restored_dict(now, saved)
     return saved
 
 
-def _restored_dict(present: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
+def _restored_dict(now: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
     """Convert the keys and values of a saved dictionary to the types of those in the current one."""
     # JSON turns every key into text, so take the keys of the current dictionary.
     current = {}
-    if isinstance(present, Mapping):
-        current = {str(key): (key, value) for key, value in present.items()}
+    if isinstance(now, Mapping):
+        current = {str(key): (key, value) for key, value in now.items()}
     restored = {}
     for name, value in saved.items():
         key, current_value = current.get(name, (name, None))
@@ -166,22 +166,22 @@ def _restored_dict(present: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
     return restored
 
 
-def _of_class(present: Any, name: str | None) -> Any:
-    """Return `present`, or an empty object of the saved class if a default has changed its class since then.
+def _of_class(now: Any, name: str | None) -> Any:
+    """Return `now`, or an empty object of the saved class if a default has changed its class since then.
 
     Only classes of fedsim are imported, because a folder must not decide which code runs.
     """
     is_unchanged = name == f"{type(now).__module__}:{type(now).__qualname__}"
     if name is None or is_unchanged or not name.startswith("fedsim."):
-        return present
+        return now
     module, _, qualified = name.partition(":")
     try:
         cls = getattr(import_module(module), qualified)
     except (ImportError, AttributeError):
-        return present
+        return now
     if isinstance(cls, type) and is_dataclass(cls):
         return object.__new__(cls)
-    return present
+    return now
 
 
 def _with_schedule(algorithm: Any, saved: Mapping[str, Any]) -> Any:

@@ -24,32 +24,42 @@ if TYPE_CHECKING:
 
 def features_of(p: Prepared) -> Iterator[Feature]:
     """Yield the features that the scenario asks for, in any order. `engine/features/order.py` has the order of all."""
-    for name, feature in sections().items():
-        options = p.scenario.sections.get(name)
-        if options is not None:
-            from fedsim.components.factory import make
-
-            # Every run gets a new object, since a feature may have a state.
-            yield make(feature, options, at=(name,))
+    yield from _features_with_sections(p.scenario)
     guard = guard_of(p)
     if guard is not None:
         yield guard
-    if p.setting.adversary is not None and p.setting.adversary.forges_messages:
+    attack = p.setting.adversary
+    if attack is not None and attack.forges_messages:
         from fedsim.engine.features.adversary import Adversary
 
-        yield Adversary(p.setting.adversary, p.scenario.base)
+        yield Adversary(attack, p.scenario.base)
     if p.platform is not None:
-        from fedsim.cluster.deadline import Deadline
-
-        clock = clock_of(p, p.platform, p.layout)
-        yield clock
-        if p.platform.deadline < math.inf:
-            yield Deadline(clock)
+        yield from _features_of_cluster(p, p.platform)
     pace = pace_of(p.scenario, p.layout)
     if pace is not None:
         yield pace
-    if most_frames(p):
+    if most_frames(p) > 0:
         yield Traffic()
+
+
+def _features_with_sections(scenario: Scenario) -> Iterator[Feature]:
+    """Yield the features that have their own section in the scenario, as new objects, since they may have a state."""
+    for name, feature in sections().items():
+        options = scenario.sections.get(name)
+        if options is not None:
+            from fedsim.components.factory import make
+
+            yield make(feature, options, at=(name,))
+
+
+def _features_of_cluster(p: Prepared, platform: Platform) -> Iterator[Feature]:
+    """Yield the clock of the cluster, and its deadline if it has one."""
+    from fedsim.cluster.deadline import Deadline
+
+    clock = clock_of(p, platform, p.layout)
+    yield clock
+    if platform.deadline < math.inf:
+        yield Deadline(clock)
 
 
 def guard_of(p: Prepared) -> Guard | None:
@@ -66,14 +76,25 @@ def guard_of(p: Prepared) -> Guard | None:
         noise_multipliers = {}
     else:
         noise_multipliers = multipliers(privacy, p.algorithm.plan(p.setting))
-    bounds = [privacy.epsilon if privacy else None, (p.scenario.stop or {}).get("epsilon")]
-    budget = min((float(bound) for bound in bounds if bound is not None), default=None)
-    # Every scenario has another seed, because noise that is common to two releases could be subtracted.
-    seed = int(hashlib.sha256(f"noise {p.scenario.digest()}".encode()).hexdigest()[:16], 16)
+    budget = _epsilon_budget(p)
+    seed = _noise_seed(p.scenario)
     guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
     if guard.ledger is not None and privacy is not None and budget == privacy.epsilon:
         guard.ledger.promised = promised(noise_multipliers, p.algorithm.plan(p.setting))
     return guard
+
+
+def _epsilon_budget(p: Prepared) -> float | None:
+    """Return the lower one of `privacy.epsilon` and `stop.epsilon`, or None if the run has neither."""
+    promised = p.setting.privacy.epsilon if p.setting.privacy else None
+    stop_at = (p.scenario.stop or {}).get("epsilon")
+    return min((float(bound) for bound in (promised, stop_at) if bound is not None), default=None)
+
+
+def _noise_seed(scenario: Scenario) -> int:
+    """Return another seed for every scenario, because noise that is common to two releases could be subtracted."""
+    hashed = hashlib.sha256(f"noise {scenario.digest()}".encode())
+    return int(hashed.hexdigest()[:16], 16)
 
 
 def clock_of(p: Prepared, platform: Platform, layout: Layout) -> ClusterClock:

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 
 def _app(p: Prepared, x0: torch.Tensor) -> Runner:
+    """Return the runner of a Flower app. The app creates its own model, so it does not need `x0`."""
     from fedsim.flower.clock import AppClock
     from fedsim.flower.runner import AppRunner
     from fedsim.flower.scenario import FlowerProblem
@@ -49,26 +50,34 @@ def _app(p: Prepared, x0: torch.Tensor) -> Runner:
 
 
 def _pooled(p: Prepared, x0: torch.Tensor) -> Runner:
-    from fedsim.api.rows import moved
+    """Return the runner of a method that trains one model on the records of all nodes."""
     from fedsim.engine.rounds.pooled import PooledRounds
-    from fedsim.engine.sums import total
     from fedsim.problems.pooled import Pooled
     from fedsim.topology.topology import Topology
 
     assert isinstance(p.algorithm, SyncAlgorithm)
     problem = Pooled(p.problem)
-    if p.setting.common_start:
-        first = x0[:1].clone()
-    else:
-        first = (total(x0, p.layout) / p.layout.n)[None].to(x0)
-    if p.device.name != "cpu":
-        first = moved(first, p.device.name)
+    start = _pooled_start(p, x0)
     features: list[Feature] = []
     if p.platform is not None:
-        features.append(clock_of(p, p.platform.fastest(problem.records), Layout(Topology.server(1))))
+        single_node = Layout(Topology.server(1))
+        features.append(clock_of(p, p.platform.fastest(problem.records), single_node))
     pace = pace_of(p.scenario, p.layout)
-    features += [] if pace is None else [pace]
-    return PooledRounds(p.algorithm, problem, p.layout, first, p.scenario.seed, p.scenario.stop, features)
+    if pace is not None:
+        features.append(pace)
+    return PooledRounds(p.algorithm, problem, p.layout, start, p.scenario.seed, p.scenario.stop, features)
+
+
+def _pooled_start(p: Prepared, x0: torch.Tensor) -> torch.Tensor:
+    """Return the common or the mean starting point of the nodes `[1, dim]`, on the device of the run."""
+    from fedsim.api.rows import moved
+    from fedsim.engine.sums import total
+
+    if p.setting.common_start:
+        start = x0[:1].clone()
+    else:
+        start = (total(x0, p.layout) / p.layout.n)[None].to(x0)
+    return start if p.device.name == "cpu" else moved(start, p.device.name)
 
 
 def matrices_of(setting: RunSetting) -> dict[str, Any]:
@@ -82,14 +91,21 @@ def matrices_of(setting: RunSetting) -> dict[str, Any]:
     return {"W": setting.mixing, "laplacian": laplacian(setting.topology)}
 
 
+def _block_size(p: Prepared) -> Any:
+    """Return the number of rows that are computed together, or `auto` if the engine shall choose it."""
+    block = p.scenario.engine.get("block", "auto")
+    if block == "auto" and p.scenario.engine["device"] != "cpu":
+        return max(1, p.layout.rows)  # A GPU is most efficient with all rows together.
+    return block
+
+
 def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
+    """Return the runner of a synchronous method that starts at `x0 [rows, dim]`."""
     from fedsim.api.rows import moved
     from fedsim.engine.rounds.run import Rounds
     from fedsim.parallel.links import ThroughHost
 
-    block = p.scenario.engine.get("block", "auto")
-    if block == "auto" and p.scenario.engine["device"] != "cpu":
-        block = max(1, p.layout.rows)  # A GPU is most efficient with all rows together.
+    block = _block_size(p)
     assert isinstance(p.algorithm, SyncAlgorithm)
     x0 = x0 if p.algorithm.plays_in_cohorts else separate(x0)
     links = None
@@ -115,6 +131,7 @@ def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
 
 
 def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:
+    """Return the runner of an asynchronous method with a server, whose clients start at `x0 [rows, dim]`."""
     from fedsim.cluster.server import ServerEvents
     from fedsim.engine.features.adversary import Adversary
 

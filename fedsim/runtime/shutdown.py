@@ -39,9 +39,9 @@ class GracefulShutdown:
         self.asked = False
         self.seconds_left = math.inf
         self.is_due: Callable[[], bool] = lambda: False
-        self._piece = 0.0
-        self._since = 0.0
-        self._clock = time.perf_counter()
+        self._piece_length = 0.0
+        self._piece_progress = 0.0
+        self._piece_started_at = time.perf_counter()
 
     def ask(self, number: int, frame: object) -> None:
         """Remember the signal."""
@@ -60,25 +60,15 @@ class GracefulShutdown:
         """
         # As in `wall_seconds`, compilation does not count.
         begun = time.perf_counter() - COMPILATION.seconds
-        live = runner.seconds_per_unit is not None
+        is_live = runner.seconds_per_unit is not None
+        if self._piece_length == 0:
+            self._piece_length = 1.0 if whole else (until - runner.now) / 64
         # The run advances in pieces, between which the ranks agree on signals and checkpoints.
-        self._piece = self._piece or (1.0 if whole else (until - runner.now) / 64)
         while runner.now < until:
-            # In a live run, a piece lasts `LIVE` seconds of real time.
-            if runner.seconds_per_unit is not None:
-                self._piece = LIVE / runner.seconds_per_unit
-                self._since = 0.0
             before = runner.now
-            # `_piece` is the length of a piece, and `_since` the part of it that is done, in rounds or units of time.
-            step = self._piece - self._since
-            if whole:
-                step = max(1.0, math.floor(step))
-            runner.advance(min(until, before + step))
-            self._since += runner.now - before
-            # Observations may take much longer than the rounds between them, so a piece may also end at `until`.
-            # Several ranks always end it there, because their own clocks could lead to different decisions.
-            is_overdue = live or layout.size > 1 or self.asked or time.perf_counter() - self._clock > PIECE
-            if self._since >= self._piece * (1 - 1e-9) or (is_overdue and runner.now >= until):
+            runner.advance(min(until, before + self._next_step(runner, whole)))
+            self._piece_progress += runner.now - before
+            if self._piece_has_ended(layout, is_live, is_at_observation=runner.now >= until):
                 is_late = time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
                 has_signal, is_over, is_due = self._start_piece(layout, whole, is_late)
                 if has_signal:
@@ -91,6 +81,23 @@ class GracefulShutdown:
                 break
         return None
 
+    def _next_step(self, runner: Runner, whole: bool) -> float:
+        """Return the rest of the current piece in rounds or units of time. A live run always starts a new piece."""
+        if runner.seconds_per_unit is not None:
+            self._piece_length = LIVE / runner.seconds_per_unit
+            self._piece_progress = 0.0
+        rest = self._piece_length - self._piece_progress
+        return max(1.0, math.floor(rest)) if whole else rest
+
+    def _piece_has_ended(self, layout: Layout, is_live: bool, is_at_observation: bool) -> bool:
+        """Return whether the ranks must now agree on signals and checkpoints."""
+        if self._piece_progress >= self._piece_length * (1 - 1e-9):
+            return True
+        # Observations may take much longer than the rounds between them, so a piece may also end at one.
+        # Several ranks always end it there, because their own clocks could lead to different decisions.
+        is_overdue = is_live or layout.size > 1 or self.asked or time.perf_counter() - self._piece_started_at > PIECE
+        return is_overdue and is_at_observation
+
     def _start_piece(self, layout: Layout, whole: bool, over: bool) -> tuple[bool, bool, bool]:
         """Start a new piece of about `PIECE` seconds.
 
@@ -99,18 +106,18 @@ class GracefulShutdown:
             decides about the last two.
         """
         now = time.perf_counter()
-        ideal_length = self._since * PIECE / max(now - self._clock, 1e-6)
+        ideal_length = self._piece_progress * PIECE / max(now - self._piece_started_at, 1e-6)
         # The length changes only by limited factors, since one measurement may be an outlier.
-        wanted = min(max(ideal_length, self._piece / 4), 16 * self._piece)
-        self._clock = now
-        self._since = 0.0
+        wanted = min(max(ideal_length, self._piece_length / 4), 16 * self._piece_length)
+        self._piece_started_at = now
+        self._piece_progress = 0.0
         piece = max(1, math.floor(wanted)) if whole else wanted
         # Other ranks read these bytes as float64, whatever the types of the four values are.
         of_rank = np.array([self.asked, piece, over, self.is_due()], dtype=np.float64)
         by_rank = [part.view(np.float64) for part in layout.transport.all_gather(as_bytes(of_rank))]
         # A signal on any rank counts. Rank 0 decides everything else.
         has_signal = any(values[0] for values in by_rank)
-        _, self._piece, is_over, is_due = by_rank[0].tolist()
+        _, self._piece_length, is_over, is_due = by_rank[0].tolist()
         return has_signal, bool(is_over), bool(is_due)
 
 

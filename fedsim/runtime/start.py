@@ -24,40 +24,49 @@ def start_rows(scenario: Scenario, problem: Problem, layout: Layout) -> torch.Te
     See `fedsim.scenario.sections.Start` for the kinds.
     """
     kind = scenario.start.get("kind", "zeros")
-    dtype = problem.dtype
     if kind == "zeros":
-        return repeated(torch.zeros((1, problem.dim), dtype=dtype), layout.rows)
-    scale = float(scenario.start.get("scale", 1.0))
-    streams = Streams(scenario.seed)
+        return repeated(torch.zeros((1, problem.dim), dtype=problem.dtype), layout.rows)
     if kind == "normal":
-        return torch.from_numpy(streams.normal("start", layout.nodes, 0, problem.dim) * scale).to(dtype)
+        return _normal_points(scenario, problem, layout.nodes)
     if kind == "common_normal":
-        one = streams.normal("start", np.zeros(1, np.int64), 0, problem.dim) * scale
-        return repeated(torch.from_numpy(one).to(dtype), layout.rows)
+        of_node_zero = _normal_points(scenario, problem, np.zeros(1, np.int64))
+        return repeated(of_node_zero, layout.rows)
     if kind == "problem":
-        models = problem.start(layout.nodes[:1] if problem.common_start else layout.nodes)
-        if models is None:
-            raise InputError(
-                f"start.kind: problem {problem.kind!r} does not define a starting point. Use zeros, "
-                "normal, common_normal or given"
-            )
-        if problem.common_start:
-            return repeated(models.to(dtype), layout.rows)
-        # Custom problems may return a single row for all nodes.
-        return separate(models.to(dtype).expand(layout.rows, -1))
+        return _start_of_problem(problem, layout)
     return _given_start(scenario, problem, layout)
+
+
+def _normal_points(scenario: Scenario, problem: Problem, nodes: NDArray[np.int64]) -> torch.Tensor:
+    """Return a normally distributed point for each of these nodes, multiplied by `start.scale`."""
+    scale = float(scenario.start.get("scale", 1.0))
+    points = Streams(scenario.seed).normal("start", nodes, 0, problem.dim) * scale
+    return torch.from_numpy(points).to(problem.dtype)
+
+
+def _start_of_problem(problem: Problem, layout: Layout) -> torch.Tensor:
+    """Return the starting points `[rows, dim]` that the problem defines itself."""
+    models = problem.start(layout.nodes[:1] if problem.common_start else layout.nodes)
+    if models is None:
+        raise InputError(
+            f"start.kind: problem {problem.kind!r} does not define a starting point. Use zeros, "
+            "normal, common_normal or given"
+        )
+    if problem.common_start:
+        return repeated(models.to(problem.dtype), layout.rows)
+    # Custom problems may return a single row for all nodes.
+    return separate(models.to(problem.dtype).expand(layout.rows, -1))
 
 
 def starts_together(scenario: Scenario, problem: Problem) -> bool:
     """Return whether all nodes start from one point."""
     kind = scenario.start.get("kind", "zeros")
     if kind == "given":
-        array = _given(scenario)
+        array = _read_start_value(scenario)
         return array.ndim < 2 or bool((array == array[:1]).all())
     return kind in ("zeros", "common_normal") or (kind == "problem" and problem.common_start)
 
 
-def _given(scenario: Scenario) -> NDArray[np.float64]:
+def _read_start_value(scenario: Scenario) -> NDArray[np.float64]:
     """Return the numbers of `start.value`, which may name a file."""
     value = scenario.start["value"]
     try:
@@ -74,7 +83,8 @@ def _given(scenario: Scenario) -> NDArray[np.float64]:
 
 
 def _given_start(scenario: Scenario, problem: Problem, layout: Layout) -> torch.Tensor:
-    array = _given(scenario)
+    """Return the starting points `[rows, dim]` from `start.value`: one point for all nodes, or one for each."""
+    array = _read_start_value(scenario)
     if array.shape == (problem.dim,):
         return repeated(torch.from_numpy(array)[None].to(problem.dtype), layout.rows)
     if array.shape == (layout.n, problem.dim):

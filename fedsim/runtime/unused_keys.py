@@ -93,28 +93,43 @@ def unused_noise(p: Prepared, totals: Mapping[str, int]) -> list[str]:
 
 def _with_reasons(p: Prepared) -> Iterator[tuple[str, str]]:
     """Yield each key that has no effect in this run, with the reason."""
+    yield from _unused_timing_keys(p)
+    if isinstance(p.algorithm, DiLoCo):
+        yield from _unused_diloco_keys(p.algorithm)
+    yield from _unused_problem_keys(p)
+
+
+def _unused_timing_keys(p: Prepared) -> Iterator[tuple[str, str]]:
+    """Yield the keys of `cluster` and `schedule` that have no effect on the run's method, with the reasons."""
     algorithm = p.algorithm
-    name = p.algorithm.called
     cluster = p.scenario.components.get("cluster")
-    keys = p.scenario.components.get("problem")
-    without_neighbours = isinstance(algorithm, SyncAlgorithm) and instead_of_mixing(type(algorithm))
-    if cluster and cluster.loss and without_neighbours:
-        yield "cluster.loss", f"{name} {without_neighbours}"
+    why_no_mixing = instead_of_mixing(type(algorithm)) if isinstance(algorithm, SyncAlgorithm) else None
+    if cluster and cluster.loss and why_no_mixing:
+        yield "cluster.loss", f"{algorithm.called} {why_no_mixing}"
     if p.platform and p.platform.buffered and not p.kind.in_rounds:
-        yield "cluster.links.buffered", f"the nodes of {name} never wait for a receiver"
+        yield "cluster.links.buffered", f"the nodes of {algorithm.called} never wait for a receiver"
     has_node_rates = p.scenario.schedule.get("node_rates") is not None
     if has_node_rates and isinstance(algorithm, DynamicsAlgorithm) and not algorithm.dynamics(p.setting).node_clocks:
-        yield "schedule.node_rates", f"the nodes of {name} only act in exchanges"
-    if isinstance(algorithm, DiLoCo) and algorithm.keep and not algorithm.delay:
+        yield "schedule.node_rates", f"the nodes of {algorithm.called} only act in exchanges"
+
+
+def _unused_diloco_keys(algorithm: DiLoCo) -> Iterator[tuple[str, str]]:
+    """Yield the keys of DiLoCo that depend on another key which is not set, with the reasons."""
+    if algorithm.keep and not algorithm.delay:
         yield "algorithm.keep", "there is no delay"
-    if isinstance(algorithm, DiLoCo) and algorithm.decay != DiLoCo.decay and algorithm.compress is None:
+    if algorithm.decay != DiLoCo.decay and algorithm.compress is None:
         yield "algorithm.decay", "there is no compress"
-    if isinstance(keys, OnRecords) and keys.partition and keys.partition.unseen and not p.problem.unseen_clients:
+
+
+def _unused_problem_keys(p: Prepared) -> Iterator[tuple[str, str]]:
+    """Yield the keys of `problem` that its kind or its model does not use, with the reasons."""
+    keys = p.scenario.components.get("problem")
+    asks_for_unseen = isinstance(keys, OnRecords) and keys.partition and keys.partition.unseen
+    if asks_for_unseen and not p.problem.unseen_clients:
         yield "problem.partition.unseen", f"problem {p.problem.kind} uses all clients"
-    if isinstance(keys, ModelKeys):
-        for key, models in OF_MODELS.items():
-            if keys.model not in models and vars(keys)[key] != vars(ModelKeys())[key]:
-                yield (
-                    f"problem.{key}",
-                    f"it only applies to {' and '.join(models)}. Others take problem.arguments",
-                )
+    if not isinstance(keys, ModelKeys):
+        return
+    for key, models in OF_MODELS.items():
+        is_changed = vars(keys)[key] != vars(ModelKeys())[key]
+        if is_changed and keys.model not in models:
+            yield f"problem.{key}", f"it only applies to {' and '.join(models)}. Others take problem.arguments"

@@ -37,25 +37,32 @@ def hooks(names: Sequence[str]) -> Iterator[None]:
     Raises:
         InputError: there is no such hook.
     """
+    if not names:
+        yield
+        return
     for name in names:
-        if ":" not in name:
-            raise InputError(f"--hook {name}: no function is named. Give file.py:function or package.module:function.")
-        try:
-            hook = find("hook", name, Path.cwd())
-        except InputError as error:
-            raise InputError(f"--hook {name}: {str(error).removeprefix('hook.kind: ')}") from error
-        if not callable(hook):
-            raise InputError(f"--hook {name}: this is no function or class. Name one of these.")
-    before = os.environ.get(NAMED)
-    if names:
-        os.environ[NAMED] = json.dumps({"names": list(names), "base": str(Path.cwd())})
+        _check_hook_exists(name)
+    previous = os.environ.get(NAMED)
+    os.environ[NAMED] = json.dumps({"names": list(names), "base": str(Path.cwd())})
     try:
         yield
     finally:
-        if names and before is None:
+        if previous is None:
             os.environ.pop(NAMED)
-        elif names and before is not None:
-            os.environ[NAMED] = before
+        else:
+            os.environ[NAMED] = previous
+
+
+def _check_hook_exists(name: str) -> None:
+    """Raise an error unless the value of a `--hook` names a function or a class."""
+    if ":" not in name:
+        raise InputError(f"--hook {name}: no function is named. Give file.py:function or package.module:function.")
+    try:
+        hook = find("hook", name, Path.cwd())
+    except InputError as error:
+        raise InputError(f"--hook {name}: {str(error).removeprefix('hook.kind: ')}") from error
+    if not callable(hook):
+        raise InputError(f"--hook {name}: this is no function or class. Name one of these.")
 
 
 class Watchers:
@@ -81,9 +88,9 @@ class Watchers:
         self._failed: set[str] = set()
         named = json.loads(os.environ.get(NAMED, "{}"))
         for name in named.get("names", ()):
-            self._try(name, self._find, name, Path(named["base"]))
+            self._call_safely(name, self._load_hook, name, Path(named["base"]))
 
-    def _find(self, name: str, base: Path) -> None:
+    def _load_hook(self, name: str, base: Path) -> None:
         with trusting():
             hook = find("hook", name, base)
         # Every run gets a separate object, which can store data of this run.
@@ -96,31 +103,31 @@ class Watchers:
 
     def start(self) -> None:
         """Pass on the configuration: the resolved scenario as a dictionary."""
-        if any(hasattr(hook, "start") for hook in self._all().values()):
+        if any(hasattr(hook, "start") for hook in self._hooks_by_name().values()):
             configuration = yaml.safe_load(self._scenario.to_yaml())
-            self._call("start", configuration)
+            self._call_method_of_all("start", configuration)
 
     def __call__(self, name: str, now: float, horizon: float, row: dict[str, Any]) -> None:
         """Pass on a row of metrics and counts."""
         for called, hook in self._named.items():
-            self._try(called, hook, name, now, horizon, dict(row))
+            self._call_safely(called, hook, name, now, horizon, dict(row))
         if self._progress:
             self._progress(name, now, horizon, row)
 
     def end(self) -> None:
         """Pass on the files of the run, which has finished, failed or been interrupted."""
         files = [path for path in sorted(self._folder.iterdir()) if path.is_file() and path.name != CHECKPOINT]
-        self._call("end", files)
+        self._call_method_of_all("end", files)
 
-    def _all(self) -> dict[str, Any]:
+    def _hooks_by_name(self) -> dict[str, Any]:
         return {**self._named, **({"progress": self._progress} if self._progress else {})}
 
-    def _call(self, method: str, value: Any) -> None:
-        for name, hook in self._all().items():
+    def _call_method_of_all(self, method: str, value: Any) -> None:
+        for name, hook in self._hooks_by_name().items():
             if hasattr(hook, method):
-                self._try(name, getattr(hook, method), self._scenario.folder, value)
+                self._call_safely(name, getattr(hook, method), self._scenario.folder, value)
 
-    def _try(self, name: str, function: Callable[..., Any], *arguments: Any) -> None:
+    def _call_safely(self, name: str, function: Callable[..., Any], *arguments: Any) -> None:
         """Call a function of the user, and report its first error."""
         try:
             function(*arguments)

@@ -36,34 +36,47 @@ def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjec
     cls = _algorithm_class(sections, base, provided)
     if schedule is None or cls is None:
         return
-    has_rounds = issubclass(cls, SyncAlgorithm) or cls._is_app
-    meets_server = issubclass(cls, ServerAlgorithm)
-    name = getattr(cls, "kind", cls.__name__)
-    if meets_server and not sections.get("cluster"):
-        errors.add(("cluster",), f"this section is missing. {name} needs the speeds of its clients")
+    has_cluster = bool(sections.get("cluster"))
+    why_cluster = _reason_for_cluster(sections, cls)
+    if why_cluster and not has_cluster:
+        errors.add(("cluster",), f"this section is missing. {why_cluster}")
         return
-    needs_cluster = schedule.get("kind") == "cluster" or "cluster_seconds" in (sections.get("stop") or {})
-    if needs_cluster and not sections.get("cluster"):
-        errors.add(("cluster",), "this section is missing. It describes the speeds of nodes and links")
-        return
-    kind = _set_kind(schedule, name, has_rounds, bool(sections.get("cluster")), errors)
+    kind = _set_kind(schedule, _name_of(cls), _has_rounds(cls), has_cluster, errors)
     _refuse_keys_of_other_clocks(sections, kind, errors)
-    if has_rounds:
-        _refuse_parts_of_rounds(sections, errors)
-    # The sections that this algorithm does not use, each with the reason.
-    unused = {}
-    if has_rounds or meets_server:
-        unused["rates"] = "has no gossip rates"
-        if sections["record"].get("output") == "lazy":
-            why = f"lazy needs asynchronous gossip, which {name} does not use. Remove this key"
-            errors.add(("record", "output"), why)
-    if not has_rounds:
-        unused["mixing"] = "is asynchronous and has no mixing matrix"
-    elif why := instead_of_mixing(cls):
-        unused["mixing"] = why
-    for section, why in unused.items():
-        if section in sections:
-            errors.add((section,), f"{name} {why}. Remove this section")
+    if _has_rounds(cls):
+        _refuse_fractional_rounds(sections, errors)
+    if _has_rounds(cls) or issubclass(cls, ServerAlgorithm):
+        _refuse_keys_of_gossip(sections, _name_of(cls), errors)
+    why_no_mixing = instead_of_mixing(cls) if _has_rounds(cls) else "is asynchronous and has no mixing matrix"
+    if why_no_mixing and "mixing" in sections:
+        errors.add(("mixing",), f"{_name_of(cls)} {why_no_mixing}. Remove this section")
+
+
+def _name_of(cls: type[Algorithm]) -> str:
+    return getattr(cls, "kind", cls.__name__)
+
+
+def _has_rounds(cls: type[Algorithm]) -> bool:
+    return issubclass(cls, SyncAlgorithm) or cls._is_app
+
+
+def _reason_for_cluster(sections: dict[str, Any], cls: type[Algorithm]) -> str | None:
+    """Return a sentence on why the run needs the section `cluster`, or None if it does not."""
+    if issubclass(cls, ServerAlgorithm):
+        return f"{_name_of(cls)} needs the speeds of its clients"
+    stop = sections.get("stop") or {}
+    if sections["schedule"].get("kind") == "cluster" or "cluster_seconds" in stop:
+        return "It describes the speeds of nodes and links"
+    return None
+
+
+def _refuse_keys_of_gossip(sections: dict[str, Any], method: str, errors: ValidationErrors) -> None:
+    """Add an error for each setting that needs asynchronous gossip, which this method does not use."""
+    if sections["record"].get("output") == "lazy":
+        why = f"lazy needs asynchronous gossip, which {method} does not use. Remove this key"
+        errors.add(("record", "output"), why)
+    if "rates" in sections:
+        errors.add(("rates",), f"{method} has no gossip rates. Remove this section")
 
 
 def _set_kind(schedule: dict[str, Any], name: str, sync: bool, has_cluster: bool, errors: ValidationErrors) -> str:
@@ -84,6 +97,7 @@ def _set_kind(schedule: dict[str, Any], name: str, sync: bool, has_cluster: bool
 
 
 def _refuse_keys_of_other_clocks(sections: dict[str, Any], kind: str, errors: ValidationErrors) -> None:
+    """Add an error for each key of `schedule` and `engine` that a schedule of this kind does not use."""
     schedule = sections["schedule"]
     if schedule.get("node_rates") is not None and kind != "poisson":
         errors.add(
@@ -128,7 +142,7 @@ def _algorithm_class(sections: dict[str, Any], base: Path, provided: ProvidedObj
     return None
 
 
-def _refuse_parts_of_rounds(sections: dict[str, Any], errors: ValidationErrors) -> None:
+def _refuse_fractional_rounds(sections: dict[str, Any], errors: ValidationErrors) -> None:
     """Add an error for each number of rounds that is not whole."""
     for section, key in (("schedule", "horizon"), ("record", "every"), ("checkpoint", "every"), ("stop", "round")):
         count = (sections.get(section) or {}).get(key)
@@ -145,37 +159,56 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
             _refuse_parts_of_methods(scenario, topology, problem)
     if isinstance(algorithm, ServerAlgorithm) and not topology.is_server:
         raise InputError(f"topology: {algorithm.called} needs a server. Use {{kind: server, n: ...}}")
-    with at("mixing"):
-        if topology.is_server and scenario.mixing is not None:
+    if topology.is_server and scenario.mixing is not None:
+        with at("mixing"):
             raise InputError("mixing: nodes with a server have no neighbours. Remove the section")
-    with at("privacy"):
-        if "privacy" in sections:
+    if "privacy" in sections:
+        with at("privacy"):
             _refuse_not_private(algorithm, scenario.base)
-    with at("cluster"):
-        if "cluster" in sections:
+    if "cluster" in sections:
+        with at("cluster"):
             _refuse_faults(sections["cluster"], topology, algorithm, problem.has_gradient)
             _refuse_network(sections["cluster"], algorithm)
-    with at("adversary"):
-        if "adversary" in sections and not isinstance(algorithm, SyncAlgorithm | ServerAlgorithm):
-            raise InputError("adversary: attacks need a synchronous algorithm, or a server. Remove the section")
-        if "adversary" in sections and ":" in str(sections["adversary"].kind):
-            registry.find("adversary", sections["adversary"].kind, scenario.base)
+    if "adversary" in sections:
+        with at("adversary"):
+            _check_attack(sections["adversary"].kind, algorithm, scenario.base)
     with at("algorithm"):
-        refuse_other_goal(problem, algorithm)
-        _refuse_no_prox(problem, algorithm, scenario.base)
-        selects_clients = isinstance(algorithm, SyncAlgorithm) and algorithm.plays_in_cohorts
-        if problem.unseen_clients and (not selects_clients or algorithm.pools_records or "privacy" in sections):
-            who = "a private run" if "privacy" in sections else algorithm.called
-            raise InputError(f"problem.partition.unseen: {who} trains on all nodes. Remove it, or use fedavg")
-        # `virtual` says that asynchronous events follow Poisson clocks or a trace, and not a cluster or real time.
-        virtual = scenario.schedule.get("kind") not in ("live", "cluster")
-        _refuse_what_stays(problem, algorithm, sections.get("privacy"), virtual)
-        if not isinstance(algorithm, SyncAlgorithm):
-            for name in order.sections():
-                if scenario.sections.get(name) is not None:
-                    raise InputError(
-                        f"{name}: {algorithm.called} is asynchronous, but this section needs rounds. Remove it"
-                    )
+        _refuse_unsuitable_algorithm(scenario, problem, algorithm)
+
+
+def _check_attack(kind: Any, algorithm: Algorithm, base: Path) -> None:
+    """Raise an error if the algorithm cannot be attacked, or if a custom attack (`file.py:name`) does not exist."""
+    if not isinstance(algorithm, SyncAlgorithm | ServerAlgorithm):
+        raise InputError("adversary: attacks need a synchronous algorithm, or a server. Remove the section")
+    if ":" in str(kind):
+        registry.find("adversary", kind, base)
+
+
+def _refuse_unsuitable_algorithm(scenario: Scenario, problem: Problem, algorithm: Algorithm) -> None:
+    """Raise an error if the algorithm cannot solve the problem, or cannot use a section of the scenario."""
+    refuse_other_goal(problem, algorithm)
+    _refuse_no_prox(problem, algorithm, scenario.base)
+    if problem.unseen_clients:
+        _refuse_training_on_all_nodes(algorithm, is_private="privacy" in scenario.components)
+    # `virtual` says that asynchronous events follow Poisson clocks or a trace, and not a cluster or real time.
+    virtual = scenario.schedule.get("kind") not in ("live", "cluster")
+    _refuse_unsupported_layers(problem, algorithm, scenario.components.get("privacy"), virtual)
+    if isinstance(algorithm, SyncAlgorithm):
+        return
+    for name in order.sections():
+        if scenario.sections.get(name) is not None:
+            raise InputError(f"{name}: {algorithm.called} is asynchronous, but this section needs rounds. Remove it")
+
+
+def _refuse_training_on_all_nodes(algorithm: Algorithm, is_private: bool) -> None:
+    """Raise an error if the run cannot leave the unseen clients out of its training."""
+    if is_private or not _selects_clients(algorithm) or algorithm.pools_records:
+        who = "a private run" if is_private else algorithm.called
+        raise InputError(f"problem.partition.unseen: {who} trains on all nodes. Remove it, or use fedavg")
+
+
+def _selects_clients(algorithm: Algorithm) -> bool:
+    return isinstance(algorithm, SyncAlgorithm) and algorithm.plays_in_cohorts
 
 
 def _refuse_parts_of_methods(scenario: Scenario, topology: Topology, problem: Problem) -> None:
@@ -223,37 +256,48 @@ def _refuse_faults(cluster: Cluster, topology: Topology, algorithm: Algorithm, h
     """
     if not cluster.may_fail:
         return
-    sync = isinstance(algorithm, SyncAlgorithm) or algorithm._is_app
-    kind = algorithm.called
     if topology.is_server and cluster.loss:
         raise InputError(
             "cluster.loss: a server's clients have no exchanges with neighbours. Use cluster.offline or cluster.churn"
         )
-    if not sync and cluster.offline:
+    has_rounds = isinstance(algorithm, SyncAlgorithm) or algorithm._is_app
+    if cluster.offline and not has_rounds:
         raise InputError(
             "cluster.offline: asynchronous methods have no rounds that a node could miss. Use cluster.churn, with "
             "durations in seconds"
         )
-    if cluster.deadline and not (isinstance(algorithm, SyncAlgorithm) and algorithm.plays_in_cohorts):
+    if cluster.deadline:
+        _check_deadline_is_possible(algorithm, has_gradient)
+    _check_faults_are_tolerated(cluster, algorithm)
+
+
+def _check_deadline_is_possible(algorithm: Algorithm, has_gradient: bool) -> None:
+    """Raise an error if a round cannot continue without the clients that miss a deadline."""
+    if not _selects_clients(algorithm):
         raise InputError(
-            f"cluster.deadline: {kind} does not select its clients, so it cannot continue without late ones. Remove the"
-            " deadline. A custom method with a server supports it by defining `cohort`"
+            f"cluster.deadline: {algorithm.called} does not select its clients, so it cannot continue without late"
+            " ones. Remove the deadline. A custom method with a server supports it by defining `cohort`"
         )
-    if cluster.deadline and not has_gradient:
+    if not has_gradient:
         raise InputError(
             "cluster.deadline: black boxes do not support deadlines, because late evaluations cannot be left out. "
             "Remove the deadline"
         )
-    algorithm.refuse_failures(bool(cluster.offline or cluster.churn))
+
+
+def _check_faults_are_tolerated(cluster: Cluster, algorithm: Algorithm) -> None:
+    """Raise an error if the algorithm, or its privacy guarantee, does not cope with the cluster's failures."""
+    has_absent_nodes = bool(cluster.offline or cluster.churn)
+    algorithm.refuse_failures(has_absent_nodes)
     if isinstance(algorithm, PrivateAlgorithm) and (cluster.loss or cluster.deadline):
         raise InputError(
-            f"cluster: the privacy guarantee of {kind} does not cover lost or late messages. Remove loss and deadline."
-            " Clients may be absent (offline, churn)"
+            f"cluster: the privacy guarantee of {algorithm.called} does not cover lost or late messages. Remove loss"
+            " and deadline. Clients may be absent (offline, churn)"
         )
     if not algorithm.tolerates_faults:
         raise InputError(
-            f"cluster: {kind} does not support failures. Remove loss, offline and churn, or choose a method for "
-            "time-varying graphs (`fedsim list algorithm`). Custom methods declare this by `traits: ClassVar = "
+            f"cluster: {algorithm.called} does not support failures. Remove loss, offline and churn, or choose a method"
+            " for time-varying graphs (`fedsim list algorithm`). Custom methods declare this by `traits: ClassVar = "
             "Traits(..., changing=True)`"
         )
 
@@ -292,7 +336,7 @@ def _refuse_no_prox(problem: Problem, algorithm: Algorithm, base: Path) -> None:
         )
 
 
-def _refuse_what_stays(problem: Problem, algorithm: Algorithm, privacy: Privacy | None, virtual: bool) -> None:
+def _refuse_unsupported_layers(problem: Problem, algorithm: Algorithm, privacy: Privacy | None, virtual: bool) -> None:
     """Raise an error if the algorithm does not support the model's local layers or running statistics.
 
     Args:

@@ -68,7 +68,7 @@ def _of_function(function: FunctionType) -> Any:
 
 
 def _content(obj: Any) -> Any:
-    """Return the values that stand for an object, or None if its pickle does."""
+    """Return the values that stand for an object in its hash, or None if its pickle does."""
     torch = sys.modules.get("torch")
     if torch and isinstance(obj, torch.Tensor):
         data = obj.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
@@ -76,15 +76,31 @@ def _content(obj: Any) -> Any:
     if isinstance(obj, ModuleType):
         return obj.__name__, _own_modules([obj.__name__]) or None
     if isinstance(obj, CodeType):
-        parts = (obj.co_code, obj.co_consts, obj.co_names)
-        imported = _own_modules(_imported_by(obj))
-        return (*parts, imported) if imported else parts
+        return _of_code(obj)
     if isinstance(obj, FunctionType):
         return _of_function(obj)
     if isinstance(obj, type):
-        if _is_installed(obj.__module__):
-            return None
-        return obj.__qualname__, obj.__bases__, {k: v for k, v in vars(obj).items() if k not in DERIVED}
+        return _of_class(obj)
+    return _of_wrapper(obj) or _without_caches(obj)
+
+
+def _of_code(code: CodeType) -> tuple[Any, ...]:
+    """Return the instructions, constants and names of some code, and the hashes of the user's modules it imports."""
+    parts = (code.co_code, code.co_consts, code.co_names)
+    imported = _own_modules(_imported_by(code))
+    return (*parts, imported) if imported else parts
+
+
+def _of_class(cls: type) -> tuple[Any, ...] | None:
+    """Return the name, the bases and the attributes of a user's class, or None for an installed one."""
+    if _is_installed(cls.__module__):
+        return None
+    attributes = {name: value for name, value in vars(cls).items() if name not in DERIVED}
+    return cls.__qualname__, cls.__bases__, attributes
+
+
+def _of_wrapper(obj: Any) -> tuple[Any, ...] | None:
+    """Return what a property, a static or class method, or a read-only mapping wraps; None for other objects."""
     if isinstance(obj, property):
         return obj.fget, obj.fset
     if isinstance(obj, staticmethod | classmethod):
@@ -93,9 +109,15 @@ def _content(obj: Any) -> Any:
         return (obj.func,)
     if isinstance(obj, MappingProxyType):
         return (dict(obj),)
-    if cached := _cached_names(type(obj)):
-        return type(obj), {name: value for name, value in vars(obj).items() if name not in cached}
     return None
+
+
+def _without_caches(obj: Any) -> tuple[Any, ...] | None:
+    """Return an object's class and its attributes without the cached ones, or None if its class caches nothing."""
+    cached = _cached_names(type(obj))
+    if not cached:
+        return None
+    return type(obj), {name: value for name, value in vars(obj).items() if name not in cached}
 
 
 def _own_modules(names: Iterable[str]) -> dict[str, str]:
@@ -114,9 +136,11 @@ def _imported_by(code: CodeType) -> Iterator[str]:
 
 
 def _names(code: CodeType) -> Iterator[str]:
+    """Yield the global names and attributes that some code uses, including those of its inner functions."""
     yield from code.co_names
-    for inner in code.co_consts:
-        yield from _names(inner) if isinstance(inner, CodeType) else ()
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names(constant)
 
 
 @cache

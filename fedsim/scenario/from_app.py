@@ -13,6 +13,18 @@ from fedsim.scenario.overrides import parsed
 CLIENTS = 10  # if neither the user nor the app gives a number
 
 
+def _read_config(texts: Sequence[str]) -> dict[str, Any]:
+    """Return the keys that texts KEY=VALUE and TOML files set. Later ones have priority."""
+    changes: dict[str, Any] = {}
+    for text in texts:
+        is_file = text.endswith(".toml") and "=" not in text
+        if is_file:
+            changes |= flat(read_toml(Path(text), "problem.config"))
+        else:
+            changes |= parsed([text])
+    return changes
+
+
 def scenario_of(
     app: Path,
     config: Sequence[str],
@@ -31,13 +43,7 @@ def scenario_of(
         processes: number of processes that call clients.
         client_timeout: seconds after which a client without a reply has failed, or None.
     """
-    changes: dict[str, Any] = {}
-    for text in config:
-        is_file = text.endswith(".toml") and "=" not in text
-        if is_file:
-            changes |= flat(read_toml(Path(text), "problem.config"))
-        else:
-            changes |= parsed([text])
+    changes = _read_config(config)
     options: dict[str, Any] = {"processes": processes} if processes > 1 else {}
     if client_timeout is not None:
         options["client_timeout"] = client_timeout

@@ -69,10 +69,10 @@ def for_each_value(parts: Sequence[Part], errors: ValidationErrors, base: Path) 
         return list(parts)
     with errors.at("report"):
         axes = _axes(section, parts, base) if section else {}
-        if axes and _fits(parts, [*axes], errors, base):
+        if axes and _check_reported_keys(parts, [*axes], errors, base):
             expanded = []
             for part in parts:
-                expanded += _each(part, axes, replace(errors, origin=part.origin), base)
+                expanded += _for_each_combination(part, axes, replace(errors, origin=part.origin), base)
             return expanded
     return list(parts)
 
@@ -90,7 +90,9 @@ def _axes(section: Any, parts: Sequence[Part], base: Path) -> dict[str, dict[str
     return axes
 
 
-def _each(part: Part, axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path) -> Iterator[Part]:
+def _for_each_combination(
+    part: Part, axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path
+) -> Iterator[Part]:
     """Yield a variant once for each combination of the reported values."""
     # A title leaves out the keys with a single value, unless all keys have only one.
     are_all_single = all(len(values) == 1 for values in axes.values())
@@ -106,7 +108,7 @@ def _each(part: Part, axes: Mapping[str, dict[str, Any]], errors: ValidationErro
         )
 
 
-def _fits(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors, base: Path) -> bool:
+def _check_reported_keys(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors, base: Path) -> bool:
     """Return whether the reported keys are set nowhere else, and add an error for each one that is."""
     n_earlier_errors = len(errors.found)
     for key in keys:
@@ -122,44 +124,55 @@ def _fits(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors, 
 
 def _check_key(key: str, part: Part, errors: ValidationErrors, base: Path) -> None:
     """Add an error for each override and each axis of a variant that sets a reported key, under any of its names."""
-
-    def path_of(name: str) -> tuple[str, ...]:
-        return tuple((own_name(name, part.merged.get("algorithm"), base) or name).split("."))
-
-    path = path_of(key)
+    path = _own_path(key, part, base)
     # A reported kind replaces its whole section.
     replaced = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
-    for other, (where, source) in part.origin.changed.items():
-        if other[: len(replaced)] == replaced:
+    for changed_path, (where, source) in part.origin.changed.items():
+        if _lies_in(changed_path, replaced):
             advice = f"Use report.{key}=..." if where == ("override",) else "Remove it here, or from report"
             errors.add(source, f"{key} is in report, which gives its values. {advice}")
-    swept = part.merged.get("sweep")
-    if isinstance(swept, Mapping):
-        for axis in map(path_of, map(str, swept)):
-            if path[: len(axis)] == axis:
-                errors.add(("report", key), "is in sweep as well. Tune over it, or report each value")
+    axes = part.merged.get("sweep")
+    if not isinstance(axes, Mapping):
+        return
+    for axis in axes:
+        if _lies_in(path, _own_path(str(axis), part, base)):
+            errors.add(("report", key), "is in sweep as well. Tune over it, or report each value")
+
+
+def _own_path(key: str, part: Part, base: Path) -> tuple[str, ...]:
+    """Return the parts of a dotted key, with the name that the variant's method has for `lr`."""
+    name = own_name(key, part.merged.get("algorithm"), base) or key
+    return tuple(name.split("."))
+
+
+def _lies_in(path: tuple[str, ...], outer: tuple[str, ...]) -> bool:
+    return path[: len(outer)] == outer
 
 
 def _unswept(key: str, parts: Sequence[Part], base: Path, value: Any) -> Any:
     """Return a value of a reported section without the keys that the sweep of a variant replaces."""
     for part in parts:
-        axes = part.merged.get("sweep")
-        if not isinstance(axes, Mapping):
-            continue
         algorithm = value if key == "algorithm" else part.merged.get("algorithm")
-        names = [*map(str, axes)]
-        step = own_name(LR, algorithm, base) or LR
-        # An axis of the step size replaces it under both of its names.
-        if LR in names or step in names:
-            names += [LR, step]
-        for name in names:
+        for name in _swept_keys(part, algorithm, base):
+            if name == f"{key}.kind":
+                return None  # The sweep replaces the whole value.
             # A new kind removes the other keys of its section.
             replaced = name.removesuffix(".kind")
-            if name == f"{key}.kind":
-                return None
             if replaced.startswith(f"{key}."):
                 value = _without(value, replaced.removeprefix(f"{key}."))
     return value
+
+
+def _swept_keys(part: Part, algorithm: Any, base: Path) -> list[str]:
+    """Return the keys that a variant sweeps. The step size of `algorithm` is listed under both of its names."""
+    axes = part.merged.get("sweep")
+    if not isinstance(axes, Mapping):
+        return []
+    keys = [str(key) for key in axes]
+    step = own_name(LR, algorithm, base) or LR
+    if LR in keys or step in keys:
+        keys += [LR, step]
+    return keys
 
 
 def _without(section: Any, key: str) -> Any:
@@ -191,28 +204,39 @@ def _labelled(key: str, given: Any, unswept: Callable[[Any], Any]) -> dict[str, 
     else:
         (values,) = axes_of({key: given}).values()
         assert isinstance(values, tuple)
-        titles = _differences(key.rpartition(".")[2], [*map(unswept, values)])
+        titles = _distinguishing_titles(key.rpartition(".")[2], [*map(unswept, values)])
     if len({repr(unswept(value)) for value in values}) < len(set(map(repr, values))):
         raise InputError(f"{key}: its values only differ in keys that sweep replaces. Remove these keys from sweep")
     return dict(zip(titles, values, strict=True))
 
 
-def _differences(key: str, values: Sequence[Any]) -> list[str]:
-    """Return a title for each value, which names the keys in which the values differ."""
+def _distinguishing_titles(key: str, values: Sequence[Any]) -> list[str]:
+    """Return a title for each value, which names the keys in which the values differ. Equal titles are numbered."""
     leaves = [dict(_leaves(key, value)) for value in values]
-    names = dict.fromkeys(name for of_value in leaves for name in of_value)
-    differing = [name for name in names if len({repr(of_value.get(name)) for of_value in leaves}) > 1] or [*names]
-    labels: list[str] = []
+    shown = _differing_keys(leaves)
+    titles: list[str] = []
     for of_value in leaves:
-        shown = {name: of_value[name] for name in differing if of_value.get(name) is not None}
-        text = ", ".join(leaf if isinstance(leaf, str) else f"{name} = {written(leaf)}" for name, leaf in shown.items())
-        if not text:
-            text = next((leaf for leaf in of_value.values() if isinstance(leaf, str)), key)
-        text = printable(text)
-        if text in labels:
-            text = f"{text} ({len(labels) + 1})"
-        labels.append(text)
-    return labels
+        title = printable(_title_of(of_value, shown, fallback=key))
+        if title in titles:
+            title = f"{title} ({len(titles) + 1})"
+        titles.append(title)
+    return titles
+
+
+def _differing_keys(sections: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the keys in which some of the sections differ, or all keys if the sections are equal."""
+    keys = list(dict.fromkeys(key for section in sections for key in section))
+    differing = [key for key in keys if len({repr(section.get(key)) for section in sections}) > 1]
+    return differing or keys
+
+
+def _title_of(leaves: Mapping[str, Any], shown: Sequence[str], fallback: str) -> str:
+    """Return a title such as `ring, n = 8` from the `shown` keys. Without any, use the first text among the values."""
+    present = {key: leaves[key] for key in shown if leaves.get(key) is not None}
+    title = ", ".join(leaf if isinstance(leaf, str) else f"{key} = {written(leaf)}" for key, leaf in present.items())
+    if title:
+        return title
+    return next((leaf for leaf in leaves.values() if isinstance(leaf, str)), fallback)
 
 
 def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:

@@ -265,37 +265,40 @@ def files_of_section(key: str, values: Any, component: Any, base: Path) -> tuple
 
 def _graph_files(values: Any, base: Path) -> Iterator[str]:
     """Yield the files of graphs that a section names, at any depth, if they are in the folder `base`."""
-    if isinstance(values, Mapping):
-        for key, value in values.items():
-            yield from _graph_files(value, base)
-            if key in OF_GRAPH_FILES and isinstance(value, str):
-                place = find(value, base)
-                # The other places belong to fedsim.
-                names = value, f"{value}.yaml", f"topologies/{value}", f"topologies/{value}.yaml"
-                yield from (name for name in names if base / name == place)
+    if not isinstance(values, Mapping):
+        return
+    for key, value in values.items():
+        yield from _graph_files(value, base)
+        if key not in OF_GRAPH_FILES or not isinstance(value, str):
+            continue
+        found = find(value, base)
+        # The other places of the search path belong to fedsim.
+        candidates = value, f"{value}.yaml", f"topologies/{value}", f"topologies/{value}.yaml"
+        yield from (name for name in candidates if base / name == found)
 
 
 def named_files(value: Any, base: Path) -> Iterator[str]:
     """Yield the files that the values of a section refer to."""
-    if isinstance(value, Mapping) and str(value.get("kind")) in OF_FOLDERS:
-        yield from _files_in_folder(str(value.get("file")), OF_FOLDERS[value["kind"]], base)
-    if isinstance(value, Mapping | list):
-        if isinstance(value, Mapping):
-            inner = value.values()
-        elif len(value) < 100:
-            inner = value
-        else:
-            # Such a long list is taken to be data.
-            inner = ()
-        for part in inner:
-            yield from named_files(part, base)
-        return
-    if ".py:" in str(value):
-        name = str(value).rpartition(":")[0]
-    else:
-        name = value
-    if isinstance(name, str) and 0 < len(name) < 1000 and user_code.exists(_place(name, base)):
-        yield name
+    if isinstance(value, Mapping):
+        if str(value.get("kind")) in OF_FOLDERS:
+            yield from _files_in_folder(str(value.get("file")), OF_FOLDERS[value["kind"]], base)
+        for inner in value.values():
+            yield from named_files(inner, base)
+    elif isinstance(value, list):
+        is_data = len(value) >= 100
+        if not is_data:
+            for inner in value:
+                yield from named_files(inner, base)
+    elif file := _existing_file(value, base):
+        yield file
+
+
+def _existing_file(value: Any, base: Path) -> str | None:
+    """Return the file that a value such as `data.csv` or `file.py:Class` names, or None if there is none."""
+    names_code = ".py:" in str(value)
+    name = str(value).rpartition(":")[0] if names_code else value
+    is_plausible = isinstance(name, str) and 0 < len(name) < 1000
+    return name if is_plausible and user_code.exists(_place(name, base)) else None
 
 
 def _files_in_folder(name: str, pattern: str, base: Path) -> Iterator[str]:

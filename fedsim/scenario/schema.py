@@ -30,7 +30,26 @@ FILE = Path(__file__).parents[1] / "schema.json"
 def schema() -> dict[str, Any]:
     """Return the schema: every section, every registered kind with its keys."""
     definitions: dict[str, Any] = {}
-    properties: dict[str, Any] = {
+    properties = {**_names_and_seeds(), "topology": _topology(), "stop": _stop(), **_keys_of_study()}
+    properties |= _sections_of_components(definitions)
+    assert set(properties) == set(KEYS), set(properties) ^ set(KEYS)
+    return {
+        "$schema": "https://json-schema.org/draft/2020-12/schema",
+        "title": "fedsim scenario",
+        "type": "object",
+        "properties": {name: properties[name] for name in KEYS},
+        "required": ["topology", "problem"],
+        # A Flower app is also the algorithm.
+        "if": {"properties": {"problem": {"properties": {"kind": {"const": apps.KIND}}}}},
+        "else": {"required": ["schedule"], "anyOf": [{"required": ["algorithm"]}, {"required": ["baselines"]}]},
+        "additionalProperties": False,
+        "$defs": definitions,
+    }
+
+
+def _names_and_seeds() -> dict[str, Any]:
+    """Return the schemas of the keys that name a study and choose its seeds."""
+    return {
         "name": {"type": "string", "description": "name of the study and of its folder"},
         "claim": {"type": "string", "description": "what the comparison shows"},
         "seed": {"type": "integer", "minimum": 0, "description": "seed of clocks, batches, start, noise"},
@@ -45,12 +64,21 @@ def schema() -> dict[str, Any]:
             ],
             "description": "number of seeds from `seed` on, or a list of seeds",
         },
-        "topology": _topology(),
-        "stop": {
-            "type": "object",
-            "properties": {name: {"type": "number", "exclusiveMinimum": 0} for name in CONDITIONS},
-            "additionalProperties": False,
-        },
+    }
+
+
+def _stop() -> dict[str, Any]:
+    """Return the schema of the section `stop`, which has a positive bound for each condition."""
+    return {
+        "type": "object",
+        "properties": {name: {"type": "number", "exclusiveMinimum": 0} for name in CONDITIONS},
+        "additionalProperties": False,
+    }
+
+
+def _keys_of_study() -> dict[str, Any]:
+    """Return the schemas of the keys that change the other sections, or turn one run into several."""
+    return {
         "variants": {
             "type": "object",
             "description": "sets of dotted overrides, by name",
@@ -74,31 +102,29 @@ def schema() -> dict[str, Any]:
         },
         "short": {**_overrides(), "description": "dotted overrides for the short version (`fedsim run --short`)"},
     }
-    for name, cls in {**PLAIN, "rates": Rates, "mixing": Mixing, "select": Select}.items():
-        properties[name] = _of(cls, definitions)
+
+
+def _sections_of_components(definitions: dict[str, Any]) -> dict[str, Any]:
+    """Return the schemas of the sections that classes describe, and add those of nested classes to `definitions`."""
+    classes = {**PLAIN, "rates": Rates, "mixing": Mixing, "select": Select}
+    properties = {name: _schema_of_class(cls, definitions) for name, cls in classes.items()}
     for section in registry.MODULES:
         definitions[section] = _component(section, definitions)
-    definitions["model"], arguments = _models()
-    properties["problem"] = _component("problem", definitions)
-    (module,) = (choice for choice in properties["problem"]["anyOf"] if choice.get("title") == "module")
-    module["allOf"] = arguments
-    app = registry.find("problem", apps.KEYS, Path())
-    properties["problem"]["anyOf"].append(_choice(apps.KIND, app, _summary(app), definitions))
+    properties["problem"] = _problem(definitions)
     properties["algorithm"] = _component("algorithm", definitions)
     properties["algorithm"]["anyOf"] += _for_all_methods()
-    assert set(properties) == set(KEYS), set(properties) ^ set(KEYS)
-    return {
-        "$schema": "https://json-schema.org/draft/2020-12/schema",
-        "title": "fedsim scenario",
-        "type": "object",
-        "properties": {name: properties[name] for name in KEYS},
-        "required": ["topology", "problem"],
-        # A Flower app is also the algorithm.
-        "if": {"properties": {"problem": {"properties": {"kind": {"const": apps.KIND}}}}},
-        "else": {"required": ["schedule"], "anyOf": [{"required": ["algorithm"]}, {"required": ["baselines"]}]},
-        "additionalProperties": False,
-        "$defs": definitions,
-    }
+    return properties
+
+
+def _problem(definitions: dict[str, Any]) -> dict[str, Any]:
+    """Return the schema of the section `problem`, with the arguments of each model, and with Flower apps."""
+    definitions["model"], arguments_of_models = _models()
+    problem = _component("problem", definitions)
+    (module,) = (choice for choice in problem["anyOf"] if choice.get("title") == "module")
+    module["allOf"] = arguments_of_models
+    app = registry.find("problem", apps.KEYS, Path())
+    problem["anyOf"].append(_choice(apps.KIND, app, _summary(app), definitions))
+    return problem
 
 
 def _for_all_methods() -> list[dict[str, Any]]:
@@ -160,7 +186,7 @@ def _topology() -> dict[str, Any]:
     names = [*SHORT, "server"]
     choices = [_choice(kind, keys_of_kind(kind), _summary(maker(kind)), {}) for kind in names]
     other = {"properties": {"kind": {"type": "string", "not": {"enum": names}}}, "required": ["kind"]}
-    return {"type": "object", "anyOf": [*choices, _of(GraphFile, {}), other]}
+    return {"type": "object", "anyOf": [*choices, _schema_of_class(GraphFile, {}), other]}
 
 
 def _summary(documented: Any) -> str:
@@ -169,7 +195,7 @@ def _summary(documented: Any) -> str:
 
 def _choice(kind: str, cls: type, summary: str, definitions: dict[str, Any], **more: Any) -> dict[str, Any]:
     """Return the schema of one kind."""
-    of_class = _of(cls, definitions)
+    of_class = _schema_of_class(cls, definitions)
     keys = {
         "properties": {"kind": {"const": kind}, **of_class["properties"]},
         "required": ["kind", *of_class.get("required", [])],
@@ -179,24 +205,35 @@ def _choice(kind: str, cls: type, summary: str, definitions: dict[str, Any], **m
 
 def _component(section: str, definitions: dict[str, Any]) -> dict[str, Any]:
     """Return the schema of a section with a `kind`: a registered one, an alias, or custom code (`module:name`)."""
-    choices = []
-    for kind in registry.kinds(section):
-        cls = registry.find(section, kind, Path())
-        traits = getattr(cls, "traits", None)
-        trait_keys = {"x-traits": traits.columns()} if traits else {}
-        choices.append(_choice(kind, cls, _summary(cls), definitions, **trait_keys))
-    for kind, alias in registry.ALIASES.get(section, {}).items():
-        original = next(choice for choice in choices if choice["title"] == alias.kind)
-        properties = {name: value for name, value in original["properties"].items() if name not in alias.keys}
-        alias_keys = {"title": kind, "description": registry.in_full(section, kind)}
-        alias_keys["required"] = [name for name in original["required"] if name not in alias.keys]
-        choices.append({**original, **alias_keys, "properties": {**properties, "kind": {"const": kind}}})
-    custom = {"type": "object", "properties": {"kind": {"type": "string", "pattern": ":"}}, "required": ["kind"]}
+    choices = [_registered_choice(section, kind, definitions) for kind in registry.kinds(section)]
+    for name in registry.ALIASES.get(section, {}):
+        choices.append(_alias_choice(section, name, choices))
+    choices.append({"type": "object", "properties": {"kind": {"type": "string", "pattern": ":"}}, "required": ["kind"]})
     if section in registry.LISTS:
-        lists = [{"type": "array", "items": {"type": "array"}}]
-    else:
-        lists = []
-    return {"anyOf": [*choices, custom, *lists]}
+        choices.append({"type": "array", "items": {"type": "array"}})
+    return {"anyOf": choices}
+
+
+def _registered_choice(section: str, kind: str, definitions: dict[str, Any]) -> dict[str, Any]:
+    """Return the schema of a registered kind, with its traits if it has any."""
+    cls = registry.find(section, kind, Path())
+    traits = getattr(cls, "traits", None)
+    trait_keys = {"x-traits": traits.columns()} if traits else {}
+    return _choice(kind, cls, _summary(cls), definitions, **trait_keys)
+
+
+def _alias_choice(section: str, name: str, choices: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the schema of an alias: that of its kind among the `choices`, without the keys that the alias fixes."""
+    alias = registry.ALIASES[section][name]
+    original = next(choice for choice in choices if choice["title"] == alias.kind)
+    properties = {key: value for key, value in original["properties"].items() if key not in alias.keys}
+    return {
+        **original,
+        "title": name,
+        "description": registry.in_full(section, name),
+        "required": [key for key in original["required"] if key not in alias.keys],
+        "properties": {**properties, "kind": {"const": name}},
+    }
 
 
 def _models() -> tuple[dict[str, Any], list[dict[str, Any]]]:
@@ -208,7 +245,7 @@ def _models() -> tuple[dict[str, Any], list[dict[str, Any]]]:
         if kind in NO_ARGUMENTS:
             of_arguments = {}
         else:
-            of_arguments = _of(keys_of(model, 2, typed=True), {})
+            of_arguments = _schema_of_class(keys_of(model, 2, typed=True), {})
         is_this_model = {"properties": {"model": {"const": kind}}, "required": ["model"]}
         arguments.append(
             {"if": is_this_model, "then": {"properties": {"arguments": of_arguments or {"maxProperties": 0}}}}
@@ -223,7 +260,7 @@ class _KeysOnly(GenerateJsonSchema):
         return field.get("init") is not False and super().field_is_present(field)
 
 
-def _of(cls: type, definitions: dict[str, Any]) -> dict[str, Any]:
+def _schema_of_class(cls: type, definitions: dict[str, Any]) -> dict[str, Any]:
     """Return the schema of a dataclass. Schemas of nested dataclasses are added to the definitions."""
     whole = _linked(adapter(cls).json_schema(ref_template="#/$defs/{model}", schema_generator=_KeysOnly))
     nested = whole["$defs"]

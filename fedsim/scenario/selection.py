@@ -94,6 +94,10 @@ class Select:
         if self.compares_seconds:
             text = "a search that compares real seconds cannot be repeated. Use a count, or cluster_seconds"
             raise refusal([(("trials",), text)])
+        self._check_halving()
+
+    def _check_halving(self) -> None:
+        """Raise an error unless `halving` is missing, or has increasing budgets of one cost and no target."""
         if self.halving is None:
             return
         if self.to is not None:
@@ -127,6 +131,7 @@ class Select:
         return int(min(count_cells(axes), self.trials or math.inf))
 
     def _check_goal(self) -> None:
+        """Raise an error unless `to` is one metric with a value, `cost` is known, and no other key contradicts them."""
         for key in ("metric", "best"):
             if field_values(self)[key] is not None:
                 raise refusal([((key,), "does not go with to, which names the metric itself. Remove one of them")])
@@ -148,20 +153,18 @@ class Select:
     @property
     def goal(self) -> tuple[str, float] | None:
         """The metric and the value of `to`; None if it is missing, or is not one metric with a finite number."""
-        if isinstance(self.to, dict):
-            pairs = [*self.to.items()]
-        elif isinstance(self.to, str):
-            name, _, value = self.to.partition("=")
-            pairs = [(name.strip(), value)]
+        if isinstance(self.to, str):
+            metric, _, value = self.to.partition("=")
+            metric = metric.strip()
+        elif isinstance(self.to, dict) and len(self.to) == 1:
+            ((metric, value),) = self.to.items()
         else:
             return None
         try:
-            goal = pairs[0][0], float(pairs[0][1])
-        except (IndexError, ValueError):
+            target = float(value)
+        except ValueError:
             return None
-        if len(pairs) == 1 and goal[0] and math.isfinite(goal[1]):
-            return goal
-        return None
+        return (metric, target) if metric and math.isfinite(target) else None
 
     @property
     def judged(self) -> str:
@@ -193,8 +196,10 @@ def score_directions(record: Any) -> dict[str, str | None]:
 def higher_is_better(name: str, declared: Mapping[str, str | None]) -> bool:
     """Return the direction of a column in a run. `declared` has `highest`, `lowest` or None for its custom scores."""
     score = score_in(name)
-    best = score and score["over"] != "spread" and declared.get(score["score"])
-    return best == "highest" if best else column_of(name).higher_is_better
+    # A lower spread is better, whatever the direction of its score.
+    if score and score["over"] != "spread" and declared.get(score["score"]):
+        return declared[score["score"]] == "highest"
+    return column_of(name).higher_is_better
 
 
 def overlap_note(metric: str, problem: Mapping[str, Any], data_seeds: int = 1) -> str | None:

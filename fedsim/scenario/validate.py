@@ -77,31 +77,19 @@ class Origin:
             yield
         except InputError as error:
             if not error.placed:
-                # A message may begin with a dotted key, as in `problem.data: ...`.
-                head = re.match(r"(\w+(?:\.[\w-]+)*): ", str(error))
-                if error.mistakes:
-                    named = error.mistakes[0][0]
-                elif head:
-                    named = tuple(head[1].split("."))
-                else:
-                    named = ()
-                # `data` and `partition` are sections inside of `problem`.
-                if named[:1] in (("data",), ("partition",)):
-                    path = ("problem", *named)
-                else:
-                    path = named
                 # The key that the error names gives a more exact line, if it lies in this section.
+                path = _path_named_by(error)
                 position, _ = self.of(path if path[:1] == section[:1] else section)
                 error.args = (f"{position}: {error}",)
                 error.placed = True
             raise
         except (MemoryError, OverflowError, ValueError, RuntimeError) as error:
-            if is_too_large(error):
-                place, key = self.of(section)
-                raise InputError(
-                    f"{place}: {key}: too large for this machine: {str(error)[:200] or 'no memory'}"
-                ) from error
-            raise
+            if not is_too_large(error):
+                raise
+            place, key = self.of(section)
+            raise InputError(
+                f"{place}: {key}: too large for this machine: {str(error)[:200] or 'no memory'}"
+            ) from error
 
 
 def is_too_large(error: Exception) -> bool:
@@ -268,14 +256,31 @@ def is_section(path: Path_, value: Any, errors: ValidationErrors) -> bool:
     return False
 
 
+def _path_named_by(error: InputError) -> tuple[str, ...]:
+    """Return the path of the key that an error is about, or an empty one if it names none."""
+    # A message may begin with a dotted key, as in `problem.data: ...`.
+    head = re.match(r"(\w+(?:\.[\w-]+)*): ", str(error))
+    if error.mistakes:
+        path = error.mistakes[0][0]
+    elif head:
+        path = tuple(head[1].split("."))
+    else:
+        return ()
+    is_inside_problem = path[:1] in (("data",), ("partition",))
+    return ("problem", *path) if is_inside_problem else path
+
+
 def check_start(values: Mapping[str, Any] | None, errors: ValidationErrors) -> None:
     """Check that `value` and `scale` are only given for kinds that use them."""
-    kind = (values or {}).get("kind", "zeros")
-    if kind == "given" and (values or {}).get("value") is None:
+    section = values or {}
+    kind = section.get("kind", "zeros")
+    has_value = section.get("value") is not None
+    has_scale = section.get("scale", 1) != 1
+    if kind == "given" and not has_value:
         errors.add(("start", "value"), "this key is missing. Give numbers [dim], or a .npy file")
-    if kind != "given" and (values or {}).get("value") is not None:
+    if kind != "given" and has_value:
         errors.add(("start", "value"), f"kind {kind!r} does not use this key. Remove it, or use kind: given")
-    if kind not in ("normal", "common_normal") and (values or {}).get("scale", 1) != 1:
+    if kind not in ("normal", "common_normal") and has_scale:
         errors.add(
             ("start", "scale"), f"kind {kind!r} does not use this key. Remove it, or use kind: normal or common_normal"
         )

@@ -63,7 +63,7 @@ class Growth:
             self._place = self._locate(x, value)
 
     def _has_clearly_grown(self, value: float) -> bool:
-        """Return whether a value is NaN, or exceeds the first one and `GROWN` times the lowest (if that is positive)."""
+        """Return whether a value is NaN, or exceeds the first one and `GROWN` times the lowest (if positive)."""
         threshold = max(self._first_value, self._lowest + (GROWN - 1) * abs(self._lowest))
         return not value <= threshold
 

@@ -32,19 +32,13 @@ def spread(p: Prepared, ranks: int) -> dict[str, Any]:
     ends = p.topology.position[p.topology.edges]
     owner = layout.owner(ends)
     is_cut = owner[:, 0] != owner[:, 1]
-    # Each row has a node, its rank, and another rank that needs its values.
-    from_first = np.c_[ends[is_cut, 0], owner[is_cut]]
-    from_second = np.c_[ends[is_cut, 1], owner[is_cut][:, ::-1]]
-    crossing = np.concatenate([from_first, from_second])
-    if len(crossing):
-        distinct = np.unique(crossing, axis=0)
-    else:
-        distinct = np.empty((0, 3), np.int64)
-    pairs = np.unique(distinct[:, 1:], axis=0)
+    routes = _routes_between_ranks(ends[is_cut], owner[is_cut])
+    neighbouring_ranks = np.unique(routes, axis=0)
     rows = np.diff(layout.ranges)
+
     in_rounds = p.rates is None
     if in_rounds:
-        sent = np.bincount(distinct[:, 1], minlength=ranks)
+        sent = np.bincount(routes[:, 0], minlength=ranks)
         work = rows
     else:
         sent, work = _exchanges(p, owner, is_cut, rows)
@@ -52,12 +46,26 @@ def spread(p: Prepared, ranks: int) -> dict[str, Any]:
     return {
         "ranks": ranks,
         "rows": rows.tolist(),
-        "neighbours": np.bincount(pairs[:, 0], minlength=ranks).tolist(),
+        "neighbours": np.bincount(neighbouring_ranks[:, 0], minlength=ranks).tolist(),
         "sent": sent.tolist(),
         "per": "mixing" if in_rounds else "unit of time",
         "share": share,
         "verdict": _verdict(share, int(rows.max()) * p.problem.dim * 8, in_rounds),
     }
+
+
+def _routes_between_ranks(ends: np.ndarray, owners: np.ndarray) -> np.ndarray:
+    """Return the sending and the receiving rank `[k, 2]` of each model that is sent in a mixing step.
+
+    `ends [m, 2]` are the nodes of the edges between ranks, and `owners [m, 2]` their ranks.
+    """
+    if len(ends) == 0:
+        return np.empty((0, 2), np.int64)
+    # Each row has a node, its rank, and another rank that needs its model. The model travels there only once.
+    from_first = np.c_[ends[:, 0], owners]
+    from_second = np.c_[ends[:, 1], owners[:, ::-1]]
+    distinct = np.unique(np.concatenate([from_first, from_second]), axis=0)
+    return distinct[:, 1:]
 
 
 def _exchanges(p: Prepared, owner: np.ndarray, cut: np.ndarray, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -36,33 +36,43 @@ class _Queried(BaseException):
 
 def rehearse(p: Prepared) -> None:
     """Raise the error with which the run would end in its first round with participants, or at its first gradient."""
-    if p.problem.has_gradient:
-        records = int(p.problem.records.sum())
-    else:
-        records = 0
-    # This estimates the work of one round. Large scenarios are not rehearsed, so that `check` stays fast.
-    numbers = max(records, 100 * p.topology.n) * p.problem.dim
-    if not p.kind.has_models or p.topology.n > MOST_NODES or numbers > MOST_NUMBERS:
+    if _is_too_large(p) or not p.kind.has_models:
         return
     p = replace(p, problem=_without_queries(p.problem))
     with suppress(Diverged, _Queried):
         if p.kind.in_rounds:
-            runner = p.runner()
-            runner.start()
-            at_start = activity(runner, p.layout)
-            for k in range(min(MOST_ROUNDS, p.setting.rounds)):
-                runner.advance(k + 1)
-                if activity(runner, p.layout) > at_start:
-                    break
+            _try_first_round(p)
+        else:
+            _try_first_gradient(p)
+
+
+def _is_too_large(p: Prepared) -> bool:
+    """Return whether a round is so much work that a rehearsal would make `check` slow."""
+    records = int(p.problem.records.sum()) if p.problem.has_gradient else 0
+    numbers_per_round = max(records, 100 * p.topology.n) * p.problem.dim
+    return p.topology.n > MOST_NODES or numbers_per_round > MOST_NUMBERS
+
+
+def _try_first_round(p: Prepared) -> None:
+    """Simulate rounds until a node has taken part in one, but at most `MOST_ROUNDS`."""
+    runner = p.runner()
+    runner.start()
+    at_start = activity(runner, p.layout)
+    for k in range(min(MOST_ROUNDS, p.setting.rounds)):
+        runner.advance(k + 1)
+        if activity(runner, p.layout) > at_start:
             return
-        # Starting the events would compile their loop, so only one gradient and one loss are tried.
-        x = start_rows(p.scenario, p.problem, p.layout)[[0, 0]]
-        nodes = p.layout.nodes[[0, 0]]
-        # A method without clocks for its nodes computes no gradients.
-        if not isinstance(p.algorithm, DynamicsAlgorithm) or p.algorithm.dynamics(p.setting).node_clocks:
-            p.problem.gradient(x, nodes)
-        elif p.scenario.record.get("metrics") is None:
-            p.problem.loss(x, nodes)
+
+
+def _try_first_gradient(p: Prepared) -> None:
+    """Compute one gradient or one loss of an asynchronous run. Starting its events would compile their loop."""
+    x = start_rows(p.scenario, p.problem, p.layout)[[0, 0]]
+    nodes = p.layout.nodes[[0, 0]]
+    computes_gradients = not isinstance(p.algorithm, DynamicsAlgorithm) or p.algorithm.dynamics(p.setting).node_clocks
+    if computes_gradients:
+        p.problem.gradient(x, nodes)
+    elif p.scenario.record.get("metrics") is None:
+        p.problem.loss(x, nodes)  # The default metrics include the loss.
 
 
 def activity(runner: Runner, layout: Layout) -> int:
