@@ -26,9 +26,16 @@ def summaries(short: bool = False) -> dict[str, str]:
     """Return the first sentence of each scenario's claim, by name. With `short`, return only names, without reading."""
     if short:
         return dict.fromkeys(shipped(), "")
-    claims = {name: " ".join(str(read_yaml(file)[0].get("claim", "")).split()) for name, file in shipped().items()}
+    return {name: _first_sentence_of_claim(file) for name, file in shipped().items()}
+
+
+def _first_sentence_of_claim(file: Path) -> str:
+    """Return the first sentence of the claim in a scenario file, on one line and without its full stop."""
+    content, _ = read_yaml(file)
+    claim = " ".join(str(content.get("claim", "")).split())
     # A sentence ends at a semicolon, or at a full stop before a capital letter, except after "et al".
-    return {name: re.split(r"(?<!et al)\. (?=[A-Z])|; ", claim)[0].rstrip(".") for name, claim in claims.items()}
+    sentences = re.split(r"(?<!et al)\. (?=[A-Z])|; ", claim)
+    return sentences[0].rstrip(".")
 
 
 def located(scenario: str | PathLike[str]) -> Path:

@@ -106,15 +106,23 @@ class ValidationErrors:
     enormous: list[Path_] = field(default_factory=list)
 
     def add(self, path: Sequence[str], message: str, line: int | None = None) -> None:
+        """Add an error of the key at `path`, with its position. A `line` of the file replaces that position."""
         place, key = self.origin.of(path)
-        if message.startswith(MISSING) and path[-1] != "kind" and self.origin.has_new_kind(path[:-1]):
-            message += ". A new kind removes the other keys of its section, so give this key again"
-        if path[-1:] == ("kind",) and message.startswith(MISSING) and self.origin.is_replaced(path[:-1]):
-            section = ".".join(path[:-1])
-            message += f". The override replaces the whole section {path[0]}. To change a single key, use {section}.KEY"
+        if message.startswith(MISSING):
+            message += self._hint_on_missing_key(path)
         if line is not None:
             place = f"{self.origin.file}:{line}"
         self.add_text(f"{place}: {key}: {message}")
+
+    def _hint_on_missing_key(self, path: Sequence[str]) -> str:
+        """Return a further sentence if an override has removed a missing key, and otherwise an empty text."""
+        section = path[:-1]
+        if path[-1] != "kind" and self.origin.has_new_kind(section):
+            return ". A new kind removes the other keys of its section, so give this key again"
+        if path[-1:] == ("kind",) and self.origin.is_replaced(section):
+            dotted = ".".join(section)
+            return f". The override replaces the whole section {path[0]}. To change a single key, use {dotted}.KEY"
+        return ""
 
     def add_text(self, text: str) -> None:
         """Add an error. Very long messages are shortened in the middle."""
@@ -152,19 +160,17 @@ class ValidationErrors:
                     self.found[text] = f". Overrides apply to all variants, and {variant!r} lacks this key"
 
     def raise_if_any(self) -> None:
-        if self.found:
-            if len(self.found) == 1:
-                count = "1 error"
-            else:
-                count = f"{len(self.found)} errors"
-            shown = [f"  {text}{addition}" for text, addition in list(self.found.items())[:MOST]]
-            if len(self.found) > MOST:
-                more = [f"  ... and {len(self.found) - MOST:,} more"]
-            else:
-                more = []
-            error = InputError(f"{count}, nothing was run:\n" + "\n".join([*shown, *more]))
-            error.placed = True
-            raise error
+        """Raise one `InputError` that lists the first `MOST` errors, if there are any."""
+        count = len(self.found)
+        if count == 0:
+            return
+        heading = "1 error" if count == 1 else f"{count} errors"
+        lines = [f"  {text}{addition}" for text, addition in list(self.found.items())[:MOST]]
+        if count > MOST:
+            lines.append(f"  ... and {count - MOST:,} more")
+        error = InputError(f"{heading}, nothing was run:\n" + "\n".join(lines))
+        error.placed = True
+        raise error
 
 
 def complete(

@@ -74,34 +74,8 @@ def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[st
 def _described(p: Prepared, precision: float, ranks: int | None) -> dict[str, Any]:
     """Return the facts of a variant, after a rehearsal of its first round."""
     rehearse(p)
-    setting = p.setting
     guarantee = guarantee_of(p)
-    facts: dict[str, Any] = {
-        "variant": p.scenario.variant,
-        "topology": {"name": p.topology.name, "n": p.topology.n, "edges": p.topology.m, "summary": p.topology.summary},
-        "problem": {"kind": p.problem.kind, "dim": p.problem.dim, "L": setting.L, "mu": setting.mu},
-        **_table(p),
-        **provenance(p.algorithm),
-        "constants": [asdict(constant) for constant in p.algorithm.constants(setting)],
-        "warnings": _warnings(p),
-    }
-    if p.rates is not None:
-        facts["rates"] = {
-            "kind": p.rates.kind,
-            "communications": float(p.rates.rates.sum()),
-            "chi1": setting.chi1,
-            "chi2": setting.chi2,
-            "exact": setting.chi.exact,
-            "gap": p.rates.gap,
-        }
-        horizon = float(p.scenario.schedule["horizon"])
-        facts["schedule"] = {"horizon": horizon, **_costs(p, horizon)}
-    elif setting.mixing is not None:
-        facts["mixing"] = {
-            "spectral_gap": setting.mixing_gap,
-            "changes": setting.mixing_changes,
-            "exact_after": setting.mixing.exact_after if isinstance(setting.mixing, WeightSequence) else None,
-        }
+    facts = _basic_facts(p) | _communication_facts(p)
     if ranks is not None and p.kind.has_models:
         facts["spread"] = spread(p, ranks)
     if p.platform is not None and p.kind.has_models:
@@ -117,6 +91,43 @@ def _described(p: Prepared, precision: float, ranks: int | None) -> dict[str, An
     return facts
 
 
+def _basic_facts(p: Prepared) -> dict[str, Any]:
+    """Return the facts that every variant has: its graph, problem, method, constants and warnings."""
+    return {
+        "variant": p.scenario.variant,
+        "topology": {"name": p.topology.name, "n": p.topology.n, "edges": p.topology.m, "summary": p.topology.summary},
+        "problem": {"kind": p.problem.kind, "dim": p.problem.dim, "L": p.setting.L, "mu": p.setting.mu},
+        **_table(p),
+        **provenance(p.algorithm),
+        "constants": [asdict(constant) for constant in p.algorithm.constants(p.setting)],
+        "warnings": _warnings(p),
+    }
+
+
+def _communication_facts(p: Prepared) -> dict[str, Any]:
+    """Return the gossip rates with their costs, or the properties of the mixing matrix, or nothing without either."""
+    setting = p.setting
+    if p.rates is not None:
+        rates = {
+            "kind": p.rates.kind,
+            "communications": float(p.rates.rates.sum()),
+            "chi1": setting.chi1,
+            "chi2": setting.chi2,
+            "exact": setting.chi.exact,
+            "gap": p.rates.gap,
+        }
+        horizon = float(p.scenario.schedule["horizon"])
+        return {"rates": rates, "schedule": {"horizon": horizon, **_expected_costs(p, horizon)}}
+    if setting.mixing is None:
+        return {}
+    mixing = {
+        "spectral_gap": setting.mixing_gap,
+        "changes": setting.mixing_changes,
+        "exact_after": setting.mixing.exact_after if isinstance(setting.mixing, WeightSequence) else None,
+    }
+    return {"mixing": mixing}
+
+
 def _table(p: Prepared) -> dict[str, Any]:
     """Describe the table of the records, if there is one."""
     from fedsim.data.table import summary
@@ -130,10 +141,10 @@ def _expected(p: Prepared, rate: float, prefactor: float, precision: float) -> d
     time = max(0.0, math.log(prefactor / precision) / rate)
     if p.kind.in_rounds:
         return {"precision": precision, "rounds": time}
-    return {"precision": precision, "time": time, **_costs(p, time)}
+    return {"precision": precision, "time": time, **_expected_costs(p, time)}
 
 
-def _costs(p: Prepared, time: float) -> dict[str, float]:
+def _expected_costs(p: Prepared, time: float) -> dict[str, float]:
     """Return the expected costs of an asynchronous algorithm in this time, from the rates of nodes and edges."""
     if isinstance(p.algorithm, DynamicsAlgorithm):
         table = p.algorithm.dynamics(p.setting)
@@ -155,12 +166,22 @@ def _warnings(p: Prepared) -> list[str]:
     horizon = p.scenario.schedule["horizon"]
     if horizon > ENDLESS and not p.scenario.stop:
         warnings.append(f"schedule.horizon: a run of {horizon:g} does not end in days. Set a lower horizon, or stop")
+    warnings += _warnings_on_problem(p)
+    if p.scenario.start.get("kind", "zeros") == "zeros" and p.problem.kind == "module":
+        warnings.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
+    if p.rates is not None and not p.setting.chi.exact:
+        warnings.append("chi1, chi2 are certified upper bounds at this size, not exact values")
+    return warnings
+
+
+def _warnings_on_problem(p: Prepared) -> list[str]:
+    """Return sentences on properties of the problem that limit the theory, the speed, or what can be checked."""
+    warnings = []
     if p.setting.mu == 0:
         warnings.append("mu = 0: the theory guarantees no linear convergence for this problem")
     if p.problem.intercept:
         warnings.append(p.problem.intercept)
-    if p.problem.weak_convexity:
-        rho = p.problem.weak_convexity
+    if rho := p.problem.weak_convexity:
         warnings.append(
             f"problem.composite is weakly convex, rho = {rho:g}: its prox needs steps below 1/rho = {1 / rho:g}"
         )
@@ -170,10 +191,6 @@ def _warnings(p: Prepared) -> list[str]:
         warnings.append("the costs and the simulated time of an app are only known after its run")
     elif p.setting.L is None:
         warnings.append("L is unknown, so fedsim cannot check the step sizes")
-    if p.scenario.start.get("kind", "zeros") == "zeros" and p.problem.kind == "module":
-        warnings.append("start: hidden layers cannot be trained from zeros. Use start: {kind: problem}")
-    if p.rates is not None and not p.setting.chi.exact:
-        warnings.append("chi1, chi2 are certified upper bounds at this size, not exact values")
     return warnings
 
 
@@ -192,41 +209,20 @@ def _rate_lines(rates: dict[str, Any], schedule: dict[str, float]) -> list[str]:
     return [
         f"  rates      {rates['kind']}: {rates['communications']:.6g} communications per unit of time,"
         f" chi1 = {rates['chi1']:.6g}, chi2 = {rates['chi2']:.6g}{exact}{gap}",
-        f"  schedule   {schedule['horizon']:g} units of time: {_spent(costs)} expected",
+        f"  schedule   {schedule['horizon']:g} units of time: {_costs_as_text(costs)} expected",
     ]
 
 
 def as_text(facts: dict[str, Any]) -> str:
     """Return the facts of one variant as lines for a terminal."""
-    topology = facts["topology"]
-    problem = facts["problem"]
-    if facts["variant"]:
-        head = f"variant {facts['variant']}"
-    else:
-        head = "scenario"
-    # Most methods follow their paper, so only mention other sources.
-    sources = [text for text in dict.fromkeys((facts["paper"], facts["provenance"])) if text != "paper"]
-    lines = [
-        f"{head}: {facts['algorithm']} ({'; '.join(sources)})",
-        f"  topology   {topology['name']}: {topology['summary']}",
-        f"  problem    {problem['kind']}, {_model(problem)}",
-    ]
+    lines = _heading_lines(facts)
     if "data" in facts:
         lines.append(f"  data       {_table_line(facts['data'])}")
     if "rates" in facts:
         lines += _rate_lines(facts["rates"], facts["schedule"])
     if "mixing" in facts:
-        gap, changes, rounds = facts["mixing"].values()
-        if changes:
-            text = f"time-varying; {_agreement(gap, rounds)}"
-        else:
-            text = f"spectral gap {gap:.6g}"
-        lines.append(f"  mixing     {text}")
-    width = max((len(constant["name"]) for constant in facts["constants"]), default=0)
-    lines += [
-        f"  {constant['name']:<{width}} = {constant['value']:<14.8g} {constant['formula']}"
-        for constant in facts["constants"]
-    ]
+        lines.append(f"  mixing     {_mixing_text(facts['mixing'])}")
+    lines += _constant_lines(facts["constants"])
     if "certified" in facts:
         lines += _certified_lines(facts["certified"])
     if "guarantee" in facts:
@@ -235,7 +231,38 @@ def as_text(facts: dict[str, Any]) -> str:
         lines += as_lines(facts["spread"])
     if "cluster" in facts:
         lines += cluster_lines(facts["cluster"])
-    return "\n".join(lines + [f"  note: {text}" for text in facts["warnings"]])
+    lines += [f"  note: {text}" for text in facts["warnings"]]
+    return "\n".join(lines)
+
+
+def _heading_lines(facts: dict[str, Any]) -> list[str]:
+    """Return the lines that name a variant with its method, its topology and its problem."""
+    topology = facts["topology"]
+    problem = facts["problem"]
+    name = f"variant {facts['variant']}" if facts["variant"] else "scenario"
+    # Most methods follow their paper, so only mention other sources.
+    sources = [text for text in dict.fromkeys((facts["paper"], facts["provenance"])) if text != "paper"]
+    return [
+        f"{name}: {facts['algorithm']} ({'; '.join(sources)})",
+        f"  topology   {topology['name']}: {topology['summary']}",
+        f"  problem    {problem['kind']}, {_model_as_text(problem)}",
+    ]
+
+
+def _mixing_text(mixing: dict[str, Any]) -> str:
+    """Return the words on how fast a mixing matrix averages."""
+    gap = mixing["spectral_gap"]
+    if mixing["changes"]:
+        return f"time-varying; {_agreement(gap, mixing['exact_after'])}"
+    return f"spectral gap {gap:.6g}"
+
+
+def _constant_lines(constants: list[dict[str, Any]]) -> list[str]:
+    """Return an aligned line with the name, the value and the formula of each constant."""
+    width = max((len(constant["name"]) for constant in constants), default=0)
+    return [
+        f"  {constant['name']:<{width}} = {constant['value']:<14.8g} {constant['formula']}" for constant in constants
+    ]
 
 
 def _table_line(table: dict[str, Any]) -> str:
@@ -272,11 +299,13 @@ def _guarantee_lines(bound: dict[str, Any], expected: dict[str, float] | None) -
         reasons = "; ".join(bound["broken"])
         lines.append(f"             only the rate is known, without expected costs, since {reasons}")
     if expected:
-        lines.append(f"  expected   to {expected['precision']:.0e} of the start, by this bound: {_spent(expected)}")
+        lines.append(
+            f"  expected   to {expected['precision']:.0e} of the start, by this bound: {_costs_as_text(expected)}"
+        )
     return lines
 
 
-def _spent(costs: dict[str, float]) -> str:
+def _costs_as_text(costs: dict[str, float]) -> str:
     named = {k: v for k, v in costs.items() if k != "precision"}
     return ", ".join(f"{k} {v:.4g}" if k == "time" else f"{v:.4g} {k.replace('_', ' ')}" for k, v in named.items())
 
@@ -285,11 +314,11 @@ def _number(value: float | None) -> str:
     return "unknown" if value is None else f"{value:.6g}"
 
 
-def _model(q: dict[str, Any]) -> str:
+def _model_as_text(problem: dict[str, Any]) -> str:
     """Describe the model and the constants of a problem."""
-    if q["dim"] == 0:
+    if problem["dim"] == 0:
         return "with a model that only the app knows"
-    if q["L"] and q["mu"]:
+    if problem["L"] and problem["mu"]:
         condition = f", L/mu = {q['L'] / q['mu']:.4g}"
     else:
         condition = ""

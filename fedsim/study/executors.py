@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -102,63 +103,82 @@ class Workers:
         if not runs:
             return
         waiting = list(runs)
-        fruitless_attempts = 0
         # An error of an earlier call may have been corrected.
         for folder in waiting:
             _change_status(folder, ("failed",), status="waiting")
-
-        def collect() -> bool:
-            """Report the runs that have ended, and return whether none is left."""
-            for folder in [folder for folder in waiting if _is_settled(folder, until)]:
-                waiting.remove(folder)
-                ended(folder)
-            return not waiting
-
         objects = {str(folder.resolve()): _objects_of(run) for folder, run in runs.items()}
         message = "stopped by a signal; the tasks on the executor were cancelled"
         with stopped_on_sigterm(message), shipped(waiting[0].parent, objects) as shipment:
-            # Each pass submits the runs that no other command has locked, and waits for these tasks.
-            while waiting:
-                free = [folder for folder in waiting if _is_free(folder)]
-                if not free:
-                    time.sleep(PAUSE)
-                    collect()
-                    continue
-                work_before = _saved_work(waiting)
-                # Runs that were lost come last, so that one that kills its worker does not hold up the others.
-                free.sort(key=lambda folder: RunFolder(folder).read_run()["status"] != "waiting")
-                for folder in free:
-                    _change_status(folder, ("interrupted", "failed"), error=None)
-                errors = _wait_for(self._submit(free, until, shipment), collect)
-                fruitless_attempts = fruitless_attempts + 1 if _saved_work(waiting) == work_before else 0
-                if fruitless_attempts == 2:
-                    raise _given_up(waiting, errors)
+            self._submit_until_ended(waiting, until, shipment, ended)
+
+    def _submit_until_ended(
+        self, waiting: list[Path], until: Until | None, shipment: Shipment, ended: Callable[[Path], None]
+    ) -> None:
+        """Submit the waiting runs that no other command has locked, wait for them, and repeat until none is left."""
+        collect = partial(_collect_ended, waiting, until, ended)
+        fruitless_attempts = 0
+        while waiting:
+            free = [folder for folder in waiting if _is_free(folder)]
+            if not free:
+                time.sleep(PAUSE)
+                collect()
+                continue
+            work_before = _saved_work(waiting)
+            futures = self._submit(_ready_for_attempt(free), until, shipment)
+            errors = _wait_for(futures, collect)
+            has_progressed = _saved_work(waiting) != work_before
+            fruitless_attempts = 0 if has_progressed else fruitless_attempts + 1
+            if fruitless_attempts == 2:
+                raise _given_up(waiting, errors)
 
     def _submit(self, folders: Sequence[Path], until: Until | None, shipment: Shipment) -> list[Any]:
-        """Submit one task for each run. If there are too many, every task gets all runs, and starts at another one."""
+        """Submit the runs of these folders in at most `jobs` tasks, and return their futures."""
         submitit = sys.modules.get("submitit")
         executor: Any = self.executor
-        has_arrays = submitit is not None and isinstance(executor, submitit.Executor)
-        names = tuple(str(folder.resolve()) for folder in folders)
-        default_jobs = JOBS if has_arrays else len(names)
-        jobs = min(self.jobs or default_jobs, len(names))
-        if jobs == len(names) or not can_lock(folders[0]):
-            # Without locks, two tasks must not have the same run.
-            shares = [names[k::jobs] for k in range(jobs)]
-        else:
-            starts = [k * len(names) // jobs for k in range(jobs)]
-            shares = [names[k:] + names[:k] for k in starts]
+        has_job_arrays = submitit is not None and isinstance(executor, submitit.Executor)
+        default_jobs = JOBS if has_job_arrays else len(folders)
+        jobs = min(self.jobs or default_jobs, len(folders))
         environment = {name: os.environ[name] for name in (NAMED, UNTRUSTED) if name in os.environ}
-        common = until, shipment, environment, __version__, self._sweep
-        tasks = [Task(share, *common, uuid.uuid4().hex) for share in shares]
+        tasks = [
+            Task(share, until, shipment, environment, __version__, self._sweep, token=uuid.uuid4().hex)
+            for share in _shares_of_tasks(folders, jobs)
+        ]
         try:
-            with executor.batch() if has_arrays else nullcontext():
+            with executor.batch() if has_job_arrays else nullcontext():
                 return [executor.submit(advance, task) for task in tasks]
         except Exception as error:
             raise RunError(
                 f"executor: it accepts no tasks ({type(error).__name__}: {str(error).strip()}). Correct this, or"
                 f" use fewer than {jobs} jobs (--jobs). Then repeat the sweep, which keeps all results and checkpoints"
             ) from error
+
+
+def _shares_of_tasks(folders: Sequence[Path], jobs: int) -> list[tuple[str, ...]]:
+    """Return the runs of each task. With fewer tasks than runs, each gets all runs, and starts at another one."""
+    names = tuple(str(folder.resolve()) for folder in folders)
+    # Without locks, two tasks must not have the same run.
+    if jobs == len(names) or not can_lock(folders[0]):
+        return [names[k::jobs] for k in range(jobs)]
+    starts = [k * len(names) // jobs for k in range(jobs)]
+    return [names[start:] + names[:start] for start in starts]
+
+
+def _collect_ended(waiting: list[Path], until: Until | None, ended: Callable[[Path], None]) -> bool:
+    """Remove the runs that have ended from `waiting`, and report them. Return whether none is left."""
+    settled = [folder for folder in waiting if _is_settled(folder, until)]
+    for folder in settled:
+        waiting.remove(folder)
+        ended(folder)
+    return not waiting
+
+
+def _ready_for_attempt(folders: Sequence[Path]) -> list[Path]:
+    """Clear the errors of earlier attempts, and return the runs in the order in which they are submitted."""
+    # Runs that were lost come last, so that one that kills its worker does not hold up the others.
+    ordered = sorted(folders, key=lambda folder: RunFolder(folder).read_run()["status"] != "waiting")
+    for folder in ordered:
+        _change_status(folder, ("interrupted", "failed"), error=None)
+    return ordered
 
 
 def _objects_of(run: Scenario) -> dict[str, Any]:
@@ -168,37 +188,41 @@ def _objects_of(run: Scenario) -> dict[str, Any]:
 def _wait_for(futures: Sequence[Any], collect: Callable[[], bool]) -> list[str]:
     """Wait for all tasks, and return their errors. If `collect` says that all runs have ended, cancel the others."""
     errors: list[str] = []
-
-    def wait() -> None:
-        for future in futures:
-            try:
-                errors.extend(filter(None, [future.result()]))
-            except BaseException as error:  # Every executor has its own errors for lost workers.
-                errors.append(f"{type(error).__name__}: {str(error).strip()}")
-
-    def cancel() -> None:
-        for future in futures:
-            with suppress(Exception):
-                future.cancel()
-
-    waiter = threading.Thread(target=wait, daemon=True)
-    collect_seconds = 0.0
+    waiter = threading.Thread(target=_gather_errors, args=(futures, errors), daemon=True)
     waiter.start()
     try:
-        while waiter.is_alive():
-            # The disk may be shared with a whole cluster, so at most about a tenth of the time is spent on reading it.
-            waiter.join(max(PAUSE, 10 * collect_seconds))
-            start_time = time.perf_counter()
-            if collect():
-                break
-            collect_seconds = time.perf_counter() - start_time
+        _collect_while_alive(waiter, collect)
     finally:
         # Tasks that have just finished their last run need a moment to return.
         waiter.join(PAUSE)
         if waiter.is_alive():
-            cancel()
+            for future in futures:
+                with suppress(Exception):
+                    future.cancel()
     collect()
     return list(errors)
+
+
+def _gather_errors(futures: Sequence[Any], errors: list[str]) -> None:
+    """Wait for each task, and append the reason to `errors` if it was lost or its worker was unsuitable."""
+    for future in futures:
+        try:
+            if reason := future.result():
+                errors.append(reason)
+        except BaseException as error:  # Every executor has its own errors for lost workers.
+            errors.append(f"{type(error).__name__}: {str(error).strip()}")
+
+
+def _collect_while_alive(waiter: threading.Thread, collect: Callable[[], bool]) -> None:
+    """Call `collect` from time to time, until it says that all runs have ended, or the thread has ended."""
+    collect_seconds = 0.0
+    while waiter.is_alive():
+        # The disk may be shared with a whole cluster, so at most about a tenth of the time is spent on reading it.
+        waiter.join(max(PAUSE, 10 * collect_seconds))
+        start_time = time.perf_counter()
+        if collect():
+            return
+        collect_seconds = time.perf_counter() - start_time
 
 
 def _is_settled(folder: Path, until: Until | None) -> bool:
@@ -257,16 +281,20 @@ def advance(task: Task) -> str:
         shared = _shared.setdefault(task.sweep, {})
         with task.shipment.opened() as objects:
             for name in task.folders:
-                if len(shared) > KEPT:
-                    shared.clear()
-                facts = RunFolder(Path(name)).read_run()
-                # Every task may have this run in its list, so only the submitting process may repeat a failed one.
-                if facts["status"] in ("failed", "interrupted") and facts.get("error"):
-                    continue
-                run_objects = objects.get(name, {})
-                # The cache identifies objects by address, which a later task may reuse. So runs with objects bypass it.
-                simulate_folder(Path(name), shared={} if run_objects else shared, until=task.until, objects=run_objects)
+                _simulate_in_worker(Path(name), objects.get(name, {}), shared, task.until)
     return ""
+
+
+def _simulate_in_worker(folder: Path, objects: Mapping[str, Any], shared: dict[str, Any], until: Until | None) -> None:
+    """Simulate one run of a task with its Python objects, unless another task has tried it and failed."""
+    if len(shared) > KEPT:
+        shared.clear()
+    facts = RunFolder(folder).read_run()
+    # Every task may have this run in its list, so only the submitting process may repeat a failed one.
+    if facts["status"] in ("failed", "interrupted") and facts.get("error"):
+        return
+    # The cache identifies objects by address, which a later task may reuse. So runs with objects bypass it.
+    simulate_folder(folder, shared={} if objects else shared, until=until, objects=objects)
 
 
 def _set_up(task: Task) -> None:

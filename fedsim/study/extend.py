@@ -29,6 +29,7 @@ from fedsim.study.rank_agreement import on_root
 from fedsim.study.single_run import run_one
 
 if TYPE_CHECKING:
+    from fedsim.api.algorithm import Algorithm
     from fedsim.runtime.play import Progress
     from fedsim.scenario.scenario import Scenario
 
@@ -85,24 +86,35 @@ def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> No
     shared: dict[str, Any] = {}
     before = prepare(short, shared)
     now = prepare(long, shared)
-    old = before.algorithm
-    new = now.algorithm
-    # Compare the scheduled step sizes. In an asynchronous run, fast nodes have passed the old horizon and kept the last
-    # planned step size, so the comparison must cover the new horizon.
-    counted = short if before.kind.in_rounds else long
-    steps = range(math.ceil(counted.schedule["horizon"]))
-    for name, value in old._changing.items():
+    # In an asynchronous run, fast nodes have passed the old horizon and kept the last planned step size, so the
+    # comparison of step sizes must cover the new horizon.
+    compared = short if before.kind.in_rounds else long
+    _check_same_schedules(before.algorithm, now.algorithm, steps=math.ceil(compared.schedule["horizon"]))
+    _check_same_derived_values(before.algorithm, now.algorithm)
+    _check_recorded_parameters(run, before.algorithm)
+
+
+def _check_same_schedules(old: Algorithm, new: Algorithm, steps: int) -> None:
+    """Raise an error if a scheduled parameter differs between the old and the new horizon in the first steps."""
+    for name, old_schedule in old._changing.items():
         last_planned = old._rounds_planned - 1
-        if any(value(min(k, last_planned)) != new._changing[name](k) for k in steps):
+        if any(old_schedule(min(k, last_planned)) != new._changing[name](k) for k in range(steps)):
             raise InputError(f"algorithm.{name}: this schedule depends on the horizon. {ANEW}")
-    # Compare the derived parameters for both horizons, and then those that the run has recorded.
-    for name, value in vars(old).items():
+
+
+def _check_same_derived_values(old: Algorithm, new: Algorithm) -> None:
+    """Raise an error if a parameter without a schedule differs between the old and the new horizon."""
+    for name, old_value in vars(old).items():
         if name in ("_changing", "_rounds_planned"):
             continue
-        other = vars(new).get(name)
-        if value is not other and fingerprint(value) != fingerprint(other):
+        new_value = vars(new).get(name)
+        if old_value is not new_value and fingerprint(old_value) != fingerprint(new_value):
             raise InputError(f"algorithm.{name.lstrip('_')}: {old.called} derives it from the horizon. {ANEW}")
-    parameters = from_json(to_json(parameters_of(old)))
+
+
+def _check_recorded_parameters(run: Result, algorithm: Algorithm) -> None:
+    """Raise an error if the algorithm now has other parameters than the run has recorded."""
+    parameters = from_json(to_json(parameters_of(algorithm)))
     difference = next(_differences(run.facts.get("parameters", {}), parameters), None)
     if difference is not None:
         name, recorded, value = difference
@@ -124,14 +136,14 @@ def extend(scenario: Scenario, folder: Path, progress: Progress | None) -> None:
     """Simulate the rest of a longer run, and replace the finished run in `folder` by it."""
     folder = folder.resolve()
     copy = folder.with_name(folder.name + LONGER)
-    on_root(lambda: _copy(scenario, folder, copy))
+    on_root(lambda: _copy_as_interrupted(scenario, folder, copy))
     run_one(scenario, copy, progress=progress, again=True)
     on_root(lambda: _swap(folder, copy))
     rename(copy, folder)
     trust(folder)
 
 
-def _copy(scenario: Scenario, folder: Path, copy: Path) -> None:
+def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     """Make an interrupted run with the new horizon from the finished run, unless an earlier call has done that."""
     run = Result(folder)
     if (copy / RUN).exists() and Result(copy).facts.get("scenario_digest") == scenario.digest():
@@ -140,15 +152,7 @@ def _copy(scenario: Scenario, folder: Path, copy: Path) -> None:
     # The report shows the shorter run. `run.json` is written last, and marks the copy as complete.
     shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, "report.html"))
     files = RunFolder(copy)
-    # The last row of the short run only recurs in the longer run if it falls on a regular observation. Otherwise, the
-    # kept best model may be from a row that the longer run lacks, and no checkpoint can be used.
-    n_intervals = run.settings["schedule"]["horizon"] / scenario.record["every"]
-    has_same_row = abs(n_intervals - round(n_intervals)) < 1e-9 and not scenario.record.get("intervals")
-    has_other_best = scenario.keep is not None and not has_same_row
-    if has_other_best:
-        usable = []
-    else:
-        usable = [saved for saved in files.checkpoints() if saved["rows"] < run.observations]
+    usable = _usable_checkpoints(run, scenario, files)
     if usable:
         # Without saved parameters, the step sizes of the new rounds follow from the scenario.
         files.write_manifest([{**saved, "scenario": scenario.digest(), "parameters": {}} for saved in usable])
@@ -157,6 +161,16 @@ def _copy(scenario: Scenario, folder: Path, copy: Path) -> None:
         print(f"fedsim: {folder} has no suitable checkpoint, so the run is repeated from its start", file=sys.stderr)
     inherited = {name: run.facts[name] for name in ("topology", "problem", "versions")}
     files.write_pending(scenario, **inherited, started_with=version_of(run.facts) if usable else __version__)
+
+
+def _usable_checkpoints(short: Result, long: Scenario, files: RunFolder) -> list[dict[str, Any]]:
+    """Return the checkpoints of a finished run from which the longer run can continue."""
+    # The last row of the short run only recurs in the longer run if it falls on a regular observation.
+    n_intervals = short.settings["schedule"]["horizon"] / long.record["every"]
+    last_row_recurs = abs(n_intervals - round(n_intervals)) < 1e-9 and not long.record.get("intervals")
+    if long.keep is not None and not last_row_recurs:
+        return []  # The kept best model may be from a row that the longer run lacks.
+    return [saved for saved in files.checkpoints() if saved["rows"] < short.observations]
 
 
 def _swap(folder: Path, copy: Path) -> None:

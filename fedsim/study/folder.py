@@ -62,25 +62,27 @@ def refuse_results(root: Path, scenario: str | None = None) -> None:
     if existing and not has_only_this_scenario:
         raise InputError(
             f"{root}: this folder already contains results, or files with the same names ({', '.join(existing)})."
-            f" Choose another folder{_way_on(root)}"
+            f" Choose another folder{_hint_on_existing_results(root)}"
         )
 
 
-def _way_on(root: Path) -> str:
+def _hint_on_existing_results(root: Path) -> str:
     """Return a hint how to resume an interrupted run in this folder, or how to load finished results."""
     with suppress(InputError):
         results = load(root)
         if any(run.status not in ENDED for run in results.runs):
-            is_command = processes.is_command_line and not any(objects_of(results).values())
-            if is_command:
-                call = f"`fedsim resume {shell_word(root)}`"
-            else:
-                call = resuming(repr(str(root)), objects_of(results))
-            return f", or resume this run with {call}"
+            return f", or resume this run with {_call_to_resume(root, objects_of(results))}"
         if processes.is_command_line:
             return ", or leave out --folder for a numbered one"
         return f", or none for a numbered one. To load these results, use fedsim.load({str(root)!r})"
     return ""
+
+
+def _call_to_resume(root: Path, objects_by_variant: Any) -> str:
+    """Return the command that resumes a folder, or the Python call if this is a script or the runs need objects."""
+    if processes.is_command_line and not any(objects_by_variant.values()):
+        return f"`fedsim resume {shell_word(root)}`"
+    return resuming(repr(str(root)), objects_by_variant)
 
 
 def refuse_unwritable(root: Path) -> None:
@@ -114,6 +116,8 @@ def _new_folder(name: str, root: Path) -> Path:
 def attach_folder_to_errors(root: Path, own: bool) -> Iterator[None]:
     """Attach the folder of the run or study to every exception. After an invalid input, remove the empty folder.
 
+    Only a folder that fedsim has chosen itself (`own`) is removed.
+
     Raises:
         RunError: replaces an `OSError` if the disk is full or has become read-only.
     """
@@ -126,15 +130,19 @@ def attach_folder_to_errors(root: Path, own: bool) -> Iterator[None]:
                 raise
             raise unwritable(Path(error.filename or root), error) from error
     except BaseException as error:
-        error.folder = root  # type: ignore[attr-defined]
-        if isinstance(error, Diverged):
-            with suppress(InputError):  # The folder may be on the disk of another rank.
-                error.result = load(root)
-        # `own` says that fedsim has chosen the folder. `rmdir` fails unless it is empty.
+        _attach_results(error, root)
         if own and isinstance(error, InputError) and connected().rank == 0:
-            with suppress(OSError):
+            with suppress(OSError):  # It fails unless the folder is empty.
                 root.rmdir()
         raise
+
+
+def _attach_results(error: BaseException, root: Path) -> None:
+    """Give an error the attribute `folder`, and after a divergence also the `result` so far."""
+    error.folder = root  # type: ignore[attr-defined]
+    if isinstance(error, Diverged):
+        with suppress(InputError):  # The folder may be on the disk of another rank.
+            error.result = load(root)
 
 
 @contextmanager
@@ -146,26 +154,24 @@ def readable_everywhere(root: Path, transport: Transport) -> Iterator[Path]:
     if transport.size == 1:
         yield root
         return
-
-    def read() -> dict[str, Any]:
-        return {
-            str(f.relative_to(root)): f.read_text(encoding="utf-8")
-            for name in (STUDY, RUN, SCENARIO)
-            for f in root.rglob(name)
-        }
-
-    texts = on_root(read)
+    texts = on_root(lambda: _read_descriptions(root))
     if transport.rank == 0:
         yield root
         return
-    with tempfile.TemporaryDirectory(prefix="fedsim-") as copy:
+    with tempfile.TemporaryDirectory(prefix="fedsim-") as temporary:
         # The copy has the same name, because messages contain it.
-        place = Path(copy, root.resolve().name)
+        copy = Path(temporary, root.resolve().name)
         for name, text in texts.items():
-            file = place / name
+            file = copy / name
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(text, encoding="utf-8")
-        yield place
+        yield copy
+
+
+def _read_descriptions(root: Path) -> dict[str, str]:
+    """Return the texts of all files that describe a study or a run, by their paths within the folder."""
+    files = [file for name in (STUDY, RUN, SCENARIO) for file in root.rglob(name)]
+    return {str(file.relative_to(root)): file.read_text(encoding="utf-8") for file in files}
 
 
 def write_study_digest(study: StudyResult, tuning: Sequence[Path] = ()) -> StudyResult:

@@ -29,6 +29,15 @@ def may_fork() -> bool:
     return torch.get_num_threads() == 1 and not torch.cuda.device_count()
 
 
+def _detach_from_original() -> None:
+    """In a forked copy, give up the objects, exit functions, session and signal handlers of the original."""
+    gc.freeze()  # The garbage collector then leaves the inherited objects alone.
+    atexit._clear()  # What the original must do at its end is not for the copy.
+    os.setsid()  # Ctrl-C only reaches the original, which then stops its workers.
+    for number in (signal.SIGTERM, signal.SIGUSR1):
+        signal.signal(number, signal.SIG_DFL)
+
+
 class Fork:
     """A copy of this process that calls `main`, with pipes as its input and output, like `subprocess.Popen`."""
 
@@ -54,22 +63,8 @@ class Fork:
         """Run `main` in the copy, and end it without returning to the code of the original."""
         code = 1
         try:
-            # The garbage collector then leaves the inherited objects alone.
-            gc.freeze()
-            atexit._clear()  # What the original must do at its end is not for the copy.
-            os.setsid()  # Ctrl-C only reaches the original, which then stops its workers.
-            for number in (signal.SIGTERM, signal.SIGUSR1):
-                signal.signal(number, signal.SIG_DFL)
-            # Threads of the original may hold the locks of its file objects, so these are neither used nor closed.
-            self._unused = sys.stdin, sys.stdout, sys.stderr
-            for pipe in Fork._pipes:
-                os.close(pipe.fileno())
-            for descriptor, standard in ((questions, 0), (answers, 1)):
-                os.dup2(descriptor, standard)
-                os.close(descriptor)
-            sys.stdin = os.fdopen(0)
-            sys.stdout = os.fdopen(1, "w", buffering=1)
-            sys.stderr = os.fdopen(2, "w", buffering=1)
+            _detach_from_original()
+            self._redirect_streams(questions, answers)
             main()
             code = 0
         except BaseException:
@@ -80,6 +75,19 @@ class Fork:
                 atexit._run_exitfuncs()
                 sys.stdout.flush()
             os._exit(code)
+
+    def _redirect_streams(self, questions: int, answers: int) -> None:
+        """Make these two descriptors the standard input and output of the copy, and close the original's pipes."""
+        # Threads of the original may hold the locks of its file objects, so these are neither used nor closed.
+        self._unused = sys.stdin, sys.stdout, sys.stderr
+        for pipe in Fork._pipes:
+            os.close(pipe.fileno())
+        for descriptor, standard in ((questions, 0), (answers, 1)):
+            os.dup2(descriptor, standard)
+            os.close(descriptor)
+        sys.stdin = os.fdopen(0)
+        sys.stdout = os.fdopen(1, "w", buffering=1)
+        sys.stderr = os.fdopen(2, "w", buffering=1)
 
     def wait(self) -> int:
         """Wait until the copy has ended, and return its exit code, or minus the signal that has killed it."""

@@ -60,44 +60,81 @@ def open_search(
     Returns:
         The study with all tuning runs and the runs of the selected cells, and the reasons for this selection.
     """
-    select = study.select
-    assert select
-    assert select.trials
     tunings = {variant: _Tuning(axes) for variant, axes in study.axes.items()}
-    reduced = reduced_steps(study)
-    choices: dict[str | None, Choice] = {}
-    while True:
-        # Each variant proposes its next cell, or ends its search.
+    search = _Search(study, folder, tunings, reduced_steps(study), saved)
+    while cells := search.propose_cells():
+        new_runs = search.add_runs(cells)
+        on_root(partial(begin, search.study))
+        advance(new_runs)
+        search.record_scores(cells, new_runs)
+    chosen_cells = {variant: [choice.cell] for variant, choice in search.choices.items()}
+    reported = load_study(**study.source, cells=chosen_cells)
+    return replace(search.study, runs=reported.runs), [search.choices[variant] for variant in tunings]
+
+
+@dataclass
+class _Search:
+    """The open search of all variants.
+
+    Attributes:
+        study: the study with the tuning runs so far.
+        folder: folder of these runs.
+        reduced_steps: for some variants, the key of the step size that is reduced after the tuning.
+        saved: called with the number of cells that a converged search does not need.
+        choices: the selected cells of the variants whose search has ended.
+    """
+
+    study: Study
+    folder: Path
+    tunings: dict[str | None, _Tuning]
+    reduced_steps: dict[str | None, str]
+    saved: Callable[[int], None]
+    choices: dict[str | None, Choice] = field(default_factory=dict)
+
+    @property
+    def select(self) -> Select:
+        assert self.study.select
+        return self.study.select
+
+    def propose_cells(self) -> dict[str | None, Cell]:
+        """Return the next cell of each variant. Those that have converged or have no trials left end their search."""
+        assert self.select.trials
         cells = {}
-        for variant, tuning in tunings.items():
-            if variant in choices:
+        for variant, tuning in self.tunings.items():
+            if variant in self.choices:
                 continue
             cell = next_cell(tuning.axes, tuning.history)
-            if cell is not None and len(tuning.history) < select.trials:
+            if cell is not None and len(tuning.history) < self.select.trials:
                 cells[variant] = cell
-                continue
-            name = variant or study.name
-            fields = on_root(partial(_choice, select, name, tuning, folder, has_converged=cell is None))
-            choice = Choice(**fields)
-            choices[variant] = _with_smaller_step(choice, reduced.get(variant))
-            saved(select.cells_of(tuning.axes) - len(tuning.history))
-            values = ", ".join(
-                f"{key.removeprefix('algorithm.')}={written(value)}" for key, value in choice.cell.items()
-            )
-            say("tuned", f"{len(choices)} of {len(tunings)}: {name} in {choice.cells} cells: {values or 'no keys'}")
-        if not cells:
-            break
-        new_runs = [*_tuning_runs(study, cells)]
+            else:
+                self._end_variant(variant, has_converged=cell is None)
+        return cells
+
+    def _end_variant(self, variant: str | None, has_converged: bool) -> None:
+        """Select the best cell of a variant, and print it."""
+        tuning = self.tunings[variant]
+        name = variant or self.study.name
+        choice = Choice(**on_root(partial(_choice, self.select, name, tuning, self.folder, has_converged)))
+        self.choices[variant] = _with_smaller_step(choice, self.reduced_steps.get(variant))
+        self.saved(self.select.cells_of(tuning.axes) - len(tuning.history))
+        values = ", ".join(f"{key.removeprefix('algorithm.')}={written(value)}" for key, value in choice.cell.items())
+        progress = f"{len(self.choices)} of {len(self.tunings)}"
+        say("tuned", f"{progress}: {name} in {choice.cells} cells: {values or 'no keys'}")
+
+    def add_runs(self, cells: Mapping[str | None, Cell]) -> list[Scenario]:
+        """Add the tuning runs of each variant's new cell to the study, and return them."""
+        new_runs = list(_tuning_runs(self.study, cells))
         for run in new_runs:
-            tunings[run.of].runs.append(run)
-        study = replace(study, tuning=tuple(run for tuning in tunings.values() for run in tuning.runs))
-        on_root(partial(begin, study))
-        advance(new_runs)
-        scores = on_root(partial(_scores, select, folder, cells, new_runs))
+            self.tunings[run.of].runs.append(run)
+        all_runs = tuple(run for tuning in self.tunings.values() for run in tuning.runs)
+        self.study = replace(self.study, tuning=all_runs)
+        return new_runs
+
+    def record_scores(self, cells: Mapping[str | None, Cell], runs: Sequence[Scenario]) -> None:
+        """Add each variant's new cell to its history, with the score of its finished runs."""
+        scores = on_root(partial(_scores, self.select, self.folder, cells, runs))
         for (variant, cell), score in zip(cells.items(), scores, strict=True):
-            tunings[variant].history.append((cell, score))
-    reported = load_study(**study.source, cells={variant: [choice.cell] for variant, choice in choices.items()})
-    return replace(study, runs=reported.runs), [choices[variant] for variant in tunings]
+            self.tunings[variant].history.append((cell, score))
 
 
 def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Scenario]:
@@ -114,8 +151,12 @@ def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Sce
 def _scores(
     select: Select, folder: Path, cells: Mapping[str | None, Cell], runs: Sequence[Scenario]
 ) -> list[list[float]]:
-    results = [[Result(folder / run.folder) for run in runs if run.of == variant] for variant in cells]
-    return [score_of(Question.of(select), own) if own else INVALID for own in results]
+    """Return the score of each variant's cell from these finished runs. A cell without runs was rejected."""
+    scores = []
+    for variant in cells:
+        results = [Result(folder / run.folder) for run in runs if run.of == variant]
+        scores.append(score_of(Question.of(select), results) if results else INVALID)
+    return scores
 
 
 def _choice(select: Select, name: str, tuning: _Tuning, folder: Path, has_converged: bool) -> dict[str, Any]:
@@ -124,25 +165,29 @@ def _choice(select: Select, name: str, tuning: _Tuning, folder: Path, has_conver
     try:
         (choice,) = choose(select, {name: runs}, {name: tuning.axes})
     except RunError:
-        failed = sum(broke_off(run) for _, run in runs)
-        choice = Choice(
-            name,
-            runs[0][0],
-            math.nan,
-            cells=len(tuning.history),
-            failed=failed,
-            edges=[],
-            ties=[],
-            decided="",
-            judged=select.judged,
-        )
-    # A search with few trials ends before it has changed every key.
-    tried = {key: {repr(cell[key]) for cell, _ in tuning.history} for key in tuning.axes}
-    is_complete = all(len(tried[key]) > 1 for key, axis in tuning.axes.items() if count_values(axis) > 1)
-    if not has_converged and (not is_complete or _still_gains([score for _, score in tuning.history])):
+        choice = _first_cell_as_choice(select, name, runs, n_cells=len(tuning.history))
+    if not has_converged and _needs_more_trials(tuning):
         choice = replace(choice, edges=[*choice.edges, UNSETTLED])
-    # Near the optimum, many cells have the same cost.
+    # Near the optimum, many cells have the same cost, so ties are not reported.
     return asdict(replace(choice, ties=[], decided=""))
+
+
+def _first_cell_as_choice(select: Select, name: str, runs: Sequence[tuple[Cell, Result]], n_cells: int) -> Choice:
+    """Return the choice of a variant in which no cell has a result: its first cell, without a value."""
+    first_cell, _ = runs[0]
+    n_failed = sum(broke_off(run) for _, run in runs)
+    return Choice(
+        name, first_cell, math.nan, cells=n_cells, failed=n_failed, edges=[], ties=[], decided="", judged=select.judged
+    )
+
+
+def _needs_more_trials(tuning: _Tuning) -> bool:
+    """Return whether a search has not yet changed every key, or has clearly improved in its last trials."""
+    for key, axis in tuning.axes.items():
+        tried_values = {repr(cell[key]) for cell, _ in tuning.history}
+        if count_values(axis) > 1 and len(tried_values) <= 1:
+            return True
+    return _still_gains([score for _, score in tuning.history])
 
 
 def _still_gains(scores: Sequence[list[float]]) -> bool:
@@ -162,6 +207,7 @@ def _still_gains(scores: Sequence[list[float]]) -> bool:
 
 
 def _with_smaller_step(choice: Choice, key: str | None) -> Choice:
+    """Return the choice with the step size under `key` multiplied by `SAFETY`, or unchanged if there is no key."""
     if key is None:
         return choice
     return replace(choice, cell={**choice.cell, key: float(f"{SAFETY * choice.cell[key]:.3g}")}, tuned=choice.cell)

@@ -26,22 +26,26 @@ def renew_outdated(runs: Sequence[Scenario], root: Path) -> None:
     runs = [run for run in runs if run.named_files or run.modules or run.needs_script]
     if not runs or not (root / STUDY).exists():
         return
-    current = {run.folder for run in runs}
-    earlier = [run.facts for run in StudyResult(root).runs if run.folder.name not in current]
-    by_name = {(facts["variant"], facts["seed"]): facts for facts in earlier}
-    # One list of changed files for each run, which may be empty.
-    changes = []
-    for run in runs:
-        folder = root / run.folder
-        if not (folder / RUN).exists():
-            changes.append(_changed_since(by_name.get((run.variant, run.seed), {}), run))
-        elif files := user_code.changed(RunFolder(folder).read_run().get("loaded", {}), run.base):
-            start_again(run, folder)
-            changes.append(files)
-    count = sum(1 for files in changes if files)
-    if count:
+    current_folders = {run.folder for run in runs}
+    replaced = [run.facts for run in StudyResult(root).runs if run.folder.name not in current_folders]
+    earlier_facts = {(facts["variant"], facts["seed"]): facts for facts in replaced}
+    changes = [_renew(run, root / run.folder, earlier_facts.get((run.variant, run.seed), {})) for run in runs]
+    n_repeated = sum(1 for files in changes if files)
+    if n_repeated > 0:
         names = few(dict.fromkeys(name for files in changes for name in files))
-        say("repeat", f"{names} changed since the last sweep in this folder, so {count} runs are repeated")
+        say("repeat", f"{names} changed since the last sweep in this folder, so {n_repeated} runs are repeated")
+
+
+def _renew(run: Scenario, folder: Path, earlier_facts: Mapping[str, Any]) -> Sequence[str]:
+    """Return the changed files because of which a run is repeated. If it keeps its folder, remove the old results."""
+    has_new_folder = not (folder / RUN).exists()
+    if has_new_folder:
+        return _changed_since(earlier_facts, run)
+    loaded = RunFolder(folder).read_run().get("loaded", {})
+    files = user_code.changed(loaded, run.base)
+    if files:
+        start_again(run, folder)
+    return files
 
 
 def _changed_since(facts: Mapping[str, Any], run: Scenario) -> list[str]:

@@ -148,8 +148,19 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     from fedsim.scenario.load import load_study
 
     facts = RunFolder(folder).read_run()
-    scenario = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base).runs[0]
-    scenario = replace(
+    study = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base)
+    scenario = _with_recorded_identity(study.runs[0], facts)
+    if changed := user_code.changed(facts.get("loaded", {}), scenario.base):
+        raise _error_on_change(folder, ", ".join(changed))
+    current_marks = from_json(to_json(scenario.marks()))
+    if all(facts.get(name) == now for name, now in current_marks.items()):
+        return replace(scenario, started_as=facts["scenario_digest"])
+    return _as_of_earlier_version(scenario, folder, facts)
+
+
+def _with_recorded_identity(scenario: Scenario, facts: Mapping[str, Any]) -> Scenario:
+    """Return the scenario with its place in its study, which only the facts in `run.json` contain."""
+    return replace(
         scenario,
         variant=facts["variant"],
         of=facts.get("of"),
@@ -161,28 +172,31 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
         # The default weights depend on all variants of the study. With a problem as object, the scenario lacks them.
         weights=facts.get("weights", scenario.weights),
     )
-    if changed := user_code.changed(facts.get("loaded", {}), scenario.base):
-        raise _changed(folder, ", ".join(changed))
-    current_marks = from_json(to_json(scenario.marks()))
-    if all(facts.get(name) == now for name, now in current_marks.items()):
-        return replace(scenario, started_as=facts["scenario_digest"])
-    # A later version may have added defaults, which the folder does not have. So compare the sections as they were
-    # written, and only the marks and files that the run has recorded.
-    written = read_yaml(folder / SCENARIO)[0]
-    as_written = replace(
-        scenario, sections={name: written.get(name, section) for name, section in scenario.sections.items()}
-    )
-    if as_written.digest() == facts.get("scenario_digest"):
-        scenario = replace(scenario, started_as=as_written.digest())
-    else:
-        as_written = scenario
-    marks = from_json(to_json(as_written.marks()))
-    recorded = _recorded_files(scenario, facts)
-    marks["files"] = {name: known for name, known in marks["files"].items() if name in recorded}
+
+
+def _as_of_earlier_version(scenario: Scenario, folder: Path, facts: Mapping[str, Any]) -> Scenario:
+    """Return the scenario of a run whose marks differ only because a later version has added defaults or marks.
+
+    Raises:
+        Unavailable: the run has really changed.
+    """
+    written, _ = read_yaml(folder / SCENARIO)
+    sections = {name: written.get(name, section) for name, section in scenario.sections.items()}
+    without_new_defaults = replace(scenario, sections=sections)
+    if without_new_defaults.digest() != facts.get("scenario_digest"):
+        _check_recorded_marks(scenario, _recorded_files(scenario, facts), folder, facts)
+        return scenario
+    _check_recorded_marks(without_new_defaults, _recorded_files(scenario, facts), folder, facts)
+    return replace(scenario, started_as=without_new_defaults.digest())
+
+
+def _check_recorded_marks(scenario: Scenario, files: set[str], folder: Path, facts: Mapping[str, Any]) -> None:
+    """Raise an error if a mark that the run has recorded differs from the scenario's. Only these `files` count."""
+    marks = from_json(to_json(scenario.marks()))
+    marks["files"] = {name: hashed for name, hashed in marks["files"].items() if name in files}
     for name, now in marks.items():
-        if facts.get(name, now) != now:
-            raise _changed(folder, _changed_part(name, facts[name], now))
-    return scenario
+        if name in facts and facts[name] != now:
+            raise _error_on_change(folder, _changed_part(name, facts[name], now))
 
 
 def _recorded_files(scenario: Scenario, facts: Mapping[str, Any]) -> set[str]:
@@ -198,7 +212,7 @@ def _recorded_files(scenario: Scenario, facts: Mapping[str, Any]) -> set[str]:
     return recorded | {name for name in named if Path(name).with_stem("*") in patterns}
 
 
-def _changed(folder: Path, what: str) -> Unavailable:
+def _error_on_change(folder: Path, what: str) -> Unavailable:
     return Unavailable(
         f"{folder}: {what} changed since the run started, so the result would differ from an uninterrupted run."
         " Restore the old version, or start a new run"
@@ -310,16 +324,21 @@ def simulate_folder(
         # An error in other code may be temporary, so the run gets a second attempt.
         if error and not isinstance(error, Diverged | InputError) and not is_of_machine(error):
             error = attempt()
-        # An input error that comes from changed files is no result of the scenario, so the run stays missing.
-        if isinstance(error, InputError) and scenario and not _has_its_files(scenario, folder):
-            error = Unavailable(str(error))
-        if error and connected().rank == 0:
-            # On a full disk, the run stays without a result.
-            with suppress(OSError):
-                note_failure(folder, error)
-        if error and errors is not None and not isinstance(error, Diverged):
-            errors.append(error)
+        if error:
+            _report_failure(error, folder, scenario, errors)
     return state
+
+
+def _report_failure(error: Exception, folder: Path, scenario: Scenario | None, errors: list[Exception] | None) -> None:
+    """Write the error of a run into its folder, and append it to `errors` unless the run has diverged."""
+    # An input error that comes from changed files is no result of the scenario, so the run stays missing.
+    if isinstance(error, InputError) and scenario and not _has_its_files(scenario, folder):
+        error = Unavailable(str(error))
+    if connected().rank == 0:
+        with suppress(OSError):  # On a full disk, the run stays without a result.
+            note_failure(folder, error)
+    if errors is not None and not isinstance(error, Diverged):
+        errors.append(error)
 
 
 def _has_its_files(scenario: Scenario, folder: Path) -> bool:

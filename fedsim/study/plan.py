@@ -47,12 +47,12 @@ def surveyed(study: Study) -> Study:
     if not study.baselines or "survey" in study.source:
         return study
     shared: dict[str, Any] = {}
-    scales = {variant: as_facts(_scales(run, shared)) for variant, run in _firsts(study).items()}
+    scales = {variant: as_facts(_scales(run, shared)) for variant, run in _first_runs(study).items()}
     left_out = dict(study.baselines["left_out"])
     # Baselines can only be tried with their search spaces, so the study is loaded with these first.
     study = load_study(**study.source, survey={"scales": scales, "left_out": left_out})
     asked = study.baselines["asked"]
-    for variant, run in _firsts(study).items():
+    for variant, run in _first_runs(study).items():
         if variant in study.baselines["kinds"] and (reason := _obstacle(study, run, shared)):
             left_out[variant] = reason
     refuse_left_out(asked, left_out, bool(study.axes.keys() - left_out.keys()))
@@ -60,7 +60,7 @@ def surveyed(study: Study) -> Study:
     return load_study(**{**study.source, "survey": {"scales": scales, "left_out": left_out}})
 
 
-def _firsts(study: Study) -> dict[str | None, Scenario]:
+def _first_runs(study: Study) -> dict[str | None, Scenario]:
     """Return the first run of each variant."""
     firsts: dict[str | None, Scenario] = {}
     for run in study.tuning or study.runs:
@@ -96,25 +96,38 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
     kind = study.baselines["kinds"][run.of]
     topology, _, problem = prepare_problem(run, shared)
     algorithm = run.provided.algorithm or run.make_algorithm()
-    if needs_server(type(algorithm)) and not topology.is_server:
-        return "it needs a server"
-    if topology.is_server and isinstance(algorithm.traits, Traits) and algorithm.traits.graph != "both ways or server":
-        return "it needs a graph"
+    if reason := _other_topology(algorithm, has_server=topology.is_server):
+        return reason
     reason = _other_purpose(run, algorithm, kind, question, problem.has_gradient)
     # Only `baselines: all` leaves out methods for other purposes. A method that the user has listed is tried.
     if reason and study.baselines["asked"] == "all":
         return reason
     try:
-        prepared = prepare(run, shared)
-        refuse_unrecorded(study, prepared)
-        prepared.runner()
-        rehearse(prepared)
+        prepared = _rehearsed(study, run, shared)
     except (InputError, Unsupported) as error:
         # A question that the scenario cannot answer is no fault of a method.
         if str(error).startswith("select"):
             raise
         return without_place(str(error), run.origin.file)
-    return _unspent(prepared, kind, count_of(question.cost) or recorded_as(question.cost))
+    return _uncounted_cost(prepared, kind, count_of(question.cost) or recorded_as(question.cost))
+
+
+def _other_topology(algorithm: Any, has_server: bool) -> str:
+    """Return a reason if a method needs a server but has a graph, or the reverse. Otherwise return an empty text."""
+    if needs_server(type(algorithm)) and not has_server:
+        return "it needs a server"
+    if has_server and isinstance(algorithm.traits, Traits) and algorithm.traits.graph != "both ways or server":
+        return "it needs a graph"
+    return ""
+
+
+def _rehearsed(study: Study, run: Scenario, shared: dict[str, Any]) -> Prepared:
+    """Prepare a run and try its start, so that the errors with which it would fail are raised now."""
+    prepared = prepare(run, shared)
+    refuse_unrecorded(study, prepared)
+    prepared.runner()
+    rehearse(prepared)
+    return prepared
 
 
 def _other_purpose(run: Scenario, algorithm: Any, kind: str, question: Question, has_gradient: bool) -> str:
@@ -133,7 +146,7 @@ def _other_purpose(run: Scenario, algorithm: Any, kind: str, question: Question,
     return ""
 
 
-def _unspent(prepared: Prepared, kind: str, cost: str) -> str:
+def _uncounted_cost(prepared: Prepared, kind: str, cost: str) -> str:
     """Return a reason if a baseline would win because the cost does not count what it does."""
     work = WORK.get(kind, "gradients")
     if cost in LOCAL_WORK and cost.replace("samples", "gradients") != work:
@@ -148,7 +161,7 @@ def _unspent(prepared: Prepared, kind: str, cost: str) -> str:
 def reduced_steps(study: Study) -> dict[str | None, str]:
     """Return the key of each tuned step size that is multiplied by `SAFETY`, because the seeds have different data."""
     keys = {}
-    for variant, run in _firsts(study).items():
+    for variant, run in _first_runs(study).items():
         data_seeds = {other.data_seed for other in (*study.tuning, *study.runs) if other.of == variant}
         step = step_key(type(run.provided.algorithm or run.components["algorithm"]))
         if len(data_seeds) > 1:
@@ -169,19 +182,10 @@ def study_notes(study: Study) -> list[str]:
 
 def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
     """Yield labels and lines that say what a study will run."""
-    n_seeds = len({run.seed for run in study.runs})
-    select = study.select
-    if select is None:
-        yield "plan", f"{len(study.runs)} runs, with {n_seeds} {_seed_word(n_seeds)}"
-    else:
-        n_cells = max(map(select.cells_of, study.axes.values()))
-        n_tuning_seeds = len({run.seed for run in study.tuning})
-        yield "question", str(Question.of(select))
-        effort = f"at most {n_cells} cells each on {n_tuning_seeds} {_seed_word(n_tuning_seeds)}"
-        yield "plan", f"tune {len(study.axes)} variants with {effort}, and report {n_seeds} other {_seed_word(n_seeds)}"
-    swept = [(variant or study.name, axes) for variant, axes in study.axes.items() if axes or select]
+    yield from _effort_lines(study)
+    swept = [(variant or study.name, axes) for variant, axes in study.axes.items() if axes or study.select]
     for name, axes in swept[:LISTED]:
-        keys = ", ".join(f"{key.removeprefix('algorithm.')} {_described(axis)}" for key, axis in axes.items())
+        keys = ", ".join(f"{key.removeprefix('algorithm.')} {_axis_as_text(axis)}" for key, axis in axes.items())
         yield "", f"{name}: {keys or 'nothing to tune'}"
     if len(swept) > LISTED:
         yield "", f"and {len(swept) - LISTED} more"
@@ -189,11 +193,25 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
         yield "left out", f"{', '.join(names)}: {reason}"
 
 
+def _effort_lines(study: Study) -> Iterator[tuple[str, str]]:
+    """Yield labels and lines with the numbers of runs and seeds, and the question of a study that tunes."""
+    n_seeds = len({run.seed for run in study.runs})
+    select = study.select
+    if select is None:
+        yield "plan", f"{len(study.runs)} runs, with {n_seeds} {_seed_word(n_seeds)}"
+        return
+    n_cells = max(map(select.cells_of, study.axes.values()))
+    n_tuning_seeds = len({run.seed for run in study.tuning})
+    yield "question", str(Question.of(select))
+    effort = f"at most {n_cells} cells each on {n_tuning_seeds} {_seed_word(n_tuning_seeds)}"
+    yield "plan", f"tune {len(study.axes)} variants with {effort}, and report {n_seeds} other {_seed_word(n_seeds)}"
+
+
 def _seed_word(count: int) -> str:
     return "seeds" if count > 1 else "seed"
 
 
-def _described(axis: Axis) -> str:
+def _axis_as_text(axis: Axis) -> str:
     if isinstance(axis, Around):
         return f"around {axis.start:.3g}"
     if isinstance(axis, Range):

@@ -36,6 +36,19 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
     """
     if transport.size == 1:
         return
+    message = json.dumps(_description_of_rank(runs), default=str)
+    messages = transport.all_gather(np.frombuffer(message.encode(), np.uint8))
+    descriptions = [json.loads(encoded.tobytes()) for encoded in messages]
+    of_root = descriptions[0]
+    for rank, of_rank in enumerate(descriptions):
+        is_same_host = of_rank["host"] == of_root["host"]
+        place = f"rank {rank}" if is_same_host else f"rank {rank} ({of_rank['host']})"
+        _check_same_files(of_root["files"], of_rank["files"], place)
+        _check_same_settings(of_root["same"], of_rank["same"], place)
+
+
+def _description_of_rank(runs: Sequence[Scenario]) -> dict[str, Any]:
+    """Return this process's host, the hashes of its files, and the settings that must be the `same` on all ranks."""
     settings = {
         "versions": {"fedsim": __version__, **{name: version(name) for name in PACKAGES}},
         "runs": {run.folder: {**run.content(), "name": "", "objects": list(run.objects)} for run in runs},
@@ -43,22 +56,21 @@ def refuse_disagreement(runs: Sequence[Scenario], transport: Transport) -> None:
     files = {name: place for run in runs for name, place in run.files().items()}
     hashes = {name: sha256_of(place) for name, place in files.items()}
     hashes |= {str(run.problem["app"]): run.app_code() for run in runs if run.problem and "app" in run.problem}
-    message = json.dumps({"host": platform.node(), "files": hashes, "same": settings}, default=str)
-    messages = transport.all_gather(np.frombuffer(message.encode(), np.uint8))
-    parts = [json.loads(encoded.tobytes()) for encoded in messages]
-    first = parts[0]
-    for rank, other in enumerate(parts):
-        place = f"rank {rank}" + (f" ({other['host']})" if other["host"] != first["host"] else "")
-        file_difference = next(_differences(first["files"], other["files"]), None)
-        if file_difference is not None:
-            name, on_first, on_other = file_difference
-            how = "has another content" if on_first and on_other else "is missing"
-            where = "rank 0" if on_other and not on_first else place
-            raise RunError(f"ranks disagree: {name} {how} on {where}. Every host needs the same file")
-        setting_difference = next(_differences(first["same"], other["same"]), None)
-        if setting_difference is not None:
-            key, on_first, on_other = setting_difference
-            raise RunError(f"ranks disagree: {key} is {on_first!r} on rank 0 and {on_other!r} on {place}")
+    return {"host": platform.node(), "files": hashes, "same": settings}
+
+
+def _check_same_files(of_root: dict[str, str], of_other: dict[str, str], place: str) -> None:
+    """Raise an error for the first file whose hash differs between rank 0 and the rank that `place` names."""
+    for name, on_root_rank, on_other in _differences(of_root, of_other):
+        how = "has another content" if on_root_rank and on_other else "is missing"
+        where = "rank 0" if on_other and not on_root_rank else place
+        raise RunError(f"ranks disagree: {name} {how} on {where}. Every host needs the same file")
+
+
+def _check_same_settings(of_root: dict[str, Any], of_other: dict[str, Any], place: str) -> None:
+    """Raise an error for the first setting that differs between rank 0 and the rank that `place` names."""
+    for key, on_root_rank, on_other in _differences(of_root, of_other):
+        raise RunError(f"ranks disagree: {key} is {on_root_rank!r} on rank 0 and {on_other!r} on {place}")
 
 
 def _differences(a: Any, b: Any, path: str = "") -> Iterator[tuple[str, Any, Any]]:

@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from os import PathLike
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -168,29 +168,38 @@ def _runs_of(folder: Path, overrides: dict[str, Any], short: bool) -> tuple[Stud
         )
     refuse_traps(folder, plays=True)
     results = load(folder)
-    runs = []
-    earlier = {}
     if not results.runs:
         command = f"fedsim resume {shell_word(folder)}"
         raise InputError(f"{folder}: the tuning has not selected any cells yet. Continue with `{command}`")
-    for result in results.runs:
-        facts = result.facts
-        refuse_objects(result.folder, facts)
-        changed = load_study(result.folder / SCENARIO, overrides=overrides, short=short, base=result.base)
-        if len(changed.runs) != 1 or changed.is_sweep:
-            raise InputError(
-                f"{folder}: finished runs cannot get new seeds or sweeps. Run the original scenario with them"
-            )
-        inherited = {"variant": facts["variant"], "reported_as": facts.get("reported_as", {})}
-        inherited["tuned_on"] = facts.get("tuned_on", "")
-        runs.append(replace(changed.runs[0], **inherited, folder=result.folder.name))
-        earlier[result.folder.name] = result
+    runs = tuple(_changed_scenario(result, overrides, short, folder) for result in results.runs)
+    reported = results.facts.get("reported") or ""
+    study = Study(runs[0].name, runs, runs[0].claim, reported=reported, question=_question_of(results))
+    return study, {result.folder.name: result for result in results.runs}
+
+
+def _changed_scenario(result: Result, overrides: dict[str, Any], short: bool, root: Path) -> Scenario:
+    """Return the scenario of a finished run of the folder `root` with overrides, under its old names."""
+    facts = result.facts
+    refuse_objects(result.folder, facts)
+    changed = load_study(result.folder / SCENARIO, overrides=overrides, short=short, base=result.base)
+    if len(changed.runs) != 1 or changed.is_sweep:
+        raise InputError(f"{root}: finished runs cannot get new seeds or sweeps. Run the original scenario with them")
+    return replace(
+        changed.runs[0],
+        variant=facts["variant"],
+        reported_as=facts.get("reported_as", {}),
+        tuned_on=facts.get("tuned_on", ""),
+        folder=result.folder.name,
+    )
+
+
+def _question_of(results: Result | StudyResult) -> dict[str, Any]:
+    """Return the question that finished results were tuned for or state, as plain data; empty if there is none."""
     select = results.facts.get("select") or results.facts.get("question") or {}
     question = {key: select[key] for key in ("metric", "best", "at", "to", "cost") if key in select}
     if asked := stated([results]):
         question["metric"] = asked.metric
-    reported = results.facts.get("reported") or ""
-    return Study(runs[0].name, tuple(runs), runs[0].claim, reported=reported, question=question), earlier
+    return question
 
 
 @user_code.pinning()
@@ -238,45 +247,71 @@ def _resume(
     root: Path, changes: dict[str, Any], given: dict[str, Any], own: dict[str, Any], progress: Progress | None
 ) -> Result | StudyResult:
     """Resume a folder, with the Python objects for all runs (`given`) and for each variant (`own`)."""
-    transport = connected()
-    waiting: list[tuple[Scenario, Path]] = []
-    with attach_folder_to_errors(root, own=False), readable_everywhere(root, transport) as place:
-        results = load(place)
+    with attach_folder_to_errors(root, own=False), readable_everywhere(root, connected()) as readable:
+        results = load(readable)
         _refuse_sweep(results, changes)
         is_unfinished = any(run.status != "finished" for run in results.runs)
         needs_objects = bool(given or own or changes or is_unfinished)
-        objects = needed_again(results, given, own) if needs_objects else {}
-
-        def located(scenario: Scenario, run: Result) -> tuple[Scenario, Path]:
-            """Return a run with its name and its real folder. Runs of a study are named after their folders."""
-            if not isinstance(results, Result):
-                scenario = replace(scenario, folder=run.folder.name)
-            return scenario, root / run.folder.relative_to(place)
-
-        # There are four cases: extend finished runs, return a finished run, continue a sweep, or continue pending runs.
-        # The last two start after this block, which may only have a temporary copy of the folder.
+        saved = _SavedRuns(results, root, readable, needed_again(results, given, own) if needs_objects else {})
         if changes:
-            longer = [(longer_scenario(run, objects[run.facts.get("variant")], changes), run) for run in results.runs]
-            for scenario, run in longer:
-                if scenario:
-                    extend(*located(scenario, run), progress)
-            return Result(root) if isinstance(results, Result) else end_study(root, ())
+            return saved.extend(changes, progress)
         if isinstance(results, Result) and results.status == "finished":
             return Result(root)
-        sweep_source = None
-        if isinstance(results, StudyResult) and "source" in results.facts:
-            sweep_source = results.facts["source"] | {"base": str(results.cells[0].base)}
-        else:
-            pending = [run for run in results.runs if isinstance(results, Result) or not has_ended(run.folder)]
-            for run in pending:
-                waiting.append(located(read_pending_run(run.folder, objects[run.facts.get("variant")]), run))
+        sweep_source = saved.sweep_source()
+        waiting = [] if sweep_source else saved.pending()
+    # The runs continue outside of the block above, which may only have a temporary copy of the folder.
     if sweep_source:
         return continue_sweep(sweep_source, root, progress)
-    refuse_disagreement([scenario for scenario, _ in waiting], transport)
+    refuse_disagreement([scenario for scenario, _ in waiting], connected())
     with attach_folder_to_errors(root, own=False), using_threads(_idle_cores()):
         if isinstance(results, Result):
             return run_one(*waiting[0], progress=progress, again=True)
         return end_study(root, simulate(waiting, report_to(progress), progress))
+
+
+@dataclass(frozen=True)
+class _SavedRuns:
+    """The runs of a folder that is resumed.
+
+    Attributes:
+        results: the runs, as they were read from `readable`.
+        root: the real folder.
+        readable: the real folder, or this rank's copy of its descriptions.
+        objects: the Python objects of each variant.
+    """
+
+    results: Result | StudyResult
+    root: Path
+    readable: Path
+    objects: Mapping[Any, Any]
+
+    def extend(self, changes: Mapping[str, Any], progress: Progress | None) -> Result | StudyResult:
+        """Extend the finished runs to the horizon in `changes`. All runs are checked before the first one starts."""
+        runs = self.results.runs
+        longer = [longer_scenario(run, self.objects[run.facts.get("variant")], changes) for run in runs]
+        for scenario, run in zip(longer, runs, strict=True):
+            if scenario is not None:
+                extend(*self._with_real_folder(scenario, run), progress)
+        return Result(self.root) if isinstance(self.results, Result) else end_study(self.root, errors=())
+
+    def sweep_source(self) -> dict[str, Any] | None:
+        """Return the arguments with which a sweep is loaded again, or None if this is no sweep."""
+        if isinstance(self.results, Result) or "source" not in self.results.facts:
+            return None
+        return self.results.facts["source"] | {"base": str(self.results.cells[0].base)}
+
+    def pending(self) -> list[tuple[Scenario, Path]]:
+        """Return the scenario and the real folder of a single run, or of each run of a study that has not ended."""
+        is_single_run = isinstance(self.results, Result)
+        runs = [run for run in self.results.runs if is_single_run or not has_ended(run.folder)]
+        scenarios = [read_pending_run(run.folder, self.objects[run.facts.get("variant")]) for run in runs]
+        return [self._with_real_folder(scenario, run) for scenario, run in zip(scenarios, runs, strict=True)]
+
+    def _with_real_folder(self, scenario: Scenario, run: Result) -> tuple[Scenario, Path]:
+        """Return a run with its name and its real folder. Runs of a study are named after their folders."""
+        if isinstance(self.results, StudyResult):
+            scenario = replace(scenario, folder=run.folder.name)
+        return scenario, self.root / run.folder.relative_to(self.readable)
 
 
 def _refuse_sweep(found: Result | StudyResult, changes: Mapping[str, Any]) -> None:

@@ -25,6 +25,7 @@ from fedsim.study.loading import Source, study_of
 if TYPE_CHECKING:
     from fedsim.engine.runner import Runner
     from fedsim.runtime.prepared import Prepared
+    from fedsim.scenario.load import Study
 
 _UNFINISHED: WeakSet[Generator[Step]] = WeakSet()
 
@@ -77,17 +78,22 @@ def steps(
             raise InputError(f"steps: got {name}, but it writes nothing, and your loop sees every step. Remove {name}")
     sections = {name: value for name, value in sections.items() if value is not None}
     study = study_of(scenario, sections, overrides, short)
-    if len(study.runs) != 1 or study.tuning:
-        raise InputError(
-            f"steps: the scenario has several runs ({few(run.folder for run in study.runs)}). Remove variants and"
-            " sweep, and set seeds: 1, or pass the scenario.yaml in the folder of one run"
-        )
+    _check_single_run(study)
     prepared = prepare(study.runs[0])
     if not prepared.kind.has_models:
         raise InputError("steps: only a Flower app knows its state. Use fedsim.run")
     loop = _steps(prepared)
     _UNFINISHED.add(loop)
     return loop
+
+
+def _check_single_run(study: Study) -> None:
+    """Raise an error if the study has several runs, since a loop can only follow one."""
+    if len(study.runs) != 1 or study.tuning:
+        raise InputError(
+            f"steps: the scenario has several runs ({few(run.folder for run in study.runs)}). Remove variants and"
+            " sweep, and set seeds: 1, or pass the scenario.yaml in the folder of one run"
+        )
 
 
 @atexit.register
@@ -115,11 +121,15 @@ def _state(p: Prepared, runner: Runner) -> Any:
     values: dict[str, Any] = {name: torch.from_numpy(np.array(array)) for name, array in arrays.items()}
     if not isinstance(runner, Rounds | PooledRounds):
         return SimpleNamespace(**values)
-    template = runner.first_state
+    return _state_like(runner.first_state, values)
+
+
+def _state_like(template: Any, tensors: Mapping[str, Any]) -> Any:
+    """Return a state with the class and the plain values of `template`, whose other fields are these tensors."""
     # The constructor is bypassed, and `object.__setattr__` also works for a frozen class.
     state = object.__new__(type(template))
     for field in fields(template):
         value = getattr(template, field.name)
         is_number = value is None or isinstance(value, int | float | str)
-        object.__setattr__(state, field.name, value if is_number else values[field.name])
+        object.__setattr__(state, field.name, value if is_number else tensors[field.name])
     return state

@@ -105,24 +105,22 @@ def run_sweep(
 
 def _guarded(study: Study, root: Path) -> AbstractContextManager[None]:
     """Return a context in which the cells of a copied sweep can only run the code that the study names."""
-
-    def is_safe() -> bool:
-        # The caller may already guard the folder, from which the study then comes.
-        if is_distrusting():
-            return True
-        if (root / STUDY).exists():
-            folders = [root]
-        else:
-            folders = [file.parent for file in root.rglob(RUN)]
-        copies = [folder for folder in folders if not is_own(load(folder))]
-        for folder in copies:
-            refuse_traps(folder, plays=True, allowed=allowed)
-        return not copies
-
     runs = (*study.tuning, *study.runs)
     allowed = {code for run in runs for code in named_by_user(run.sections, run.base)}
-    allowed |= {code for run in runs[:1] for code in named_by_user(study.source, run.base)}
-    return guarded(root, allowed, on_root(is_safe))
+    if runs:
+        allowed.update(named_by_user(study.source, runs[0].base))
+    # The caller may already guard the folder, from which the study then comes.
+    is_safe = on_root(lambda: is_distrusting() or not _checked_copies(root, allowed))
+    return guarded(root, allowed, is_safe)
+
+
+def _checked_copies(root: Path, allowed: set[Any]) -> list[Path]:
+    """Return the results in `root` that were copied there. Raise an error if they name code that is not `allowed`."""
+    folders = [root] if (root / STUDY).exists() else [file.parent for file in root.rglob(RUN)]
+    copies = [folder for folder in folders if not is_own(load(folder))]
+    for folder in copies:
+        refuse_traps(folder, plays=True, allowed=allowed)
+    return copies
 
 
 def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | None) -> StudyResult:

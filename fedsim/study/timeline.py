@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -109,7 +110,7 @@ def _of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float
 
 
 def _of_server(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
-    """Return the same for an asynchronous run with a server, which is simulated again without gradients."""
+    """Return the activities and the plot's end of an asynchronous run with a server, by simulating it again."""
     runner = replace(prepared, problem=without_gradients(prepared.problem)).runner()
     assert isinstance(runner, ServerEvents)
     spans, runner.watch = _watched()
@@ -153,19 +154,24 @@ def _draw(spans: list[Span], begin: float, end: float, out: Path, width: Width |
     """Save a figure with a row of bars for each node, and return its files."""
     from matplotlib.ticker import MaxNLocator
 
-    nodes = max((node for _, node, _, _ in spans), default=0) + 1
+    n_nodes = max((node for _, node, _, _ in spans), default=0) + 1
     inches = 7.0 if width is None else inches_of("timeline", width)
-    with panels(1, 1, (inches, min(12.0, 1.2 + 0.14 * nodes)), width is not None) as (figure, axes):
+    height = min(12.0, 1.2 + 0.14 * n_nodes)
+    is_for_paper = width is not None
+    with panels(1, 1, (inches, height), is_for_paper) as (figure, axes):
         axis = axes[0, 0]
-        for kind, (colour, height) in KINDS.items():
-            bars = [
-                (node, start, stop - start) for what, node, start, stop in spans if SHOWN_AS.get(what, what) == kind
-            ]
-            places, starts, lengths = zip(*bars, strict=True) if bars else ((), (), ())
-            look = {"height": height, "color": colour, "edgecolor": "white", "linewidth": 0.3}
-            axis.barh(places, lengths, left=starts, label=kind, **look)
-        axis.barh(0, 0, color="white", edgecolor="grey", linewidth=0.5, label="waiting")
-        axis.set(xlim=(begin, end), ylim=(nodes - 0.4, -0.6), xlabel="cluster time (s)", ylabel="node")
+        for kind in KINDS:
+            _draw_bars(axis, spans, kind)
+        axis.barh(0, 0, color="white", edgecolor="grey", linewidth=0.5, label="waiting")  # only for the legend
+        axis.set(xlim=(begin, end), ylim=(n_nodes - 0.4, -0.6), xlabel="cluster time (s)", ylabel="node")
         axis.yaxis.set_major_locator(MaxNLocator(integer=True))
         figure.legend(loc="outside upper center", ncols=3)
         return save(figure, out, FORMATS)
+
+
+def _draw_bars(axis: Any, spans: list[Span], kind: str) -> None:
+    """Draw a horizontal bar for each span that is shown as this kind of activity."""
+    colour, height = KINDS[kind]
+    bars = [(node, start, stop - start) for what, node, start, stop in spans if SHOWN_AS.get(what, what) == kind]
+    nodes, starts, lengths = zip(*bars, strict=True) if bars else ((), (), ())
+    axis.barh(nodes, lengths, left=starts, label=kind, height=height, color=colour, edgecolor="white", linewidth=0.3)
