@@ -73,12 +73,12 @@ class Activity:
         object.
         """
         if extends:
-            self._extend(EXCHANGE, sizes)
+            self._extend_last_messages(EXCHANGE, sizes)
             return
         if ends is not self._ends:
             self._ends = ends
-            self._edges = (self._place(ends[0]), self._place(ends[1]))
-        self._add(EXCHANGE, *self._edges, self._value(sizes))
+            self._edges = (self._store(ends[0]), self._store(ends[1]))
+        self._append_step(EXCHANGE, *self._edges, self._store_compactly(sizes))
 
     def summed(
         self, up: Ints, sizes: Ints, down: Ints, size: int, extends: bool = False, behind: int = 0, is_sum: bool = True
@@ -88,30 +88,32 @@ class Activity:
         They compute `behind` gradients before they wait for it.
         """
         if extends:
-            self._extend(UP, sizes)
-            self._extend(DOWN, np.array([size]))
+            self._extend_last_messages(UP, sizes)
+            self._extend_last_messages(DOWN, np.array([size]))
             return
         # The steps of a sum carry `behind` in the place of their counts.
-        count = self._place(np.array([behind]) if behind else NOTHING)
+        count = self._store(np.array([behind]) if behind else NOTHING)
         mark = 0 if is_sum else NO_SUM
-        self._add(UP + mark, self._place(up), count, self._value(sizes))
-        self._add(DOWN + mark, self._place(down), count, self._place(np.array([size])))
+        self._append_step(UP + mark, self._store(up), count, self._store_compactly(sizes))
+        self._append_step(DOWN + mark, self._store(down), count, self._store(np.array([size])))
 
     def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
         """Add messages of separate lengths to and from a server. The length 0 means that there is no message."""
         for kind, sizes in ((UP, up), (DOWN, down)):
             if sizes is not None:
                 marked = np.where(sizes > 0, sizes, NO_MESSAGE)
-                self._add(kind + NO_SUM, self._place(nodes), self._place(NOTHING), self._value(marked))
+                self._append_step(
+                    kind + NO_SUM, self._store(nodes), self._store(NOTHING), self._store_compactly(marked)
+                )
 
     def sent_up(self, nodes: Ints, sizes: Ints) -> None:
         """Add messages of some nodes to a server."""
-        self._add(UP, self._place(nodes), self._place(NOTHING), self._value(sizes))
+        self._append_step(UP, self._store(nodes), self._store(NOTHING), self._store_compactly(sizes))
 
     def end_round(self) -> None:
         """Mark the end of a round."""
-        nothing = self._place(NOTHING)
-        self._add(ROUND, nothing, nothing, nothing)
+        nothing = self._store(NOTHING)
+        self._append_step(ROUND, nothing, nothing, nothing)
 
     def forget_round(self) -> None:
         """Remove all steps after the last end of a round."""
@@ -125,7 +127,7 @@ class Activity:
 
         It has a header of three numbers, four numbers for each step, the lengths of the new arrays, and their values.
         """
-        self._compute()
+        self._record_computations()
         has_restarted = self._handed_over == 0
         new_arrays = self._arrays[self._handed_over :]
         self._handed_over = len(self._arrays)
@@ -150,30 +152,33 @@ class Activity:
         """Whether the record is long enough to be taken. The answer is the same on all ranks."""
         return len(self._steps) * self._layout.n > MOST
 
-    def _add(self, kind: int, who: int, count: int, size: int) -> None:
-        self._compute()
+    def _append_step(self, kind: int, who: int, count: int, size: int) -> None:
+        self._record_computations()
         self._steps.append((kind, who, count, size))
 
-    def _extend(self, kind: int, sizes: Ints) -> None:
-        """Increase the length of the last messages of a kind."""
-        place = max(place for place, step in enumerate(self._steps) if step[0] % NO_SUM == kind)
-        last = self._steps[place]
-        self._steps[place] = (*last[:3], self._value(self._arrays[last[3]] + self._arrays[self._value(sizes)]))
+    def _extend_last_messages(self, kind: int, sizes: Ints) -> None:
+        """Add `sizes` bytes to the lengths of the last messages of a kind."""
+        last = max(index for index, (marked_kind, *_) in enumerate(self._steps) if marked_kind % NO_SUM == kind)
+        marked_kind, who, count, size = self._steps[last]
+        longer = self._arrays[size] + self._arrays[self._store_compactly(sizes)]
+        self._steps[last] = (marked_kind, who, count, self._store_compactly(longer))
 
-    def _compute(self) -> None:
+    def _record_computations(self) -> None:
         """Record the computations since the last request. Every rank does this, even without any computation."""
         nodes = np.flatnonzero(self._gradients)
         gradients = self._gradients[nodes]
         records = self._records[nodes]
-        self._steps.append((COMPUTE, self._place(nodes), self._value(gradients), self._value(records)))
+        self._steps.append(
+            (COMPUTE, self._store(nodes), self._store_compactly(gradients), self._store_compactly(records))
+        )
         self._gradients[nodes] = 0
         self._records[nodes] = 0
 
-    def _value(self, array: Ints) -> int:
+    def _store_compactly(self, array: Ints) -> int:
         """Store an array. If all its numbers are equal, store only one of them."""
-        return self._place(array[:1] if len(array) > 1 and (array == array[0]).all() else array)
+        return self._store(array[:1] if len(array) > 1 and (array == array[0]).all() else array)
 
-    def _place(self, array: Ints) -> int:
+    def _store(self, array: Ints) -> int:
         """Return the index of an array among the stored ones. Steps repeat, so equal arrays are stored once."""
         key = np.asarray(array, np.int64).tobytes()
         if key not in self._places:
@@ -194,21 +199,25 @@ class Reader:
         if len(parts) != len(self._arrays):
             self._arrays = [[] for _ in parts]
         by_rank = [self._unpacked(arrays, part) for arrays, part in zip(self._arrays, parts, strict=True)]
-        for steps in zip(*by_rank, strict=True):
-            nodes = []
-            counts = []
-            sizes = []
-            # A step of a rank has the indices of its three arrays. Counts and sizes may be one number for all nodes.
-            for arrays, (_, who, count, size) in zip(self._arrays, steps, strict=True):
-                length = len(arrays[who])
-                nodes.append(arrays[who])
-                counts.append(np.broadcast_to(arrays[count], length) if len(arrays[count]) else NOTHING)
-                sizes.append(np.broadcast_to(arrays[size], length) if len(arrays[size]) else NOTHING)
-            kind = steps[0][0]  # `NO_SUM` is added to the kind of a step that is no part of a sum.
-            is_sum = kind < NO_SUM
-            yield Step(
-                kind % NO_SUM, np.concatenate(nodes), np.concatenate(counts), np.concatenate(sizes), is_sum=is_sum
-            )
+        for step_of_ranks in zip(*by_rank, strict=True):
+            yield self._joined(step_of_ranks)
+
+    def _joined(self, step_of_ranks: Sequence[list[int]]) -> Step:
+        """Return one step of all nodes. Each rank gives its kind, and the indices of three of its arrays."""
+        nodes = []
+        counts = []
+        sizes = []
+        for arrays, (_, who, count, size) in zip(self._arrays, step_of_ranks, strict=True):
+            length = len(arrays[who])
+            nodes.append(arrays[who])
+            # Counts and sizes may be one number for all nodes.
+            counts.append(np.broadcast_to(arrays[count], length) if len(arrays[count]) else NOTHING)
+            sizes.append(np.broadcast_to(arrays[size], length) if len(arrays[size]) else NOTHING)
+        marked_kind, *_ = step_of_ranks[0]  # `NO_SUM` is added to the kind of a step that is no part of a sum.
+        kind = marked_kind % NO_SUM
+        return Step(
+            kind, np.concatenate(nodes), np.concatenate(counts), np.concatenate(sizes), is_sum=marked_kind < NO_SUM
+        )
 
     @staticmethod
     def _unpacked(arrays: list[Ints], part: Ints) -> list[list[int]]:

@@ -76,15 +76,15 @@ def presence(churn: Churn | Spells | None, n: int, seed: int, unit: float = 1.0)
     assert churn.up
     assert churn.down
     state = Presence(np.uint64(seed), churn.up / unit, churn.down / unit, *no_spells, away, until, changes)
-    _begin(state)
+    _sample_first_state(state)
     # Some nodes never leave.
-    permanent_nodes = _staying(churn, n)
+    permanent_nodes = _permanent_nodes(churn, n)
     away[permanent_nodes] = False
     until[permanent_nodes] = math.inf
     return state
 
 
-def _staying(churn: Churn, n: int) -> Ints:
+def _permanent_nodes(churn: Churn, n: int) -> Ints:
     """Return the nodes that never leave."""
     if churn.nodes is None:
         return np.zeros(0, np.int64)
@@ -92,15 +92,15 @@ def _staying(churn: Churn, n: int) -> Ints:
 
 
 @njit(cache=True)
-def _begin(p):  # pragma: no cover - compiled
+def _sample_first_state(p):  # pragma: no cover - compiled
     """Sample which nodes are available at first, and for how long."""
     for node in range(len(p.away)):
         p.away[node] = uniform(p.seed, CHURN, node, 0, 1) < p.down / (p.up + p.down)
-        p.until[node] = _stay(p, node)
+        p.until[node] = _sample_stay(p, node)
 
 
 @lean
-def _stay(p, node):  # pragma: no cover - compiled
+def _sample_stay(p, node):  # pragma: no cover - compiled
     """Sample how long a node stays available or unavailable."""
     return -math.log(1.0 - uniform(p.seed, CHURN, node, p.changes[node], 0)) * (p.down if p.away[node] else p.up)
 
@@ -118,7 +118,7 @@ def back(p, node, t):  # pragma: no cover - compiled
             repetitions = p.changes[node] // count
             p.until[node] = p.times[begin + p.changes[node] % count] + repetitions * p.period
         else:
-            p.until[node] += _stay(p, node)
+            p.until[node] += _sample_stay(p, node)
     return p.until[node] if p.away[node] else t
 
 
@@ -142,7 +142,7 @@ def availability(churn: Churn | Spells | None, n: int) -> Reals:
     assert churn.up
     assert churn.down
     shares = np.full(n, churn.up / (churn.up + churn.down))
-    shares[_staying(churn, n)] = 1.0
+    shares[_permanent_nodes(churn, n)] = 1.0
     return shares
 
 
@@ -153,30 +153,39 @@ def spells(file: Path, topology: Topology) -> Spells:
         InputError: the file cannot be read, a node is missing, or a period is not valid.
     """
     where = f"cluster.churn.trace: {file}"
-    rows = table(file, "cluster.churn.trace", ("node", "start", "end"))
-    if not rows or not {"node", "start", "end"} <= {*rows[0][1]}:
+    periods = _periods_by_node(file, where)
+    missing = [name for name in topology.names if name not in periods]
+    if missing:
+        raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
+    # Sorting starts and ends separately gives alternating times, unless periods overlap.
+    times = [np.sort(np.array(periods[name]), axis=0).ravel() for name in topology.names]
+    for name, of_node in zip(topology.names, times, strict=True):
+        if (np.diff(of_node) < 0).any():
+            raise InputError(f"{where}: the periods of node {name!r} overlap. Merge them")
+    first = np.concatenate([[0], np.cumsum([len(of_node) for of_node in times])])
+    last_end = float(max(of_node[-1] for of_node in times))
+    return Spells(first, np.concatenate(times), period=last_end)
+
+
+def _periods_by_node(file: Path, where: str) -> dict[str, list[tuple[float, float]]]:
+    """Read the start and the end of each period of availability, by the node's name. Errors begin with `where`."""
+    needed = ("node", "start", "end")
+    rows = table(file, "cluster.churn.trace", needed)
+    _, first_row = rows[0] if rows else (0, {})
+    if not set(needed) <= first_row.keys():
         raise InputError(
             f"{where}: the columns node, start and end are missing. Write one line for each period of availability, "
             "in seconds"
         )
-    names = topology.names
-    periods: dict[str, list[tuple[float, float]]] = {name: [] for name in names}
+    periods: dict[str, list[tuple[float, float]]] = {}
     labels = whole_names(row["node"] for _, row in rows)
     for line, row in rows:
-        period = as_number(row["start"]), as_number(row["end"])
-        if not 0 <= period[0] < period[1] < math.inf:
+        start = as_number(row["start"])
+        end = as_number(row["end"])
+        if not 0 <= start < end < math.inf:
             raise InputError(
                 f"{where}:{line}: the period from {row['start']!r} to {row['end']!r} s is not valid. The end must be "
                 "later than the start"
             )
-        periods.setdefault(labels[row["node"]], []).append(period)
-    missing = [name for name in names if not periods[name]]
-    if missing:
-        raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
-    # Sorting starts and ends separately gives alternating times, unless periods overlap.
-    times = [np.sort(np.array(periods[name]), axis=0).ravel() for name in names]
-    for name, of_node in zip(names, times, strict=True):
-        if (np.diff(of_node) < 0).any():
-            raise InputError(f"{where}: the periods of node {name!r} overlap. Merge them")
-    first = np.concatenate([[0], np.cumsum([len(of_node) for of_node in times])])
-    return Spells(first, np.concatenate(times), float(max(of_node[-1] for of_node in times)))
+        periods.setdefault(labels[row["node"]], []).append((start, end))
+    return periods

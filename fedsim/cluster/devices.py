@@ -30,34 +30,42 @@ def devices(file: Path, topology: Topology, streams: Streams) -> dict[str, NDArr
         InputError: the file cannot be read, or a node is missing.
     """
     rows = table(file, "cluster.devices", ("sample_ms", "upload_kbps"))
-    columns = list(rows[0][1]) if rows else []
-    unknown = [name for name in columns if name not in ("node", *COLUMNS)]
-    if unknown or not {"sample_ms", "upload_kbps"} <= set(columns):
-        if unknown:
-            hint = f"unknown column {unknown[0]!r}{did_you_mean(str(unknown[0]), COLUMNS)}; "
-        else:
-            hint = ""
-        raise InputError(
-            f"cluster.devices: {file}: {hint}the table needs the columns sample_ms and upload_kbps. "
-            "Optional are node, download_kbps and latency_ms"
-        )
+    _, first_row = rows[0] if rows else (0, {})
+    columns = list(first_row)
+    _check_columns(file, columns)
     if "node" in columns:
-        row_of: dict[str, int] = {}
-        labels = whole_names(row["node"] for _, row in rows)
-        for place, (number, row) in enumerate(rows):
-            name = labels[row["node"]]
-            if name in row_of:
-                raise InputError(f"cluster.devices: {file}:{number}: node {name!r} is listed twice. Keep one line")
-            row_of[name] = place
-        names = topology.names
-        missing = [name for name in names if name not in row_of]
-        if missing:
-            raise InputError(f"cluster.devices: {file}: no line for node {missing[0]!r} ({len(missing)} are missing)")
-        chosen = [row_of[name] for name in names]
+        chosen = _rows_of_nodes(file, rows, topology)
     else:
         # Every node draws one integer below the number of lines, at step 0.
         chosen = streams.integers("device", np.arange(topology.n), 0, 1, len(rows))[:, 0].tolist()
     return {name: _column(file, name, rows, chosen) if name in columns else None for name in COLUMNS}
+
+
+def _check_columns(file: Path, columns: list[str]) -> None:
+    """Raise an error if a table of devices has an unknown column, or lacks a necessary one."""
+    unknown = [name for name in columns if name not in ("node", *COLUMNS)]
+    if not unknown and {"sample_ms", "upload_kbps"} <= set(columns):
+        return
+    hint = f"unknown column {unknown[0]!r}{did_you_mean(str(unknown[0]), COLUMNS)}; " if unknown else ""
+    raise InputError(
+        f"cluster.devices: {file}: {hint}the table needs the columns sample_ms and upload_kbps. "
+        "Optional are node, download_kbps and latency_ms"
+    )
+
+
+def _rows_of_nodes(file: Path, rows: list[tuple[int, dict[str, str]]], topology: Topology) -> list[int]:
+    """Return the index of each node's row in a table with the column `node`. Each node needs exactly one."""
+    row_of: dict[str, int] = {}
+    labels = whole_names(row["node"] for _, row in rows)
+    for index, (line, row) in enumerate(rows):
+        name = labels[row["node"]]
+        if name in row_of:
+            raise InputError(f"cluster.devices: {file}:{line}: node {name!r} is listed twice. Keep one line")
+        row_of[name] = index
+    missing = [name for name in topology.names if name not in row_of]
+    if missing:
+        raise InputError(f"cluster.devices: {file}: no line for node {missing[0]!r} ({len(missing)} are missing)")
+    return [row_of[name] for name in topology.names]
 
 
 def _column(file: Path, name: str, rows: list[tuple[int, dict[str, str]]], chosen: list[int]) -> NDArray[np.float64]:

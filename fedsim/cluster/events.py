@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -33,6 +33,21 @@ Reals = NDArray[np.float64]
 BY_ROW = ("gradients", "known", "records", "offers", "answers", "offered", "answered")
 
 
+class _Messages(NamedTuple):
+    """Messages between ranks: the node that has started each exchange, whether it is the answer, and both ranks."""
+
+    starter: Ints
+    is_answer: NDArray[np.bool_]
+    sender: Ints
+    receiver: Ints
+
+    def part(self, chosen: NDArray[np.bool_]) -> _Messages:
+        return _Messages(self.starter[chosen], self.is_answer[chosen], self.sender[chosen], self.receiver[chosen])
+
+    def between(self, sender: int, receiver: int) -> _Messages:
+        return self.part((self.sender == sender) & (self.receiver == receiver))
+
+
 class ClusterEvents(Events):
     """A `Runner` of the live gossip protocol on simulated clocks. Repeated runs are identical bit for bit.
 
@@ -57,8 +72,6 @@ class ClusterEvents(Events):
         super().start()
         self._begin = self._start_seconds()
         layout = self._layout
-        dim = self._problem.dim
-        dtype = self.state.v.dtype
         self._gossip = self._time.gossip(self._node_clocks)
         hosts = self._gossip.hosts
         edges = np.arange(len(hosts.start))
@@ -66,6 +79,14 @@ class ClusterEvents(Events):
         self._starts = hosts.ends[edges, hosts.start]
         self._others = hosts.ends[edges, 1 - hosts.start]
         self._owner = layout.owner(layout.topology.position)
+        self._reserve_messages()
+        self._nodes = self._arrays()
+
+    def _reserve_messages(self) -> None:
+        """Create the places of the messages under way."""
+        layout = self._layout
+        dim = self._problem.dim
+        dtype = self.state.v.dtype
         answers_here = self._owner[self._others] == layout.rank
         starts_here = self._owner[self._starts] == layout.rank
         remote_starters = np.unique(self._starts[answers_here & ~starts_here])
@@ -73,7 +94,6 @@ class ClusterEvents(Events):
         self._place = np.full(layout.n, -1)
         self._place[np.concatenate([layout.nodes, remote_starters])] = np.arange(layout.rows + len(remote_starters))
         self._underway = Underway.empty(layout.rows, layout.rows + len(remote_starters), dim, dtype)
-        self._nodes = self._arrays()
 
     def _start_seconds(self) -> float:
         """Return the duration of the gradients, and of their averaging over a server, that the start needs."""
@@ -167,17 +187,11 @@ class ClusterEvents(Events):
         self._underway.known[rows] = True
 
     def _play_passes(self, entries: Entries, order: Ints, level: Ints) -> int:
-        """Simulate this rank's entries, and exchange messages after each pass. Return the first bad entry, or -1."""
-        # First select the offers and answers that travel between ranks. Each is sent after the pass of its entry.
-        messages = np.flatnonzero((entries.kind == OFFER) | (entries.kind == ACCEPT))
-        edge = entries.edge[messages]
-        is_answer = entries.kind[messages] == ACCEPT
-        sender = self._owner[entries.node[messages]]
-        receiver = self._owner[np.where(is_answer, self._starts[edge], self._others[edge])]
-        crosses_ranks = sender != receiver
-        messages, edge, is_answer, sender, receiver = (
-            x[crosses_ranks] for x in (messages, edge, is_answer, sender, receiver)
-        )
+        """Simulate this rank's entries, and exchange messages after each pass. Return the first bad entry, or -1.
+
+        `level` is the pass of each entry, and `order` has the indices of this rank's entries, sorted by their passes.
+        """
+        messages, level_of_messages = self._messages_between_ranks(entries, level)
         moves = self._moves(entries.part(order))
         level_in_order = level[order]
         first_bad = -1
@@ -186,41 +200,58 @@ class ClusterEvents(Events):
             bad_in_pass = self._play_moves(MoveTable(*(column[begin:end] for column in moves)))  # pyright: ignore
             if first_bad < 0 and bad_in_pass >= 0:
                 first_bad = begin + bad_in_pass
-            in_pass = level[messages] == number
-            self._trade(self._starts[edge[in_pass]], is_answer[in_pass], sender[in_pass], receiver[in_pass])  # pyright: ignore
+            self._trade(messages.part(level_of_messages == number))
         return int(first_bad)
 
-    def _trade(self, starts: Ints, answers: NDArray[np.bool_], sender: Ints, receiver: Ints) -> None:
-        """Send messages of exchanges that `starts` have started. Every rank knows all transfers from the schedule."""
+    def _messages_between_ranks(self, entries: Entries, level: Ints) -> tuple[_Messages, Ints]:
+        """Return the offers and answers that travel between ranks, and the pass after which each is sent."""
+        sends = np.flatnonzero((entries.kind == OFFER) | (entries.kind == ACCEPT))
+        edge = entries.edge[sends]
+        is_answer = entries.kind[sends] == ACCEPT
+        sender = self._owner[entries.node[sends]]
+        receiver = self._owner[np.where(is_answer, self._starts[edge], self._others[edge])]
+        crosses_ranks = sender != receiver
+        messages = _Messages(self._starts[edge], is_answer, sender, receiver)
+        return messages.part(crosses_ranks), level[sends[crosses_ranks]]
+
+    def _trade(self, messages: _Messages) -> None:
+        """Send and receive this rank's part of some messages. Every rank knows all of them from the schedule."""
         rank = self._layout.rank
-        dim = self._problem.dim
-        underway = self._underway
-        offers = underway.offers.reshape(-1, dim), underway.offered
-        replies = underway.answers.reshape(-1, dim), underway.answered
-
-        def pieces(is_chosen: NDArray[np.bool_]) -> list[tuple[NDArray, Ints]]:
-            """Return the arrays and the rows of some messages, in their order within a transfer."""
-            of_offers = self._place[starts[is_chosen & ~answers]]
-            of_replies = self._place[starts[is_chosen & answers]]
-            return [(array, of_offers) for array in offers] + [(array, of_replies) for array in replies]
-
         sends = {}
-        for peer in np.unique(receiver[sender == rank]):
-            outgoing = pieces((sender == rank) & (receiver == peer))
-            sends[int(peer)] = np.concatenate([as_bytes(array[places]) for array, places in outgoing])
+        for peer in np.unique(messages.receiver[messages.sender == rank]).tolist():
+            pieces = self._pieces_of(messages.between(rank, peer))
+            sends[peer] = np.concatenate([as_bytes(array[places]) for array, places in pieces])
         # A message is its values and one int64.
-        message_bytes = 8 + dim * underway.offers.itemsize
-        receives = {}
-        for peer in np.unique(sender[receiver == rank]):
-            count = np.count_nonzero((sender == peer) & (receiver == rank))
-            receives[int(peer)] = np.empty(count * message_bytes, np.uint8)
+        message_bytes = 8 + self._problem.dim * self._underway.offers.itemsize
+        senders = np.unique(messages.sender[messages.receiver == rank]).tolist()
+        incoming = {peer: messages.between(peer, rank) for peer in senders}
+        receives = {
+            peer: np.empty(len(of_peer.starter) * message_bytes, np.uint8) for peer, of_peer in incoming.items()
+        }
         if sends or receives:
             self._layout.transport.exchange(sends, receives)
         for peer, body in receives.items():
-            for array, places in pieces((sender == peer) & (receiver == rank)):
-                size = len(places) * array[:1].nbytes
-                array[places] = body[:size].view(array.dtype).reshape(len(places), *array.shape[1:])
-                body = body[size:]
+            self._unpack(body, incoming[peer])
+
+    def _pieces_of(self, messages: _Messages) -> list[tuple[NDArray, Ints]]:
+        """Return the arrays and their rows that make up some messages, in their order within a transfer."""
+        underway = self._underway
+        dim = self._problem.dim
+        offer_rows = self._place[messages.starter[~messages.is_answer]]
+        answer_rows = self._place[messages.starter[messages.is_answer]]
+        return [
+            (underway.offers.reshape(-1, dim), offer_rows),
+            (underway.offered, offer_rows),
+            (underway.answers.reshape(-1, dim), answer_rows),
+            (underway.answered, answer_rows),
+        ]
+
+    def _unpack(self, body: NDArray[np.uint8], messages: _Messages) -> None:
+        """Copy the bytes of a transfer into the places of its messages."""
+        for array, rows in self._pieces_of(messages):
+            n_bytes = len(rows) * array[:1].nbytes
+            array[rows] = body[:n_bytes].view(array.dtype).reshape(len(rows), *array.shape[1:])
+            body = body[n_bytes:]
 
     def _charge(self, entries: Entries) -> None:
         """Count the completed exchanges and the applied gradients among these entries, with their records."""
@@ -261,11 +292,14 @@ class ClusterEvents(Events):
         for name in BY_ROW:
             array = saved[f"underway.{name}"].reshape(-1)
             getattr(self._underway, name)[: len(array)] = array
-        # Offers that wait on another rank are sent again: once for each offering node and each rank that answers it.
-        pairs = np.unique(np.stack([self._starts, self._owner[self._others]]), axis=1)
-        is_across = self._owner[pairs[0]] != pairs[1]
-        starts, receiver = pairs[:, is_across]
-        self._trade(starts, np.zeros(len(starts), np.bool_), self._owner[starts], receiver)
+        self._resend_offers()
+
+    def _resend_offers(self) -> None:
+        """Send each node's last offer again to every other rank that may have to answer it."""
+        starter, receiver = np.unique(np.stack([self._starts, self._owner[self._others]]), axis=1)
+        sender = self._owner[starter]
+        offers = _Messages(starter, is_answer=np.zeros(len(starter), np.bool_), sender=sender, receiver=receiver)
+        self._trade(offers.part(sender != receiver))
 
 
 @dataclass(frozen=True, eq=False)

@@ -44,22 +44,25 @@ class Outages:
 
     def at(self, k: int) -> Mask:
         """Return the edges or nodes that fail in round k, bool `[count]`."""
-        given = self._given
-        if not isinstance(given, Bursts):
-            return self._drawn(k)[:, 0] < given
-        # Each edge or node follows a Markov chain of a good and a bad state, which is replayed up to round k.
+        if isinstance(self._given, Bursts):
+            self._advance_chains(self._given, k)
+            probability = np.where(self._bad, self._given.bad, self._given.good)
+        else:
+            probability = self._given
+        return self._drawn(k)[:, 0] < probability
+
+    def _advance_chains(self, bursts: Bursts, k: int) -> None:
+        """Bring the good or bad state of each edge or node to round k. For an earlier round, start again."""
         if k < self._round:
             self._round = -1
         while self._round < k:
             self._round += 1
-            draws = self._drawn(self._round)[:, 1]
-            # The first state is sampled from the stationary distribution of the chain.
+            # The first state is sampled from the stationary distribution of the Markov chain.
             if self._round == 0:
-                chance_of_bad = given.p / (given.p + given.r)
+                chance_of_bad = bursts.p / (bursts.p + bursts.r)
             else:
-                chance_of_bad = np.where(self._bad, 1.0 - given.r, given.p)
-            self._bad = draws < chance_of_bad
-        return self._drawn(k)[:, 0] < np.where(self._bad, given.bad, given.good)
+                chance_of_bad = np.where(self._bad, 1.0 - bursts.r, bursts.p)
+            self._bad = self._drawn(self._round)[:, 1] < chance_of_bad
 
     def _drawn(self, k: int) -> NDArray[np.float64]:
         return self._streams.uniform(self._what, self._things, k, 2)

@@ -69,6 +69,7 @@ def sites_of(cluster: Cluster, topology: Topology, base: Path, model_bytes: int)
 
 
 def _refuse_other_keys(cluster: Cluster, keys: SiteNetwork, links: Links) -> None:
+    """Raise an error if other keys of the cluster contradict its network, or the all-reduce on it."""
     if links.edges is not None:
         raise InputError("cluster.network: cluster.links.edges also describes the links. Remove one of them")
     if keys.sum == "server":
@@ -98,11 +99,11 @@ def _placed(keys: SiteNetwork, network: Network, topology: Topology) -> Ints:
             raise InputError(f"{key}: got {len(names)} sites for {topology.n} nodes. List the site of each node")
         return network.numbers(names, key)
     if topology.labels is not None:
-        for name in topology.names:
-            if name not in network.names:
-                raise InputError(
-                    f"{key}: missing, and no site has the name of node {name!r}. List the site of each node"
-                )
+        unplaced = [name for name in topology.names if name not in network.names]
+        if unplaced:
+            raise InputError(
+                f"{key}: missing, and no site has the name of node {unplaced[0]!r}. List the site of each node"
+            )
         return network.numbers(topology.names, key)
     if len(network.names) != topology.n:
         raise InputError(
@@ -119,7 +120,7 @@ def _of_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | Non
         return None
     latency = np.zeros(topology.m)
     if links.edges == "graph":
-        speed = _completed(topology.link_speeds)
+        speed = _with_median_in_gaps(topology.link_speeds)
         if speed is None:
             raise InputError(
                 f"cluster.links.edges: topology {topology.name!r} does not contain the speed of its edges. Add an "
@@ -136,9 +137,10 @@ def _of_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | Non
 
 
 def _latencies(topology: Topology) -> Reals:
+    """Return the latency of each edge in the topology's file, or zeros if it has none."""
     if topology.link_latencies is None:
         return np.zeros(topology.m)
-    latency = _completed(topology.link_latencies)
+    latency = _with_median_in_gaps(topology.link_latencies)
     if latency is None or not (np.isfinite(latency) & (latency >= 0)).all():
         raise InputError(
             f"cluster.links.edges: topology {topology.name!r} has latencies that are no positive numbers. Write"
@@ -147,7 +149,7 @@ def _latencies(topology: Topology) -> Reals:
     return latency
 
 
-def _completed(values: Reals | None) -> Reals | None:
+def _with_median_in_gaps(values: Reals | None) -> Reals | None:
     """Return the values of the edges with their median in the gaps, or None if no edge has one."""
     if values is None or np.isnan(values).all():
         return None

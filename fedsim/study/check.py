@@ -319,7 +319,7 @@ def _model_as_text(problem: dict[str, Any]) -> str:
     if problem["dim"] == 0:
         return "with a model that only the app knows"
     if problem["L"] and problem["mu"]:
-        condition = f", L/mu = {q['L'] / q['mu']:.4g}"
+        condition = f", L/mu = {problem['L'] / problem['mu']:.4g}"
     else:
         condition = ""
-    return f"dim {q['dim']}, L = {_number(q['L'])}, mu = {_number(q['mu'])}{condition}"
+    return f"dim {problem['dim']}, L = {_number(problem['L'])}, mu = {_number(problem['mu'])}{condition}"

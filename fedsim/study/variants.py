@@ -64,31 +64,39 @@ def refuse_hopeless(study: Study, shared: dict[str, Any], with_notes: bool = Fal
     Raises:
         InputError: a variant has no valid run. The message has the error in the first cell of each such variant.
     """
-    variants: dict[str | None, dict[str, Scenario]] = {}
-    for run in study.tuning or study.runs:
-        variants.setdefault(run.of or run.variant, {}).setdefault(repr(run.cell), run)
     errors = ValidationErrors()
     all_notes: list[str] = []
-    for cells in variants.values():
-        refusals = []
-        for scenario in cells.values():
-            try:
-                prepared = prepare(scenario, shared)
-                refuse_unrecorded(study, prepared)
-                prepared.runner()
-                all_notes += notes(prepared) if with_notes else []
-                break
-            except InputError as error:
-                refusals.append(error)
-        else:
-            # No cell of this variant is valid.
-            value = next(iter(cells.values())).reported_as.get("value")
-            if value:
-                refusals[0].args = (f"{refusals[0]} (for {value}, see report)",)
-            with errors.collecting():
-                raise refusals[0]
+    for cells in _one_run_per_cell(study):
+        with errors.collecting():
+            all_notes += _try_until_valid(study, cells, shared, with_notes)
     errors.raise_if_any()
     return all_notes
+
+
+def _one_run_per_cell(study: Study) -> list[list[Scenario]]:
+    """Return for each variant the first run of each of its cells."""
+    variants: dict[str | None, dict[str, Scenario]] = {}
+    for run in study.tuning or study.runs:
+        cells = variants.setdefault(run.of or run.variant, {})
+        cells.setdefault(repr(run.cell), run)
+    return [list(cells.values()) for cells in variants.values()]
+
+
+def _try_until_valid(study: Study, cells: list[Scenario], shared: dict[str, Any], with_notes: bool) -> list[str]:
+    """Prepare cells until one is valid, and return its notes if wanted. If none is, raise the error of the first."""
+    refusals = []
+    for scenario in cells:
+        try:
+            prepared = prepare(scenario, shared)
+            refuse_unrecorded(study, prepared)
+            prepared.runner()
+            return notes(prepared) if with_notes else []
+        except InputError as error:
+            refusals.append(error)
+    first_refusal = refusals[0]
+    if value := cells[0].reported_as.get("value"):
+        first_refusal.args = (f"{first_refusal} (for {value}, see report)",)
+    raise first_refusal
 
 
 def refuse_unrecorded(study: Study, prepared: Prepared) -> None:
@@ -98,44 +106,57 @@ def refuse_unrecorded(study: Study, prepared: Prepared) -> None:
     """
     if study.question:
         question = Question.stored(study.question)
-        # An open search has added its target to `stop`, whose error would name a key that the user has not written.
-        scenario = prepared.scenario
-        unstopped = replace(scenario, sections={**scenario.sections, "stop": None})
-        recorded = observer_of(replace(prepared, scenario=unstopped)).names
-        if column_of(question.metric).of is not None and question.metric not in recorded:
-            key = "metric" if question.target is None else "to"
-            raise InputError(
-                f"select.{key}: {question.metric} is not recorded. Add it to record.metrics, or use {few(recorded)}"
-            )
-        needed = {"cluster_seconds": "cluster", "epsilon": "privacy"}.get(question.cost)
-        if needed and scenario.sections.get(needed) is None:
-            raise InputError(f"select: this scenario has no {question.cost}. Add the section {needed}")
+        _check_metric_is_recorded(question, prepared)
+        needed_section = {"cluster_seconds": "cluster", "epsilon": "privacy"}.get(question.cost)
+        if needed_section and prepared.scenario.sections.get(needed_section) is None:
+            raise InputError(f"select: this scenario has no {question.cost}. Add the section {needed_section}")
     observer_of(prepared)
+
+
+def _check_metric_is_recorded(question: Question, prepared: Prepared) -> None:
+    """Raise an error if the question is about a built-in metric that the run does not record."""
+    # An open search has added its target to `stop`, whose error would name a key that the user has not written.
+    without_stop = replace(prepared.scenario, sections={**prepared.scenario.sections, "stop": None})
+    recorded = observer_of(replace(prepared, scenario=without_stop)).names
+    is_built_in = column_of(question.metric).of is not None
+    if is_built_in and question.metric not in recorded:
+        key = "metric" if question.target is None else "to"
+        raise InputError(
+            f"select.{key}: {question.metric} is not recorded. Add it to record.metrics, or use {few(recorded)}"
+        )
 
 
 def notes(p: Prepared) -> list[str]:
     """Return the notes of the algorithm, and a note if results may depend on the number of processes."""
-    bound = p.algorithm.guarantee(p.setting)
+    guarantee = p.algorithm.guarantee(p.setting)
     # The classes of fedsim are tested, so only custom classes are checked.
     is_ours = all(type(part).__module__.startswith("fedsim.") for part in (p.problem, p.algorithm))
-    broken = None if is_ours else broken_bits(p)
-    kind = str((p.scenario.algorithm or {}).get("kind"))
-    meant = registry.in_full("algorithm", kind)
-    lines = [f"{kind} is {meant}"] if meant else []
-    lines += [*p.scenario.warnings, *unused_keys(p), *p.topology.notes, *p.problem.notes]
-    if score_in(p.scenario.tuned_on):
-        overlap = overlap_note(p.scenario.tuned_on, p.problem.facts())
-        if overlap:
-            lines.append(overlap)
-    lines += [*_numbers_of_named_nodes(p), *p.algorithm.notes(p.setting)]
+    note_on_processes = None if is_ours else broken_bits(p)
+    lines = [*_meaning_of_alias(p), *p.scenario.warnings, *unused_keys(p), *p.topology.notes, *p.problem.notes]
+    lines += [*_tuning_on_test_records(p), *_numbers_of_named_nodes(p), *p.algorithm.notes(p.setting)]
     lines += [*_same_phase(p), *_fixed_graphs_only(p), *_exactly_scaled(p)]
     if p.platform is not None and isinstance(p.algorithm, OwnClient):
         lines.append(CLIENT_TIME)
-    if bound is not None and bound.void:
-        lines.append(f"no guarantee: {'; '.join(bound.broken)}")
-    if broken:
-        lines.append(broken)
+    if guarantee is not None and guarantee.void:
+        lines.append(f"no guarantee: {'; '.join(guarantee.broken)}")
+    if note_on_processes:
+        lines.append(note_on_processes)
     return lines
+
+
+def _meaning_of_alias(p: Prepared) -> list[str]:
+    """Return a note with the method and keys that the algorithm's kind stands for, if it is an alias."""
+    kind = str((p.scenario.algorithm or {}).get("kind"))
+    meaning = registry.in_full("algorithm", kind)
+    return [f"{kind} is {meaning}"] if meaning else []
+
+
+def _tuning_on_test_records(p: Prepared) -> list[str]:
+    """Return a warning if the score by which the study is tuned sees the test records."""
+    if not score_in(p.scenario.tuned_on):
+        return []
+    warning = overlap_note(p.scenario.tuned_on, p.problem.facts())
+    return [warning] if warning else []
 
 
 def _fixed_graphs_only(p: Prepared) -> list[str]:
@@ -183,6 +204,7 @@ def _numbers_of_named_nodes(p: Prepared) -> list[str]:
 
 
 def _is_by_node(value: Any, n: int) -> bool:
+    """Return whether a value or a section contains settings for single nodes: a key `nodes`, or a list of n values."""
     if isinstance(value, Mapping):
         return "nodes" in value or any(_is_by_node(part, n) for part in value.values())
     return isinstance(value, list) and len(value) == n

@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import astuple
+from dataclasses import astuple, dataclass, field
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -119,48 +119,81 @@ def _play_in_parallel(
     if not folders:
         return []
     gpus = _gpus_for(folders)
-    count = 1 if final else min(_most_workers(gpus), len(folders))
-    waiting = Waiting(folders)
-    busy = dict[Worker, Path]()
-    lost = list[Path]()
-    answers = SimpleQueue[Answer]()
-    reserved = dict[Worker, Sequence[Path]]()  # the runs that share a stack of rounds in each worker
+    n_workers = 1 if final else min(_most_workers(gpus), len(folders))
     message = "stopped by a signal, after a checkpoint of every active run"
     with (
         stopped_on_sigterm(message),
         shipped(folders[0].parent, {}) as code,
         nullcontext(kept) if kept else Pool() as pool,
-        _terminate_workers_on_error(busy),
     ):
-        free = pool.idle
-        free += [pool.started(gpus) for _ in range(count - len(free))]
-        # Give a run to every free worker, then handle one answer. A worker that has died is replaced.
-        while waiting or busy:
-            while waiting and free:
-                worker = free.pop()
-                folder, family = _next_run(waiting, families, reserved.pop(worker, ()), reserved.values())
-                busy[worker] = folder
-                reserved[worker] = family
-                question = [str(folder), until, list(map(str, family)), astuple(code)]
-                threading.Thread(target=_ask, args=(worker, question, answers), daemon=True).start()
+        pool.idle += [pool.started(gpus) for _ in range(n_workers - len(pool.idle))]
+        dispatcher = _Dispatcher(Waiting(folders), pool, gpus, families, until, code)
+        with _terminate_workers_on_error(dispatcher.busy):
+            for folder in dispatcher.attempted_runs():
+                # A lost run is only reported as ended after its final attempt.
+                if ended and (final or folder not in dispatcher.lost):
+                    ended(folder)
+    return dispatcher.lost
+
+
+@dataclass
+class _Dispatcher:
+    """Gives the waiting runs to the idle workers of a pool.
+
+    Attributes:
+        code: the user's code for the workers.
+        busy: the run that each worker simulates.
+        reserved: the runs that share a stack of rounds in each worker.
+        lost: the runs that a worker has left without a result.
+    """
+
+    waiting: Waiting[Path]
+    pool: Pool
+    gpus: Sequence[str]
+    families: Families
+    until: Until | None
+    code: Shipment
+    busy: dict[Worker, Path] = field(default_factory=dict)
+    reserved: dict[Worker, Sequence[Path]] = field(default_factory=dict)
+    lost: list[Path] = field(default_factory=list)
+    answers: SimpleQueue[Answer] = field(default_factory=SimpleQueue)
+
+    def attempted_runs(self) -> Iterator[Path]:
+        """Keep all workers busy, and yield each run when it has ended or is lost. Locked runs are tried again."""
+        while self.waiting or self.busy:
+            while self.waiting and self.pool.idle:
+                self._assign_run(self.pool.idle.pop())
             try:
-                worker, state, has_stack = answers.get(timeout=1.0)  # Windows handles Ctrl-C between two waits only
+                worker, state, has_stack = self.answers.get(timeout=1.0)  # Windows handles Ctrl-C only between waits.
             except Empty:
                 continue
-            folder = busy.pop(worker)
             if not has_stack:
-                del reserved[worker]
-            if worker.returncode is not None:
-                _note_death(folder, worker)
-                worker = pool.started(gpus)
-            if state is State.FREE and not is_settled(folder, until):
-                lost.append(folder)
-            free.append(worker)
-            waiting.note(folder, state)
-            # A lost run is only reported as ended after its final attempt.
-            if ended and state is not State.HELD and (final or folder not in lost):
-                ended(folder)
-    return lost
+                del self.reserved[worker]
+            folder = self._take_back_run(worker, state)
+            if state is not State.HELD:
+                yield folder
+
+    def _assign_run(self, worker: Worker) -> None:
+        """Send the next run to an idle worker. A thread puts its answer into the queue."""
+        last_family = self.reserved.pop(worker, ())
+        folder, family = _next_run(self.waiting, self.families, last_family, self.reserved.values())
+        self.busy[worker] = folder
+        self.reserved[worker] = family
+        question = [str(folder), self.until, list(map(str, family)), astuple(self.code)]
+        threading.Thread(target=_ask, args=(worker, question, self.answers), daemon=True).start()
+
+    def _take_back_run(self, worker: Worker, state: State) -> Path:
+        """Note the state of a worker's run, and return its folder. The worker becomes idle, or is replaced if dead."""
+        folder = self.busy.pop(worker)
+        has_died = worker.returncode is not None
+        if has_died:
+            _note_death(folder, worker)
+            worker = self.pool.started(self.gpus)
+        if state is State.FREE and not is_settled(folder, self.until):
+            self.lost.append(folder)
+        self.pool.idle.append(worker)
+        self.waiting.note(folder, state)
+        return folder
 
 
 def _gpus_for(folders: Sequence[Path]) -> list[str]:
@@ -229,20 +262,20 @@ def _lines_of_parent(pipe: IO[bytes]) -> Iterator[bytes]:
 
 def _note_death(folder: Path, worker: Worker) -> None:
     """Write how the process of a run ended, unless another command has locked the run in the meantime."""
-    code = worker.wait()
-    signal_name = signal.Signals(-code).name if code < 0 else ""
-    if signal_name:
-        how = f"was killed ({signal_name})"
-    else:
-        how = f"ended with code {code}"
-    if signal_name == "SIGKILL":
-        memory_hint = ", possibly because memory ran out"
-    else:
-        memory_hint = ""
+    error = f"its process {_cause_of_death(worker.wait())}"
     files = RunFolder(folder)
     with claim(folder) as state:
         if state is State.FREE:
-            files.write_run({**files.read_run(), "status": "killed", "error": f"its process {how}{memory_hint}"})
+            files.write_run({**files.read_run(), "status": "killed", "error": error})
+
+
+def _cause_of_death(exit_code: int) -> str:
+    """Return the words for how a process has ended. A negative code is the signal that has killed it."""
+    if exit_code >= 0:
+        return f"ended with code {exit_code}"
+    name = signal.Signals(-exit_code).name
+    hint = ", possibly because memory ran out" if name == "SIGKILL" else ""
+    return f"was killed ({name}){hint}"
 
 
 @contextmanager

@@ -162,14 +162,14 @@ class GossipDriver:
         self._table: tuple[float, kernel.Table] | None = None
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
-        self._place: str | None = None
+        self._awaited_meeting: str | None = None
         self._durations = deque[float](maxlen=TIMED_STEPS)
         self._last_step: float | None = None
         self.wire_bytes = 0
         self._epochs = 0
         self._common_epochs = 0
         self._progress: list[_Progress] = []
-        self._has_warned = False
+        self._has_warned_of_few_exchanges = False
         # The steps of all ranks at the time when the first one reached the next meeting.
         self._steps_at_first_arrival: int | None = None
         self._has_warned_of_late_steps = False
@@ -216,15 +216,19 @@ class GossipDriver:
             self._job.meet("the first step")
             self._start(on_host)
             return
-        self._raise_error()
-        self._continue()
+        self._raise_error_of_gossip()
+        self._ensure_gossip_runs()
         if not self._events.apply(on_host.values, self._current_table(self._events)):
             raise Diverged(f"a value is no longer finite after step {self.round}: the run diverges")
+        self._time_step()
+        self.question = Question(self._events.point(), statistics=None, batch=None)
+
+    def _time_step(self) -> None:
+        """Note the time since the last step, unless this is the first one after the start or a meeting."""
         now = time.perf_counter()
         if self._last_step is not None:
             self._durations.append(now - self._last_step)
         self._last_step = now
-        self.question = Question(self._events.point(), None, None)
 
     def _current_table(self, events: _LoopEvents) -> kernel.Table:
         """Return the coefficients for the current `lr`. Those for the last changed value are cached."""
@@ -245,12 +249,13 @@ class GossipDriver:
         if self.round == steps_before:
             return
         for batch in repeatedly(loader):
-            self._raise_error()
+            self._raise_error_of_gossip()
             if self._common_epochs >= self._epochs:
                 return
             yield batch
 
-    def _continue(self) -> None:
+    def _ensure_gossip_runs(self) -> None:
+        """Start the thread that exchanges messages, unless it is running."""
         if self._thread is None:
             self._thread = threading.Thread(target=self._gossip, name="fedsim gossip", daemon=True)
             self._thread.start()
@@ -259,14 +264,14 @@ class GossipDriver:
         """Continue the gossip until all ranks are at this place, and then stop it."""
         if self._events is None:
             return
-        self._place = place
-        self._continue()
+        self._awaited_meeting = place
+        self._ensure_gossip_runs()
         assert self._thread is not None
         self._thread.join()
         self._thread = None
-        self._place = None
+        self._awaited_meeting = None
         self._last_step = None
-        self._raise_error()
+        self._raise_error_of_gossip()
         self._warn_of_few_exchanges()
         self._warn_of_late_steps()
 
@@ -274,9 +279,9 @@ class GossipDriver:
         """Warn once if the gossip is far behind the steps, which never wait for it."""
         exchanges = sum(rank.messages for rank in self._progress) // 2
         planned = self._method.setting.rates.sum() * statistics.mean(rank.steps for rank in self._progress)
-        if self._has_warned or planned < FEWEST_EXCHANGES or exchanges >= planned / 2:
+        if self._has_warned_of_few_exchanges or planned < FEWEST_EXCHANGES or exchanges >= planned / 2:
             return
-        self._has_warned = True
+        self._has_warned_of_few_exchanges = True
         warnings.warn(
             f"algorithm: the nodes of {self._algorithm.called} have made {exchanges} exchanges, but the rates plan"
             f" {planned:.0f} for their steps. So their models differ more than in a simulation. Use larger batches, or"
@@ -298,11 +303,12 @@ class GossipDriver:
             stacklevel=5,
         )
 
-    def _raise_error(self) -> None:
+    def _raise_error_of_gossip(self) -> None:
         if self._error is not None:
             raise self._error
 
     def _gossip(self) -> None:
+        """Gossip on the second thread until all ranks want to meet. An error is kept for the user's thread."""
         try:
             while self._next_window():
                 pass
@@ -313,24 +319,31 @@ class GossipDriver:
         """Compare the progress of all ranks, and gossip for one window. Return False if all ranks want to meet."""
         events = self._events
         assert events is not None
-        durations = self._durations.copy()
-        place = self._place
-        step_seconds = statistics.median(durations) if durations and place is None else None
-        own_progress = _Progress(
-            self.round, events.counts.messages, step_seconds, self._epochs, place, events.is_finite
-        )
-        ranks: list[_Progress] = self._job.transport.gather_objects(own_progress)
+        ranks: list[_Progress] = self._job.transport.gather_objects(self._own_progress(events))
         if not all(rank.is_finite for rank in ranks):
             raise Diverged("a value is no longer finite after an exchange: the run diverges")
         # A rank that waits at a meeting does not keep the others in their epoch.
         self._common_epochs = min((rank.epochs for rank in ranks if rank.place is None), default=self._epochs)
-        places = [rank.place for rank in ranks if rank.place is not None]
-        if places and self._steps_at_first_arrival is None:
+        meetings = [rank.place for rank in ranks if rank.place is not None]
+        if meetings and self._steps_at_first_arrival is None:
             self._steps_at_first_arrival = sum(rank.steps for rank in ranks)
-        if len(places) == len(ranks):
-            refuse_different_places(places)
+        if len(meetings) == len(ranks):
+            refuse_different_places(meetings)
             self._progress = ranks
             return False
+        self._gossip_or_idle(events, ranks)
+        return True
+
+    def _own_progress(self, events: _LoopEvents) -> _Progress:
+        """Return this rank's report to the others. A rank that waits at a meeting has no duration of steps."""
+        # The user's thread may change both in the meantime.
+        durations = self._durations.copy()
+        place = self._awaited_meeting
+        step_seconds = statistics.median(durations) if durations and place is None else None
+        return _Progress(self.round, events.counts.messages, step_seconds, self._epochs, place, events.is_finite)
+
+    def _gossip_or_idle(self, events: _LoopEvents, ranks: list[_Progress]) -> None:
+        """Exchange messages for one window, or sleep briefly if the loops of the ranks make no progress."""
         steps_per_second = sum(1 / rank.step_seconds for rank in ranks if rank.step_seconds)
         # A unit of the method's time lasts as many seconds as a step at the mean speed of the ranks.
         unit = len(ranks) / steps_per_second if steps_per_second else math.inf
@@ -342,7 +355,6 @@ class GossipDriver:
             self.wire_bytes = events.counts.bytes
         else:
             time.sleep(IDLE_SECONDS)
-        return True
 
     def output(self) -> torch.Tensor:
         x = self._x0 if self._events is None else self._events.model()

@@ -41,11 +41,7 @@ class Groups:
     """
 
     def __init__(self, algorithm: Algorithm, model: LoopModel) -> None:
-        key = None if algorithm._changing else step_key(type(algorithm))
-        if isinstance(algorithm, WithEta) and key == "eta":
-            # With eta, the method replaces its optimiser before a round, when a scheduler still has the old value.
-            algorithm = algorithm.derived(eta=None)
-            key = "optimiser.step"
+        algorithm, key = _with_followed_step(algorithm)
         self._algorithm = algorithm
         self._places = {id(p): place for p, place in zip(model.layout.trained, model.places, strict=True)}
         optimiser = getattr(algorithm, "optimiser", None)
@@ -66,22 +62,27 @@ class Groups:
         Raises:
             InputError: the method cannot follow them.
         """
-        name = self._algorithm.called
         for key in OF_METHOD:
             if any(key in group for group in groups):
                 raise InputError(f"model: a group of parameters sets {key}. Set this option in the algorithm instead")
+        self.lr = self._common_lr(groups)
+        self._decays = self._decays_of(groups)
+
+    def _common_lr(self, groups: Sequence[dict[str, Any]]) -> float:
+        """Return the `lr` of the groups. Raise an error if they differ, or if the method cannot use it."""
+        name = self._algorithm.called
         steps = sorted({float(group["lr"]) for group in groups})
         if len(steps) > 1:
             raise InputError(f"lr: got {steps}, but a method has one step size. Give all groups the same lr")
-        if self.step_key is None and steps[0] != self.lr:
+        lr = steps[0]
+        if self.step_key is None and lr != self.lr:
             raise InputError(
-                f"lr: got {steps[0]:g}, but {name} has its own schedule, or no single field of the type StepSize."
+                f"lr: got {lr:g}, but {name} has its own schedule, or no single field of the type StepSize."
                 " Remove the scheduler"
             )
-        if steps[0] == 0 and self._algorithm.divides_by_step:
+        if lr == 0 and self._algorithm.divides_by_step:
             raise InputError(f"lr: got 0, but {name} divides by its step size. Start the warm-up above 0")
-        self.lr = steps[0]
-        self._decays = self._decays_of(groups)
+        return lr
 
     def _decays_of(self, groups: Sequence[dict[str, Any]]) -> Decays | None:
         """Return begin, end and weight decay of the tensors, or None if all have the weight decay of the method."""
@@ -172,6 +173,15 @@ class Groups:
             return plain_step(with_fields(optimiser, weight_decay=0.0), x, g, moments, k, step, reuse)
 
         return step_with_decays
+
+
+def _with_followed_step(algorithm: Algorithm) -> tuple[Algorithm, str | None]:
+    """Return the algorithm, and the dotted key of the step size that can follow `lr`, or None if none can."""
+    key = None if algorithm._changing else step_key(type(algorithm))
+    if isinstance(algorithm, WithEta) and key == "eta":
+        # With eta, the method replaces its optimiser before a round, when a scheduler still has the old value.
+        return algorithm.derived(eta=None), "optimiser.step"
+    return algorithm, key
 
 
 def _value_at(component: Any, key: str | None) -> Any:

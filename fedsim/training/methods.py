@@ -100,18 +100,24 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
     topology = _topology(options.topology, size, options.seed)
     scenario = _scenario(options, topology, problem)
     algorithm = scenario.provided.algorithm or scenario.make_algorithm()
-    # Functions in the fields of a custom class have different addresses.
-    described = re.sub(r" at 0x\w+", "", repr((algorithm, replace(options, algorithm=None, topology=None))))
-    arguments = described, topology.directions.tobytes()
-    if any(other != arguments for other in job.meet("a new optimiser", arguments)):
-        raise InputError("algorithm: the ranks have got different arguments. Only records may differ between them")
-    _refuse_method(algorithm, options, records is not None)
+    _check_ranks_agree(algorithm, options, topology, job)
+    _refuse_method(algorithm, options, has_records=records is not None)
     refuse_local_layers(problem, algorithm, virtual=False)
     rounds = options.rounds or ENDLESS
     setting = _setting(scenario, algorithm, RunSetting(problem, topology, rounds=rounds, base=scenario.base))
     resolved = algorithm.scheduled(rounds, setting)
     problem.is_sampled = resolved.declared_batch is not None
     return Method(resolved, problem, setting, Layout(topology, transport=job.transport), options.seed)
+
+
+def _check_ranks_agree(algorithm: Algorithm, options: Options, topology: Topology, job: Job) -> None:
+    """Raise an error unless all ranks have the same method, options and graph. All ranks call this."""
+    other_options = replace(options, algorithm=None, topology=None)
+    # Functions in the fields of a custom class have different addresses.
+    description = re.sub(r" at 0x\w+", "", repr((algorithm, other_options)))
+    arguments = description, topology.directions.tobytes()
+    if any(other != arguments for other in job.meet("a new optimiser", arguments)):
+        raise InputError("algorithm: the ranks have got different arguments. Only records may differ between them")
 
 
 def _weighs_samples(algorithm: Any) -> bool:
@@ -166,19 +172,13 @@ def _counted(records: list[int | None]) -> np.ndarray:
 
 
 def _topology(spec: Any, size: int, seed: int) -> Topology:
-    """Return the graph of the processes. A generator gets their number as `n`."""
+    """Return the graph of `size` processes, from a kind, a section, a topology or a networkx graph."""
     if size == 1:
         return Topology.server(1)
     if isinstance(spec, str):
         spec = build.parse(spec)
     if isinstance(spec, Mapping):
-        section: dict[str, Any] = dict(spec)
-        # A ring needs three nodes.
-        if section == {"kind": "ring"} and size == 2:
-            section = {"kind": "complete"}
-        if "kind" in section and "n" in generators.parameter_names(generators.maker(section["kind"])):
-            section.setdefault("n", size)
-        topology = build.build(section, seed=seed)
+        topology = build.build(_section_for_processes(spec, size), seed=seed)
     elif isinstance(spec, Topology):
         topology = spec
     else:
@@ -188,14 +188,32 @@ def _topology(spec: Any, size: int, seed: int) -> Topology:
     return topology.with_details(order=np.arange(size), position=np.arange(size))
 
 
+def _section_for_processes(section: Mapping[str, Any], size: int) -> dict[str, Any]:
+    """Return a section `topology` in which a generator gets the number of processes as its default `n`."""
+    completed = dict(section)
+    if completed == {"kind": "ring"} and size == 2:
+        completed = {"kind": "complete"}  # A ring needs three nodes.
+    if "kind" in completed and "n" in generators.parameter_names(generators.maker(completed["kind"])):
+        completed.setdefault("n", size)
+    return completed
+
+
 def _refuse_method(algorithm: Algorithm, options: Options, has_records: bool) -> None:
-    """Raise an error for a method that needs something which a training loop cannot give."""
+    """Raise an error for a method that a training loop cannot serve, or that lacks an argument of the optimiser."""
     name = algorithm.called
-    # A custom subclass has the needs of its nearest built-in ancestor with a kind.
-    built_in_kinds = [vars(cls).get("kind") for cls in type(algorithm).__mro__ if cls.__module__.startswith("fedsim.")]
-    nearest_kind = next(filter(None, built_in_kinds), "")
-    needs = REJECTED.get(nearest_kind)
-    if needs:
+    _refuse_needs_beyond_gradients(algorithm)
+    if not isinstance(algorithm, SyncAlgorithm | DynamicsAlgorithm):
+        raise Unsupported(f"algorithm: {name} is neither a SyncAlgorithm nor a DynamicsAlgorithm. Use fedsim.run")
+    if options.rounds is None and by_round(algorithm, 1):
+        raise InputError(f"rounds: missing, but {name} has a schedule. Set rounds, or use a scheduler of torch")
+    if not has_records and getattr(algorithm, "epochs", None):
+        raise InputError("records: missing, but algorithm.epochs needs it. Set records=len(dataset)")
+
+
+def _refuse_needs_beyond_gradients(algorithm: Algorithm) -> None:
+    """Raise an error if a method needs more than the gradient of one batch after another on every node."""
+    name = algorithm.called
+    if needs := REJECTED.get(_built_in_kind(algorithm)):
         raise cannot_give(needs, name)
     if isinstance(algorithm, PrivateAlgorithm):
         raise cannot_give(PRIVACY, name)
@@ -206,9 +224,12 @@ def _refuse_method(algorithm: Algorithm, options: Options, has_records: bool) ->
     estimator = getattr(getattr(algorithm, "estimator", None), "kind", None)
     if estimator in ("saga", "svrg", "sarah"):
         raise cannot_give(SINGLE_RECORDS, f"the estimator {estimator}")
-    if not isinstance(algorithm, SyncAlgorithm | DynamicsAlgorithm):
-        raise Unsupported(f"algorithm: {name} is neither a SyncAlgorithm nor a DynamicsAlgorithm. Use fedsim.run")
-    if options.rounds is None and by_round(algorithm, 1):
-        raise InputError(f"rounds: missing, but {name} has a schedule. Set rounds, or use a scheduler of torch")
-    if not has_records and getattr(algorithm, "epochs", None):
-        raise InputError("records: missing, but algorithm.epochs needs it. Set records=len(dataset)")
+
+
+def _built_in_kind(algorithm: Algorithm) -> str:
+    """Return the kind of a built-in method, or of the nearest such ancestor of a custom one, or an empty text."""
+    for cls in type(algorithm).__mro__:
+        kind = vars(cls).get("kind")
+        if kind and cls.__module__.startswith("fedsim."):
+            return kind
+    return ""

@@ -84,14 +84,11 @@ class LoopModel:
         description = (forms, self.layout.sizes)
         if any(other != description for other in job.meet("a new optimiser", description)):
             raise InputError("model: the ranks have different parameters. Create the same model on every rank")
-        transport = job.transport
-        if transport.size > 1:
-            for tensor in tensors:
-                if tensor.numel():
-                    # Tensors travel as bytes, because NumPy lacks some of their types.
-                    data = tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy()
-                    arrived = torch.from_numpy(transport.broadcast(data if transport.rank == 0 else None))
-                    tensor.copy_(arrived.view(tensor.dtype).view(tensor.shape))
+        if job.transport.size == 1:
+            return
+        for tensor in tensors:
+            if tensor.numel() > 0:
+                _copy_from_first_rank(tensor, job)
 
     @property
     def _statistics(self) -> list[torch.Tensor]:
@@ -124,8 +121,11 @@ class LoopModel:
             parameter.copy_(point[begin:end].view(parameter.shape))
         self._point = point
         self._set_aside = None
-        if statistics is None or not len(statistics):
-            return
+        if statistics is not None and len(statistics) > 0:
+            self._write_statistics(statistics)
+
+    def _write_statistics(self, statistics: torch.Tensor) -> None:
+        """Copy the running statistics `[buffers]` into the module. Counters among them are rounded."""
         tensors = self._statistics
         for tensor, values in zip(tensors, statistics.split([tensor.numel() for tensor in tensors]), strict=True):
             rounded = values if tensor.is_floating_point() else values.round()
@@ -189,6 +189,14 @@ class LoopModel:
                 " overwrite this change. Load weights before you create the optimiser, or continue with"
                 " optimizer.load_state_dict"
             )
+
+
+def _copy_from_first_rank(tensor: torch.Tensor, job: Job) -> None:
+    """Overwrite a tensor with that of rank 0. It travels as bytes, because NumPy lacks some types of torch."""
+    transport = job.transport
+    own_bytes = tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy()
+    received = torch.from_numpy(transport.broadcast(own_bytes if transport.rank == 0 else None))
+    tensor.copy_(received.view(tensor.dtype).view(tensor.shape))
 
 
 def _differ(parameter: torch.Tensor, loaded: torch.Tensor) -> torch.Tensor:

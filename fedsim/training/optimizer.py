@@ -26,6 +26,15 @@ Batch = TypeVar("Batch")
 FORMAT = 1  # of `state_dict`. Later versions of fedsim must read it.
 
 
+def _is_same_batch(batch: int | None, next_batch: int | None) -> bool:
+    """Return whether a method asks for the same batch again. None stands for a batch that is used only once."""
+    if batch is None or next_batch is None:
+        return False
+    if next_batch < batch:
+        raise InputError("algorithm: this method returns to an earlier batch, which a loop cannot. Use fedsim.run")
+    return next_batch == batch
+
+
 class Optimizer(torch.optim.Optimizer):
     """Trains a model with a method of fedsim, in a loop of your own. Every process of the job is one node.
 
@@ -78,7 +87,7 @@ class Optimizer(torch.optim.Optimizer):
         mu: float | None = None,
         timeout: float = 120.0,
     ) -> None:
-        module = self._register(model, groups)
+        module = self._create_groups(model, groups)
         self._job = joined(timeout)
         self.rank = self._job.transport.rank
         self.world_size = self._job.transport.size
@@ -87,18 +96,14 @@ class Optimizer(torch.optim.Optimizer):
         self._model.take_weights_of_first_rank(self._job)
         self._method = method_of(options, self._model, records, self._job)
         self._groups = Groups(self._method.algorithm, self._model)
-        self.defaults.update(self._groups.defaults)
-        for group in self.param_groups:
-            # The values of a group take precedence over the defaults.
-            group.update(self.defaults | group)
-        self._groups.read(self.param_groups)
+        self._complete_groups()
         self.steps = 0
         self._skipped = 0
         self._driver = self._driver_of(self._method)
         weakref.finalize(self, self._driver.close).atexit = False
         self._load_question()
 
-    def _register(self, model: Any, groups: Iterable[dict[str, Any]] | None) -> torch.nn.Module:
+    def _create_groups(self, model: Any, groups: Iterable[dict[str, Any]] | None) -> torch.nn.Module:
         """Create the groups of parameters, and return a module that has them."""
         if not isinstance(model, torch.nn.Module):
             if groups is not None:
@@ -111,6 +116,13 @@ class Optimizer(torch.optim.Optimizer):
         if grouped != {id(p) for p in module.parameters() if p.requires_grad}:
             raise InputError("groups: they differ from the trained parameters of the model. List each, or freeze it")
         return module
+
+    def _complete_groups(self) -> None:
+        """Give the groups of parameters the method's `lr` and `weight_decay`, unless they have their own."""
+        self.defaults.update(self._groups.defaults)
+        for group in self.param_groups:
+            group.update(self.defaults | group)
+        self._groups.read(self.param_groups)
 
     def _driver_of(self, method: Method) -> Driver:
         if isinstance(method.algorithm, SyncAlgorithm):
@@ -147,31 +159,26 @@ class Optimizer(torch.optim.Optimizer):
             )
         self._groups.read(self.param_groups)
         same_numbers = nullcontext if closure is None else repeater()
-        loss = self._call(closure)
+        loss = self._call_closure(closure)
         # A GradScaler sets `found_inf` on the optimiser if the gradients have overflowed.
         is_skipped = bool(getattr(self, "found_inf", 0))
         # Repeat the closure for as long as the method asks for gradients of the same batch.
         while True:
             batch = self._driver.question.batch
             self._pass_gradient(is_skipped)
-            next_batch = self._driver.question.batch
-            if batch is None or next_batch is None or next_batch > batch:
+            if not _is_same_batch(batch, next_batch=self._driver.question.batch):
                 break
-            if next_batch < batch:
-                raise InputError(
-                    "algorithm: this method returns to an earlier batch, which a loop cannot. Use fedsim.run"
-                )
             if closure is None:
                 raise InputError("optimizer.step: this method needs several gradients of a batch. Call step(closure)")
             self.zero_grad()
             with same_numbers():
-                self._call(closure)
+                self._call_closure(closure)
         self.steps += 1
         self._skipped += is_skipped
         return loss
 
     @staticmethod
-    def _call(closure: Callable[[], Any] | None) -> Any:
+    def _call_closure(closure: Callable[[], Any] | None) -> Any:
         with torch.enable_grad():
             return closure and closure()
 
@@ -250,7 +257,19 @@ class Optimizer(torch.optim.Optimizer):
             InputError: a rank has got the state of another rank, round, method or model. Nothing has changed.
         """
         state = state_dict.get("fedsim")
-        saved_round = state and state.get("time")
+        self._check_states_of_all_ranks(state)
+        assert state is not None
+        super().load_state_dict({key: state_dict[key] for key in ("state", "param_groups")})
+        self._groups.read(self.param_groups)
+        self._driver.load({name: tensor.cpu().numpy().copy() for name, tensor in state["arrays"].items()})
+        self.steps = state["steps"]
+        self._skipped = state["skipped"]
+        self._driver.wire_bytes = state["wire_bytes"]
+        self._load_question()
+
+    def _check_states_of_all_ranks(self, state: dict[str, Any] | None) -> None:
+        """Raise the same error on all ranks if one cannot load its state, or if the states are of different rounds."""
+        saved_round = state.get("time") if state else None
         ranks = self._job.meet("optimizer.load_state_dict()", (self._mistake_in(state), saved_round))
         for rank, (mistake, _) in enumerate(ranks):
             if mistake:
@@ -261,14 +280,6 @@ class Optimizer(torch.optim.Optimizer):
         times = [time for _, time in ranks]
         if len(set(times)) > 1:
             raise InputError(f"optimizer.load_state_dict: the states are from the rounds {times}. Save all together")
-        assert state is not None
-        super().load_state_dict({key: state_dict[key] for key in ("state", "param_groups")})
-        self._groups.read(self.param_groups)
-        self._driver.load({name: tensor.cpu().numpy().copy() for name, tensor in state["arrays"].items()})
-        self.steps = state["steps"]
-        self._skipped = state["skipped"]
-        self._driver.wire_bytes = state["wire_bytes"]
-        self._load_question()
 
     def _mistake_in(self, state: dict[str, Any] | None) -> str | None:
         """Return the reason why this rank cannot load a state, or None."""

@@ -61,9 +61,9 @@ class _RoundStart(Feature):
 
     def join(self, run: Run) -> None:
         self._run = run
-        self._remember()
+        self._remember_state()
 
-    def _remember(self) -> None:
+    def _remember_state(self) -> None:
         (self._oracle,) = self._run.oracles
         self.counts = own_counts(self._run.counts)
         self.draws = self._oracle.draws
@@ -71,7 +71,7 @@ class _RoundStart(Feature):
         self.gradients = 0
 
     def begin_round(self, k: int) -> None:
-        self._remember()
+        self._remember_state()
         self._groups.begin_round()
         self._groups.kept = self.resumed_step
         self.resumed_step = None
@@ -128,11 +128,11 @@ class RoundsDriver:
         method = self._method
         transport = self._job.transport
         self._x0: torch.Tensor | None = x0.to(self._device)
-        self._start = _RoundStart(self._groups)
+        self._round_start = _RoundStart(self._groups)
         # The job's watch would confuse the requests of two runners if their numbers started again.
         request = transport.request
         parts = self._algorithm, method.problem, method.layout, matrices_of(method.setting), self._x0[None].clone()
-        self._runner = Rounds(*parts, method.seed, links=self._links, features=[self._start], oracle=LoopOracle)
+        self._runner = Rounds(*parts, method.seed, links=self._links, features=[self._round_start], oracle=LoopOracle)
         transport.request = request
         generators = self._runner.feature("global_generators")
         if generators is not None:
@@ -163,7 +163,7 @@ class RoundsDriver:
         if saved is not None:
             runner.load(saved | {name: np.array(0) for name in ALWAYS_SAVED})
             runner.counts.restore(saved_counts(saved))
-            self._start.resumed_step = float(saved["step"]) if "step" in saved else None
+            self._round_start.resumed_step = float(saved["step"]) if "step" in saved else None
 
     def _play_rounds(self) -> None:
         """Run rounds without an end, unless too many in a row ask for no gradient."""
@@ -191,10 +191,10 @@ class RoundsDriver:
                 " model, and train a copy of it"
             )
         # A step size that the round has read before its first gradient is saved, so that a resumed round uses it too.
-        if not self._start.gradients:
-            self._start.early_step = self._groups.kept
+        if not self._round_start.gradients:
+            self._round_start.early_step = self._groups.kept
         gradient = self._suspended.ask(question)
-        self._start.gradients += 1
+        self._round_start.gradients += 1
         return gradient._replace(values=gradient.values.to(self._device))
 
     @property
@@ -207,7 +207,7 @@ class RoundsDriver:
 
     @property
     def counts(self) -> dict[str, int]:
-        return self._start.counts
+        return self._round_start.counts
 
     def answer(self, gradient: list[Gradient]) -> None:
         # The method may need the memory of the old point.
@@ -224,6 +224,11 @@ class RoundsDriver:
         if not getattr(self._algorithm, "epochs", None):
             return islice(repeatedly(loader), max(lengths))
         # A round then has passes through the node's own loader, however long it is.
+        self._check_loaders_are_epochs(lengths)
+        return iter(loader)
+
+    def _check_loaders_are_epochs(self, lengths: list[int]) -> None:
+        """Raise an error unless each rank's loader has as many batches as an epoch of the method."""
         sampling = self._algorithm.declared_batch
         records = self._method.problem.records
         expected = np.ones_like(records) if sampling is None else sampling.passes(records)
@@ -232,47 +237,48 @@ class RoundsDriver:
                 f"loader: the ranks have {lengths} batches, but an epoch of the method has {expected.tolist()}. Set"
                 " algorithm.batch.size to the loader's batch size, and algorithm.batch.kind: full_batches for drop_last"
             )
-        return iter(loader)
 
     def output(self) -> torch.Tensor:
         # `_x0` is only kept until the start of the method is complete.
         if self._x0 is not None:
-            return self._initial(self._x0)
-        with self._start.restored():
+            return self._with_initial_statistics(self._x0)
+        with self._round_start.restored():
             return self._runner.outputs()[0]
 
     def server(self) -> torch.Tensor | None:
         if self._x0 is not None or "server" not in self._algorithm.models():
             return None
-        with self._start.restored():
+        with self._round_start.restored():
             return self._runner.named_outputs("server")[0]
 
-    def _initial(self, x0: torch.Tensor) -> torch.Tensor:
+    def _with_initial_statistics(self, x0: torch.Tensor) -> torch.Tensor:
         statistics = self._method.problem.initial_buffers
         return x0.cpu() if statistics is None else torch.cat([x0.cpu(), statistics.cpu()])
 
     def save(self) -> dict[str, NDArray]:
-        if self._start.gradients:
+        if self._round_start.gradients:
             warnings.warn(
-                f"optimizer.state_dict: the state is that after round {self.round}, without the {self._start.gradients}"
+                f"optimizer.state_dict: the state is that after round {self.round}, without the {self._round_start.gradients}"
                 " gradients since then. Save it when optimizer.round has just increased",
                 stacklevel=3,
             )
         if self._x0 is not None:
-            return {"start": self._initial(self._x0).numpy()}
-        saved = {"round": np.array([self.round, self._start.draws]), **count_arrays(self.counts)}
-        if self._start.early_step is not None:
-            saved["step"] = np.array(self._start.early_step)
-        with self._start.restored():
+            return {"start": self._with_initial_statistics(self._x0).numpy()}
+        saved = {"round": np.array([self.round, self._round_start.draws]), **count_arrays(self.counts)}
+        if self._round_start.early_step is not None:
+            saved["step"] = np.array(self._round_start.early_step)
+        with self._round_start.restored():
             fields = self._runner.fields()
         for name, value in fields.items():
-            if isinstance(value, Kept):
-                saved[f"clients.{name}"] = value.at + self._method.layout.lo
-                saved[f"others.{name}"] = value.others
-                saved[f"state.{name}"] = value.rows
-            else:
-                saved[f"state.{name}"] = value
+            saved |= self._arrays_of_field(name, value)
         return saved
+
+    def _arrays_of_field(self, name: str, value: Any) -> dict[str, NDArray]:
+        """Return a field of the state as arrays of a checkpoint. A `Kept` one only has the rows of some clients."""
+        if not isinstance(value, Kept):
+            return {f"state.{name}": value}
+        clients = value.at + self._method.layout.lo
+        return {f"clients.{name}": clients, f"others.{name}": value.others, f"state.{name}": value.rows}
 
     def load(self, saved: dict[str, NDArray]) -> None:
         problem = self._method.problem

@@ -159,7 +159,7 @@ def test_a_checkpoint_may_find_nobody_at_work():
         player.start()
     straight.advance(2000.0)
     first.advance(1.0)
-    assert not first._given
+    assert not first._assignments
     second.load(first.save())
     second.advance(2000.0)
     assert straight.counts.gradients > 0
