@@ -190,7 +190,7 @@ def _topology(spec: Any, size: int, seed: int) -> Topology:
 
 def _section_for_processes(section: Mapping[str, Any], size: int) -> dict[str, Any]:
     """Return a section `topology` in which a generator gets the number of processes as its default `n`."""
-    completed = dict(section)
+    completed: dict[str, Any] = dict(section)
     if completed == {"kind": "ring"} and size == 2:
         completed = {"kind": "complete"}  # A ring needs three nodes.
     if "kind" in completed and "n" in generators.parameter_names(generators.maker(completed["kind"])):

@@ -256,9 +256,10 @@ class RoundsDriver:
         return x0.cpu() if statistics is None else torch.cat([x0.cpu(), statistics.cpu()])
 
     def save(self) -> dict[str, NDArray]:
-        if self._round_start.gradients:
+        unsaved_gradients = self._round_start.gradients
+        if unsaved_gradients > 0:
             warnings.warn(
-                f"optimizer.state_dict: the state is that after round {self.round}, without the {self._round_start.gradients}"
+                f"optimizer.state_dict: the state is that after round {self.round}, without the {unsaved_gradients}"
                 " gradients since then. Save it when optimizer.round has just increased",
                 stacklevel=3,
             )
