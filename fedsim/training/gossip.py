@@ -71,7 +71,7 @@ class _Progress(NamedTuple):
 class _LoopEvents(LiveEvents):
     """The live runner of one node, whose gradients and unit of time come from outside."""
 
-    def _settle(self) -> None:
+    def _choose_unit(self) -> None:
         """Do not measure gradients, which only the user's loop can compute."""
         self._window = (self._now, self._now, time.perf_counter(), 1.0)
 
@@ -110,7 +110,7 @@ class _LoopEvents(LiveEvents):
 
     def model(self) -> torch.Tensor:
         """Return the output model of this node, `[dim]`."""
-        return self._answers()[0]
+        return self._model_parameters()[0]
 
     def own_state(self) -> dict[str, NDArray]:
         """Return the variables and the clocks of this node."""
@@ -122,7 +122,7 @@ class _LoopEvents(LiveEvents):
             array[:] = saved[name]
         self._clocks.load(saved)
         self._now = float(saved["now"])
-        self._settle()
+        self._choose_unit()
 
     def table_of(self, algorithm: DynamicsAlgorithm, setting: Any) -> kernel.Table:
         """Return the coefficients of the method with another step size.
@@ -135,7 +135,7 @@ class _LoopEvents(LiveEvents):
             is_same = np.array_equal(value, field_values(self._table)[name])
             if name not in ("gradient_jump", "gradient_map") and not is_same:
                 raise InputError(f"lr: Dynamics.{name} of {algorithm.called} depends on it. Remove the scheduler")
-        return kernel.table(dynamics, self._flow, self._travels)
+        return kernel.table(dynamics, self._flow, self._n_sent_coordinates)
 
 
 class GossipDriver:
