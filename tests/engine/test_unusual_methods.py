@@ -225,6 +225,7 @@ class ServerState:
     counts: torch.Tensor
     times: np.ndarray
     momentum: Any = None
+    delays: tuple = ()
 
 
 @dataclass(frozen=True)
@@ -241,7 +242,7 @@ class Counting(fedsim.ServerAlgorithm):
     def receive(self, s, given, made, staleness, weight, rng):
         momentum = made - given if s.momentum is None else s.momentum / 2 + made - given
         x = s.x + momentum / (1 + s.counts[0] + s.times[0])
-        return ServerState(x, s.version + 1, s.counts + 1, s.times + 1, momentum)
+        return ServerState(x, s.version + 1, s.counts + 1, s.times + 1, momentum, (*s.delays, {"by": staleness}))
 
 
 def test_resume_of_a_custom_server(tmp_path):

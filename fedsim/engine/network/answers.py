@@ -348,7 +348,7 @@ class LocalNetwork:
             total_weight = self._total_weight(weight, mask_of_own_rows, mask_of_all_nodes)
             result = _divided(result, total_weight, request=first)
         # The answer is counted in the type of the messages, even if the sum was computed in another one.
-        element_bytes = dense(first.v).element_size()
+        element_bytes = dense(requests[0].v).element_size()
         count_bytes = first.length  # a function, if the algorithm compresses the result
         result_bytes = result.numel() * element_bytes if count_bytes is None else count_bytes(result)
         self._charge_sum(requests, weight, mask_of_own_rows, result_bytes)
