@@ -72,7 +72,7 @@ class _LoopEvents(LiveEvents):
     """The live runner of one node, whose gradients and unit of time come from outside."""
 
     def _choose_unit(self) -> None:
-        """Do not measure gradients, which only the user's loop can compute."""
+        """Stop the clock until the next window. Unlike a live run, this cannot time gradients to find the unit."""
         self._window = (self._now, self._now, time.perf_counter(), 1.0)
 
     def clock(self) -> float:
@@ -92,8 +92,12 @@ class _LoopEvents(LiveEvents):
             return replace(self.moves, table=table).apply(0, self.clock(), gradient.cpu().numpy())
 
     def gossip(self, until: float, unit: float) -> None:
-        """Exchange messages until the time `until`, and then until no node waits for another one."""
+        """Exchange messages until the virtual time `until`, and then until no node waits for another one.
+
+        One unit of virtual time lasts `unit` seconds.
+        """
         ticks = self._clocks.until(until)
+        # `clock` converts real time with the window: its virtual begin and end, its real begin, and the unit.
         self._window = (self._now, until, time.perf_counter(), unit)
         self._gossip.serve(ticks, self.clock, until, unit)
         self._now = until
@@ -101,7 +105,8 @@ class _LoopEvents(LiveEvents):
             # The log has an entry for every message that this node has sent.
             sent = int(np.isin(self._log.take().kind, (OFFER, ACCEPT)).sum())
             self.counts.messages += sent
-            self.counts.bytes += sent * self.state.v[0, 0].nbytes
+            vector_bytes = self.state.v[0, 0].nbytes
+            self.counts.bytes += sent * vector_bytes
 
     @property
     def is_finite(self) -> bool:
@@ -117,7 +122,7 @@ class _LoopEvents(LiveEvents):
         return {**self.state._asdict(), **self._clocks.save(), "now": np.array(self._now)}
 
     def continue_from(self, saved: dict[str, NDArray]) -> None:
-        """Restore the result of `own_state`."""
+        """Restore this node's variables and clocks from the result of `own_state`. The time then stands still."""
         for name, array in self.state._asdict().items():
             array[:] = saved[name]
         self._clocks.load(saved)
@@ -125,10 +130,10 @@ class _LoopEvents(LiveEvents):
         self._choose_unit()
 
     def table_of(self, algorithm: DynamicsAlgorithm, setting: Any) -> kernel.Table:
-        """Return the coefficients of the method with another step size.
+        """Return the kernel's coefficients for `algorithm`, a copy of the running method with another step size.
 
         Raises:
-            InputError: the step size affects more than the jump of a gradient.
+            InputError: the step size affects more than the change that a gradient makes.
         """
         dynamics = algorithm.table(setting)
         for name, value in field_values(dynamics).items():
@@ -150,6 +155,7 @@ class GossipDriver:
         algorithm = method.algorithm
         assert isinstance(algorithm, DynamicsAlgorithm)
         table = algorithm.table(method.setting)
+        # The user's loop computes a primal gradient in every step of every node.
         if not table.node_clocks or table.dual:
             raise cannot_give(IDLE_NODES, algorithm.called)
         self._algorithm = algorithm
@@ -158,10 +164,11 @@ class GossipDriver:
         self._job = job
         self._model = model
         self._x0 = model.parameters().cpu()
-        self._events: _LoopEvents | None = None
-        self._table: tuple[float, kernel.Table] | None = None
+        self._events: _LoopEvents | None = None  # None until the method has started
+        self._table_by_lr: dict[float, kernel.Table] = {}  # only for the latest value
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
+        # A meeting is a call that all ranks make together, such as "optimizer.eval()".
         self._awaited_meeting: str | None = None
         self._durations = deque[float](maxlen=TIMED_STEPS)
         self._last_step: float | None = None
@@ -173,27 +180,31 @@ class GossipDriver:
         # The steps of all ranks at the time when the first one reached the next meeting.
         self._steps_at_first_arrival: int | None = None
         self._has_warned_of_late_steps = False
-        # With gradients in its start, the method starts in the first step.
+        # All columns of `start` but the first multiply gradients. A method that uses them starts in the first step.
         self._starts_with_gradient = bool(table.start[:, 1:].any())
-        self.question = Question(self._x0, None, None)
+        self.question = Question(self._x0, statistics=None, batch=None)
         if not self._starts_with_gradient:
-            self._start(None)
+            self._start(gradient=None)
         job.pause_gossip = self._pause
 
     def _start(self, gradient: Gradient | None) -> _LoopEvents:
-        """Start the method from x0. `gradient` answers its first question, if its start needs a gradient."""
+        """Start the method from x0, and set the point of the next gradient.
+
+        `gradient` is the user's first gradient, if the start of the method needs one.
+        """
         method = self._method
         problem = method.problem
         # The method only sees the parameters, and takes its first gradient from the first batch.
         problem.trains = False
         problem.is_sampled = False
+        # The problem gets its gradients from `ask`, which is replaced during the start only.
         problem.ask = lambda _: gradient  # pyright: ignore[reportAttributeAccessIssue]
         parts = self._algorithm, method.setting, problem, method.layout, method.setting.rates, self._x0[None]
         events = _LoopEvents(*parts, method.seed, unit=None, pace=Pace())
         events.start()
         del problem.ask
         self._events = events
-        self.question = Question(events.point(), None, None)
+        self.question = Question(events.point(), statistics=None, batch=None)
         return events
 
     @property
@@ -209,6 +220,11 @@ class GossipDriver:
         return own_counts(Counts() if self._events is None else self._events.counts)
 
     def answer(self, gradient: list[Gradient]) -> None:
+        """Apply the user's gradient, and set the point of the next one.
+
+        The gradient comes in a list of one item, which is emptied, so that the caller does not keep its memory.
+        """
+        # Each new driver registers its own `_pause` with the job.
         if self._job.pause_gossip != self._pause:
             raise RunError("optimizer: a later asynchronous optimiser has replaced this one. Use one at a time")
         on_host = _on_host(gradient.pop())
@@ -231,14 +247,14 @@ class GossipDriver:
         self._last_step = now
 
     def _current_table(self, events: _LoopEvents) -> kernel.Table:
-        """Return the coefficients for the current `lr`. Those for the last changed value are cached."""
+        """Return the kernel's coefficients for the current `lr`, which a scheduler may have changed."""
         groups = self._groups
         if groups.step_key is None or groups.lr == groups.defaults["lr"]:
             return events.moves.table
-        if self._table is None or self._table[0] != groups.lr:
+        if groups.lr not in self._table_by_lr:
             algorithm = self._algorithm.derived(**{groups.step_key: groups.lr})
-            self._table = groups.lr, events.table_of(algorithm, self._method.setting)
-        return self._table[1]
+            self._table_by_lr = {groups.lr: events.table_of(algorithm, self._method.setting)}
+        return self._table_by_lr[groups.lr]
 
     def batches(self, loader: Any) -> Iterator[Any]:
         """Yield batches until every rank has finished its loader once. Fast ranks start theirs again."""
@@ -261,7 +277,11 @@ class GossipDriver:
             self._thread.start()
 
     def _pause(self, place: str) -> None:
-        """Continue the gossip until all ranks are at this place, and then stop it."""
+        """Wait until all ranks have reached the call that `place` names, such as "optimizer.eval()".
+
+        The others may still need this node, so its gossip runs until then. The thread ends by itself when all have
+        arrived.
+        """
         if self._events is None:
             return
         self._awaited_meeting = place
@@ -274,6 +294,7 @@ class GossipDriver:
         self._raise_error_of_gossip()
         self._warn_of_few_exchanges()
         self._warn_of_late_steps()
+        self._steps_at_first_arrival = None
 
     def _warn_of_few_exchanges(self) -> None:
         """Warn once if the gossip is far behind the steps, which never wait for it."""
@@ -290,10 +311,9 @@ class GossipDriver:
         )
 
     def _warn_of_late_steps(self) -> None:
-        """Warn once if some ranks took many steps while another one had left its loop."""
+        """Warn once if ranks took many steps after the first one had left its loop and arrived at this call."""
         assert self._steps_at_first_arrival is not None
         late_steps = sum(rank.steps for rank in self._progress) - self._steps_at_first_arrival
-        self._steps_at_first_arrival = None
         if self._has_warned_of_late_steps or late_steps <= LATE_STEPS * len(self._progress):
             return
         self._has_warned_of_late_steps = True
@@ -316,7 +336,10 @@ class GossipDriver:
             self._error = error
 
     def _next_window(self) -> bool:
-        """Compare the progress of all ranks, and gossip for one window. Return False if all ranks want to meet."""
+        """Compare the progress of all ranks, and gossip for a fraction of a second. Return whether to continue.
+
+        The gossip ends when all ranks wait at a meeting: a call that they make together, which `rank.place` names.
+        """
         events = self._events
         assert events is not None
         ranks: list[_Progress] = self._job.transport.gather_objects(self._own_progress(events))
@@ -335,12 +358,19 @@ class GossipDriver:
         return True
 
     def _own_progress(self, events: _LoopEvents) -> _Progress:
-        """Return this rank's report to the others. A rank that waits at a meeting has no duration of steps."""
-        # The user's thread may change both in the meantime.
+        """Return this rank's report to the others. While it waits for them, it reports no duration of steps."""
+        # Read these only once, because the user's thread may change them.
         durations = self._durations.copy()
-        place = self._awaited_meeting
-        step_seconds = statistics.median(durations) if durations and place is None else None
-        return _Progress(self.round, events.counts.messages, step_seconds, self._epochs, place, events.is_finite)
+        awaited_meeting = self._awaited_meeting
+        is_computing = len(durations) > 0 and awaited_meeting is None
+        return _Progress(
+            steps=self.round,
+            messages=events.counts.messages,
+            step_seconds=statistics.median(durations) if is_computing else None,
+            epochs=self._epochs,
+            place=awaited_meeting,
+            is_finite=events.is_finite,
+        )
 
     def _gossip_or_idle(self, events: _LoopEvents, ranks: list[_Progress]) -> None:
         """Exchange messages for one window, or sleep briefly if the loops of the ranks make no progress."""
@@ -348,7 +378,8 @@ class GossipDriver:
         # A unit of the method's time lasts as many seconds as a step at the mean speed of the ranks.
         unit = len(ranks) / steps_per_second if steps_per_second else math.inf
         window_length = max(WINDOW_SECONDS / unit, WINDOW_UNITS)
-        # The method expects one gradient of each node in a unit, so the time waits while the loops do something else.
+        # The method expects one gradient of each node in a unit. So virtual time may only lead the mean number of
+        # steps by one window, and stands still while the scripts evaluate or load data.
         until = min(events.now, statistics.mean(rank.steps for rank in ranks)) + window_length
         if unit < math.inf and until > events.now:
             events.gossip(until, unit)
@@ -375,18 +406,24 @@ class GossipDriver:
         return saved | self._events.own_state() | count_arrays(self.counts)
 
     def load(self, saved: dict[str, NDArray]) -> None:
-        running = torch.from_numpy(saved["statistics"])
-        if "start" in saved:
+        """Continue from the result of `save`, and set the point and the running statistics of the next gradient."""
+        running_statistics = torch.from_numpy(saved["statistics"])
+        had_started = "start" not in saved
+        if had_started:
+            point = self._restore_events(saved, running_statistics)
+        else:
             self._x0 = torch.from_numpy(saved["start"])
             self._events = None
-            point = self._x0 if self._starts_with_gradient else self._start(None).point()
-            self.question = Question(point, running, None)
-            return
+            point = self._x0 if self._starts_with_gradient else self._start(gradient=None).point()
+        self.question = Question(point, running_statistics, batch=None)
+
+    def _restore_events(self, saved: dict[str, NDArray], running_statistics: torch.Tensor) -> torch.Tensor:
+        """Restore the variables, clocks and counts of a started method. Return the point of its next gradient."""
         # The events must exist before their state is restored. The gradient of this start does not matter.
-        events = self._events or self._start(Gradient(torch.zeros_like(self._x0), running, []))
+        events = self._events or self._start(Gradient(torch.zeros_like(self._x0), running_statistics, missing=[]))
         events.continue_from(saved)
         events.counts.restore(saved_counts(saved))
-        self.question = Question(events.point(), running, None)
+        return events.point()
 
     def close(self) -> None:
         """Leave the gossip running, because other ranks may still need this node. The next meeting stops it."""

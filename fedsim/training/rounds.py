@@ -22,6 +22,7 @@ from fedsim.engine.client_rows import Kept
 from fedsim.engine.feature import Bound, Feature, Run
 from fedsim.engine.features.order import ALWAYS_SAVED
 from fedsim.engine.rounds.run import Rounds
+from fedsim.engine.states import saved_python_values
 from fedsim.errors import InputError, Unsupported
 from fedsim.parallel.links import links_between
 from fedsim.runtime.runners import matrices_of
@@ -71,6 +72,10 @@ class _RoundStart(Feature):
         self.gradients = 0
 
     def begin_round(self, k: int) -> None:
+        """Remember the state, and let the new round read the user's step size anew.
+
+        The first round after a resume instead gets the step size that it had read before the checkpoint.
+        """
         self._remember_state()
         self._groups.begin_round()
         self._groups.kept = self.resumed_step
@@ -95,6 +100,12 @@ class _RoundStart(Feature):
             self._oracle.buffers = current
 
 
+def _zero_gradient(question: Question) -> Gradient:
+    """Return an answer that changes neither the parameters nor the running statistics."""
+    statistics = question.point[:0] if question.statistics is None else question.statistics
+    return Gradient(torch.zeros_like(question.point), statistics, missing=[])
+
+
 class RoundsDriver:
     """A `Driver` of a synchronous method. All ranks create it together.
 
@@ -110,6 +121,7 @@ class RoundsDriver:
         self._method = method
         self._groups = groups
         self._job = job
+        # This copy of the algorithm reads its step size from the user's `param_groups`.
         algorithm = groups.following()
         assert isinstance(algorithm, SyncAlgorithm)
         self._algorithm = algorithm
@@ -119,26 +131,43 @@ class RoundsDriver:
         self._is_loading = False
         self.wire_bytes = 0
         self._shown_notes = set[str]()
+        # The problem computes no gradients itself, but asks the user's loop for them.
         method.problem.ask = self._ask
-        self._launch(x0, None)
+        self._launch(x0, saved=None)
 
     def _launch(self, x0: torch.Tensor, saved: dict[str, NDArray] | None) -> None:
-        """Start the method, and continue it to its first question."""
+        """Start the method from x0, or from a checkpoint, and run it until it needs its first gradient."""
         self.close()
+        self._x0_before_start: torch.Tensor | None = x0.to(self._device)
+        self._round_start = _RoundStart(self._groups)
+        self._runner = self._new_runner(self._x0_before_start)
+        self._suspended = Suspended(lambda: self._play(saved), self._device)
+        # The method has not asked for anything yet, so its first answer is empty.
+        self._resume(answer=[None])
+
+    def _new_runner(self, x0: torch.Tensor) -> Rounds:
+        """Return the engine that runs the rounds of the method on this node."""
         method = self._method
         transport = self._job.transport
-        self._x0: torch.Tensor | None = x0.to(self._device)
-        self._round_start = _RoundStart(self._groups)
-        # The job's watch would confuse the requests of two runners if their numbers started again.
-        request = transport.request
-        parts = self._algorithm, method.problem, method.layout, matrices_of(method.setting), self._x0[None].clone()
-        self._runner = Rounds(*parts, method.seed, links=self._links, features=[self._round_start], oracle=LoopOracle)
-        transport.request = request
-        generators = self._runner.feature("global_generators")
+        # A new runner numbers its requests from 0, but the watch for stalled ranks needs numbers that only increase.
+        latest_request = transport.request
+        runner = Rounds(
+            self._algorithm,
+            method.problem,
+            method.layout,
+            matrices_of(method.setting),
+            x0[None].clone(),
+            method.seed,
+            links=self._links,
+            features=[self._round_start],
+            oracle=LoopOracle,
+        )
+        transport.request = latest_request
+        # The global random generators belong to the user's script, so the engine must not seed them.
+        generators = runner.feature("global_generators")
         if generators is not None:
             generators.is_active = False
-        self._suspended = Suspended(lambda: self._play(saved), self._device)
-        self._resume([None])
+        return runner
 
     def _resume(self, answer: list[Any]) -> None:
         """Give the method its answer, take its next question, and count the bytes that it has sent meanwhile."""
@@ -153,17 +182,22 @@ class RoundsDriver:
             self._play_rounds()
 
     def _begin(self, saved: dict[str, NDArray] | None) -> None:
-        """Run the start of the method, and then restore the `saved` state, if there is one."""
-        runner = self._runner
-        # The engine loads a checkpoint into the state of the start, whose gradients do not matter.
+        """Run the start of the method, and then replace its result by the `saved` state, if there is one."""
+        # Loading needs an existing state. `_ask` answers the gradients of this start with zeros.
         self._is_loading = saved is not None
-        runner.start()
+        self._runner.start()
         self._is_loading = False
-        self._x0 = None
+        self._x0_before_start = None  # From now on, the state has the model.
         if saved is not None:
-            runner.load(saved | {name: np.array(0) for name in ALWAYS_SAVED})
-            runner.counts.restore(saved_counts(saved))
-            self._round_start.resumed_step = float(saved["step"]) if "step" in saved else None
+            self._restore(saved)
+
+    def _restore(self, saved: dict[str, NDArray]) -> None:
+        """Give the engine the state, the counts and the step size of a checkpoint."""
+        # The engine expects statistics of compressed messages in every checkpoint. A training loop does not save them.
+        placeholders = {name: np.array(0) for name in ALWAYS_SAVED}
+        self._runner.load(saved | placeholders)
+        self._runner.counts.restore(saved_counts(saved))
+        self._round_start.resumed_step = float(saved["step"]) if "step" in saved else None
 
     def _play_rounds(self) -> None:
         """Run rounds without an end, unless too many in a row ask for no gradient."""
@@ -180,18 +214,19 @@ class RoundsDriver:
         raise cannot_give(IDLE_NODES)
 
     def _ask(self, question: Question) -> Gradient:
-        """Suspend the method until the user's loop has computed this gradient. A checkpoint's start gets zeros."""
+        """Suspend the method until the user's loop has computed the gradient that `question` describes."""
         if self._is_loading:
-            statistics = question.point[:0] if question.statistics is None else question.statistics
-            return Gradient(torch.zeros_like(question.point), statistics, [])
+            return _zero_gradient(question)  # The checkpoint replaces whatever the method computes from it.
         assert self._suspended is not None
+        # Outside the rounds, only an output model can ask, and the loop is not there to answer.
         if not self._suspended.is_inside:
             raise Unsupported(
                 "optimizer.eval: this model needs further training, such as fine-tuning. Call eval() for the common"
                 " model, and train a copy of it"
             )
         # A step size that the round has read before its first gradient is saved, so that a resumed round uses it too.
-        if not self._round_start.gradients:
+        is_first_gradient = self._round_start.gradients == 0
+        if is_first_gradient:
             self._round_start.early_step = self._groups.kept
         gradient = self._suspended.ask(question)
         self._round_start.gradients += 1
@@ -210,7 +245,11 @@ class RoundsDriver:
         return self._round_start.counts
 
     def answer(self, gradient: list[Gradient]) -> None:
-        # The method may need the memory of the old point.
+        """Give the method its gradient, run it until it needs the next one, and show its new notes as warnings.
+
+        The gradient comes in a list of one item, which the method empties, so that the caller does not keep its memory.
+        """
+        # An empty tensor replaces the old point, whose memory the method may need.
         self.question = self.question._replace(point=self.question.point.new_empty(0))
         self._resume(gradient)
         for note in set(self._runner.player.notes()) - self._shown_notes:
@@ -218,12 +257,16 @@ class RoundsDriver:
             warnings.warn(f"algorithm: {note}", stacklevel=4)
 
     def batches(self, loader: Any) -> Iterator[Any]:
+        """Return the batches of one epoch. All ranks call this, and compare the lengths of their loaders.
+
+        Short loaders start again, so that all ranks take equally many steps. A method that counts its local work in
+        epochs needs no equal numbers, and gets each loader as it is.
+        """
         lengths = self._job.meet("optimizer.batches()", len(loader))
         if not min(lengths):
             raise InputError(f"loader: the ranks have {lengths} batches. Give every rank at least one")
         if not getattr(self._algorithm, "epochs", None):
             return islice(repeatedly(loader), max(lengths))
-        # A round then has passes through the node's own loader, however long it is.
         self._check_loaders_are_epochs(lengths)
         return iter(loader)
 
@@ -239,15 +282,18 @@ class RoundsDriver:
             )
 
     def output(self) -> torch.Tensor:
-        # `_x0` is only kept until the start of the method is complete.
-        if self._x0 is not None:
-            return self._with_initial_statistics(self._x0)
+        """Return this node's model after the last complete round, followed by its running statistics."""
+        if self._x0_before_start is not None:
+            return self._with_initial_statistics(self._x0_before_start)
+        # The current round may have changed the running statistics already.
         with self._round_start.restored():
             return self._runner.outputs()[0]
 
     def server(self) -> torch.Tensor | None:
-        if self._x0 is not None or "server" not in self._algorithm.models():
+        """Return the model `server` after the last complete round, or None if the method has none so far."""
+        if self._x0_before_start is not None or "server" not in self._algorithm.models():
             return None
+        # The current round may have changed the running statistics already.
         with self._round_start.restored():
             return self._runner.named_outputs("server")[0]
 
@@ -256,6 +302,7 @@ class RoundsDriver:
         return x0.cpu() if statistics is None else torch.cat([x0.cpu(), statistics.cpu()])
 
     def save(self) -> dict[str, NDArray]:
+        """Return the state after the last complete round. Before the method has started, this is the initial model."""
         unsaved_gradients = self._round_start.gradients
         if unsaved_gradients > 0:
             warnings.warn(
@@ -263,34 +310,52 @@ class RoundsDriver:
                 " gradients since then. Save it when optimizer.round has just increased",
                 stacklevel=3,
             )
-        if self._x0 is not None:
-            return {"start": self._with_initial_statistics(self._x0).numpy()}
-        saved = {"round": np.array([self.round, self._round_start.draws]), **count_arrays(self.counts)}
+        if self._x0_before_start is not None:
+            return {"start": self._with_initial_statistics(self._x0_before_start).numpy()}
+        return self._saved_progress() | self._saved_state()
+
+    def _saved_progress(self) -> dict[str, NDArray]:
+        """Return the number of rounds and of random draws, the counts, and the step size if this round has read it."""
+        round_and_draws = np.array([self.round, self._round_start.draws])
+        saved = {"round": round_and_draws, **count_arrays(self.counts)}
         if self._round_start.early_step is not None:
             saved["step"] = np.array(self._round_start.early_step)
+        return saved
+
+    def _saved_state(self) -> dict[str, NDArray]:
+        """Return the fields of the method's state, with the running statistics of the round's start."""
         with self._round_start.restored():
             fields = self._runner.fields()
+        saved = saved_python_values(self._runner.first_state)
         for name, value in fields.items():
-            saved |= self._arrays_of_field(name, value)
+            if f"python.{name}" not in saved:
+                saved |= self._arrays_of_field(name, value)
         return saved
 
     def _arrays_of_field(self, name: str, value: Any) -> dict[str, NDArray]:
-        """Return a field of the state as arrays of a checkpoint. A `Kept` one only has the rows of some clients."""
+        """Return a field of the state as arrays of a checkpoint.
+
+        A field of clients (`Kept`) has three: the positions of the clients that have taken part, their rows, and the
+        one row that all other clients still have.
+        """
         if not isinstance(value, Kept):
             return {f"state.{name}": value}
         clients = value.at + self._method.layout.lo
         return {f"clients.{name}": clients, f"others.{name}": value.others, f"state.{name}": value.rows}
 
     def load(self, saved: dict[str, NDArray]) -> None:
+        """Continue from the result of `save`."""
         problem = self._method.problem
         self._groups.begin_round()
-        if "start" not in saved:
+        had_started = "start" not in saved
+        if had_started:
             self._launch(self.question.point, saved)
             return
-        row = torch.from_numpy(saved["start"])
+        # The initial model consists of its parameters, and then its running statistics.
+        initial = torch.from_numpy(saved["start"])
         if problem.initial_buffers is not None:
-            problem.initial_buffers = row[problem.dim :].to(problem.initial_buffers)
-        self._launch(row[: problem.dim], None)
+            problem.initial_buffers = initial[problem.dim :].to(problem.initial_buffers)
+        self._launch(initial[: problem.dim], saved=None)
 
     def close(self) -> None:
         if self._suspended is not None:

@@ -65,7 +65,7 @@ def steps_without_gossip(rank):
     """The gossip only starts when all steps are over."""
     weight = torch.nn.Parameter(torch.zeros(2).double())
     optimizer = fedsim.Optimizer([weight], {"kind": "gossip_sgd", "lr": 0.1}, "ring")
-    with mock.patch.object(GossipDriver, "_continue"):
+    with mock.patch.object(GossipDriver, "_ensure_gossip_runs"):
         for _ in range(100):
             take_step(weight, optimizer, CENTRES[rank].clone(), 0)
     with pytest.warns(UserWarning, match="have made 0 exchanges, but the rates plan"):
