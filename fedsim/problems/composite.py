@@ -109,10 +109,11 @@ class ElasticNet(Term):
 
 
 def _shorten_rows(rows: torch.Tensor, norms: torch.Tensor, by: float) -> torch.Tensor:
-    """Return the rows with their `norms [rows]` reduced by a length. Shorter rows become +0.0."""
+    """Scale each row so that its norm falls from `norms [rows]` to `norms - by`. Rows with `norms <= by` become 0."""
     survives = ~(norms <= by)  # this also keeps nan, which must not be hidden
-    safe_norms = torch.where(survives, norms, torch.ones_like(norms))
+    safe_norms = torch.where(survives, norms, torch.ones_like(norms))  # avoids a division by 0
     factors = torch.where(survives, 1.0 - by / safe_norms, 0.0)[:, None]
+    # A factor of 0 would turn negative entries into -0.0, but the zeros of every prox are +0.0.
     return torch.where(survives[:, None], rows * factors.to(rows.dtype), torch.zeros_like(factors))
 
 

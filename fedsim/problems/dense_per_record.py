@@ -70,12 +70,15 @@ class DenseSignals(Gradients):
         return torch.stack([_square(p.s) * (_square(p.a) + layer.bias) for layer, p in pairs], dim=1)
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
-        """Return the weighted sum `[dim]`: one matrix product per layer."""
+        """Return the sum `[dim]` of the records' gradients, with `weights [m, layers]`.
+
+        A record's gradient in a layer is `s a'`, for the output gradients `s [m, outputs]` and the inputs `a [m,
+        inputs]`. The sum is therefore one matrix product per layer.
+        """
         sums = []
-        for group, (layer, p) in enumerate(zip(self.layers, self.parts, strict=True)):
-            # `p.s [m, outputs]` are the output gradients, `p.a [m, inputs]` the inputs, and `weights` is [m, layers].
-            s = p.s * weights[:, group, None].to(p.s.dtype)
-            sums.append((s.T @ p.a).reshape(-1))
+        for layer_index, (layer, signals) in enumerate(zip(self.layers, self.parts, strict=True)):
+            s = signals.s * weights[:, layer_index, None].to(signals.s.dtype)
+            sums.append((s.T @ signals.a).reshape(-1))
             if layer.bias:
                 sums.append(s.sum(dim=0))
         return torch.cat(sums)
@@ -97,7 +100,12 @@ class _LayerDifference(NamedTuple):
     input_change: torch.Tensor | None  # w, or None in the first layer, whose input is the record itself
 
     def squared_norm_bounds(self, has_bias: bool) -> torch.Tensor:
-        """Return upper bounds `[m]` of `|u a' + s_ w'|^2`, including rounding. A bias is an input of 1."""
+        """Return upper bounds `[m]` of `|u a' + s_ w'|^2`, including rounding. A bias is an input of 1.
+
+        u is the change of the output gradient, a the new input, s_ the old output gradient, and w the change of the
+        input. `SUMMING` allows for the error of this formula in float64, and `ROUNDING` for that of the entries in
+        their own data type.
+        """
         u, a, s_, w = self
         first = _square(u) * (_square(a) + has_bias)
         if w is None:
@@ -114,12 +122,16 @@ class DenseDifference(Signals):
     """Differences `u a' + s_ w'` of every layer. In the first layer, `w` is zero and omitted."""
 
     def __init__(self, new: DenseSignals, old: DenseSignals) -> None:
+        """Store `new - old` by layer. `a` is a layer's input, and `s`, its signal, the gradient of its output."""
         self.layers = new.layers
         self._parts: list[_LayerDifference] = []
         for place, (after, before) in enumerate(zip(new.parts, old.parts, strict=True)):
             # The first layer's input is the record itself, which does not change.
             input_change = None if place == 0 else after.a - before.a
-            self._parts.append(_LayerDifference(after.s - before.s, after.a, before.s, input_change))
+            difference = _LayerDifference(
+                signal_change=after.s - before.s, new_input=after.a, old_signal=before.s, input_change=input_change
+            )
+            self._parts.append(difference)
 
     def squared_norms(self) -> torch.Tensor:
         """Return upper bounds `[m, layers]` for the squared norms of the terms that `sum` adds, including rounding."""
@@ -127,10 +139,14 @@ class DenseDifference(Signals):
         return torch.stack([part.squared_norm_bounds(layer.bias) for layer, part in pairs], dim=1)
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
-        """Return the weighted sum `[dim]`: at most two matrix products per layer."""
+        """Return the sum `[dim]` of the records' gradient differences, with `weights [m, layers]`.
+
+        A layer's signal is the gradient of its output. A record's difference is `signal_change new_input' + old_signal
+        input_change'`, so the sum takes at most two matrix products per layer.
+        """
         sums = []
-        for group, (layer, part) in enumerate(zip(self.layers, self._parts, strict=True)):
-            record_weights = weights[:, group, None].to(part.signal_change.dtype)
+        for layer_index, (layer, part) in enumerate(zip(self.layers, self._parts, strict=True)):
+            record_weights = weights[:, layer_index, None].to(part.signal_change.dtype)
             weighted_change = record_weights * part.signal_change
             matrix = weighted_change.T @ part.new_input
             if part.input_change is not None:
@@ -159,7 +175,7 @@ class DenseRecords:
         records: Callable[[int, NDArray[np.int64]], tuple[torch.Tensor, torch.Tensor]],
     ) -> None:
         self.layers = tuple(layers)
-        self._value, self._slope = ACTIVATIONS[activation]
+        self._activation, self._slope = ACTIVATIONS[activation]
         self._output_gradient = output_gradient
         self._records = records
 
@@ -184,7 +200,7 @@ class DenseRecords:
         inputs: list[torch.Tensor] = []
         outputs: list[torch.Tensor] = []
         for weight, bias in weights:
-            layer_input = self._value(outputs[-1]) if outputs else features
+            layer_input = self._activation(outputs[-1]) if outputs else features
             output = layer_input @ weight.T if bias is None else torch.addmm(bias, layer_input, weight.T)
             inputs.append(layer_input)
             outputs.append(output)

@@ -81,7 +81,11 @@ class AllocationParameters(Parameters):
     phase: Finite = 0.0
 
     def problem(self, n: int, seed: int, base: Path) -> Problem:
-        """Return the problem for n nodes."""
+        """Return the game for n nodes that minimises the costs `sum_i a_i'x_i^2 / 2` with `sum x_i = sum demand_i`.
+
+        `waves` gives reproducible irregular numbers for the cost factors a and the demands. The last part, the amounts
+        x, is private: each node has its own, and never sends it.
+        """
         w = torch.from_numpy(waves(self.phase, n, self.dim, 2))
         a = 2 + w[..., 0]
         demand = 1 + w[..., 1]

@@ -16,10 +16,11 @@ MOST = 200_000
 
 
 def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | None = None) -> torch.Tensor | None:
-    """Return the minimiser `[dim]` of the mean of these nodes' `f_i` plus r, or None without L and mu > 0.
+    """Return the minimiser `[dim]` of the mean of these nodes' `f_i` plus the composite term, or None.
 
-    The iteration stops when x no longer changes in double precision. The result is None if this needs too many steps,
-    or if it never happens because the user has specified a too small L.
+    The method needs gradients, a known L, and a known mu > 0. It stops when x no longer changes in double precision.
+    The result is None if this needs more than `MOST` steps, or if it never happens because the user has specified a too
+    small L.
 
     Args:
         pooled: a faster function for the mean gradient of these nodes, on NumPy arrays `[dim]`. With it, the momentum
@@ -33,7 +34,7 @@ def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | Non
         return None
     inverse_root_kappa = math.sqrt(mu / L)
     # The bound on the error falls by exp(-inverse_root_kappa / 2) per step, and exp(-35) is near the rounding error.
-    needed_steps = 70 / inverse_root_kappa
+    needed_steps = 2 * 35 / inverse_root_kappa
     if needed_steps > MOST:
         return None
     momentum = (1 - inverse_root_kappa) / (1 + inverse_root_kappa)

@@ -37,11 +37,19 @@ def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vecto
 
 
 def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: Vector, linear: Vector) -> Vector:
-    """Return the same for the cross-entropy of the classes `labels`. x has one row of weights for each class."""
+    """Return the minimiser of `weight sum_j cross_entropy(X a_j, label_j) + x' diag(ridge) x / 2 - linear'x`.
+
+    The features `a` are `[records, d]`. The matrix X has one row of weights for each class, and x is X flattened.
+    `ridge` and `linear` have the length of x.
+    """
     from scipy.special import softmax
 
     def gradient(x: Vector) -> tuple[Vector, Vector]:
-        """Return the gradient, and the probabilities `[records, classes]`, which determine the curvature."""
+        """Return the gradient, and the probabilities `[records, classes]`, which determine the curvature.
+
+        The objective is `weight` times the summed cross-entropy of the records a, plus `x' diag(ridge) x / 2 -
+        linear'x`.
+        """
         chances = softmax(_logits(a, x), axis=1)
         one_hot = labels[:, None] == np.arange(chances.shape[1])
         errors = chances - one_hot
@@ -83,15 +91,17 @@ def _softmax_hessian(a: Vector, chances: Vector) -> Vector:
 
 def _newton(
     gradient: Callable[[Vector], tuple[Vector, Vector]],
-    solved: Callable[..., Vector],
+    step_for: Callable[..., Vector],
     margins: Callable[[Vector], Vector],
     dim: int,
 ) -> Vector:
-    """Return the point at which a gradient is 0.
+    """Return the point at which a gradient is 0, by Newton's method with steps that are halved if too long.
+
+    A record's margin is the linear function of x on which its loss depends, such as `a'x`.
 
     Args:
         gradient: function from x to the gradient, and to the curvature of the records.
-        solved: function from this `curvature` and the gradient `g` to the step.
+        step_for: function from this `curvature` and the gradient `g` to the step, which is subtracted from x.
         margins: function from a step to the changes of the records' margins.
         dim: length of x.
     """
@@ -101,15 +111,16 @@ def _newton(
         g, curvature = gradient(x)
         for _ in range(MOST_STEPS):
             has_direction = np.isfinite(g).all() and g.any()
-            step = solved(curvature, g=g) if has_direction else g
+            step = step_for(curvature, g=g) if has_direction else g
             # If no margin changes by more than 1e-8, the loss is quadratic up to rounding, and this step is the last.
             change = float(np.abs(margins(step)).max(initial=0.0))
-            if not change > 1e-8:
+            if not change > 1e-8:  # also true for nan
                 return x - step
             size = 1.0
             g, curvature = gradient(x - step)
             # The curvature of a record changes by at most the factor exp(change), so short steps always descend. Longer
             # ones do if the slope at their end is not positive, because the function is convex.
+            # x moves along `-step`, so `g @ step < 0` means a positive slope: the step has passed the minimum.
             while size * change > 0.5 and g @ step < 0:
                 size /= 2
                 g, curvature = gradient(x - size * step)

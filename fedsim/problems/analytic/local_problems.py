@@ -36,11 +36,15 @@ class LocallySolved(RecordsProblem):
         return self._minimisers(s, np.zeros(len(s)), nodes)
 
     def local_prox(self, v: torch.Tensor, step: torch.Tensor, nodes: Nodes) -> torch.Tensor:
-        """Return the proximal points. Ill-conditioned rows use Newton's method, whose steps hardly depend on this."""
+        """Return the minimiser of `f_i(x) + |x - v_i|^2 / (2 step_i)` for each row of v.
+
+        Rows with a condition number above `HARD` use Newton's method, whose cost hardly depends on that number. The
+        other rows use the method of the base class.
+        """
         step = step.expand(len(v), 1)
         ridges = 1 / step[:, 0].double().cpu().numpy()
         assert self.mu is not None
-        # The ratio of both sides is the condition number of a row's proximal problem.
+        # The condition number of a row's proximal problem is `(L + ridge) / (mu + ridge)`.
         is_hard = self.L[nodes] + ridges > HARD * (self.mu[nodes] + ridges)
         if not is_hard.any():
             return super().local_prox(v, step, nodes)
@@ -53,11 +57,16 @@ class LocallySolved(RecordsProblem):
         return x
 
     def _minimisers(self, linear: torch.Tensor, ridges: NDArray[np.float64], nodes: Nodes) -> torch.Tensor:
-        """Return the minimisers of `f_i(x) + ridge_i |x|^2 / 2 - linear_i'x`."""
+        """Return the minimisers of `f_i(x) + ridge_i |x|^2 / 2 - linear_i'x`.
+
+        `f_i` is the node's `scale` times the sum of its mean loss and its l2 penalty. That penalty and `ridge_i` add up
+        to one diagonal matrix.
+        """
         rows = []
         for node, linear_term, ridge in zip(nodes, linear.double().cpu().numpy(), ridges, strict=True):
-            records = self.of(node)
-            diagonal = self.scale[node] * self.l2 * self.penalties() + ridge
+            records = self.of(node)  # the slice of the node's records
+            is_penalised = self.penalties()  # 1 or 0 for each coordinate
+            diagonal = self.scale[node] * self.l2 * is_penalised + ridge
             weight = float(self.scale[node]) / (records.stop - records.start)
             rows.append(self.local_minimiser(records, weight, diagonal, linear_term))
         return torch.from_numpy(np.stack(rows)).to(linear)

@@ -17,7 +17,11 @@ CACHED = 1 << 16  # number of values that fit into the cache
 
 @njit(GRADIENT, cache=True)
 def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
-    """Write `A_i (x - b_i)`. `reals` has the matrices of all nodes, or their diagonals, and then their centres."""
+    """Write `A_i (x - b_i)` to `out`. A quadratic has no records, so `indices` and `weights` are unused.
+
+    `reals` has the matrices of all nodes, and then their centres. Diagonal matrices only store their d diagonal
+    entries. `ints` has d, n, the entries per matrix, and then a table from the index `slot` to the node i.
+    """
     d = ints[0]
     n = ints[1]
     matrix_size = ints[2]
@@ -35,8 +39,11 @@ def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: 
 
 @njit(LOSS, cache=True)
 def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
-    """Return `(x - b_i)' A_i (x - b_i) / 2`."""
-    # `reals` has the matrices of all nodes, or their diagonals, and then their centres.
+    """Return `(x - b_i)' A_i (x - b_i) / 2`.
+
+    `reals` has the matrices of all nodes, and then their centres. Diagonal matrices only store their d diagonal
+    entries. `ints` has d, n, the entries per matrix, and then a table from the index `slot` to the node i.
+    """
     d = ints[0]
     n = ints[1]
     matrix_size = ints[2]
@@ -49,7 +56,7 @@ def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
         if matrix_size == d:
             product = reals[node * d + c] * scratch[c]
         else:
-            product = dot(reals, node * matrix_size + c * d, scratch, 0, d)
+            product = dot(reals, node * matrix_size + c * d, scratch, 0, d)  # row c of A_i times `x - b_i`
         value += product * scratch[c]
     return 0.5 * value
 
@@ -79,20 +86,29 @@ class Quadratic(CompiledProblem):
         extremes: NDArray[np.float64] | None = None,
         numbers: NDArray[np.float64] | None = None,
     ) -> None:
+        """Check and store the coefficients.
+
+        `extremes [n, 2]` are the smallest and largest eigenvalues, if already known. `numbers [2, n, dim]` is an
+        optional buffer of which `curvature` and `centre` are the two halves. The problem keeps it instead of a copy.
+        """
         self.n, self.dim = centre.shape
         if curvature.shape not in ((self.n, self.dim), (self.n, self.dim, self.dim)):
             raise InputError(f"problem {self.kind}: curvatures {curvature.shape} and centres {centre.shape} do not fit")
         self.diagonal = curvature.ndim == 2
         self._refuse_unusable(curvature, centre)
         self.records = np.zeros(self.n, dtype=np.int64)
-        self._scratch = self.dim
+        self._scratch = self.dim  # length of the scratch array of the compiled functions
         self._store_coefficients(curvature, centre, numbers)
         self._set_constants(self._extreme_eigenvalues(curvature) if extremes is None else extremes)
 
     def _store_coefficients(
         self, curvature: NDArray[np.float64], centre: NDArray[np.float64], numbers: NDArray[np.float64] | None
     ) -> None:
-        """Set the arrays that the compiled functions read."""
+        """Pack the problem into `_reals` and `_ints`, the two flat arrays that the compiled functions read.
+
+        If `numbers` is given, `curvature` and `centre` are views of its two halves. A slot is the index by which
+        compiled code asks for a node. Here slot i is node i.
+        """
         # `_reals` has the curvatures and then the centres. `numbers` already has this layout, which saves a copy.
         if numbers is None:
             self._reals = np.concatenate([curvature.ravel(), centre.ravel()])
@@ -194,9 +210,13 @@ def _swap(values, last, draws):  # pragma: no cover - compiled
     n_accepted = 0
     for draw in draws:
         # The mask loses one bit as soon as half of it covers the largest allowed index.
-        mask >>= mask >> 1 >= last - n_accepted
+        # Booleans count as 0 or 1, so that the loop has no branches.
+        largest_index = last - n_accepted
+        is_mask_too_wide = mask >> 1 >= largest_index
+        mask >>= is_mask_too_wide
         draws[n_accepted] = draw & mask
-        n_accepted += draws[n_accepted] <= last - n_accepted
+        is_accepted = draws[n_accepted] <= largest_index
+        n_accepted += is_accepted
     # Without branches between them, the processor waits for the memory of many swaps at once.
     for k in range(n_accepted):
         values[last - k], values[draws[k]] = values[draws[k]], values[last - k]
@@ -204,7 +224,12 @@ def _swap(values, last, draws):  # pragma: no cover - compiled
 
 
 def shuffle(values: NDArray[np.float64], rng: np.random.Generator) -> None:
-    """Do the same as `rng.shuffle(values)`, but several times as fast if the values do not fit into the cache."""
+    """Do the same as `rng.shuffle(values)`, but several times as fast if the values do not fit into the cache.
+
+    This is a Fisher-Yates shuffle from the end, and `values[: last + 1]` is still unshuffled. `_swap` continues it with
+    a batch of `CACHED` random words, each of which places at most one value. NumPy shuffles the rest once it fits into
+    the cache.
+    """
     last = len(values) - 1
     while last > CACHED:
         last = _swap(values, last, rng.integers(2**32, size=CACHED, dtype=np.uint32))
@@ -217,8 +242,10 @@ def random_quadratic(
     """Return quadratics whose eigenvalues are log-spaced from 1 to `condition` on every node.
 
     Diagonal matrices have them in a random order, and full matrices in a random orthonormal basis, which differs
-    between the nodes. With `dim = 1`, the curvatures of the nodes are log-spaced, in a random order.
+    between the nodes. With `dim = 1`, the curvatures of the nodes are log-spaced, in a random order. `heterogeneity` is
+    the standard deviation of the random centres.
     """
+    # Diagonal curvatures and centres share one buffer, which `Quadratic` can keep instead of copying both.
     numbers = np.empty((2, n, dim))
     curvature, centre = numbers
     rng.standard_normal(out=centre)

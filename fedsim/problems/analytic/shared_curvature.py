@@ -52,11 +52,16 @@ class SharedCurvature(Problem):
     kind = "shared_curvature"
 
     def __init__(self, n: int, records: int, dim: int, seed: int) -> None:
+        """Draw the records b of the loss `sum_j lam_j (w_j^2/2 - 1.5 cos w_j) - b'w`.
+
+        The second derivative is at most `2.5 lam_j`, so a largest lam of 1/2.5 gives L = 1. Before clipping, the
+        records have a mean of norm 0.5, and noise with a norm of about 0.4.
+        """
         self.n = n
         self.dim = dim
         rng = np.random.default_rng(seed)
-        curvatures = np.logspace(0, -2, dim) / 2.5
-        mean = rng.normal(size=dim) * np.sqrt(curvatures)
+        lam = np.logspace(0, -2, dim) / 2.5
+        mean = rng.normal(size=dim) * np.sqrt(lam)
         mean *= 0.5 / np.linalg.norm(mean)
         # Each row of b is a record in the unit ball. The records are dealt to the nodes in turn.
         b = mean + 0.4 * rng.normal(size=(records, dim)) / np.sqrt(dim)
@@ -64,7 +69,7 @@ class SharedCurvature(Problem):
         self.parts = [torch.from_numpy(np.ascontiguousarray(b[node::n])) for node in range(n)]
         self.records = np.array([len(part) for part in self.parts], dtype=np.int64)
         self.L = np.ones(n)
-        self._lam = torch.from_numpy(curvatures)
+        self._lam = torch.from_numpy(lam)
         self._means = torch.stack([part.mean(dim=0) for part in self.parts])
 
     def slope(self, w: torch.Tensor) -> torch.Tensor:
@@ -72,6 +77,10 @@ class SharedCurvature(Problem):
         return self._lam * (w + 1.5 * torch.sin(w))
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
+        """Return the mean, or the weighted sum over a minibatch, of the records' gradients `slope(x) - b`.
+
+        A record is a vector b, and `slope(x)` is the same for all records. `_means` has the mean b of each node.
+        """
         if batch is None:
             return self.slope(x) - self._means[nodes]
         rows = []
@@ -102,7 +111,7 @@ class SharedCurvatureRecords:
         self._problem = problem
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> ShiftedRecords:
-        """Return the gradients of these records."""
+        """Return the gradients `slope(x) - b` of these records b, as an object that stores both terms separately."""
         part = self._problem.parts[node]
         if len(records) == len(part):
             chosen = part

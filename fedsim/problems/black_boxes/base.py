@@ -70,10 +70,11 @@ class BlackBox(Problem):
 
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return `f_i(points[i, j])`, `[rows, count]`, with nan for failed evaluations."""
-        inside = self.inside(points.double())
+        inside = self.inside(points.double())  # projected onto the feasible set
         if comes_with_fedsim(self):
             return torch.stack([self._values(inside[row], int(node)) for row, node in enumerate(nodes)])
-        # User code may draw from global generators, so these are seeded for each node.
+        # User code may draw from global generators. `follow` seeds them for each node, with the seed of its first
+        # point, and `seeded` restores their states afterwards.
         by_node = []
         seeds = self.seeds_of(inside, nodes)
         with seeded():
@@ -88,6 +89,7 @@ class BlackBox(Problem):
         The seeds of queries depend on the seed of the run. Those of recorded values depend only on the point, so that
         recording a metric does not change any query.
         """
+        # A query has set `_seeds` in advance. Without them, the values are for recording.
         if self._seeds is not None:
             return self._seeds
         seeds = []
@@ -96,7 +98,10 @@ class BlackBox(Problem):
         return np.array(seeds, np.uint64)
 
     def answers(self, points: torch.Tensor, nodes: Nodes) -> tuple[torch.Tensor, int]:
-        """Return the values after the retries and penalties of `failures`, and the total number of failed evaluations.
+        """Return the values at the points, after retries and penalties, and the number of failed evaluations.
+
+        `self.failures` has the settings for retries and penalties, and `self.reason` describes the last failure.
+        `_seeds` are the random seeds of the current query, which end with this call.
 
         Raises:
             RunError: the function of a client has failed many times and never returned a value.
@@ -134,7 +139,11 @@ class BlackBox(Problem):
         return self.values(points[:, None], nodes)[:, 0]
 
     def _refuse_broken(self, missing: torch.Tensor, nodes: Nodes) -> None:
-        """Count the `missing [rows, count]` values. Raise a RunError for a client with many, and no value so far."""
+        """Raise a RunError for a client that has failed `HOPELESS` times and has never returned a value.
+
+        `missing [rows, count]` marks the failures of this call. They are added to each client's total in `_missing`.
+        `_known` tells whether a client has ever returned a value.
+        """
         has_value = ~missing.all(dim=1).numpy()
         self._known[nodes[has_value]] = True
         np.add.at(self._missing, nodes, missing.sum(dim=1).numpy())

@@ -84,7 +84,11 @@ class Polytope:
             raise InputError("problem.constraints: no point between lower and upper satisfies all constraints")
 
     def __call__(self, points: Reals) -> Reals:
-        """Return the nearest feasible points, `[count, dim]`. Feasible points do not change."""
+        """Return the nearest feasible points, `[count, dim]`. Feasible points do not change.
+
+        A point also stays if the solver finds no feasible point for it. Clipping removes rounding errors that leave the
+        unit cube.
+        """
         moved = points.copy()
         is_infeasible = (points @ self._matrix.T > self._upper + ROUNDING).any(axis=1)
         for place in np.flatnonzero(is_infeasible):
@@ -142,11 +146,11 @@ class OwnProjection:
         with seeded():
             if not len(points):
                 return points
-            return np.stack([self._moved(x) for x in self._box.real(points)])
+            return np.stack([self._project(x) for x in self._box.real(points)])
 
-    def _moved(self, x: Reals) -> Reals:
+    def _project(self, x: Reals) -> Reals:
         """Project a point in the user's units, and return the result in the unit cube."""
-        follow(seed_at(x))
+        follow(seed_at(x))  # seed the global generators from x, so that a random projection is reproducible
         moved = np.asarray(self._function(x.copy()), dtype=np.float64)
         if moved.shape != x.shape or not np.isfinite(moved).all():
             raise RunError(f"{self._name} returned {moved!r} for x = {x!r}. Return {len(x)} finite numbers")

@@ -66,7 +66,10 @@ class Here:
             raise Failed(f"{self._name} returned {answer!r}; a finite number is needed") from None
 
     def _seeded_answer(self, x: Point, node: int, seed: int) -> Any:
-        """Call the function with random numbers that follow the seed. Any error of it becomes `Failed`."""
+        """Seed the global random generators (`follow`), and call the user's function in this process.
+
+        Any error of the function becomes `Failed`, with the file and line of the user's code that raised it.
+        """
         follow(seed)
         had_torch = "torch" in sys.modules
         try:

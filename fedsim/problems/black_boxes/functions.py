@@ -165,9 +165,10 @@ class ShiftedFunction(BlackBox):
         low, high = self._standard.box
         shifts = p.shift * (high - low) / 2.0 * rng.standard_normal((n, p.dim))
         # A node's rotation is a product of reflections, which are stored as unit normals `[n, reflections, dim]`.
-        axes = rng.standard_normal((n, REFLECTIONS if p.rotate else 0, p.dim))
+        normals = rng.standard_normal((n, REFLECTIONS if p.rotate else 0, p.dim))
         self._shifts = torch.from_numpy(shifts)
-        self._axes = torch.from_numpy(axes / np.linalg.norm(axes, axis=2, keepdims=True))
+        self._normals = torch.from_numpy(normals / np.linalg.norm(normals, axis=2, keepdims=True))
+        # Methods work in the unit cube, which `evaluate` maps to the function's box.
         self._start = torch.from_numpy(rng.uniform(0.0, 1.0, p.dim))
 
     def in_user_units(self, x: torch.Tensor) -> torch.Tensor:
@@ -178,8 +179,8 @@ class ShiftedFunction(BlackBox):
         low, high = self._standard.box
         # v is relative to the node's minimiser. The reflections rotate it around this point.
         v = low + (high - low) * points - self._standard.best - self._shifts[node]
-        for axis in self._axes[node]:
-            v = v - 2.0 * (v * axis).sum(dim=1, keepdim=True) * axis
+        for normal in self._normals[node]:
+            v = v - 2.0 * (v * normal).sum(dim=1, keepdim=True) * normal
         return self._standard.function(v + self._standard.best)
 
     def facts(self) -> dict[str, Any]:

@@ -59,6 +59,7 @@ class Attack(BlackBox):
     kind = "attack"
 
     def __init__(self, p: AttackParameters, data: Data, parts: Parts, image: int) -> None:
+        """Train a classifier for each client, and choose the attacked image by its index `image`."""
         super().__init__(len(parts), data.features.shape[1], p.noise)
         if data.task == "regression":
             raise InputError(f"problem attack: data {data.name!r} has numbers as labels. Use images with classes")
@@ -69,22 +70,24 @@ class Attack(BlackBox):
         pixels = (data.features - self._low) / (self._high - self._low)
         labels = np.asarray(data.labels, dtype=np.int64)
         self._models = [self._classifier(node, pixels[part], labels[part]) for node, part in enumerate(parts)]
-        self._classes = [sorted({data.classes[c] for c in labels[part]}) for part in parts]
-        self._image, self._true = self._choose(pixels, labels, image)
+        self._classes_by_client = [sorted({data.classes[c] for c in labels[part]}) for part in parts]
+        self._image_pixels, self._true_label = self._choose_image(pixels, labels, image)
 
     def _classifier(self, node: int, pixels: np.ndarray, labels: np.ndarray) -> torch.Tensor:
         rng = generator(self._p.seed, "classifier", node)
         return tanh_network.trained(self._widths, pixels, labels, rng, 1e-4, 60)
 
-    def _choose(self, pixels: np.ndarray, labels: np.ndarray, image: int) -> tuple[torch.Tensor, int]:
-        """Return the pixels and the label of the attacked image.
+    def _choose_image(self, pixels: np.ndarray, labels: np.ndarray, image: int) -> tuple[torch.Tensor, int]:
+        """Return the pixels and the label of the attacked image, and store its record number in `_record`.
 
-        It is number `image` in a fixed random order of the images whose margin, averaged over the clients, is positive.
+        The candidates are the images whose margin, averaged over the clients, is positive. A margin is the score of the
+        true class minus the best other score. `image` is an index into a fixed random order of the candidates, and
+        wraps around.
         """
         inputs = torch.from_numpy(np.ascontiguousarray(pixels))
         true_labels = torch.from_numpy(labels)
         margins = torch.stack(
-            [_margins(tanh_network.logits(m, self._widths, inputs), true_labels) for m in self._models]
+            [_margins(tanh_network.logits(model, self._widths, inputs), true_labels) for model in self._models]
         )
         correct_records = np.flatnonzero(margins.mean(dim=0).numpy() > 0)
         if not len(correct_records):
@@ -96,9 +99,9 @@ class Attack(BlackBox):
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         """Return the margins `[count]` of one classifier."""
-        changed = (self._image + self._p.epsilon * (2.0 * points - 1.0)).clamp(0.0, 1.0)
+        changed = (self._image_pixels + self._p.epsilon * (2.0 * points - 1.0)).clamp(0.0, 1.0)
         outputs = tanh_network.logits(self._models[node], self._widths, changed)
-        return _margins(outputs, torch.full((len(points),), self._true))
+        return _margins(outputs, torch.full((len(points),), self._true_label))
 
     def metrics(self) -> dict[str, Callable[[torch.Tensor], float]]:
         """Return `success`, which is 1 if the mean margin is below 0."""
@@ -110,7 +113,7 @@ class Attack(BlackBox):
 
     def facts(self) -> dict[str, Any]:
         """Return the attacked image, and the classes in the records of each client."""
-        return {"record": self._record, "true_class": self._true, "classes": self._classes}
+        return {"record": self._record, "true_class": self._true_label, "classes": self._classes_by_client}
 
 
 def _margins(outputs: torch.Tensor, true: torch.Tensor) -> torch.Tensor:

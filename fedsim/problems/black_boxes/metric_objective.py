@@ -58,7 +58,8 @@ class MetricOptimisation(BlackBox):
         if data.task == "regression":
             raise InputError(f"problem metric_optimisation: data {data.name!r} has numbers as labels. Use classes")
         widths = (data.features.shape[1], *p.hidden, len(data.classes))
-        super().__init__(len(parts), tanh_network.count(widths), p.noise)
+        n_weights = tanh_network.count(widths)
+        super().__init__(len(parts), n_weights, p.noise)
         short = [node for node, part in enumerate(parts) if len(part) < 2]
         if short:
             raise InputError(f"problem metric_optimisation: node {short[0]} has fewer than two records")
@@ -68,17 +69,25 @@ class MetricOptimisation(BlackBox):
         # The even records of all nodes train the network, and each node scores it on its odd ones.
         pool = np.concatenate([part[::2] for part in parts])
         rng = generator(p.seed, "model")
-        self._weights = tanh_network.trained(widths, data.features[pool], labels[pool], rng, 1e-5, p.iterations)
-        self._own = [
-            (torch.from_numpy(np.ascontiguousarray(data.features[part[1::2]])), labels[part[1::2]]) for part in parts
-        ]
+        self._weights = tanh_network.trained(
+            widths, data.features[pool], labels[pool], rng, l2=1e-5, iterations=p.iterations
+        )
+        self._inputs_and_labels: list[tuple[torch.Tensor, np.ndarray]] = []
+        for part in parts:
+            odd_records = part[1::2]
+            inputs = torch.from_numpy(np.ascontiguousarray(data.features[odd_records]))
+            self._inputs_and_labels.append((inputs, labels[odd_records]))
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         """Return `1 - metric` `[count]` on one client's records."""
-        inputs, labels = self._own[node]
+        inputs, labels = self._inputs_and_labels[node]
         return torch.tensor([1.0 - self._score(x, inputs, labels) for x in points], dtype=torch.float64)
 
     def _score(self, x: torch.Tensor, inputs: torch.Tensor, labels: np.ndarray) -> float:
+        """Return the metric on these records for the network whose trained weights are changed by x.
+
+        x is in the unit cube: 0.5 keeps a weight, and 0 and 1 move it by `-change` and `+change`.
+        """
         weights = self._weights + self._p.change * (2.0 * x - 1.0)
         with torch.no_grad():
             predicted = tanh_network.logits(weights, self._widths, inputs).argmax(dim=1).numpy()
@@ -86,13 +95,13 @@ class MetricOptimisation(BlackBox):
 
     def metrics(self) -> dict[str, Callable[[torch.Tensor], float]]:
         """Return the metric over all clients' records together."""
-        inputs = torch.cat([a for a, _ in self._own])
-        labels = np.concatenate([b for _, b in self._own])
+        inputs = torch.cat([a for a, _ in self._inputs_and_labels])
+        labels = np.concatenate([b for _, b in self._inputs_and_labels])
         return {self._p.metric: lambda x: self._score(x[0].clamp(0.0, 1.0), inputs, labels)}
 
     def facts(self) -> dict[str, Any]:
         """Return the sizes of model and records."""
-        return {"metric": self._p.metric, "weights": self.dim, "records": [len(b) for _, b in self._own]}
+        return {"metric": self._p.metric, "weights": self.dim, "records": [len(b) for _, b in self._inputs_and_labels]}
 
 
 def score(metric: str, labels: np.ndarray, predicted: np.ndarray, classes: int) -> float:

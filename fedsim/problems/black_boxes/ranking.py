@@ -42,7 +42,10 @@ class RankingParameters(OwnParameters):
 
 
 def _checked_order(answer: Any, count: int, node: int) -> np.ndarray:
-    """Return a client's answer as an array. It must list some of the `count` points, and none of them twice."""
+    """Return a client's ranking as an array. It must contain distinct indices of the `count` points.
+
+    The error message calls these indices the "numbers of points".
+    """
     order = np.asarray(answer).reshape(-1)
     if order.dtype.kind in "iu" and len(order) > 0:
         distinct_known_points = np.intersect1d(order, np.arange(count))
@@ -65,19 +68,23 @@ class Ranking(OwnBlackBox):
         self._rank = rank
 
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
-        """Return the places `[rows, count]`. Points that the function does not list share the last one."""
+        """Return the rank of each point, `[rows, count]`, with 0 for the best. Unlisted points get `count`.
+
+        The user's function gets the points projected onto the feasible set (`inside`), in the user's units (`real`).
+        `follow` seeds the global generators for each node, and `seeded` restores them afterwards.
+        """
         inside = self.inside(points.double())
         rows, count = points.shape[:2]
-        places = np.full((rows, count), float(count))
+        ranks = np.full((rows, count), float(count))
         seeds = self.seeds_of(inside, nodes)
         with seeded():
             for row, node in enumerate(nodes.tolist()):
                 follow(seeds[row, 0])
                 answer = self._rank(self.real(inside[row].numpy()), node)
                 order = _checked_order(answer, count, node)
-                places[row, order] = np.arange(len(order))
+                ranks[row, order] = np.arange(len(order))
                 self.evaluations += 1
-        return torch.from_numpy(places)
+        return torch.from_numpy(ranks)
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         raise Unsupported("problem 'ranking' has no loss, because its function only ranks points")

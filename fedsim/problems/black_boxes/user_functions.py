@@ -177,20 +177,25 @@ class OwnBlackBox(BlackBox):
     own_start = True
 
     def __init__(self, p: OwnParameters, n: int, base: Path, evaluate: Evaluate, named: dict[str, str]) -> None:
+        """Set up the user's box, constraints and starting point.
+
+        `named` is the entry of `facts` that names the function or command. `failures` are the settings for retries,
+        penalty and timeout.
+        """
         super().__init__(n, p.dim, p.noise)
         self._p = p
         self._evaluate = evaluate
         self._named = named
         self.failures = p.failures
-        self._units = self._checked_box(p)
-        self._feasible = None if p.constraints is None else p.constraints.within(self._units, base)
+        self._user_box = self._checked_box(p)
+        self._feasible = None if p.constraints is None else p.constraints.within(self._user_box, base)
         self._start = torch.from_numpy(self._unit_start(p.start))
         self._pool: ThreadPoolExecutor | None = None
 
     def _checked_box(self, p: OwnParameters) -> Box:
         """Return the user's box. Each upper bound must be above its lower bound."""
-        low = self._corner("lower", p.lower)
-        high = self._corner("upper", p.upper)
+        low = self._coordinates("lower", p.lower)
+        high = self._coordinates("upper", p.upper)
         if not (low < high).all():
             where = int(np.flatnonzero(low >= high)[0])
             raise InputError(
@@ -198,7 +203,7 @@ class OwnBlackBox(BlackBox):
             )
         return Box(low, high)
 
-    def _corner(self, name: str, given: float | list[float]) -> NDArray[np.float64]:
+    def _coordinates(self, name: str, given: float | list[float]) -> NDArray[np.float64]:
         """Return the value of the key `name` as `[dim]` numbers. A single number applies to all coordinates."""
         corner = np.asarray(given, dtype=np.float64)
         if corner.ndim and corner.shape != (self.dim,):
@@ -209,23 +214,26 @@ class OwnBlackBox(BlackBox):
         return np.broadcast_to(corner, (self.dim,))
 
     def _unit_start(self, given: list[float] | None) -> NDArray[np.float64]:
-        """Return the feasible starting point in the unit cube. By default, it is the projection of the centre."""
+        """Return the feasible starting point in the unit cube. By default, it is the projection of the centre.
+
+        `given` is in the user's units, and `real` converts back to these units.
+        """
         if given is None:
             point = np.full(self.dim, 0.5)
         else:
-            point = self._units.unit(self._corner("start", given))
+            point = self._user_box.unit(self._coordinates("start", given))
         if not ((point >= 0) & (point <= 1)).all():
             raise InputError("problem.start: a coordinate is outside the bounds. Use values between lower and upper")
-        inside = self.inside(torch.from_numpy(point)).numpy()
-        if given is not None and np.abs(inside - point).max() > 1e-9:
+        projected = self.inside(torch.from_numpy(point)).numpy()
+        if given is not None and np.abs(projected - point).max() > 1e-9:
             raise InputError(
-                f"problem.start: it violates problem.constraints. The nearest feasible point is {self.real(inside)}"
+                f"problem.start: it violates problem.constraints. The nearest feasible point is {self.real(projected)}"
             )
-        return inside
+        return projected
 
     def real(self, points: NDArray[np.float64]) -> NDArray[np.float64]:
         """Return points `[..., dim]` of the unit cube in the user's units."""
-        return self._units.real(points)
+        return self._user_box.real(points)
 
     def in_user_units(self, x: torch.Tensor) -> torch.Tensor:
         return torch.from_numpy(self.real(self.inside(x.double()).numpy()))

@@ -31,11 +31,14 @@ def shape(features: int, model: str, least: int) -> tuple[int, int]:
 
 
 def refuse_other_layout(record: tuple[int, ...], model: str) -> None:
-    """Raise an InputError if reading records of this shape as square images would mix up their pixels."""
+    """Raise an InputError if reading records of the shape `record` as square images would mix up their pixels.
+
+    The shape must be `[colours, side, side]`, or this with neighbouring axes merged, which keeps the order of pixels.
+    """
     axes = [length for length in record if length != 1]
     if len(axes) < 2:
         return
-    colours, side = shape(prod(axes), model, 1)
+    colours, side = shape(features=prod(axes), model=model, least=1)
     image = [side, side] if colours == 1 else [colours, side, side]
     if axes not in (image, [colours, side * side], [colours * side, side]):
         raise InputError(

@@ -48,9 +48,9 @@ def _linear_layer(inputs: int, outputs: int, initial: str, generator: torch.Gene
 
 
 def stack(model: torch.nn.Module) -> tuple[list[Layer], Activation] | None:
-    """Return the layers and the activation of a multi-layer perceptron, or None for other models.
+    """Recognise a multi-layer perceptron: return its stack of layers and its activation, or None otherwise.
 
-    `fedsim.problems.dense_per_record` computes gradients and other quantities of such models.
+    With this description, `fedsim.problems.dense_per_record` can compute the model's gradients for each record.
     """
     # Linear layers must alternate with activations, and a linear layer must come last.
     if not isinstance(model, torch.nn.Sequential) or len(model) % 2 == 0:

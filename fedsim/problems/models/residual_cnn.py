@@ -18,27 +18,27 @@ class Block(nn.Module):
     ICLR 2019). If the width or the size changes, the skip connection is a strided mean, padded with channels of 0.
     """
 
-    def __init__(self, inner: int, outer: int, stride: int, depth: int) -> None:
+    def __init__(self, in_channels: int, out_channels: int, stride: int, depth: int) -> None:
         super().__init__()
         self._stride = stride
-        self._more = outer - inner
-        self.conv1 = nn.Conv2d(inner, outer, 3, stride, padding=1, bias=False)
-        self.conv2 = nn.Conv2d(outer, outer, 3, padding=1, bias=False)
+        self._added_channels = out_channels - in_channels
+        self.conv1 = nn.Conv2d(in_channels, out_channels, 3, stride, padding=1, bias=False)
+        self.conv2 = nn.Conv2d(out_channels, out_channels, 3, padding=1, bias=False)
         self.bias1 = nn.Parameter(torch.zeros(1))
         self.bias2 = nn.Parameter(torch.zeros(1))
         self.scale = nn.Parameter(torch.ones(1))
         # The first convolution has He's initialisation, reduced for depth. The second starts at 0, as in Fixup.
-        nn.init.normal_(self.conv1.weight, std=(2 / (9 * outer)) ** 0.5 * depth**-0.5)
+        nn.init.normal_(self.conv1.weight, std=(2 / (9 * out_channels)) ** 0.5 * depth**-0.5)
         nn.init.zeros_(self.conv2.weight)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Return `[m, outer, side / stride, side / stride]`."""
+        """Return `[batch, out_channels, side / stride, side / stride]` for `x [batch, in_channels, side, side]`."""
         skip = x
         if self._stride > 1:
             skip = nn.functional.avg_pool2d(x, self._stride, ceil_mode=True)
-        if self._more:
+        if self._added_channels:
             # The new channels of the shortcut are zeros.
-            skip = nn.functional.pad(skip, (0, 0, 0, 0, 0, self._more))
+            skip = nn.functional.pad(skip, (0, 0, 0, 0, 0, self._added_channels))
         hidden = self.conv2(torch.relu(self.conv1(x) + self.bias1))
         return torch.relu(skip + self.scale * hidden + self.bias2)
 
@@ -54,13 +54,14 @@ def _check_sizes(widths: Sequence[int], depth: int) -> None:
 
 def _stages(widths: Sequence[int], depth: int) -> nn.Sequential:
     """Return `depth` blocks for each width. Each stage after the first halves the sides of the image."""
+    total_blocks = depth * len(widths)
     blocks = []
-    inner = widths[0]
-    for stage, outer in enumerate(widths):
+    in_channels = widths[0]
+    for stage, out_channels in enumerate(widths):
         for place in range(depth):
             stride = 2 if stage > 0 and place == 0 else 1
-            blocks.append(Block(inner, outer, stride, depth=depth * len(widths)))
-            inner = outer
+            blocks.append(Block(in_channels, out_channels, stride, depth=total_blocks))
+            in_channels = out_channels
     return nn.Sequential(*blocks)
 
 

@@ -15,18 +15,18 @@ class Block(nn.Module):
     If the width increases, the skip connection takes every second pixel, and pads with channels of 0.
     """
 
-    def __init__(self, inner: int, outer: int, stride: int) -> None:
+    def __init__(self, in_channels: int, out_channels: int, stride: int) -> None:
         super().__init__()
         self._stride = stride
-        self._more = outer - inner
-        self.conv1 = nn.Conv2d(inner, outer, 3, stride, padding=1, bias=False)
-        self.bn1 = nn.BatchNorm2d(outer)
-        self.conv2 = nn.Conv2d(outer, outer, 3, padding=1, bias=False)
-        self.bn2 = nn.BatchNorm2d(outer)
+        self._added_channels = out_channels - in_channels
+        self.conv1 = nn.Conv2d(in_channels, out_channels, 3, stride, padding=1, bias=False)
+        self.bn1 = nn.BatchNorm2d(out_channels)
+        self.conv2 = nn.Conv2d(out_channels, out_channels, 3, padding=1, bias=False)
+        self.bn2 = nn.BatchNorm2d(out_channels)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Return `[m, outer, side / stride, side / stride]`."""
-        skip = nn.functional.pad(x[:, :, :: self._stride, :: self._stride], (0, 0, 0, 0, 0, self._more))
+        """Return `[batch, out_channels, side / stride, side / stride]` for `x [batch, in_channels, side, side]`."""
+        skip = nn.functional.pad(x[:, :, :: self._stride, :: self._stride], (0, 0, 0, 0, 0, self._added_channels))
         return torch.relu(skip + self.bn2(self.conv2(torch.relu(self.bn1(self.conv1(x))))))
 
 
@@ -52,14 +52,14 @@ class ResNet(nn.Module):
         self.conv = nn.Conv2d(self._colours, width, 3, padding=1, bias=False)
         self.bn = nn.BatchNorm2d(width)
         blocks = []
-        inner = width
+        in_channels = width
         # Each stage after the first doubles the width, and its first block halves the sides of the image.
         for stage in range(3):
-            outer = width * 2**stage
+            out_channels = width * 2**stage
             for place in range(depth):
                 stride = 2 if stage > 0 and place == 0 else 1
-                blocks.append(Block(inner, outer, stride))
-                inner = outer
+                blocks.append(Block(in_channels, out_channels, stride))
+                in_channels = out_channels
         self.blocks = nn.Sequential(*blocks)
         self.linear = nn.Linear(4 * width, outputs)
 

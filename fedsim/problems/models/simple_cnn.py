@@ -26,7 +26,8 @@ class SimpleCNN(nn.Module):
 
     def __init__(self, features: int, outputs: int) -> None:
         super().__init__()
-        self._colours, self._side = shape(features, "simple_cnn", 6)
+        # The features are the pixels of a square image. A side of 6 leaves one pixel after the pooling.
+        self._colours, self._side = shape(features, "simple_cnn", least=6)
         self.conv1 = nn.Conv2d(self._colours, 32, 3)
         self.conv2 = nn.Conv2d(32, 64, 3)
         # Two 3 x 3 convolutions take 4 pixels from the side, and the pooling halves it.

@@ -30,13 +30,15 @@ class Block(nn.Module):
         return x + self.narrow(self.gelu(self.wide(self.norm2(x))))
 
     def _attention(self, x: torch.Tensor, later: torch.Tensor) -> torch.Tensor:
-        """Return the attention for `x [m, places, width]`. The mask `later [places, places]` hides later places."""
-        m, places, width = x.shape
-        # Each of the three is [m, heads, places, width / heads].
-        query, key, value = self.mixed(x).view(m, places, 3, self._heads, -1).permute(2, 0, 3, 1, 4).unbind()
+        """Return the attention for `x [batch, length, width]`. The mask `later [length, length]` hides the future."""
+        batch, length, width = x.shape
+        # The linear layer `mixed` projects x to the queries, keys and values of all heads at once.
+        projections = self.mixed(x).view(batch, length, 3, self._heads, -1)
+        # Each of the three is [batch, heads, length, width / heads].
+        query, key, value = projections.permute(2, 0, 3, 1, 4).unbind()
         scores = query @ key.transpose(2, 3) * (width // self._heads) ** -0.5
         weights = scores.masked_fill(later, -torch.inf).softmax(dim=3)
-        return (weights @ value).transpose(1, 2).reshape(m, places, width)
+        return (weights @ value).transpose(1, 2).reshape(batch, length, width)
 
 
 class Transformer(nn.Module):
@@ -58,6 +60,7 @@ class Transformer(nn.Module):
     """
 
     def __init__(self, features: int, outputs: int, width: int = 32, heads: int = 4, layers: int = 2) -> None:
+        """Create the layers for texts of `features` characters from an alphabet of `outputs` characters."""
         super().__init__()
         if min(width, heads, layers) < 1 or width % heads:
             raise InputError(f"problem.arguments: {heads} heads do not divide a width of {width} ({layers} layers)")

@@ -45,7 +45,10 @@ class Operations(TorchDispatchMode):
         return False
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Run the operation and record it."""
+        """Run the operation, and record its name, the size of its results, and the coarsest precision so far.
+
+        Tensors without dimensions, such as constants, do not count for the precision `epsilon`.
+        """
         result = func(*args, **(kwargs or {}))
         self.names.add(_name(func, args))
         values = result if isinstance(result, tuple | list) else [result]

@@ -42,7 +42,12 @@ class Classes:
         return output.argmax(dim=self.axis)
 
     def scores(self, output: torch.Tensor, label: torch.Tensor) -> torch.Tensor | None:
-        """Return numbers that rank the records for each class, `[*label.shape, classes]`, or None with `predict`."""
+        """Return numbers that rank the records for each class, `[*label.shape, classes]`.
+
+        The result is None if the user's function `predict` gives the classes, because it gives no scores. Without a
+        class `axis`, the output is one score for class 1, and its negative serves class 0. Probabilities are comparable
+        between records as they are, but logits must be normalised first.
+        """
         if self.predict is not None:
             return None
         if self.axis is None:
@@ -55,7 +60,9 @@ class Classes:
 
 
 def classes_of(output: Any, label: torch.Tensor, loss: Loss, predict: Predict | None) -> Classes | None:
-    """Return the rule for a model with this output for records with these labels, or None if it predicts no classes.
+    """Return the rule that turns a model's outputs into predicted classes, or None if there are no classes.
+
+    `output` and `label` are those of an example batch. The user's function `predict` is the rule, if given.
 
     Raises:
         InputError: `predict` does not return one class for each label.
@@ -96,16 +103,19 @@ def _loss_or_nan(loss: Loss, output: torch.Tensor, label: torch.Tensor) -> float
 
 
 def _rule_of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
-    """Return the rule for one score. Negative logits fit class 0 better than 0 does, but probabilities do not."""
+    """Return the rule for one score per label: threshold 0 for logits, and 0.5 for probabilities.
 
-    def value(score: float, answer: int) -> float:
+    The loss shows which of the two it expects, when it is called with made-up scores and labels.
+    """
+
+    def loss_at(score: float, answer: int) -> float:
         return _loss_or_nan(loss, torch.full_like(output, score), torch.full_like(label, answer))
 
-    # Both rules prefer the score nearer to the label. They only differ for negative scores.
-    prefers_nearer_score = value(0.1, 0) < value(0.9, 0) and value(0.9, 1) < value(0.1, 1)
+    # Losses of logits and of probabilities both prefer 0.1 for class 0, and 0.9 for class 1. They differ below 0.
+    prefers_nearer_score = loss_at(0.1, 0) < loss_at(0.9, 0) and loss_at(0.9, 1) < loss_at(0.1, 1)
     if prefers_nearer_score:
         # With logits, -0.5 fits class 0 better than 0 does. A loss of probabilities rejects it, or does not improve.
-        takes_logits = 0 <= value(-0.5, 0) < value(0.0, 0)
+        takes_logits = 0 <= loss_at(-0.5, 0) < loss_at(0.0, 0)
         return Classes(threshold=0.0 if takes_logits else 0.5)
     unknown = "the loss does not show whether outputs are logits or probabilities. The accuracy takes them for logits"
     return Classes(note=f"{unknown}. {SETTLE}")

@@ -32,6 +32,10 @@ class CommonPasses:
     def __init__(
         self, rows: RowGradients, task: Task, lists: RecordLists, x: torch.Tensor, buffers: torch.Tensor
     ) -> None:
+        """Prepare to evaluate the model `(x, buffers)` in forward passes over fixed ranges of all records.
+
+        `rows` is the object that runs the network. `_is_known` marks the passes that are already computed.
+        """
         self._rows = rows
         self._task = task
         self._lists = lists
@@ -66,13 +70,17 @@ class CommonPasses:
 
     @torch.no_grad()
     def _compute(self, is_wanted: NDArray[np.bool_]) -> None:
-        """Compute the passes that `is_wanted [passes]` marks, unless they are known already."""
-        rows = self._rows
+        """Run the forward passes that `is_wanted [passes]` marks, unless they are known already.
+
+        Pass k evaluates the k-th range of `_size` records. It stores their losses, and adds to the two counts in the
+        array `_hits`: right answers and labels.
+        """
+        evaluator = self._rows
         x, buffers = self._model
         for number in np.flatnonzero(is_wanted & ~self._is_known):
             part = slice(number * self._size, (number + 1) * self._size)
-            with rows.evaluating(x, buffers, None):
-                losses, outputs, labels = rows.of_records(torch.from_numpy(self._lists.records[part]).to(x.device))
+            with evaluator.evaluating(x, buffers, None):
+                losses, outputs, labels = evaluator.of_records(torch.from_numpy(self._lists.records[part]).to(x.device))
             self._losses[part] = losses.numpy(force=True)
             if self._task.has_accuracy:
                 answers = Answers(self._task)

@@ -29,7 +29,11 @@ class Samples(NamedTuple):
 
 
 def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
-    """Return records of the first and the last node, and of the whole data set, with as many labels as possible."""
+    """Choose the numbers of a few records on which fedsim compares a shortcut with the plain loop.
+
+    `batches` are two small batches of different lengths, from the first and the last node. `further` are 48 random
+    records. `labels` are records that cover many different labels, and 8 random ones.
+    """
 
     def on_device(records: Any) -> torch.Tensor:
         return torch.as_tensor(records).to(labels.device)
@@ -51,7 +55,11 @@ def _evenly_spaced(records: Any, count: int) -> np.ndarray:
 
 
 def _covering_the_labels(records: np.ndarray, labels: torch.Tensor) -> np.ndarray:
-    """Return one of the records for each label that could be padding, and for each of the 60 smallest labels."""
+    """Return some of the record numbers `records`, such that many different labels occur in them.
+
+    They cover the 60 smallest labels, and each label that could be padding, which a loss may ignore. A record may have
+    several labels, so a place in the flattened labels is converted back to its record.
+    """
     _, first_places, counts = np.unique(labels[records].numpy(force=True), return_index=True, return_counts=True)
     # Padding usually has the smallest, the largest or the most frequent label.
     padding_places = first_places[[0, -1, counts.argmax()]]

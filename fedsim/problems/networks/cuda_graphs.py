@@ -49,18 +49,21 @@ class Recorded:
         return function(*arguments)
 
     def _record_if_frequent(self, shapes: Any, arguments: tuple[torch.Tensor, ...]) -> None:
-        """Count a call with these shapes. Record a graph if they have come often, and there is room for one."""
+        """Count a call with these shapes, and record a graph for them after more than `CALLS` calls.
+
+        This function keeps at most `GRAPHS` graphs. Recording frees the graphs of another `Recorded` function.
+        """
         self._calls[shapes] += 1
         if self._calls[shapes] <= CALLS or len(self._graphs) == GRAPHS:
             return
-        self._delete_other_graphs()
+        self._delete_graphs_of_other_functions()
         try:
             self._graphs[shapes] = self._record(arguments)
         except RuntimeError:
             # The function cannot be captured, so it runs directly from now on.
             self._refused = True
 
-    def _delete_other_graphs(self) -> None:
+    def _delete_graphs_of_other_functions(self) -> None:
         """Delete the graphs of other functions, because a study keeps all its problems but runs them one by one."""
         last_recorder = None if Recorded._holder is None else Recorded._holder()
         if last_recorder is not None and last_recorder is not self:
@@ -81,8 +84,9 @@ class Recorded:
             value = self._function(*static_inputs)
 
         def play(*arguments: torch.Tensor) -> torch.Tensor:
-            for place, argument in zip(static_inputs, arguments, strict=True):
-                place.copy_(argument)
+            """Copy the arguments into the graph's input tensors and replay it, which overwrites `value`."""
+            for static_input, argument in zip(static_inputs, arguments, strict=True):
+                static_input.copy_(argument)
             graph.replay()
             return value.clone()
 
