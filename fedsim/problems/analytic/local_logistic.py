@@ -47,8 +47,7 @@ def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: V
     def gradient(x: Vector) -> tuple[Vector, Vector]:
         """Return the gradient, and the probabilities `[records, classes]`, which determine the curvature.
 
-        The objective is `weight` times the summed cross-entropy of the records a, plus `x' diag(ridge) x / 2 -
-        linear'x`.
+        The objective is `weight sum_j cross_entropy_j + x' diag(ridge) x / 2 - linear'x`, for the records a.
         """
         chances = softmax(_logits(a, x), axis=1)
         one_hot = labels[:, None] == np.arange(chances.shape[1])

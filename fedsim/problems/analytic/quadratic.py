@@ -210,13 +210,10 @@ def _swap(values, last, draws):  # pragma: no cover - compiled
     n_accepted = 0
     for draw in draws:
         # The mask loses one bit as soon as half of it covers the largest allowed index.
-        # Booleans count as 0 or 1, so that the loop has no branches.
-        largest_index = last - n_accepted
-        is_mask_too_wide = mask >> 1 >= largest_index
-        mask >>= is_mask_too_wide
+        # This index is `last - n_accepted`. Comparisons count as 0 or 1, so that the loop has no branches.
+        mask >>= (mask >> 1) >= (last - n_accepted)  # shift by 1 if the comparison is true
         draws[n_accepted] = draw & mask
-        is_accepted = draws[n_accepted] <= largest_index
-        n_accepted += is_accepted
+        n_accepted += draws[n_accepted] <= last - n_accepted  # if rejected, the next draw overwrites the entry
     # Without branches between them, the processor waits for the memory of many swaps at once.
     for k in range(n_accepted):
         values[last - k], values[draws[k]] = values[draws[k]], values[last - k]

@@ -113,7 +113,7 @@ class SharedCurvatureRecords:
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> ShiftedRecords:
         """Return the gradients `slope(x) - b` of these records b, as an object that stores both terms separately."""
         part = self._problem.parts[node]
-        if len(records) == len(part):
+        if len(records) == len(part):  # a request for all records of the node needs no copy
             chosen = part
         else:
             chosen = part[torch.from_numpy(records)]

@@ -37,9 +37,12 @@ class DenseRows:
 
     def __call__(self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
         """Return the gradients at `x [rows, dim]` for the record numbers `places` and their `weights`, `[rows, m]`."""
+        widths, is_tanh = self._network
+        records, labels = self._records
         g = empty_rows(x)
-        tensors = x.contiguous(), places, weights, g
-        _gradients(*self._network, *self._records, *(part.numpy(force=True) for part in tensors))
+        points = x.contiguous().numpy(force=True)
+        out = g.numpy(force=True)  # a view, so the kernel writes to g
+        _gradients(widths, is_tanh, records, labels, points, places.numpy(force=True), weights.numpy(force=True), out)
         return g
 
 
@@ -64,14 +67,18 @@ def _gradients(widths, tanh, records, labels, x, places, weights, out):  # pragm
 
 @njit(inline="always")
 def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma: no cover - compiled
-    """Write the gradient of one row. Outputs of layers, and the gradients with respect to them, are `[outputs, m]`."""
+    """Write the gradient of one network with the parameters x to `out`, by backpropagation.
+
+    `which` are the numbers of m records, and `weights` their factors in the loss. `_layer` gives views of a layer's
+    matrix w and its bias. Outputs of layers, and the gradients with respect to them (slopes), are `[outputs, m]`.
+    """
     m = len(which)
     has_few_records = m <= FEW
     # Plain constants have types of their own, for which numba would compile `_layer` again.
     start = np.int64(0)
     first_layer = np.int64(1)
 
-    # With few records, the first layer reads them where they are.
+    # With few records, the first layer reads them where they are, so the copy `a` stays empty.
     a = _taken(records, which, 0 if has_few_records else m)
     w, bias = _layer(x, start, widths, first_layer)
     z = np.empty((len(w), m), x.dtype)
@@ -82,7 +89,7 @@ def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma:
     _add_bias(z, bias)
 
     outputs, activations = _forward_through_later_layers(widths, tanh, x, z)
-    _softmax_slopes(outputs, labels, which, weights)
+    _softmax_slopes(outputs, labels, which, weights)  # overwrites the outputs with their slopes
     slopes = _back_through_later_layers(widths, tanh, x, activations, outputs, out)
 
     dw, db = _layer(out, start, widths, first_layer)
@@ -112,7 +119,12 @@ def _forward_through_later_layers(widths, tanh, x, first_outputs):  # pragma: no
 
 @njit(inline="always")
 def _back_through_later_layers(widths, tanh, x, activations, last_slopes, out):  # pragma: no cover - compiled
-    """Write the gradients of all layers after the first to `out`. Return the slopes of the first layer's outputs."""
+    """Write the gradients of all layers after the first to `out`. Return the slopes of the first layer's outputs.
+
+    Slopes `[outputs, m]` are the gradients of the loss with respect to a layer's outputs. `layer` counts from 0 and
+    maps `widths[layer]` inputs, which are `activations[layer - 1]`, to `widths[layer + 1]` outputs. `_layer` counts
+    from 1. The flag `tanh` chooses tanh instead of ReLU.
+    """
     slopes = last_slopes
     begin = len(x)  # the start of the current layer's parameters in x
     for layer in range(len(widths) - 2, 0, -1):
@@ -206,40 +218,46 @@ def _softmax_slopes(z, labels, which, weights):  # pragma: no cover - compiled
 
 @_part
 def _products(w, records, which, z):  # pragma: no cover - compiled
-    """Write `W a_j` for a few records to z, without copying the records."""
+    """Write the outputs `z[:, j] = w @ records[which[j]]` for a few records, without copying the records."""
     outputs = len(w)
     m = len(which)
     # Four outputs and two records are computed at a time. At the ends, the last one fills the unused places.
-    for o in range(0, outputs, 4):
-        p = min(o + 1, outputs - 1)
-        q = min(o + 2, outputs - 1)
-        r = min(o + 3, outputs - 1)
+    for row0 in range(0, outputs, 4):
+        row1 = min(row0 + 1, outputs - 1)
+        row2 = min(row0 + 2, outputs - 1)
+        row3 = min(row0 + 3, outputs - 1)
         for j in range(0, m, 2):
-            k = min(j + 1, m - 1)
-            first, second = _eight(w[o], w[p], w[q], w[r], records[which[j]], records[which[k]])
-            z[o, j], z[p, j], z[q, j], z[r, j] = first
-            z[o, k], z[p, k], z[q, k], z[r, k] = second
+            next_j = min(j + 1, m - 1)
+            first, second = _dots_four_by_two(
+                w[row0], w[row1], w[row2], w[row3], records[which[j]], records[which[next_j]]
+            )
+            z[row0, j], z[row1, j], z[row2, j], z[row3, j] = first
+            z[row0, next_j], z[row1, next_j], z[row2, next_j], z[row3, next_j] = second
 
 
 @_part(fastmath={"reassoc", "contract"})
-def _eight(p, q, r, s, u, v):  # pragma: no cover - compiled
-    """Return the products of four vectors with two others. Computing them together saves memory accesses."""
-    a = b = c = d = e = f = g = h = p.dtype.type(0)
-    for i in range(len(p)):
-        a += p[i] * u[i]
-        b += q[i] * u[i]
-        c += r[i] * u[i]
-        d += s[i] * u[i]
-        e += p[i] * v[i]
-        f += q[i] * v[i]
-        g += r[i] * v[i]
-        h += s[i] * v[i]
-    return (a, b, c, d), (e, f, g, h)
+def _dots_four_by_two(w0, w1, w2, w3, u, v):  # pragma: no cover - compiled
+    """Return `(w0.u, w1.u, w2.u, w3.u)` and `(w0.v, w1.v, w2.v, w3.v)`. One loop for all saves memory accesses."""
+    u0 = u1 = u2 = u3 = v0 = v1 = v2 = v3 = w0.dtype.type(0)
+    for i in range(len(w0)):
+        u0 += w0[i] * u[i]
+        u1 += w1[i] * u[i]
+        u2 += w2[i] * u[i]
+        u3 += w3[i] * u[i]
+        v0 += w0[i] * v[i]
+        v1 += w1[i] * v[i]
+        v2 += w2[i] * v[i]
+        v3 += w3[i] * v[i]
+    return (u0, u1, u2, u3), (v0, v1, v2, v3)
 
 
 @_part
 def _write_sums(s, records, which, dw):  # pragma: no cover - compiled
-    """Write `sum_j s_j a_j^T` for a few records, five at a time."""
+    """Write the gradient of a weight matrix, `dw = s @ records[which]`, for a few records, five at a time.
+
+    `s [outputs, m]` are the gradients with respect to the layer's outputs. The first five records overwrite `dw`, and
+    later ones add to it.
+    """
     m = len(which)
     factors = np.empty(5, s.dtype)
     for begin in range(0, m, 5):
@@ -248,15 +266,15 @@ def _write_sums(s, records, which, dw):  # pragma: no cover - compiled
         third = which[min(begin + 2, m - 1)]
         fourth = which[min(begin + 3, m - 1)]
         fifth = which[min(begin + 4, m - 1)]
-        p = records[which[begin]]
-        q = records[second]
-        r = records[third]
-        t = records[fourth]
-        u = records[fifth]
-        for o in range(len(s)):
+        a0 = records[which[begin]]
+        a1 = records[second]
+        a2 = records[third]
+        a3 = records[fourth]
+        a4 = records[fifth]
+        for output in range(len(s)):
             for j in range(5):
-                factors[j] = s[o, begin + j] if begin + j < m else 0
-            _add_five(dw[o], factors, p, q, r, t, u, begin == 0)
+                factors[j] = s[output, begin + j] if begin + j < m else 0
+            _add_five(dw[output], factors, a0, a1, a2, a3, a4, begin == 0)
 
 
 @_part(fastmath={"contract"})

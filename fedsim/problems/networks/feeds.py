@@ -60,30 +60,41 @@ class Converted(Feed):
         self._dtype = dtype
         self._device = device
         if data.vocabulary:
+            # In a text, the label of each character is the next character.
             characters = torch.as_tensor(data.features).to(device, torch.int64)
             self.inputs = characters[:, :-1].contiguous()
             self.labels = characters[:, 1:].contiguous()
             return
         self.labels = self._labels_in(form)
-        # `Batches` are read on demand, so `inputs` stays None for them.
+        # `Batches` are read on demand, so for them `inputs` keeps its default from `Feed`, which is None.
         if not isinstance(data.features, Batches):
             self.inputs = self._typed(torch.as_tensor(data.features))
 
     def _labels_in(self, form: LabelForm) -> torch.Tensor:
-        """Return the labels of all records on the device, in the form that the loss gets."""
+        """Return the labels of all records on the device, in the form that the loss gets.
+
+        `form.values` maps class numbers to labels, `form.are_numbers` asks for floats, and `form.has_axis` for a column
+        `[N, 1]`.
+        """
         data = self._data
         if form.values is not None:
             labels = torch.as_tensor(form.values[data.labels])
         else:
             labels = torch.as_tensor(data.labels)
             # Partitions need numbers from 0, so records with a negative label form the last class.
-            if data.classes[-1:] == (str(form.ignored),):
+            is_last_class_ignored = data.classes[-1:] == (str(form.ignored),)
+            if is_last_class_ignored:
                 labels = labels.masked_fill(labels == len(data.classes) - 1, form.ignored)
         are_numbers = data.task == "regression" or form.are_numbers or labels.is_floating_point()
         labels = labels.to(self._device, self._dtype if are_numbers else torch.int64)
         return labels[:, None] if form.has_axis else labels
 
     def __call__(self, places: torch.Tensor) -> tuple[Any, torch.Tensor]:
+        """Return the inputs and labels of the records with these numbers, in the model's types on its device.
+
+        `self.inputs` is None if the records are read on demand. Such a reading gives None for labels that never change,
+        and the stored labels serve instead.
+        """
         if self.inputs is not None:
             return self.inputs[places], self.labels[places]
         records: Any = self._data.features
@@ -94,7 +105,7 @@ class Converted(Feed):
             typed = self._typed(inputs)
         if labels is None:
             return typed, self.labels[places]
-        return typed, self._like_known(labels)
+        return typed, self._convert_fresh_labels(labels)
 
     def _typed(self, inputs: torch.Tensor) -> torch.Tensor:
         """Move inputs to the device. Real and complex numbers get the model's precision, and integers int64."""
@@ -104,8 +115,11 @@ class Converted(Feed):
             return inputs.to(self._device, self._dtype.to_complex())
         return inputs.to(self._device, torch.bool if inputs.dtype == torch.bool else torch.int64)
 
-    def _like_known(self, labels: Any) -> torch.Tensor:
-        """Return labels that were just read in the form of those that are known beforehand."""
+    def _convert_fresh_labels(self, labels: Any) -> torch.Tensor:
+        """Convert freshly read labels to the type, device and shape of `self.labels`.
+
+        Labels that do not fit raise a RunError, which advises a custom training function (`step`).
+        """
         known = self.labels
         # Labels that are names arrive as a NumPy array, and get the numbers of their classes.
         if isinstance(labels, np.ndarray):
@@ -126,7 +140,10 @@ class AsGiven(Feed):
         self._records = data.features
         self._collate = collate
         self._device = device
+        # A custom step finds its labels in the batch. These zeros are placeholders, one for each record.
         self.labels = torch.zeros(len(data), dtype=torch.int64, device=device)
+        # `Originals` are the user's own records, and need no conversion. Others are converted to tensors first.
+        # A custom `collate` gets them on the CPU, as in a DataLoader.
         if not isinstance(self._records, Originals):
             form = LabelForm(has_axis=data.has_label_axis, values=data.label_values)
             self._converted = Converted(data, form, dtype, device if collate is None else torch.device("cpu"))
@@ -145,7 +162,11 @@ class AsGiven(Feed):
             return batch, None
 
     def _collated(self, records: Originals, places: torch.Tensor) -> Any:
-        """Return the batch that a DataLoader would make of the records at these places."""
+        """Return the batch that a DataLoader would make of the records with the numbers `places`.
+
+        If the records are rows of arrays, `records.stacked` is a faster way to the same batch. It takes indices into
+        the original data, which `records.places` has for each record number.
+        """
         numbers = places.numpy(force=True)
         if self._collate is not None:
             return self._collate(records.fetch(numbers))

@@ -44,10 +44,14 @@ class Custom(NamedTuple):
 
 
 def _class_names_of(data: Data) -> tuple[Any, ...]:
-    """Return the names of the classes by their number. Classes that are just numbers have no names."""
+    """Return the names of the classes by their number. Classes that are just numbers have no names.
+
+    `data.class_names` are explicit names. `data.classes` are the distinct labels as text, and `data.label_values` is
+    set if they come from the numbers in a frame.
+    """
     if data.class_names:
         return data.class_names
-    # A last class of negative labels only serves partitions.
+    # Class k is called "k". The ignored label, such as -100, forms an extra class, which only partitions use.
     are_own_numbers = all(name == str(k) or (k > 0 and name.startswith("-")) for k, name in enumerate(data.classes))
     if are_own_numbers or data.label_values is not None:
         return ()
@@ -106,12 +110,19 @@ class CustomForm(Form):
     def __init__(self, model: torch.nn.Module, custom: Custom, data: Data, precision: torch.dtype | None) -> None:
         super().__init__(model, data, precision)
         self._collate = custom.collate
-        self.task = DECLARED[custom.task]
+        self.task = DECLARED[custom.task]  # the task that the user has named
+        # `Originals` are the user's unconverted records. Converted ones may have renumbered labels.
         if not isinstance(data.features, Originals):
             self.notes += _renumbering_notes(data)
-        # Four records suffice for a trial. A smaller data set repeats its records.
+        # Four records suffice to show lazy layers their sizes. A smaller data set repeats its records.
         places = torch.arange(4) % len(data)
-        self._create_lazy_layers(model, lambda: self.step(model, custom.step)(*self.feed(data, CPU)(places)))
+
+        def run_one_step() -> Any:
+            step = self.step(model, custom.step)
+            feed = self.feed(data, CPU)
+            return step(*feed(places))
+
+        self._create_lazy_layers(model, run_one_step)
 
     def step(self, model: torch.nn.Module, function: Any) -> Step:
         return CustomStep(model, function, self._precision)
@@ -143,22 +154,28 @@ class ShortForm(Form):
         predict: Predict | None,
         renumbers: bool,
     ) -> None:
+        """Run the model on four records (the trials) to decide on the loss, the form of the labels and the task.
+
+        `asked` is the user's argument `loss`, and `function` is that loss or the default for the data. With
+        `renumbers`, a frame's integer labels always become 0, 1, ... `_joins_parts` tells whether the model may read a
+        large batch in parts, whose outputs are joined for the loss.
+        """
         super().__init__(model, data, precision)
         self._asked = asked
         self._names = data.features.names if isinstance(data.features, Batches) else ()
         self._loss = Loss(function, data)
-        self._labels = LabelForm(self._loss.ignored, are_numbers=asked == "mean_square")
-        self._places = torch.arange(4) % len(data)  # the records of all trials
+        self._label_form = LabelForm(self._loss.ignored, are_numbers=asked == "mean_square")
+        self._trial_records = torch.arange(4) % len(data)  # the records of all trials
 
         self._create_lazy_layers(model, lambda: self._trial_outputs(model))
         if data.label_values is not None:
-            self._choose_numbers(model, data.label_values.astype(np.int64), renumbers)
-        output, labels = self._settle(model, function)
+            self._choose_label_numbers(model, data.label_values.astype(np.int64), renumbers)
+        output, labels = self._choose_loss(model, function)
         self.task = self._task_of(output, labels, predict, type(model).__name__)
         # The trial's copy of the loss could keep its copy of the model in memory.
         self._loss = self._loss.like(function, data)
 
-        self.notes += self._omissions(model)
+        self.notes += self._notes_on_model_parts(model)
         if self._loss.is_of_user or not renumbers:
             self.notes += _renumbering_notes(data)
         self._joins_parts = self._may_join_parts(model, function) and isinstance(output, torch.Tensor)
@@ -166,7 +183,7 @@ class ShortForm(Form):
     def _trial_outputs(self, model: torch.nn.Module) -> Any:
         """Return the model's outputs for the few records of the trials."""
         read = self._reader(model)
-        inputs, _ = self.feed(self._data, CPU)(self._places)
+        inputs, _ = self.feed(self._data, CPU)(self._trial_records)
         return read(inputs)
 
     def _may_join_parts(self, model: torch.nn.Module, function: Any) -> bool:
@@ -174,26 +191,34 @@ class ShortForm(Form):
         # The loss must not refer to the model, for example to a stored activation, which is that of the last part.
         is_separate = isinstance(function, torch.nn.Module) and model not in function.modules()
         if not is_separate:
+            # `copied` only copies a loss that refers to the model, and returns any other loss as it is.
             _, function_of_copy = copied(model, function, share_frozen=True)
             is_separate = function_of_copy is function
         loss = self._loss
-        needs_all_outputs = not (loss.by_records or loss.of_model or loss.auxiliary or loss.gets_all)
-        return needs_all_outputs and is_separate
+        # A mean over records needs no joining. A loss that the model computes, that adds its `aux_loss`, or that
+        # gets its whole result instead of a tensor of scores does not allow it.
+        needs_joined_scores = not (loss.by_records or loss.of_model or loss.auxiliary or loss.gets_all)
+        return needs_joined_scores and is_separate
 
     def step(self, model: torch.nn.Module, function: Any) -> DefaultStep:
         return DefaultStep(self._reader(model), self._loss.like(function, self._data), self._joins_parts)
 
     def feed(self, table: Data, device: torch.device) -> Feed:
-        return Converted(table, self._labels, self._dtype, device)
+        return Converted(table, self._label_form, self._dtype, device)
 
     def why_plain(self, model: torch.nn.Module, feed: Feed) -> str | None:
+        """Return why the model must train in the plain loop, node by node, or None if faster ways are safe.
+
+        Records that are read on demand (`Batches`) state their own reason. `of_model` means that the model computes the
+        loss. The last check inspects the model's structure with the inputs of one record.
+        """
         if isinstance(self._data.features, Batches):
             return self._data.features.why
         if self._loss.of_model or self._loss.auxiliary:
             return "it computes its own loss"
         if not self._loss.is_mean:
             return "its loss is no known mean over records"
-        return why_unproved(model, feed(self._places[:1])[0])
+        return why_unproved(model, feed(self._trial_records[:1])[0])
 
     def evaluation_size(self, fitting: int) -> int:
         return max(EVALUATION_BATCH, fitting)
@@ -201,19 +226,24 @@ class ShortForm(Form):
     def _reader(self, model: torch.nn.Module) -> Reader:
         return Reader(model, self._names, self._precision)
 
-    def _choose_numbers(self, model: torch.nn.Module, values: Any, renumbers: bool) -> None:
-        """Give the model the whole labels of a frame as they are, unless they exceed its outputs."""
+    def _choose_label_numbers(self, model: torch.nn.Module, values: Any, renumbers: bool) -> None:
+        """Decide whether the loss gets a frame's integer labels as they are, or renumbered as 0, 1, ...
+
+        `values` are the distinct labels in ascending order. They are renumbered if `renumbers` is set, or if the model
+        has too few outputs for them. The user gets a note if this was not asked for, or if the loss is `mean_square`,
+        whose targets then change.
+        """
         is_ignored = values == self._loss.ignored
         counted_values = values[~is_ignored]
         # The rank of a label is its place among the labels that count. The ignored label stays as it is.
         ranks = np.where(is_ignored, values, np.searchsorted(counted_values, values))
-        self._labels = self._labels._replace(values=values)
+        self._label_form = self._label_form._replace(values=values)
         if np.array_equal(ranks, values):
             return
         if not renumbers and not self._exceeds_outputs(model, counted_values):
             return
 
-        self._labels = self._labels._replace(values=ranks)
+        self._label_form = self._label_form._replace(values=ranks)
         self.class_names = tuple(compress(self._data.classes, ~is_ignored))
         if not renumbers or self._loss.function is mean_square:
             self.notes.append(
@@ -222,59 +252,79 @@ class ShortForm(Form):
             )
 
     def _exceeds_outputs(self, model: torch.nn.Module, labels: Any) -> bool:
-        """Return whether a label has no output of the model. If the model fails, the answer is True."""
+        """Return whether some label is no valid index into the model's outputs, or True if the model fails.
+
+        A single output predicts the label itself, so any label fits. Binary cross-entropy needs labels in [0, 1].
+        """
         if _is_binary_cross_entropy(self._loss.function):
             return bool(labels.min() < 0 or labels.max() > 1)
         with torch.no_grad(), suppress(*FAILURES):
-            twin = copied(model, share_frozen=True)[0].eval()
-            n_outputs = self._trial_outputs(twin)[0].numel()
+            twin, _ = copied(model, share_frozen=True)
+            n_outputs = self._trial_outputs(twin.eval())[0].numel()  # those of the first record
             return n_outputs > 1 and bool(labels.min() < 0 or labels.max() >= n_outputs)
         return True
 
-    def _settle(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor]:
-        """Choose the loss and the shape of its labels, and return the scores and labels `[m, ...]` of some records."""
-        may_be_own = self._asked == OF_MODEL or (self._asked is None and self._reader(model).label_name)
-        prefers_axis = self._data.has_label_axis and (self._loss.is_of_user or may_be_own)
+    def _choose_loss(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor]:
+        """Choose the loss and the shape of its labels. Return the scores and labels `[m, ...]` of the trial records.
+
+        `function` is the candidate loss, and `_asked` the user's argument `loss`. `settle` runs the model, and decides
+        between that loss and one that the model computes itself. This method updates `_loss`, `_label_form` and
+        `notes`.
+        """
+        may_use_models_loss = self._asked == OF_MODEL or (self._asked is None and self._reader(model).label_name)
+        prefers_axis = self._data.has_label_axis and (self._loss.is_of_user or may_use_models_loss)
         # Labels [N, 1] are tried as they are first, and then without their axis.
         if prefers_axis:
-            result = self._settle_with_label_axis(model, function)
+            result = self._choose_loss_with_label_axis(model, function)
             if result is not None:
                 return result
 
         step, feed = self._prepare_trial(model, function, has_axis=False)
-        output, notes = settle(step.read, step.loss, self._asked, feed, self._places)
+        output, notes = settle(step.read, step.loss, self._asked, feed, self._trial_records)
         self._loss = step.loss
         self.notes += notes
         if prefers_axis and (step.loss.is_of_user or step.loss.of_model):
             self.notes.append("the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step")
-        _, labels = feed(self._places)
+        _, labels = feed(self._trial_records)
         return output, labels
 
-    def _settle_with_label_axis(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor] | None:
-        """Choose the loss for labels `[m, 1]`. Return some scores and labels `[m]`, or None if it does not fit."""
+    def _choose_loss_with_label_axis(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor] | None:
+        """Try the loss with labels `[m, 1]`. Return the scores and labels `[m]` of the trial records, or None.
+
+        `settle` runs the model, and decides on the loss from `_asked`, the user's argument `loss`. If the loss fits
+        such labels, this method stores it in `_loss` and adds to `notes`.
+        """
         step, feed = self._prepare_trial(model, function, has_axis=True)
         try:
-            output, notes = settle(step.read, step.loss, self._asked, feed, self._places)
+            output, notes = settle(step.read, step.loss, self._asked, feed, self._trial_records)
         except InputError:
             return None
         # Only a loss of the user or the model keeps the label axis, and only if it does not broadcast it.
-        is_users_loss = step.loss.is_of_user or step.loss.of_model
-        if not is_users_loss or _broadcasts(step, feed):
+        is_of_user_or_model = step.loss.is_of_user or step.loss.of_model
+        if not is_of_user_or_model or _broadcasts(step, feed):
             return None
         self._loss = step.loss
         self.notes += notes
-        _, labels = feed(self._places)
+        _, labels = feed(self._trial_records)
         return output, labels[:, 0]
 
     def _prepare_trial(self, model: torch.nn.Module, function: Any, has_axis: bool) -> tuple[DefaultStep, Feed]:
-        """Set the shape of the labels. Return a step on copies of the model and the loss, and its batches."""
+        """Return a training step on copies of the model and the loss, and a source of batches, for a test run.
+
+        It also records in `_label_form` whether labels are a column `[m, 1]`. The step reads each batch in one piece.
+        """
         twin, twin_function = copied(model, function, share_frozen=True)
         step = DefaultStep(self._reader(twin), Loss(twin_function, self._data), joins_parts=False)
-        self._labels = self._labels._replace(has_axis=has_axis)
+        self._label_form = self._label_form._replace(has_axis=has_axis)
         return step, self.feed(self._data, CPU)
 
     def _task_of(self, output: Any, labels: torch.Tensor, predict: Predict | None, model: str) -> Task:
-        """Return how the outputs predict the labels. The loss decides this, unless there is `predict`."""
+        """Return how the outputs predict the labels. The loss decides this, unless there is `predict`.
+
+        There are three cases: one-hot labels, classes with an accuracy, and real-valued targets (`has_numbers`). The
+        last case still gets a rule for classes if all targets are 0 or 1. On the way, `find_ignored` may change which
+        label the loss counts as ignored.
+        """
         loss = self._loss
         all_labels = self.feed(self._data, CPU).labels
         refuse_width(output, labels, self._data, model, loss)
@@ -301,7 +351,7 @@ class ShortForm(Form):
 
     def _with_targets(self, outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
         """Return the outputs, and the labels that the loss compares them with."""
-        return outputs, self._loss.targets(labels[:, 0] if self._labels.has_axis else labels)
+        return outputs, self._loss.targets(labels[:, 0] if self._label_form.has_axis else labels)
 
     def _has_one_hot(self, output: torch.Tensor, labels: torch.Tensor, all_labels: torch.Tensor) -> bool:
         """Return whether the labels, which are known to be 0 or 1, are one-hot."""
@@ -313,8 +363,12 @@ class ShortForm(Form):
             return False
         return bool((all_labels.sum(dim=1) == 1).all())
 
-    def _omissions(self, model: torch.nn.Module) -> Iterator[str]:
-        """Yield notes on the parts of a model that the run leaves out."""
+    def _notes_on_model_parts(self, model: torch.nn.Module) -> Iterator[str]:
+        """Yield notes on whether the model's `aux_loss` counts, and on inputs of the model that the data lack.
+
+        `has_auxiliary` says that the model returns an `aux_loss`, and `auxiliary` is its factor in the loss. With
+        `gets_all`, the user's loss sees it and decides itself. "step" is the argument for a custom training step.
+        """
         loss = self._loss
         if loss.auxiliary:
             yield f"the loss includes the model's aux_loss, with the factor {loss.auxiliary:g}"
@@ -335,6 +389,7 @@ def _with_class_numbers(outputs: Any, one_hot_labels: torch.Tensor) -> tuple[Any
 
 def _renumbering_notes(data: Data) -> list[str]:
     """Return a note if the labels of a file are numbers, and the user's code gets other ones."""
+    # `label` is the name of a table's label column. `label_values` marks a frame, whose own numbers are still known.
     if data.label_values is not None or not data.label:
         return []
     try:
@@ -350,31 +405,35 @@ def _renumbering_notes(data: Data) -> list[str]:
 
 
 def _broadcasts(step: Step, feed: Feed) -> bool:
-    """Return whether a step compares every output with every label.
+    """Return whether a step compares every output with every label, by broadcasting `[m]` against `[m, 1]`.
 
-    It tries two batch sizes, because another axis may happen to have the length of one of them.
+    `feed` makes the batches. It tries two batch sizes, because another axis may happen to have the length of one of
+    them.
     """
     for count in (4, 5):
-        with torch.no_grad(), _Squares(count) as seen:
+        with torch.no_grad(), _BroadcastWatch(count) as watch:
             step(*feed(torch.arange(count) % len(feed.labels)))
-        if not seen.has_square:
+        if not watch.has_broadcast:
             return False
     return True
 
 
-class _Squares(TorchFunctionMode):
+class _BroadcastWatch(TorchFunctionMode):
     """Notices operations that combine a tensor `[m]` with one of the shape `[m, 1]`."""
 
     def __init__(self, count: int) -> None:
         super().__init__()
-        self._count = count
-        self.has_square = False
+        self._batch_size = count
+        self.has_broadcast = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run an operation, and notice if it accidentally broadcasts tensors `[m]` and `[m, 1]` to `[m, m]`."""
         result = func(*args, **(kwargs or {}))
-        m = self._count
+        m = self._batch_size
         shapes = {tuple(one.shape) for one in args if isinstance(one, torch.Tensor)}
         is_loss = getattr(func, "__name__", "").endswith("_loss")
         has_row_and_column = shapes >= {(m,), (m, 1)}
-        self.has_square |= has_row_and_column and (is_loss or getattr(result, "shape", None) == (m, m))
+        # A loss function reduces its result, which hides the shape `[m, m]`.
+        if has_row_and_column and (is_loss or getattr(result, "shape", None) == (m, m)):
+            self.has_broadcast = True
         return result

@@ -95,29 +95,35 @@ class _Recurrence(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, slopes: torch.Tensor) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return the gradients for `(inputs, start, w, b)`, given the gradients (`slopes`) for the states."""
         *arguments, states, gates = ctx.saved_tensors
         # With `create_graph=True`, the gradients must be differentiable, too.
         if torch.is_grad_enabled():
-            return _differentiable(arguments, slopes, ctx.needs_input_grad)
-        w = arguments[2]
+            return _differentiable_gradients(arguments, slopes, ctx.needs_input_grad)
+        _, _, w, _ = arguments
         steps, batch, hidden = slopes.shape
         input_slopes, product_slopes = (slopes.new_empty(steps, batch, 3 * hidden) for _ in range(2))
         start_slopes = slopes.new_zeros(batch, hidden)
         parts = slopes.contiguous(), w.contiguous(), states, gates, input_slopes, product_slopes, start_slopes
-        _backward(*(part.detach().numpy() for part in parts))
+        _backward(*(part.detach().numpy() for part in parts))  # writes to the last three parts
         # The products are `state @ w.T + b`, so their gradients give those of w and b.
         flat = product_slopes.view(-1, 3 * hidden)
-        return input_slopes, start_slopes, flat.T @ states[:-1].reshape(-1, hidden), flat.sum(dim=0)
+        w_slopes = flat.T @ states[:-1].reshape(-1, hidden)
+        b_slopes = flat.sum(dim=0)
+        return input_slopes, start_slopes, w_slopes, b_slopes
 
 
-def _differentiable(
+def _differentiable_gradients(
     arguments: Sequence[torch.Tensor], slopes: torch.Tensor, needed: Sequence[bool]
 ) -> tuple[torch.Tensor | None, ...]:
-    """Return the needed gradients of `_Recurrence`, computed with operations of torch, which have gradients as well."""
+    """Return the needed gradients of `_Recurrence` in a form that autograd can differentiate again.
+
+    It repeats the forward pass with operations of torch. `slopes` are the gradients with respect to the states.
+    """
     inputs, state, w, b = arguments
     states = []
     for gate_inputs in inputs:
-        # r is the reset gate, z the update gate, and n the candidate for the new state.
+        # The input's terms for the reset gate r, the update gate z and the candidate state n, before activation.
         r, z, n = gate_inputs.chunk(3, dim=-1)
         state_r, state_z, state_n = torch.nn.functional.linear(state, w, b).chunk(3, dim=-1)
         n = torch.tanh(n + torch.sigmoid(r + state_r) * state_n)
@@ -130,10 +136,14 @@ def _differentiable(
 
 @njit(cache=True, error_model="numpy")
 def _forward(inputs, w, b, states, gates):  # pragma: no cover - compiled
-    """Write the states `[steps + 1, batch, hidden]`, and the gates r, z, n and the recurrent part of n."""
-    steps, batch, wide = inputs.shape
-    hidden = wide // 3
-    products = np.empty((batch, wide), inputs.dtype)
+    """Run a GRU layer, and write its `states [steps + 1, batch, hidden]` and its `gates`.
+
+    `inputs [steps, batch, 3 hidden]` are already multiplied by the input weights. They, w and b have three blocks:
+    reset gate r, update gate z and candidate n. `gates` has r, z, n, and the recurrent part of n as a fourth.
+    """
+    steps, batch, three_hidden = inputs.shape
+    hidden = three_hidden // 3
+    products = np.empty((batch, three_hidden), inputs.dtype)
     for t in range(steps):
         np.dot(states[t], w.T, products)
         for row in range(batch):
@@ -155,23 +165,38 @@ def _forward(inputs, w, b, states, gates):  # pragma: no cover - compiled
 
 
 @njit(cache=True, error_model="numpy")
-def _backward(slopes, w, states, gates, of_inputs, of_products, of_state):  # pragma: no cover - compiled
-    """Write the gradients with respect to inputs, products with the recurrent weights, and the first state."""
+def _backward(slopes, w, states, gates, grad_inputs, grad_products, grad_state):  # pragma: no cover - compiled
+    """Backpropagate the gradients `slopes [steps, batch, hidden]` of the states through a GRU layer.
+
+    w are the recurrent weights. It writes `grad_inputs` and `grad_products` (for `state @ w.T + b`), both `[steps,
+    batch, 3 hidden]`. `grad_state [batch, hidden]` starts at 0, and ends as the first state's gradient.
+    """
     steps, batch, hidden = slopes.shape
-    # `of_state` carries the gradient with respect to the state from each step to the one before.
-    of_recurrence = np.empty((batch, hidden), slopes.dtype)
+    # `grad_state` carries the gradient with respect to the state from each step to the one before.
+    grad_recurrence = np.empty((batch, hidden), slopes.dtype)
     for t in range(steps - 1, -1, -1):
         for row in range(batch):
             _backward_through_gates(
-                gates[t, row], states[t, row], slopes[t, row], of_inputs[t, row], of_products[t, row], of_state[row]
+                gates[t, row],
+                states[t, row],
+                slopes[t, row],
+                grad_inputs[t, row],
+                grad_products[t, row],
+                grad_state[row],
             )
-        np.dot(of_products[t], w, of_recurrence)
-        of_state += of_recurrence
+        np.dot(grad_products[t], w, grad_recurrence)
+        grad_state += grad_recurrence
 
 
 @njit(cache=True, error_model="numpy", inline="always")
-def _backward_through_gates(gate, old_state, slope, of_input, of_product, of_state):  # pragma: no cover - compiled
-    """Write the gradients of one GRU step of one sequence. `of_state` passes from the new state to the old one."""
+def _backward_through_gates(
+    gate, old_state, grad_output, grad_input, grad_product, grad_state
+):  # pragma: no cover - compiled
+    """Backpropagate through the gates of one GRU step of one sequence.
+
+    It writes `grad_input` and `grad_product`, the gradients for the gates' input terms and for `state @ w.T + b`.
+    `grad_state` comes in for the new state, and leaves as the direct part of the old state's gradient.
+    """
     hidden = len(old_state)
     for i in range(hidden):
         # r is the reset gate, z the update gate, n the candidate for the new state, and q its recurrent part.
@@ -179,13 +204,13 @@ def _backward_through_gates(gate, old_state, slope, of_input, of_product, of_sta
         z = gate[hidden + i]
         n = gate[2 * hidden + i]
         q = gate[3 * hidden + i]
-        of_new_state = of_state[i] + slope[i]
+        grad_new_state = grad_state[i] + grad_output[i]
         # These are the gradients with respect to the arguments of tanh and of the two sigmoids.
-        of_n = of_new_state * (1 - z) * (1 - n * n)
-        of_r = of_n * q * r * (1 - r)
-        of_z = of_new_state * (old_state[i] - n) * z * (1 - z)
-        of_input[i] = of_product[i] = of_r
-        of_input[hidden + i] = of_product[hidden + i] = of_z
-        of_input[2 * hidden + i] = of_n
-        of_product[2 * hidden + i] = of_n * r
-        of_state[i] = of_new_state * z
+        grad_n = grad_new_state * (1 - z) * (1 - n * n)
+        grad_r = grad_n * q * r * (1 - r)
+        grad_z = grad_new_state * (old_state[i] - n) * z * (1 - z)
+        grad_input[i] = grad_product[i] = grad_r
+        grad_input[hidden + i] = grad_product[hidden + i] = grad_z
+        grad_input[2 * hidden + i] = grad_n
+        grad_product[2 * hidden + i] = grad_n * r
+        grad_state[i] = grad_new_state * z
