@@ -53,23 +53,23 @@ class Pooled(Problem):
         self._ends = np.cumsum(problem.records)
         # Networks may use statistics of the whole batch, and are much faster on a batch than on single records.
         self._network = problem.on_one_node() if isinstance(problem, ModuleProblem) else None
-        self._weights = _relative_record_weights(problem, self._shares)
+        self._relative_weights = _relative_record_weights(problem, self._shares)
 
     def _copy_properties_of(self, problem: Problem) -> None:
-        """Copy the attributes that do not depend on how the records are distributed."""
+        """Copy the attributes that do not depend on how the records are distributed. `Problem` defines them."""
         self.kind = problem.kind
         self.dim = problem.dim
         self.box = problem.box
         self.notes = problem.notes
         self.block_bytes = problem.block_bytes
-        self.rows_alone = problem.rows_alone
-        self.trains = problem.trains
-        self.counts_draws = problem.counts_draws
+        self.rows_alone = problem.rows_alone  # whether gradients are computed one row after another
+        self.trains = problem.trains  # whether a gradient needs seeds and buffers
+        self.counts_draws = problem.counts_draws  # whether a full batch advances the sequence of minibatches
         self.node_states = problem.node_states
         self.buffers = problem.buffers
         self.initial_buffers = problem.initial_buffers
         self.skipped_tensors = problem.skipped_tensors
-        self.skips_vary = problem.skips_vary
+        self.skips_vary = problem.skips_vary  # whether the skipped tensors get a gradient in some steps
 
     @property
     def dtype(self) -> torch.dtype:
@@ -109,19 +109,27 @@ class Pooled(Problem):
         return torch.cat([self._mean_gradient(row[None], batch, place) for place, row in enumerate(x)])
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
-        everybody = np.arange(self._problem.n)
-        # The losses of the nodes contain their scales, which the shares must not apply a second time.
-        shares = torch.from_numpy(self._shares / self._problem.scale.clip(min=np.finfo(float).tiny))
-        rows = x.expand(len(nodes), -1)
-        return torch.stack([(self._problem.loss(row[None], everybody).double() * shares).sum() for row in rows])
+        """Return the objective of the whole problem at each row of x. `nodes` only gives the number of rows."""
+        original_nodes = np.arange(self._problem.n)
+        # A node's loss already contains its factor `scale`, which is divided out. The clip avoids a division by 0.
+        factors = torch.from_numpy(self._shares / self._problem.scale.clip(min=np.finfo(float).tiny))
+        objectives = []
+        for row in x.expand(len(nodes), -1):
+            node_losses = self._problem.loss(row[None], original_nodes).double()
+            objectives.append((node_losses * factors).sum())
+        return torch.stack(objectives)
 
     def _weighted(self, batch: Minibatch | None, rows: int) -> Minibatch:
-        """Return a minibatch, by default of all records, in which records have their weights in the objective."""
+        """Return the minibatch with its weights multiplied by the records' relative weights in the objective.
+
+        The relative weights have the mean 1. Without a minibatch, each row has all records, which start with equal
+        weights that add up to 1.
+        """
         if batch is None:
-            total = int(self.records[0])
+            total = int(self.records[0])  # The only node has all records.
             indices = np.broadcast_to(np.arange(total), (rows, total))
-            return Minibatch(indices.copy(), np.broadcast_to(self._weights / total, (rows, total)).copy())
-        return Minibatch(batch.indices, batch.weights * self._weights[batch.indices], batch.draws)
+            return Minibatch(indices.copy(), np.broadcast_to(self._relative_weights / total, (rows, total)).copy())
+        return Minibatch(batch.indices, batch.weights * self._relative_weights[batch.indices], batch.draws)
 
     def _mean_gradient(self, x: torch.Tensor, batch: Minibatch | None, row: int) -> torch.Tensor:
         """Return the gradient at one point `[1, dim]`, on all records or on those in this row of the minibatch."""
@@ -162,9 +170,12 @@ class Pooled(Problem):
         return nodes, node_weights, _padded_minibatch(indices_in_node, weights_in_node, counts)
 
     def _sorted_without_padding(self, indices: Any, weights: Any) -> tuple[Any, Any]:
-        """Return the records of a batch in ascending order, and their weights times those in the objective."""
+        """Return the records of a batch in ascending order and their weights, without the padding of weight 0.
+
+        Each weight in the batch is multiplied by the record's relative weight in the objective.
+        """
         used = np.flatnonzero(weights)
         indices = indices[used]
-        weights = weights[used] * self._weights[indices]
+        weights = weights[used] * self._relative_weights[indices]
         order = np.argsort(indices, kind="stable")
         return indices[order], weights[order]

@@ -68,7 +68,11 @@ class TuningParameters(Records):
     l2: NonNegativeFloat = 0.01
 
     def from_records(self, data: Data, parts: Parts, seed: int) -> Problem:
-        """Return the problem."""
+        """Return the bilevel problem of tuning ridge regression, where node i has the records `parts[i]`.
+
+        The outer variable x has the logarithm of each feature's penalty, and minimises the validation loss. The inner
+        variable y has the coefficients, and minimises the penalised training loss.
+        """
         if min(map(len, parts)) < 2:
             raise InputError("problem.partition: a node has only one record. Give every node at least two")
         if data.task != "regression":

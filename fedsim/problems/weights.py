@@ -50,9 +50,13 @@ def _with_mean_one(values: list[float] | NDArray[np.int64], total: float) -> NDA
 
 
 def intercept_under(l2: float, is_penalised: bool, what: str = "the intercept", term: str = "l2") -> str:
-    """Return the text of `fedsim check` on whether l2, or another term, includes the intercepts.
+    """Return the sentence of `fedsim check` that says whether a penalty applies to the intercept.
 
-    It is empty if the weight of the term is 0.
+    Args:
+        l2: the weight of the penalty, whichever it is. If it is 0, the sentence is empty.
+        is_penalised: whether the penalty includes the intercept.
+        what: the words for the intercept in the sentence.
+        term: the name of the penalty in the sentence.
     """
     if not l2:
         return ""

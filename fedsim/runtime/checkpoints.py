@@ -22,10 +22,16 @@ class Checkpoints:
     """
 
     def __init__(self, section: Mapping[str, Any] | None, now: float) -> None:
+        """Plan the checkpoints from the scenario's section `checkpoint`, starting at round or simulated time `now`.
+
+        Two clocks can trigger one: `every` counts rounds or simulated time, and `minutes` real time. Without `minutes`,
+        those by real time may take only a small share of the run. The final state is saved, too (`saves_end`), if the
+        section exists and one of the clocks is active.
+        """
         keys = section or {}
         self._every = float(keys.get("every") or math.inf)
         minutes = keys.get("minutes")
-        self._limits_share = minutes is None
+        self._limits_time_spent_saving = minutes is None
         self._seconds = _seconds_between_checkpoints(minutes, self._every)
         has_interval = min(self._every, self._seconds) < math.inf
         self.saves_end = section is not None and has_interval
@@ -39,7 +45,7 @@ class Checkpoints:
         if now - self._last < self._seconds:
             return False
         # Without a setting, checkpoints may take only a share of the run's time.
-        return not self._limits_share or self._total_cost + self._last_cost <= SHARE * (now - self._start)
+        return not self._limits_time_spent_saving or self._total_cost + self._last_cost <= SHARE * (now - self._start)
 
     @contextmanager
     def saving(self, now: float) -> Iterator[None]:
@@ -53,10 +59,15 @@ class Checkpoints:
 
 
 def _seconds_between_checkpoints(minutes: float | None, every: float) -> float:
-    """Return the real time between two checkpoints, or infinity if real time does not trigger any."""
+    """Return the real time between two checkpoints, or infinity if real time does not trigger any.
+
+    Args:
+        minutes: the user's setting. 0 switches such checkpoints off. None means `MINUTES`, or off if `every` is set.
+        every: the rounds or simulated time between two checkpoints, or infinity if the user has not set it.
+    """
     if minutes is None:
-        has_planned_checkpoints = every != math.inf
-        minutes = 0 if has_planned_checkpoints else MINUTES
+        is_every_set = every != math.inf
+        minutes = 0 if is_every_set else MINUTES
     return math.inf if float(minutes) == 0 else 60 * float(minutes)
 
 

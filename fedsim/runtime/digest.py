@@ -34,7 +34,11 @@ def digest(state: Mapping[str, NDArray], hashes: Mapping[str, NDArray[np.uint8]]
 
 
 def row_hashes(rows: NDArray | Kept | RowBlocks, count: int) -> NDArray[np.uint8]:
-    """Return the SHA-256 of each of `count` rows, `[count, 32]`."""
+    """Return the SHA-256 of each of `count` rows, `[count, 32]`.
+
+    The rows are an array, or `RowBlocks` that are hashed block by block, or the sparse form `Kept`. That form stores
+    `.rows` for the row numbers `.at`, and one row `.others` that all remaining ones share.
+    """
     if isinstance(rows, RowBlocks):
         return rows.of_each_row(lambda block: row_hashes(block.numpy(force=True), len(block)))
     if isinstance(rows, Kept):

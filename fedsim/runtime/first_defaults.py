@@ -10,16 +10,20 @@ Sections = Mapping[str, Any]
 
 
 def first_defaults(scenario: Sections, facts: Sections) -> dict[str, Any]:
-    """Return the old defaults of a run of version 0.1.0, from the content of its `scenario.yaml` and `run.json`."""
+    """Return the algorithm's defaults in version 0.1.0, the first release, where today's defaults differ.
+
+    A run of that version needs them to resume. `scenario` and `facts` are the content of its `scenario.yaml` and
+    `run.json`. The first case is the algorithm LEAD, and the second one CHOCO-SGD, BEER and CDProxSGT.
+    """
     with suppress(KeyError, TypeError):  # The scenario lacks a key, or an object stood in for its section.
-        if _has_lead_steps(scenario, facts):
+        if _is_lead_with_changed_defaults(scenario, facts):
             return {"gamma": 1.0, "alpha": 0.5, "compress": {"levels": 8, "block": None}}
         if _has_coarse_compressor(scenario, facts):
             return {"gamma": 0.5, "gamma_x": 0.5, "gamma_y": 0.5}
     return {}
 
 
-def _has_lead_steps(scenario: Sections, facts: Sections) -> bool:
+def _is_lead_with_changed_defaults(scenario: Sections, facts: Sections) -> bool:
     """Return whether LEAD now chooses other steps; those of small models with the default compressor are the same."""
     algorithm = scenario["algorithm"]
     defaults = {"gamma", "alpha", "compress"} - algorithm.keys()
@@ -27,7 +31,11 @@ def _has_lead_steps(scenario: Sections, facts: Sections) -> bool:
 
 
 def _has_coarse_compressor(scenario: Sections, facts: Sections) -> bool:
-    """Return whether CHOCO-SGD, BEER or CDProxSGT now scale an unbiased compressor, since its variance is large."""
+    """Return whether an old run of CHOCO-SGD, BEER or CDProxSGT has a compressor whose defaults have changed.
+
+    omega is the relative variance of an unbiased compressor. Above a threshold, which is lower for `random_k`, these
+    methods scale the compressor down, which version 0.1.0 did not do.
+    """
     algorithm = scenario["algorithm"]
     if algorithm["kind"] not in ("choco_sgd", "beer", "cdproxsgt"):
         return False

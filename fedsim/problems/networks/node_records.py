@@ -23,10 +23,11 @@ class NodeRecords:
     """
 
     def __init__(self, parts: Parts, shares: NDArray[np.float64] | None = None) -> None:
+        """Store the record numbers of each node. `shares` has the relative number of labels of each record."""
         self.lists = RecordLists.of(parts)
         self.shares = shares
         self._sizes = self.lists.sizes
-        self._columns = np.arange(self._sizes.max())
+        self._columns = np.arange(self._sizes.max())  # the columns of a row that is padded to the largest node
 
     def of(self, node: int) -> torch.Tensor:
         """Return the record numbers of a node."""
@@ -37,14 +38,16 @@ class NodeRecords:
     ) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
         """Return the record numbers and weights `[rows, width]` of a minibatch, or of all records of these nodes.
 
-        The padding of a row repeats its first record, with the weight 0.
+        The padding of a row repeats its first record, with the weight 0. With `by_labels`, records are also weighted by
+        `shares`, their relative numbers of labels, if these are known.
         """
         nodes = np.asarray(nodes)
         sizes = self._sizes[nodes, None]
         indices = self._columns if batch is None else batch.indices
         exists = indices < sizes
         # `ends` starts with 0, so `ends[node]` is where the records of a node begin.
-        places = self.lists.records[self.lists.ends[nodes, None] + indices * exists]
+        begins = self.lists.ends[nodes, None]
+        places = self.lists.records[begins + indices * exists]  # Padding gets the index 0 within its node.
         weights = exists / sizes if batch is None else batch.weights
         if self.shares is None or not by_labels:
             return places, weights

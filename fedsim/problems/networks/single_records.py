@@ -21,7 +21,7 @@ from fedsim.problems.networks.losses import FAILURES
 from fedsim.problems.networks.node_records import NodeRecords
 from fedsim.system.generators import seeded, states
 
-APART = 0.1  # noise on the initial parameters, because layers that start at 0 would hide the layers before them
+NOISE_SCALE = 0.1  # noise on the initial parameters, because layers that start at 0 would hide the layers before them
 
 
 class PlainRecords:
@@ -43,6 +43,7 @@ class PlainRecords:
             return Explicit(self._gradients(self.table.of(node)[records], x), self.loop.layout.layer_sizes)
 
     def _gradients(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+        """Return the gradients `[m, dim]` at x of the m records with the numbers `places`, one after another."""
         gradients = x.new_empty(len(places), len(x))
         for row, place in zip(gradients, places, strict=True):
             row.copy_(self.loop.of_record(x, place))
@@ -103,32 +104,43 @@ def _without_random_numbers() -> Iterator[None]:
 
 
 def is_mean_of_records(loop: Loop, places: torch.Tensor) -> bool:
-    """Return whether the gradient of these records is the mean of their own gradients. This can only be a veto."""
+    """Return whether the gradient of a batch is the mean of the gradients of its records, numbered `places`.
+
+    Only one point is tested, so True is no proof. Each record is weighted by its relative number of labels. The
+    tolerance grows with `epsilon`, the rounding error of the model's least precise type.
+    """
     layout = loop.layout
     # The test uses a fixed random point near the initial model.
     noise = torch.randn(layout.dim, generator=torch.Generator().manual_seed(0))
-    x = noise.mul_(APART).to(layout.initial).add_(layout.initial)
-    amounts = loop.step.amounts(loop.feed.labels[places])
+    x = noise.mul_(NOISE_SCALE).to(layout.initial).add_(layout.initial)
+    label_amounts = loop.step.amounts(loop.feed.labels[places])
     batch_gradient = torch.empty_like(x)
     with seeded(0):
-        mean = sum(float(share) * loop.of_record(x, place) for share, place in zip(amounts, places, strict=True))
+        mean = sum(
+            float(amount) * loop.of_record(x, place) for amount, place in zip(label_amounts, places, strict=True)
+        )
+        # Compute the gradient of the whole batch, with the model's initial attributes.
         with loop.in_state({}):
-            loop.write(places, x.new_full(places.shape, float(amounts.sum()) / len(places)), batch_gradient)
+            loop.write(places, x.new_full(places.shape, float(label_amounts.sum()) / len(places)), batch_gradient)
     return close(batch_gradient, torch.as_tensor(mean), max(1e-4, loop.effects.epsilon**0.4))
 
 
 def first_that_agrees(
     shortcuts: Iterable[RecordGradients], plain: PlainRecords, records: NDArray[np.int64]
 ) -> RecordGradients:
-    """Return the first shortcut that gives the plain gradients of two records at two points, or else the plain way."""
+    """Return the first faster method whose gradients of single records agree with `plain`, or else `plain`.
+
+    They are compared on two records at two points. `records` has the number of records of each node. The tolerance is
+    the square root of the model's rounding error.
+    """
     trial_records = np.array([0, records[0] - 1])  # the first and the last record of node 0
-    points, expected = _plain_results(plain, trial_records)
+    points, expected = _reference_results(plain, trial_records)
     tolerance = plain.loop.effects.epsilon**0.5
     for shortcut in shortcuts:
         try:
             with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
                 if isinstance(shortcut, MappedRecords):
-                    # If this fails, every call would waste an attempt.
+                    # `at` hides a failure of vmap by falling back on the loop, so every call would try it in vain.
                     shortcut.mapped(plain.table.of(0)[trial_records], points[0])
                 actual = [part for x in points for part in _sum_and_norms(shortcut.at(0, trial_records, x))]
         except FAILURES:
@@ -138,8 +150,15 @@ def first_that_agrees(
     return plain
 
 
-def _plain_results(plain: PlainRecords, records: NDArray[np.int64]) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-    """Return the initial model and one a step away, and the sum and norms of node 0's gradients at each of them."""
+def _reference_results(
+    plain: PlainRecords, records: NDArray[np.int64]
+) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+    """Return two trial points, and the results there that faster methods must reproduce.
+
+    `plain` computes the gradients of node 0's `records` one by one. The points are the initial model and the model
+    after one step. The results are `[sum, norms, sum, norms]`: for each point, the sum of the gradients and the norm of
+    each.
+    """
     start = plain.loop.layout.initial
     gradient, norms = _sum_and_norms(plain.at(0, records, start))
     step_size = STEP * start.norm().clamp(min=1) / gradient.norm().clamp(min=1e-6)

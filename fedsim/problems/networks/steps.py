@@ -152,6 +152,13 @@ class DefaultStep(Step):
     """The model reads the inputs, and a loss compares its result with the labels, unless the model has its own loss."""
 
     def __init__(self, read: Reader, loss: Loss, joins_parts: bool) -> None:
+        """Combine a model, which `read` calls, with a loss.
+
+        `by_records` says that the loss of a batch is the mean of the losses of its records. `joins_parts` lets the
+        model read a large batch in parts, whose outputs are joined for the loss. `needs_pass` says that the outputs
+        alone do not give the loss: the model computes the loss, or adds a term to it, or the loss gets its whole
+        result.
+        """
         super().__init__(read.model, loss.function)
         self.read = read
         self.loss = loss
@@ -160,7 +167,10 @@ class DefaultStep(Step):
         self.needs_pass = bool(loss.of_model or loss.auxiliary or loss.gets_all)
 
     def __call__(self, inputs: Any, labels: Any) -> Outcome:
-        count = self.loss.amounts(labels).sum() if self.loss.some else None  # None: every record counts once
+        """Pass a batch through the model, and return its loss, scores and labels, and its weight in an evaluation."""
+        # If some labels are ignored, each record counts by its relative number of labels. With None, it counts once.
+        ignores_some_labels = self.loss.some
+        count = self.loss.amounts(labels).sum() if ignores_some_labels else None
         if self.loss.of_model:
             value, scores = self._models_own_loss(inputs, labels)
         else:
@@ -168,7 +178,10 @@ class DefaultStep(Step):
         return Outcome(value, scores, labels, count)
 
     def _models_own_loss(self, inputs: Any, labels: Any) -> tuple[torch.Tensor, Any]:
-        """Return the mean of the loss that the model computes itself, and its scores."""
+        """Call the model, and return the mean of the loss that it computes itself, and its scores.
+
+        `if_labelled` replaces the loss by 0 if all labels of the batch are ignored.
+        """
         result = self.read.result(inputs, labels if self.read.label_name else None)
         value, scores = loss_and_scores_in(result)
         assert value is not None

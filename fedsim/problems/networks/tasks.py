@@ -37,7 +37,11 @@ class Task:
 
     @property
     def kinds(self) -> tuple[str, ...]:
-        """The result of `Problem.answer_kinds`."""
+        """The kinds of answers that metrics can use: `classes`, `scores` and `numbers`, or else only `loss`.
+
+        A `rule` turns outputs into classes. The outputs are also scores of the classes, unless the user's own function
+        `predict` interprets them. `numbers` are predictions of real values.
+        """
         kinds = []
         if self.rule is not None:
             kinds.append("classes")
@@ -71,7 +75,11 @@ def _misfit(task: str, outputs: torch.Tensor, labels: torch.Tensor, advice: str)
 
 
 def _of_classes(outputs: Any, labels: Any) -> Pair:
-    """Return one row for each position, because the records of other batches may have other lengths."""
+    """Return the outputs as `[labels, classes]`, and the labels as a flat vector of class numbers.
+
+    A record may have many labels, such as one for each token. Flattening lets batches with records of different lengths
+    be joined. Negative labels become `IGNORED`.
+    """
     outputs, labels = _tensors("classes", outputs, labels)
     if labels.shape == outputs.shape and labels.dim() > 1:
         labels = labels.argmax(dim=1)  # one-hot labels, or probabilities
@@ -83,18 +91,24 @@ def _of_classes(outputs: Any, labels: Any) -> Pair:
     return outputs.movedim(1, -1).reshape(-1, outputs.shape[1]), labels.masked_fill(labels < 0, IGNORED)
 
 
-def _one_for_each(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return outputs and labels in the same shape, without an axis of length 1 behind the records."""
+def _in_same_shape(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return outputs and labels in one shape with at least one axis. Labels `[m, 1]` become `[m]`."""
     outputs, labels = _tensors(task, outputs, labels)
     if outputs.squeeze().shape != labels.squeeze().shape:
         raise _misfit(task, outputs, labels, "Return one output for each label")
-    labels = torch.atleast_1d(labels[:, 0] if labels.shape[1:] == (1,) else labels)
+    is_column = labels.shape[1:] == (1,)
+    if is_column:
+        labels = labels[:, 0]
+    labels = torch.atleast_1d(labels)
     return outputs.reshape(labels.shape), labels
 
 
 def _of_binary(outputs: Any, labels: Any) -> Pair:
-    """Return one output for each label, and the labels as 0, 1, or -100 if they are nan or do not count."""
-    outputs, labels = _one_for_each("binary", outputs, labels)
+    """Return the outputs and the integer labels of a task with two classes, in the same shape.
+
+    Each label must be 0, 1, or the marker of a missing label, `IGNORED` (-100). A nan becomes this marker.
+    """
+    outputs, labels = _in_same_shape("binary", outputs, labels)
     labels = labels.double().nan_to_num(IGNORED)
     if not ((labels == 0) | (labels == 1) | (labels == IGNORED)).all():
         raise _misfit("binary", outputs, labels, "Return the labels 0 and 1, and -100 for those that do not count")
@@ -102,7 +116,7 @@ def _of_binary(outputs: Any, labels: Any) -> Pair:
 
 
 def _of_numbers(outputs: Any, labels: Any) -> Pair:
-    outputs, labels = _one_for_each("numbers", outputs, labels)
+    outputs, labels = _in_same_shape("numbers", outputs, labels)
     return outputs, labels.double()
 
 
@@ -130,15 +144,20 @@ class Answers:
     """Collects the outcomes of a model on some batches, and keeps their outputs only if `with_outputs` is true."""
 
     def __init__(self, task: Task, with_outputs: bool = False) -> None:
+        """Start an empty collection of a model's losses, predicted classes and outputs, with the true labels."""
         self._task = task
         self._with_outputs = with_outputs
         self._outputs: list[torch.Tensor] = []
         self._labels: list[torch.Tensor] = []
-        self._classes: list[torch.Tensor] = []
-        self._total = self._count = 0.0
+        self._predicted_classes: list[torch.Tensor] = []
+        self._weighted_loss_sum = self._total_weight = 0.0
 
     def add(self, outcome: Outcome) -> None:
-        """Add a batch, whose `count` is known."""
+        """Add the loss and the predictions of a batch. `outcome.count`, the weight of its loss, must not be None.
+
+        `task.compared` brings outputs and labels into the form that scores need. `task.rule` turns outputs into
+        classes, and is None for other tasks. Labels are only kept if they are a tensor with axes.
+        """
         outputs, labels = self._task.compared(outcome.outputs, outcome.labels)
         needs_labels = self._task.rule is not None or self._with_outputs
         if needs_labels and _has_axes(labels):
@@ -149,14 +168,14 @@ class Answers:
         # The mean over no label is nan in torch. Such a batch has no loss, but its model has not diverged.
         is_undefined = math.isnan(loss) and self._task.has_no_label(labels)
         if count and not is_undefined:
-            self._total += count * loss
-            self._count += count
+            self._weighted_loss_sum += count * loss
+            self._total_weight += count
 
     def _keep_answers(self, outputs: Any, labels: torch.Tensor) -> None:
         """Keep on the CPU a batch's labels, its predicted classes if there are any, and its outputs if wanted."""
         self._labels.append(labels.cpu())
         if self._task.rule is not None:
-            self._classes.append(self._task.rule(outputs, labels).cpu())
+            self._predicted_classes.append(self._task.rule(outputs, labels).cpu())
         if self._with_outputs and _has_axes(outputs):
             full_precision = outputs.float() if outputs.dtype == torch.bfloat16 else outputs
             self._outputs.append(full_precision.cpu())
@@ -164,18 +183,22 @@ class Answers:
     @property
     def loss(self) -> float:
         """The mean loss, or 0 if no label counts."""
-        return self._total / self._count if self._count else 0.0
+        return self._weighted_loss_sum / self._total_weight if self._total_weight else 0.0
 
     def predictions(self) -> Predictions:
-        """Return the answers for all batches."""
+        """Return the outputs, labels, predicted classes and losses of all batches together.
+
+        If the task has classes, its `rule` also turns the outputs into a score for each class. If no labels were kept,
+        one dummy record carries the loss.
+        """
         labels = _joined(self._labels) if self._labels else torch.zeros(1)
         outputs = _joined(self._outputs) if self._outputs else None
         rule = self._task.rule
         scores = None if rule is None or outputs is None else rule.scores(outputs, labels)
         # Only the mean loss is known, so every record gets it, with an equal share of the total weight.
         losses = torch.full((len(labels),), self.loss, dtype=torch.float64)
-        weights = torch.full_like(losses, self._count / max(len(labels), 1))
-        classes = _joined(self._classes) if self._classes else None
+        weights = torch.full_like(losses, self._total_weight / max(len(labels), 1))
+        classes = _joined(self._predicted_classes) if self._predicted_classes else None
         return Predictions(outputs, labels, classes, scores, losses, weights)
 
 

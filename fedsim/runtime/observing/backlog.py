@@ -48,19 +48,29 @@ class Backlog:
     """
 
     def __init__(self, observer: Observer, names: Sequence[str], size: int) -> None:
+        """Start an empty backlog, in which the metrics `names` wait to be computed for a group of observations.
+
+        An observation holds `size` parameters, and a group at most `NUMBERS`. If not even two observations fit, waiting
+        gains nothing, and no metric waits.
+        """
         self._observer = observer
         self._largest_group = NUMBERS // max(size, 1)
         self.names = tuple(names) if self._largest_group > 1 else ()
         self._waiting: list[tuple[Observation, Sequence[str]]] = []
         self._group_size = 1
-        self._since = time.perf_counter()
+        self._group_started_at = time.perf_counter()
 
     def add(self, observation: Observation, skipped: Collection[str]) -> None:
-        """Keep an observation with a copy of its models, which later rounds may overwrite."""
+        """Keep an observation with a copy of its models, which later rounds may overwrite.
+
+        The metrics in `skipped` are not due at this observation, and will not be computed for it.
+        """
         models = as_tensor(observation.models)
         if alike(models):
+            # All rows are views of one stored row, so only that one is copied.
             copy = repeated(models[:1].clone(), len(models))
         else:
+            # NumPy copies small arrays faster than torch.
             copy = torch.from_numpy(models.numpy().copy())
         if skipped:
             names = [name for name in self.names if name not in skipped]
@@ -71,7 +81,7 @@ class Backlog:
     @property
     def is_due(self) -> bool:
         """Whether the waiting observations should be recorded now."""
-        return len(self._waiting) >= self._group_size or time.perf_counter() - self._since > DELAY
+        return len(self._waiting) >= self._group_size or time.perf_counter() - self._group_started_at > DELAY
 
     def take(self) -> list[Observation]:
         """Remove the waiting observations, and return them with all their metrics."""
@@ -93,7 +103,7 @@ class Backlog:
     def _adapt_group_size(self, last_size: int) -> None:
         """Choose the size of the next group so that it takes about `DELAY` seconds, including its metrics."""
         now = time.perf_counter()
-        last_seconds = max(now - self._since, 1e-6)
+        last_seconds = max(now - self._group_started_at, 1e-6)
         n_within_delay = int(last_size * DELAY / last_seconds)
         self._group_size = max(1, min(n_within_delay, self._largest_group))
-        self._since = now
+        self._group_started_at = now

@@ -62,9 +62,10 @@ class _Broadcasts(TorchFunctionMode):
     def __init__(self, labels: torch.Tensor) -> None:
         super().__init__()
         self._count = len(labels)
-        # The tensors are kept, so that no other one gets their ids.
-        self._of_labels = {id(labels): labels}
-        self.has_broadcast = self.has_left_torch = False
+        # Tensors that are computed from the labels are added later. All are kept, so that no other one gets their ids.
+        self._label_tensors_by_id = {id(labels): labels}
+        self.has_broadcast = False  # whether an operation has paired every output with every label
+        self.has_left_torch = False  # whether outputs were converted to NumPy, where operations cannot be watched
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Call a function of torch, and note if it compares outputs `[m, 1]` with labels `[m]`, or leaves torch."""
@@ -72,14 +73,19 @@ class _Broadcasts(TorchFunctionMode):
         records = self._count
         name = getattr(func, "__name__", "")
         tensors = [tensor for tensor in tree_leaves((args, kwargs)) if isinstance(tensor, torch.Tensor)]
-        label_shapes = [tensor.shape for tensor in tensors if id(tensor) in self._of_labels]
-        has_column = any(tensor.shape == (records, 1) for tensor in tensors if id(tensor) not in self._of_labels)
+        label_shapes = [tensor.shape for tensor in tensors if id(tensor) in self._label_tensors_by_id]
+        has_output_column = any(
+            tensor.shape == (records, 1) for tensor in tensors if id(tensor) not in self._label_tensors_by_id
+        )
         shape = result.shape if isinstance(result, torch.Tensor) else None
-        if has_column and (records,) in label_shapes and (shape == (records, records) or name.endswith("_loss")):
+        has_flat_labels = (records,) in label_shapes
+        # A loss such as `mse_loss` reduces all pairs to one number, so the shape of its result does not show them.
+        pairs_all_records = shape == (records, records) or name.endswith("_loss")
+        if has_output_column and has_flat_labels and pairs_all_records:
             self.has_broadcast = True
-        if has_column and name in ("numpy", "__array__"):
+        if has_output_column and name in ("numpy", "__array__"):
             self.has_left_torch = True
         # Results that are computed from the labels count as labels, too.
         if label_shapes and shape in ((records,), (records, 1)):
-            self._of_labels[id(result)] = result
+            self._label_tensors_by_id[id(result)] = result
         return result

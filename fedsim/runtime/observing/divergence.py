@@ -43,10 +43,14 @@ class Growth:
         self._lowest = math.inf
         self._lowest_at = 0.0
         self._last_at = 0.0
-        self._place = ""
+        self._growth_sentence = ""
 
     def observed(self, x: Models, row: Mapping[str, Any]) -> None:
-        """Take note of an observation, and of the place of the growth if this is its first clear sign."""
+        """Follow the metric through an observation, and describe the models when it first grows clearly.
+
+        The description is a sentence with the layer and the node of the largest parameter. It is dropped if the metric
+        returns to its first value. The lowest value marks the time after which the growth began.
+        """
         value = row.get(self._metric)
         if value is None:
             return
@@ -55,12 +59,12 @@ class Growth:
         self._last_at = row[self._p.kind.clock]
         has_recovered = value <= self._first_value
         if has_recovered:
-            self._place = ""
+            self._growth_sentence = ""
         if value < self._lowest:
             self._lowest = value
             self._lowest_at = self._last_at
-        elif self._has_clearly_grown(value) and not self._place:
-            self._place = self._locate(x, value)
+        elif self._has_clearly_grown(value) and not self._growth_sentence:
+            self._growth_sentence = self._locate(x, value)
 
     def _has_clearly_grown(self, value: float) -> bool:
         """Return whether a value is NaN, or exceeds the first one and `GROWN` times the lowest (if positive)."""
@@ -79,14 +83,16 @@ class Growth:
         return f"{opening}, and the largest parameter was {place}." if place else f"{opening}."
 
     def explanation(self) -> str:
-        """Return sentences for the message of `Diverged`."""
-        began = ""
-        if self._place or self._lowest_at < self._last_at:
-            began = f"The growth began after {self._p.kind.clock} {self._lowest_at:g}, when {self._metric} was"
-            began += f" {self._lowest:.3g}."
+        """Return sentences for the message of `Diverged`: when the metric began to grow, where, and what to try."""
+        clock = self._p.kind.clock  # the word "round" or "time"
+        has_grown = bool(self._growth_sentence) or self._lowest_at < self._last_at
+        history = ""
+        if has_grown:
+            history = f"The growth began after {clock} {self._lowest_at:g}, when {self._metric} was {self._lowest:.3g}."
         elif math.isfinite(self._lowest):
-            began = f"Up to {self._p.kind.clock} {self._last_at:g}, {self._metric} did not grow (see record.every)."
-        return " ".join(filter(None, (began, self._place, _advice(self._p) + _hint_for_authors(self._p))))
+            history = f"Up to {clock} {self._last_at:g}, {self._metric} did not grow (see record.every)."
+        advice = _advice(self._p) + _hint_for_authors(self._p)
+        return " ".join(filter(None, (history, self._growth_sentence, advice)))
 
 
 def _largest_parameter(p: Prepared, x: Models) -> tuple[int, int]:
@@ -97,12 +103,14 @@ def _largest_parameter(p: Prepared, x: Models) -> tuple[int, int]:
     def largest_magnitudes(rows: Any) -> Any:
         return rows[:, :dim].abs().amax(dim=1).double().numpy(force=True)
 
-    sizes = in_blocks(x).of_each_row(largest_magnitudes)
-    sizes[np.isnan(sizes)] = math.inf
-    tied_rows = np.flatnonzero(sizes == sizes.max())
+    magnitudes = in_blocks(x).of_each_row(largest_magnitudes)
+    magnitudes[np.isnan(magnitudes)] = math.inf
+    tied_rows = np.flatnonzero(magnitudes == magnitudes.max())
     row = int(tied_rows[nodes[tied_rows].argmin()])
 
-    own_candidate = np.array([sizes[row], -nodes[row], int(x[row][:dim].abs().argmax())], float)
+    # Each rank sends (magnitude, -node, index) as three floats. The largest such tuple has the largest magnitude,
+    # and among equal ones the lowest node.
+    own_candidate = np.array([magnitudes[row], -nodes[row], int(x[row][:dim].abs().argmax())], float)
     of_ranks = p.layout.transport.all_gather(as_bytes(own_candidate))
     _, negated_node, index = max(tuple(candidate.view(np.float64)) for candidate in of_ranks)
     return int(-negated_node), int(index)
@@ -146,14 +154,18 @@ def _advice(p: Prepared) -> str:
 
 
 def _smaller_automatic_step(p: Prepared, as_given: Any, key: str) -> float | None:
-    """Return the step size that `key: auto` would give, if the user has replaced this default with a larger one."""
+    """Return the step size that `key: auto` would give, if the user has replaced this default with a larger one.
+
+    `as_given` is the algorithm with the user's settings. `p.algorithm` is the same one with all values resolved.
+    """
     defaults = {field.name: field.default for field in fields(as_given)} if is_dataclass(as_given) else {}
     if defaults.get(key) != "auto" or vars(as_given)[key] == "auto":
         return None
     horizon = math.ceil(p.scenario.schedule["horizon"])
     with suppress(InputError):
-        automatic = cast(Any, as_given).derived(**{key: "auto"}).scheduled(horizon, p.setting)
-        step = vars(automatic)[key]
+        with_auto = cast(Any, as_given).derived(**{key: "auto"})
+        resolved = with_auto.scheduled(horizon, p.setting)
+        step = vars(resolved)[key]
         if isinstance(step, float) and step < vars(p.algorithm)[key]:
             return step
     return None

@@ -25,9 +25,10 @@ WORSE = 2.0  # If the nodes' own loss exceeds this multiple of the initial one, 
 def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
     """Return a note if the nodes' models are far apart and worse than at the start. All ranks call this.
 
-    The losses are only computed if the models are far apart, so that the check is cheap for other runs.
+    The losses are only computed if the models are far apart, so that the check is cheap for other runs. For a problem
+    without gradients (a black box), the note says instead that the final point is infeasible.
     """
-    # A method with its own metrics may belong to a problem that has no loss.
+    # The check needs a loss, which may not exist if the method brings its own metrics.
     own_metrics = p.algorithm_metrics()
     # Without communication, models are expected to differ.
     if own_metrics is not None or not p.algorithm.communicates:
@@ -54,18 +55,19 @@ def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
     if spread <= start_spread:
         return []
     at_end = observer.own_loss(x)
-    at_start = observer.own_loss(x, start)
-    if math.isfinite(at_end) and at_end <= at_start + (WORSE - 1) * abs(at_start):
+    at_start = observer.own_loss(x, parameters=start)  # x only provides the buffers
+    tolerated = at_start + (WORSE - 1) * abs(at_start)  # `WORSE * at_start`, in a form that suits negative losses
+    if math.isfinite(at_end) and at_end <= tolerated:
         return []
     return [
         "the nodes' models have drifted apart: their mean squared distance from the mean model grew from"
         f" {start_spread:.3g} to {spread:.3g}, and on average they are worse than at the start. Metrics of the mean"
         " model may not show it."
-        + _with_compressor(p, " The likely cause is a compressor that is too coarse for gamma and alpha: {}")
+        + _sentence_on_compressor(p, " The likely cause is a compressor that is too coarse for gamma and alpha: {}")
     ]
 
 
-def _with_compressor(p: Prepared, sentence: str) -> str:
+def _sentence_on_compressor(p: Prepared, sentence: str) -> str:
     """Return a sentence with the method's compressor in place of `{}`; empty if it has none."""
     compress = next((value for value in vars(p.algorithm).values() if isinstance(value, Compressor)), None)
     if compress is None:
@@ -93,5 +95,7 @@ def naming_the_compressor(p: Prepared) -> Iterator[None]:
     try:
         yield
     except Diverged as error:
-        error.args = (f"{error}{_with_compressor(p, '. Or the compressor is too coarse: {}')}",)
+        # The compressor's description replaces `{}`. Without a compressor, the addition is empty.
+        addition = _sentence_on_compressor(p, ". Or the compressor is too coarse: {}")
+        error.args = (f"{error}{addition}",)
         raise

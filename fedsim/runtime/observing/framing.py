@@ -31,6 +31,10 @@ TRAFFIC = "frames.traffic"  # name in checkpoints
 def most_frames(p: Prepared) -> int:
     """Return the largest number of frames of a run, or 0 if it has none.
 
+    A frame is a snapshot of each node's error and each edge's traffic. A run has at most `MOST` frames, with at most
+    `VALUES` numbers in all, and none if fewer than three fit. A method that pools all records on one node uses no
+    graph.
+
     Private runs have none: the guarantee does not cover single nodes, and traffic can reveal a random sample.
     """
     is_wanted = p.scenario.engine.get("frames", True) and not p.scenario.is_tuning and p.setting.privacy is None
@@ -67,6 +71,11 @@ class Framer:
     def __init__(
         self, p: Prepared, observer: Observer, runner: Runner, folder: Path, done: int, traffic: NDArray | None
     ) -> None:
+        """Prepare to take frames, which are snapshots of each node's error and each edge's traffic in bytes.
+
+        A resumed run has `done` earlier observations, and the `traffic` of its checkpoint. A row is the number of an
+        observation.
+        """
         self._p = p
         self._observer = observer
         self._runner = runner
@@ -76,11 +85,12 @@ class Framer:
         every = float(p.scenario.record.get("every", 1.0))
         self._count = done
         self._clock = (done - 1) * every
-        self._stride = 1
+        self._stride = 1  # observations between two frames that are taken now
         self._written_at = time.monotonic()
+        # For each row with a frame: its round or time, the logarithms of the errors, and the traffic.
         self._frames: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
         self._earlier_traffic = np.zeros(1)
-        self._kept_stride = 0
+        self._kept_stride = 0  # the stride of the last stored frame, which may lag behind `_stride`
         # A cell of a sweep that runs to its horizon knows its number of observations, and so its final stride.
         rows = float(p.scenario.schedule["horizon"]) // every
         self._planned_rows = rows if p.scenario.cell and not p.scenario.stop else 0
@@ -88,8 +98,11 @@ class Framer:
             self._resume(done, traffic)
 
     def _resume(self, n_observed: int, traffic: NDArray) -> None:
-        """Continue from a checkpoint: take over its traffic, and the frames of the observations before it."""
-        # The runner counts traffic from its own start, so the offset adds that before the checkpoint.
+        """Continue from a checkpoint: take over its traffic, and the frames of the observations before it.
+
+        A frame has the round or time, the nodes' errors and the edges' bytes. Its row is the number of its observation.
+        """
+        # This offset makes `_traffic()` continue from the saved totals, whatever the runner has counted so far.
         self._earlier_traffic = traffic - self._traffic()
         saved = read_frames(self._folder) if self._p.layout.rank == 0 else None
         if not saved:
@@ -98,24 +111,32 @@ class Framer:
         self._frames = {int(row): (clock, error, sent) for row, clock, error, sent in frames if row < n_observed}
 
     def take(self, x: Models, clock: float) -> Frame | None:
-        """Return a frame of the models of an observation on rank 0, if one is due."""
+        """Count an observation, and return a snapshot (frame) of the models x if one is due. Only rank 0 gets it.
+
+        Every `stride`-th observation has a frame.
+        """
         # If a budget allows no further step, the last observation is repeated, but not recorded again.
         if clock == self._clock:
             return None
-        row = self._count
+        observation = self._count
         self._count += 1
         self._clock = clock
         if self._max_frames == 0:
             return None
-        while max(row, self._planned_rows) // self._stride >= self._max_frames - 1:
+        # Double the stride until the frames of all past or planned observations fit, with one spare for the last one.
+        while max(observation, self._planned_rows) // self._stride >= self._max_frames - 1:
             self._stride *= 2
-        return self._frame_of(x) if row % self._stride == 0 else None
+        return self._frame_of(x) if observation % self._stride == 0 else None
 
     def keep(self, frame: Frame | None) -> None:
-        """Add the frame of an observation that has been recorded."""
+        """Store the snapshot (frame) of a recorded observation, and rewrite the file from time to time.
+
+        `frame.row` is the number of the observation, and `frame.stride` the number of observations between two frames.
+        """
         if frame is None:
             return
         if frame.stride != self._kept_stride:
+            # The stride has grown, so drop the earlier frames that lie between its multiples.
             self._frames = {row: kept for row, kept in self._frames.items() if row % frame.stride == 0}
         self._frames[frame.row] = (frame.clock, frame.log_error, frame.traffic)
         self._kept_stride = frame.stride
@@ -140,7 +161,11 @@ class Framer:
         return sum((part.view(np.float64) for part in parts), self._earlier_traffic)
 
     def _frame_of(self, x: Models) -> Frame | None:
-        """Return the frame of the current observation on rank 0, and None on the other ranks."""
+        """Return the nodes' errors and the edges' traffic at the latest observation. Only rank 0 gets them.
+
+        Both are stored with little precision, to keep the file small. Indexing by `position` sorts the rows by node
+        number.
+        """
         errors = gather_rows(self._observer.errors(x), self._p.layout)
         traffic = self._traffic()
         if errors is None:
@@ -148,26 +173,30 @@ class Framer:
         with np.errstate(all="ignore"):
             log_error = np.log10(errors[self._p.topology.position]).astype(np.float16)
             short_traffic = traffic.astype(np.float32)
-        return Frame(self._count - 1, self._stride, self._clock, log_error, short_traffic)
+        latest_row = self._count - 1
+        return Frame(latest_row, self._stride, self._clock, log_error, short_traffic)
 
     def write(self) -> None:
-        """Replace the file. This needs no other rank. A full disk is left to the files that matter."""
+        """Replace the file of the frames. This needs no other rank.
+
+        Frames are optional, so a failure is ignored. A full disk is reported when the results are written.
+        """
         self._written_at = time.monotonic()
         topology = self._p.topology
         attack = self._p.setting.adversary
         if not self._frames:
             return
-        clock, log_error, traffic = map(np.array, zip(*self._frames.values(), strict=True))
+        clocks, log_errors, traffic = zip(*self._frames.values(), strict=True)
         frames = Frames(
-            np.array([*self._frames]),
-            clock.astype(float),
-            log_error,
-            traffic,
-            topology.edges.astype(np.int32),
-            np.array([] if topology.layout is None else topology.layout, np.float32),
-            np.array([str(name) for name in topology.labels or ()], str),
-            np.flatnonzero(attack.bad(topology.n) if attack else []),
-            "consensus" if self._observer.optimum is None else "distance",
+            rows=np.array([*self._frames]),
+            clock=np.array(clocks).astype(float),
+            log_error=np.array(log_errors),
+            bytes=np.array(traffic),
+            edges=topology.edges.astype(np.int32),
+            places=np.array([] if topology.layout is None else topology.layout, np.float32),
+            names=np.array([str(name) for name in topology.labels or ()], str),
+            byzantine=np.flatnonzero(attack.bad(topology.n) if attack else []),
+            metric="consensus" if self._observer.optimum is None else "distance",
         )
         with suppress(OSError, RunError):
             frames.write(self._folder)

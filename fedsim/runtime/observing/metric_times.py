@@ -40,11 +40,16 @@ class MetricTimes:
         self.seconds = dict.fromkeys(names, 0.0)
 
     def skipped_at(self, now: float) -> list[str]:
-        """Return the metrics that have not reached a multiple of their interval since the observation before `now`."""
+        """Return the metrics that have not reached a multiple of their interval since the observation before `now`.
+
+        Each metric has its own interval, whereas `_every` is the time between two observations. The 1e-9 lets a time
+        that was rounded to just below a multiple count as that multiple.
+        """
+        previous = now - self._every
         return [
             name
             for name, interval in self._intervals.items()
-            if math.floor(now / interval + 1e-9) == math.floor((now - self._every) / interval + 1e-9)
+            if math.floor(now / interval + 1e-9) == math.floor(previous / interval + 1e-9)
         ]
 
     def timed(self, name: str, compute: Callable[..., Value], *arguments: Any) -> Value:
@@ -55,7 +60,10 @@ class MetricTimes:
         return value
 
     def advise(self, computing: float) -> None:
-        """Say once how to save time, if the metrics have taken longer than these seconds of optimisation."""
+        """Print advice once if the metrics have taken longer than the optimisation, which took `computing` seconds.
+
+        The advice is a tenfold interval for each metric that takes at least a quarter of the time of the slowest one.
+        """
         observing = sum(self.seconds.values())
         # The first observation comes before the first round, so it says nothing about the share of the metrics.
         is_first = self._is_first
@@ -65,7 +73,8 @@ class MetricTimes:
         MetricTimes.has_advised = True
         slowest = max(self.seconds.values())
         slow = [name for name, seconds in self.seconds.items() if seconds >= slowest / 4]
-        # Metrics of one forward pass are computed together, and the first of them takes the time.
+        # An accuracy shares its forward pass with the loss of the same name, which is charged all the time. So the
+        # accuracy of a slow loss must become rarer, too.
         slow += [name for name in self.seconds if name.replace("accuracy", "loss") in slow and name not in slow]
         rarer = ", ".join(f"{name}: {10 * self._intervals.get(name, self._every):g}" for name in slow)
         print(
