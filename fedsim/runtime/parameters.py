@@ -27,15 +27,15 @@ ROUNDS = 10_000
 def parameters_of(algorithm: Algorithm) -> dict[str, Any]:
     """Return all parameters of a resolved algorithm, derived ones included, as plain values for `run.json`.
 
-    Other objects in the algorithm, such as its problem, are left out.
+    Other objects in the algorithm, such as its problem, are left out. The key "_changing" has the value of each
+    scheduled parameter in every round, unless the run has more than `ROUNDS` rounds.
     """
-    # The values of a schedule are stored for every round, unless there are too many.
     plain = _plain(algorithm) if is_dataclass(algorithm) else {}
-    changing = algorithm._changing
+    schedules = algorithm._changing
     rounds = algorithm._rounds_planned
-    if changing and rounds <= ROUNDS:
+    if schedules and rounds <= ROUNDS:
         plain["_changing"] = {}
-        for name, schedule in changing.items():
+        for name, schedule in schedules.items():
             plain["_changing"][name] = [_plain(schedule(k)) for k in range(rounds)]
     return plain
 
@@ -56,7 +56,8 @@ class Started:
 def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
     """Return a run with the parameters that it was started with, and facts about its start.
 
-    An update of fedsim may have changed defaults or formulas since then.
+    An update of fedsim may have changed defaults or formulas since then. The parameters include the values of schedules
+    in every round (key "_changing"), and the noise multipliers of a private run.
     """
     recorded = compute_on_root(lambda: _started(folder), prepared.layout.transport)
     if not recorded:
@@ -64,21 +65,24 @@ def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
     section = prepared.scenario.algorithm or {}
     # Old defaults only apply to keys that the scenario does not set. Recorded parameters take precedence.
     old_defaults = {name: value for name, value in recorded["defaults"].items() if name not in section}
-    saved = {**old_defaults, **from_json(to_json(recorded["parameters"]))}
+    parameters = {**old_defaults, **from_json(to_json(recorded["parameters"]))}
     algorithm = prepared.algorithm
-    if saved and is_dataclass(algorithm):
-        algorithm = _with_schedule(_restored(algorithm, saved), saved.get("_changing", {}))
+    if parameters and is_dataclass(algorithm):
+        algorithm = _with_schedule(_restored(algorithm, parameters), parameters.get("_changing", {}))
     setting = prepared.setting
     multipliers = recorded["multipliers"]
     if setting.privacy is not None and multipliers:
         setting = replace(setting, privacy=replace(setting.privacy, multipliers=multipliers))
-    return replace(prepared, algorithm=algorithm, setting=setting), Started(
-        recorded["version"], tuple(recorded["notes"])
-    )
+    restored = replace(prepared, algorithm=algorithm, setting=setting)
+    return restored, Started(recorded["version"], tuple(recorded["notes"]))
 
 
 def _started(folder: Path) -> dict[str, Any]:
-    """Return the recorded facts about the start of a run, or an empty dictionary if it has not started."""
+    """Return the recorded facts about the start of a run, or an empty dictionary if it has not started.
+
+    Parameters come from the newest checkpoint, or else from `run.json`. Version 0.1.0 recorded none, so its runs get
+    the defaults of that version. "multipliers" are the noise multipliers of a private run.
+    """
     if not (folder / RUN).exists():
         return {}
     files = RunFolder(folder)
@@ -97,7 +101,11 @@ def _started(folder: Path) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    """Convert a value to plain data. A dataclass becomes a dictionary with its class, without other objects."""
+    """Convert a value to data for JSON, or return the marker `_OBJECT` if that is impossible.
+
+    A dataclass becomes a dictionary of its fields, with the name of its class under the key `CLASS`. A field is left
+    out if it is not set, or contains anything that cannot be converted.
+    """
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, Mapping):
@@ -127,38 +135,43 @@ def _has_object(plain: Any) -> bool:
     return plain is _OBJECT or any(map(_has_object, inner))
 
 
-def _restored_list(now: Any, saved: list[Any]) -> Any:
-    """Convert a saved list to the type of the current value, which may be a tuple or a named tuple."""
-    has_same_length = isinstance(now, list | tuple) and len(now) == len(saved)
-    before: Sequence[Any] = now if has_same_length else [None] * len(saved)
-    values = [_restored(current, value) for current, value in zip(before, saved, strict=True)]
-    if not isinstance(now, tuple):
+def _restored_list(present: Any, saved: list[Any]) -> Any:
+    """Convert a saved list to the type of the present value, which may be a tuple or a named tuple."""
+    has_same_length = isinstance(present, list | tuple) and len(present) == len(saved)
+    present_items: Sequence[Any] = present if has_same_length else [None] * len(saved)
+    values = [_restored(item, saved_item) for item, saved_item in zip(present_items, saved, strict=True)]
+    if not isinstance(present, tuple):
         return values
-    return type(now)(*values) if hasattr(now, "_fields") else tuple(values)
+    return type(present)(*values) if hasattr(present, "_fields") else tuple(values)
 
 
-def _restored(now: Any, saved: Any) -> Any:
-    """Convert a saved value to the type of the current one. An object that was not saved stays unchanged."""
-    if isinstance(saved, Mapping) and is_dataclass(now) and not isinstance(now, type):
-        now = _of_class(now, saved.get(CLASS))
-        names = {field.name for field in fields(now)} & saved.keys()
-        return with_fields(now, **{name: _restored(getattr(now, name, None), saved[name]) for name in names})
+def _restored(present: Any, saved: Any) -> Any:
+    """Convert a saved value to the type of the present one. An object that was not saved stays unchanged.
+
+    A saved dataclass is a dictionary with the name of its class under the key `CLASS`. If the present value is a
+    dataclass, it gets the saved fields. If it is none, an empty object of the saved class is created and gets them.
+    Other lists and dictionaries are converted item by item.
+    """
+    if isinstance(saved, Mapping) and is_dataclass(present) and not isinstance(present, type):
+        present = _instance_of_saved_class(present, saved.get(CLASS))
+        names = {field.name for field in fields(present)} & saved.keys()
+        return with_fields(present, **{name: _restored(getattr(present, name, None), saved[name]) for name in names})
     if isinstance(saved, Mapping) and CLASS in saved:
-        fresh = _of_class(None, saved[CLASS])
-        return now if fresh is None else _restored(fresh, saved)
+        fresh = _instance_of_saved_class(None, saved[CLASS])
+        return present if fresh is None else _restored(fresh, saved)
     if isinstance(saved, list):
-        return _restored_list(now, saved)
+        return _restored_list(present, saved)
     if isinstance(saved, Mapping):
-        return _restored_dict(now, saved)
+        return _restored_dict(present, saved)
     return saved
 
 
-def _restored_dict(now: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
+def _restored_dict(present: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
     """Convert the keys and values of a saved dictionary to the types of those in the current one."""
     # JSON turns every key into text, so take the keys of the current dictionary.
     current = {}
-    if isinstance(now, Mapping):
-        current = {str(key): (key, value) for key, value in now.items()}
+    if isinstance(present, Mapping):
+        current = {str(key): (key, value) for key, value in present.items()}
     restored = {}
     for name, value in saved.items():
         key, current_value = current.get(name, (name, None))
@@ -166,37 +179,44 @@ def _restored_dict(now: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
     return restored
 
 
-def _of_class(now: Any, name: str | None) -> Any:
-    """Return `now`, or an empty object of the saved class if a default has changed its class since then.
+def _instance_of_saved_class(present: Any, name: str | None) -> Any:
+    """Return an empty instance of the dataclass `name` ("module:Class") if `present` has another class.
 
-    Only classes of fedsim are imported, because a folder must not decide which code runs.
+    The classes differ if an update of fedsim has changed a default. `present` is returned if they agree, or if the
+    named class is not available. Only classes of fedsim are imported, because a folder must not decide which code runs.
     """
     is_unchanged = name == f"{type(now).__module__}:{type(now).__qualname__}"
     if name is None or is_unchanged or not name.startswith("fedsim."):
-        return now
+        return present
     module, _, qualified = name.partition(":")
     try:
         cls = getattr(import_module(module), qualified)
     except (ImportError, AttributeError):
-        return now
+        return present
     if isinstance(cls, type) and is_dataclass(cls):
         return object.__new__(cls)
-    return now
+    return present
 
 
 def _with_schedule(algorithm: Any, saved: Mapping[str, Any]) -> Any:
-    """Return the algorithm with the saved step sizes of every round."""
+    """Return the algorithm with the saved step sizes of every round.
+
+    `algorithm._changing` has a schedule for each parameter that varies, which is a function of the round.
+    """
     if not saved:
         return algorithm
+    schedules = {name: _saved_schedule(values, algorithm._changing.get(name)) for name, values in saved.items()}
+    return algorithm.derived(_changing=schedules)
 
-    def table(name: str, values: Sequence[Any]) -> Any:
-        fresh = algorithm._changing.get(name)
 
-        def in_round(k: int) -> Any:
-            # The current value only provides the type. The last saved value holds for all later rounds.
-            current = fresh(k) if fresh else None
-            return _restored(current, values[min(k, len(values) - 1)])
+def _saved_schedule(values: Sequence[Any], present_schedule: Any) -> Any:
+    """Return a function of the round that gives its saved value. The last value holds for all later rounds.
 
-        return in_round
+    `present_schedule` is the function that this version would use, or None. It only provides the type of the values.
+    """
 
-    return algorithm.derived(_changing={name: table(name, values) for name, values in saved.items()})
+    def in_round(k: int) -> Any:
+        present = present_schedule(k) if present_schedule else None
+        return _restored(present, values[min(k, len(values) - 1)])
+
+    return in_round

@@ -88,7 +88,11 @@ class Prepared:
             return self.kind.build(self, x0)
 
     def algorithm_metrics(self) -> Mapping[str, Callable[[torch.Tensor], float | None]] | None:
-        """Return the metrics that take the place of those of the problem, or None if there are none."""
+        """Return the metrics that replace those of the problem, or None if the problem's metrics apply.
+
+        An empty mapping switches the problem's metrics off. That is needed if the user's code holds the models, so that
+        fedsim cannot evaluate them.
+        """
         if not self.kind.has_models:
             return {}
         if not isinstance(self.algorithm, SyncAlgorithm):

@@ -111,10 +111,15 @@ class Observer:
         attack: Attack | None = None,
         evaluation: Evaluation | None = None,
     ) -> None:
+        """Choose the metrics to record and the nodes that count, and check that every metric can be computed.
+
+        `own` are the algorithm's metrics, which replace those of the problem. `step` is the step size within
+        `stationarity`. `tuned_on` is the metric by which a study selects its best run.
+        """
         self._model_names, scores, tuned_on, self._prediction = evaluation or Evaluation()
         self._predicts_with = _models_of_prediction(self._prediction, self._model_names)
         self._scores = scores or Scores(problem, layout, {}, Path())
-        self.named: Callable[[str], Models] | None = None
+        self.named: Callable[[str], Models] | None = None  # set by the run: returns an algorithm's model by name
         self._problem = problem
         self._layout = layout
         self._is_builtin = comes_with_fedsim(problem)
@@ -122,7 +127,7 @@ class Observer:
         self._goal = goal_of(problem)
         self._private_dim = private_dim(problem)
         if self.optimum is not None and self._private_dim:
-            self.optimum = self.optimum[layout.nodes]
+            self.optimum = self.optimum[layout.nodes]  # Each node has its own row of the solution.
         self._notes: list[str] = []
         self._choose_counted_nodes(attack)
         self._collect_metrics(own)
@@ -132,40 +137,54 @@ class Observer:
         self._optimal_loss: float | None = None  # objective at the optimum
         self._refuse_unknown()
         self._refuse_undefined()
-        self.times = MetricTimes(self.names, {}, 1.0)
+        self.times = MetricTimes(self.names, intervals={}, every=1.0)  # A run replaces it with its own intervals.
 
     def _choose_counted_nodes(self, attack: Attack | None) -> None:
-        """Decide which nodes count in the metrics: all but the Byzantine ones and the unseen clients."""
+        """Decide which nodes count in the metrics: all but the Byzantine ones and the unseen clients.
+
+        Unseen clients never train, and have the last node numbers. `_left_out` is a mask of all n nodes.
+        `_left_out_rows` is the same mask for this rank's rows, or None if there is neither an attack nor an unseen
+        client.
+        """
         n = self._layout.n
         n_unseen = self._problem.unseen_clients
         self._n_counted = n
-        self._bad = None
+        self._left_out_rows = None
         self._left_out = np.arange(n) >= n - n_unseen
-        # The weights of the other clients must have the mean 1.
+        # The objective is divided by this number, so that the weights of the training clients have the mean 1.
         self._mean_scale = float(self._problem.scale[~self._left_out].mean()) if n_unseen else 1.0
         if attack is not None:
             self._left_out |= attack.bad(n)
         if attack is not None or n_unseen:
-            self._leave_out(self._left_out)
+            self._exclude_from_means_and_optimum(self._left_out)
 
     def _collect_metrics(self, of_algorithm: Mapping[str, Callable[[torch.Tensor], float | None]] | None) -> None:
-        """Store the functions of the problem's metrics, or those of the algorithm, which replace them all."""
+        """Store the functions of the problem's metrics, or those of the algorithm, which replace them all.
+
+        A problem has three kinds: `metrics` of the mean model, `local_metrics` of each node's model, and `own_metrics`
+        of each node's model on that node's held-out records. `direction_note` warns if a metric counts higher values as
+        better only because of its name.
+        """
         problem = self._problem
-        self._has_own_metrics = of_algorithm is not None
+        self._uses_algorithm_metrics = of_algorithm is not None
         self._of_mean_model = problem.metrics() if of_algorithm is None else of_algorithm
-        self._of_node_models = {} if self._has_own_metrics else dict(problem.local_metrics())
+        self._of_node_models = {} if self._uses_algorithm_metrics else dict(problem.local_metrics())
         names = dict.fromkeys([*self._of_mean_model, *self._of_node_models])
         self._notes += filter(None, map(direction_note, names))
         # These are metrics of each node's model on its own held-out records.
-        self.client_metrics = {} if self._has_own_metrics else problem.own_metrics()
+        self.client_metrics = {} if self._uses_algorithm_metrics else problem.own_metrics()
         # `Scores` computes those of type `TestScore`, together with all other scores of the same predictions.
         all_metrics = {**self._of_mean_model, **self._of_node_models, **self.client_metrics}
-        self._scored = {name for name, metric in all_metrics.items() if isinstance(metric, TestScore)}
+        self._delegated_to_scores = {name for name, metric in all_metrics.items() if isinstance(metric, TestScore)}
         for name, metric in self.client_metrics.items():
             self._of_node_models[name] = partial(_of_nodes, metric, self._layout.nodes)
 
     def _recorded_names(self, requested: Sequence[str] | None, tuned_on: str) -> tuple[str, ...]:
-        """Return the requested metrics or the default ones, followed by those that tuning needs."""
+        """Return the requested metrics or the default ones, followed by those that tuning needs.
+
+        A requested `NAME.*` is expanded to all metrics with that prefix. `tuned_on` is the metric by which a study
+        selects its best run. Its variant for the worst clients is only added if the user has not listed the metrics.
+        """
         if requested is None:
             chosen = self._default_names()
         else:
@@ -195,19 +214,28 @@ class Observer:
         return step
 
     def _default_names(self) -> list[str]:
-        """Return the metrics of a run that names none. Those such as `load.3` are only recorded on request."""
-        families = [name for name in self._of_mean_model if "." not in name]
-        if self._has_own_metrics:
-            return families
+        """Return the metrics of a run that names none.
+
+        A metric with a dot is one member of a group, such as `load.3`, and is only recorded on request. A problem that
+        `only_ranks` can compare points, but has no loss.
+        """
+        without_dot = [name for name in self._of_mean_model if "." not in name]
+        if self._uses_algorithm_metrics:
+            return without_dot
         names = ["consensus"] if self.optimum is None else ["distance", "consensus"]
         if not self._problem.only_ranks:
             names += ["stationarity" if self._goal == "equilibrium" else "loss"]
         for name in self.client_metrics:
             names += [name, *(f"{name}.{statistic}" for statistic in OVER_NODES)]
-        return [*names, *families, *self._default_scores()]
+        return [*names, *without_dot, *self._default_scores()]
 
     def _default_scores(self) -> list[str]:
-        """Return the scores that are recorded by default if the run has their records."""
+        """Return the names of the scores on held-out records that a run records by default.
+
+        The prefix `own_` means each node's model on its own records. The suffix `.unseen` means the clients that never
+        train. Test records only get the user's custom scores here, because their loss and accuracy are metrics of the
+        problem already. Each further test set gets the accuracy if the problem has one, and otherwise the loss.
+        """
         problem = self._problem
         custom = self._scores.custom
         if "accuracy" in self._of_mean_model or "test_accuracy" in self._of_mean_model:
@@ -225,7 +253,14 @@ class Observer:
         return names
 
     def _needed_for(self, tuned_on: str, with_worst: bool) -> list[str]:
-        """Return the score that a study is tuned for, and the same one on the test records."""
+        """Return the scores to record so that a study can select its best run by the metric `tuned_on`.
+
+        The list is empty unless `tuned_on` is a score that neither the observer nor the problem provides. Otherwise it
+        has `tuned_on`, and the same score on the test records if there are any. `with_worst` adds the test score of the
+        worst clients, if `tuned_on` is a plain mean over clients.
+
+        The scopes `own_` and `pooled_` use the clients' own records. `over` is a suffix such as `worst`.
+        """
         score = score_in(tuned_on)
         name = self._model_and_metric(tuned_on)[1]
         if score is None or name in (*BUILT_IN, *self._of_mean_model) or not self._problem.answer_kinds():
@@ -238,10 +273,10 @@ class Observer:
             return [tuned_on, reported, f"{reported}.worst"]
         return [tuned_on, reported]
 
-    def _leave_out(self, bad: NDArray[np.bool_]) -> None:
+    def _exclude_from_means_and_optimum(self, bad: NDArray[np.bool_]) -> None:
         """Leave the Byzantine nodes out of metrics and optimum."""
         self._n_counted = int((~bad).sum())
-        self._bad = torch.from_numpy(bad[self._layout.nodes])[:, None]
+        self._left_out_rows = torch.from_numpy(bad[self._layout.nodes])[:, None]
         if self.optimum is not None:
             if self._goal == "minimum":
                 self.optimum = minimiser(self._problem, np.flatnonzero(~bad))
@@ -282,15 +317,24 @@ class Observer:
             return {name: self.times.timed(name, self._of_model, name, models) for name in names}
 
     def _new_cache(self) -> Cache:
-        """Return an empty cache for the nodes' models, with the algorithm's `prediction` if it has one."""
+        """Return a cache for the predictions of one observation, which has no predictions yet.
+
+        An algorithm may define `prediction(model, inputs, ...)`, whose other arguments are further models of the
+        algorithm, named in `_predicts_with`. The cache then starts with one entry, `of_row`, which binds these
+        arguments for a node.
+        """
         function = self._prediction
         if function is None:
             return {}
         other_models = [self._rows_of(name) for name in self._predicts_with]
-        means = [self.mean_of(rows)[0] for rows in other_models]
+        means = [self.mean_of(rows)[0] for rows in other_models]  # each `[dim]`
 
         def of_row(row: int | None) -> Callable[..., torch.Tensor]:
-            """Return the prediction with the further models of one row, or with their means if `row` is None."""
+            """Return a function `(model, inputs) -> outputs` that calls the algorithm's `prediction`.
+
+            The call also gets the algorithm's other models: those of the node in this row, or their means over the
+            nodes if `row` is None.
+            """
             vectors = means if row is None else [rows[row] for rows in other_models]
 
             def predict(model: Any, inputs: Any) -> torch.Tensor:
@@ -303,33 +347,44 @@ class Observer:
 
     @property
     def needs_only_models(self) -> bool:
-        """Whether the metrics are known to depend on nothing but the nodes' models, so that they can wait."""
-        is_plain = self._is_builtin and not (
-            self._model_names or self._prediction or self._private_dim or self._has_own_metrics
-        )
-        return is_plain and not self._scores.custom and self._problem.is_compiled
+        """Whether the metrics depend only on the nodes' models, and so can be computed later from a copy.
+
+        Further models and the algorithm's functions may read a state that later rounds change. The user's code may read
+        anything, whereas a compiled problem only runs fedsim's functions, without side effects.
+        """
+        uses_algorithm = bool(self._model_names or self._prediction or self._uses_algorithm_metrics)
+        has_private_variables = bool(self._private_dim)
+        has_custom_code = not self._is_builtin or bool(self._scores.custom)
+        return not (uses_algorithm or has_private_variables or has_custom_code) and self._problem.is_compiled
 
     def of_group(self, xs: Sequence[torch.Tensor], names: Sequence[str]) -> list[dict[str, float | None]]:
-        """Return these metrics for the models of several observations, if `needs_only_models`.
+        """Return these metrics for each of several observations, if `needs_only_models`.
 
-        The default metrics take one call each. Sums over nodes treat the observations as further columns, so the
-        values are those of single observations, bit for bit.
+        `xs` has the models `[rows, width]` of each observation. They are stacked to `[rows, observations, width]`, so
+        that the default metrics take one call each. Sums over nodes run along the first axis, so the values are those
+        of single observations, bit for bit.
         """
         first = xs[0]
-        if alike(first):
+        if alike(first):  # All nodes share one stored row, and so does the stack.
             stack = repeated(torch.stack([x[:1] for x in xs], 1), len(first))
         else:
             stack = torch.stack([*xs], 1)
         means = self.mean_of(stack.flatten(1)).reshape(len(xs), -1)
         # These metrics are computed for all observations in one call: the function, and its arguments.
-        together = {
+        function_and_arguments = {
             "distance": (self._mean_squares, stack, self.optimum),
             "consensus": (self._mean_squares, stack, means),
             "loss": (self._objectives, means),
         }
-        columns = {name: self.times.timed(name, *together[name]).tolist() for name in names if name in together}
-        rows = [{name: column[observation] for name, column in columns.items()} for observation in range(len(xs))]
-        others = [name for name in names if name not in columns]
+        values_by_name = {
+            name: self.times.timed(name, *function_and_arguments[name]).tolist()
+            for name in names
+            if name in function_and_arguments
+        }
+        rows = [
+            {name: column[observation] for name, column in values_by_name.items()} for observation in range(len(xs))
+        ]
+        others = [name for name in names if name not in values_by_name]
         if others:
             rows = [row | self._values(others, x, mean[None]) for row, x, mean in zip(rows, xs, means, strict=True)]
         return rows
@@ -349,22 +404,33 @@ class Observer:
             return (model, metric)
         return ("", name)
 
-    def _cached_model(self, model: str, models: dict[str, _Models]) -> _Models:
-        """Return a model by its name, and compute it only once for an observation."""
-        if model == "server":
-            x, common, _ = models[""]
-            models.setdefault(model, _Models(repeated(common, len(x)), common, {}))
-        elif model not in models:
-            rows = self._rows_of(model)
-            models[model] = _Models(rows, self.mean_of(rows), {})
-        return models[model]
+    def _cached_model(self, model_name: str, cache: dict[str, _Models]) -> _Models:
+        """Return a model by its name, and compute it only once for an observation.
+
+        The cache already has the nodes' usual models under the empty name. "server" is their common model, repeated for
+        every node.
+        """
+        if model_name == "server":
+            usual = cache[""]
+            rows = repeated(usual.common, len(usual.rows))
+            cache.setdefault(model_name, _Models(rows, usual.common, predictions={}))
+        elif model_name not in cache:
+            rows = self._rows_of(model_name)
+            cache[model_name] = _Models(rows, self.mean_of(rows), predictions={})
+        return cache[model_name]
 
     def _of_model(self, name: str, models: dict[str, _Models]) -> float | None:
-        """Return a metric whose name may begin with that of a model, such as `server.test_loss`."""
+        """Return a metric whose name may begin with that of a model, such as `server.test_loss`.
+
+        x has the nodes' versions of that model, and `common` is the server's version or their mean. Scores of
+        predictions, such as `test_f1`, come from `self._scores`. The metrics that the observer, the problem or the
+        algorithm provide come from `_metric`. Perplexity is derived from the test loss, whichever of the two computes
+        it.
+        """
         model, metric = self._model_and_metric(name)
         x, common, predictions = self._cached_model(model, models)
         if metric == "test_perplexity":
-            if "test_loss" in self._scored:
+            if "test_loss" in self._delegated_to_scores:
                 return _perplexity(self._scores("test_loss", x, common, self._left_out, predictions))
             return _perplexity(self._of_mean_model["test_loss"](common))
         if not self._is_provided(metric):
@@ -375,20 +441,28 @@ class Observer:
         return self._metric(metric, x, common)
 
     def _is_provided(self, name: str) -> bool:
-        """Return whether the observer, the problem or the algorithm computes this metric. Others may be scores."""
-        if name.partition(".")[0] in self._scored:
+        """Return whether the observer, the problem or the algorithm computes this metric, and not the class `Scores`."""
+        without_suffix = name.partition(".")[0]  # A suffix is a node's number, or a summary such as `worst`.
+        if without_suffix in self._delegated_to_scores:
             return False
         return (
-            name in BUILT_IN or name in self._of_mean_model or name in self._of_node_models or self._is_of_a_node(name)
+            name in BUILT_IN
+            or name in self._of_mean_model
+            or name in self._of_node_models
+            or self._is_node_metric_with_suffix(name)
         )
 
     def of_clients(self, x: Models) -> dict[str, torch.Tensor]:
-        """Return the metrics of each node's model on its own held-out records, `[rows]` by name."""
+        """Return the metrics of each node's model on its own held-out records, `[rows]` by name.
+
+        The problem's client metrics come first. It computes some itself, and leaves others to `self._scores`. Then
+        follow the further recorded scores on such records, such as `own_test_f1`.
+        """
         cache = self._new_cache()
         columns = {}
         with self._repeatable():
             for name, metric in self.client_metrics.items():
-                if name in self._scored:
+                if name in self._delegated_to_scores:
                     columns[name] = self._scores.of_nodes(name, x, cache)
                 else:
                     columns[name] = metric(as_tensor(x), self._layout.nodes)
@@ -396,27 +470,36 @@ class Observer:
         return columns
 
     def _add_own_scores(self, columns: dict[str, torch.Tensor], x: Models, cache: Cache) -> None:
-        """Add the recorded `own_` scores that the clients' columns still lack, also those of named models."""
-        models: dict[str, _Models] = {}
+        """Add to `columns` each node's value `[rows]` of the recorded scores on its own records, where missing.
+
+        Such scores begin with `own_`. The metric `server.own_test_f1.worst` gives the column `server.own_test_f1`. The
+        nodes' usual models x have the empty name. A problem without `answer_kinds` makes no predictions, and so has no
+        scores.
+        """
+        models_by_name: dict[str, _Models] = {}
         for name in self.names:
             model, metric = self._model_and_metric(name)
-            family = metric.partition(".")[0]
-            column = f"{model}.{family}".lstrip(".")
-            score = score_in(family)
+            without_suffix = metric.partition(".")[0]
+            column = f"{model}.{without_suffix}".lstrip(".")
+            score = score_in(without_suffix)
             is_own_score = score is not None and score["scope"] == "own_"
             if not is_own_score or not self._problem.answer_kinds() or column in columns:
                 continue
-            if not models:
-                models[""] = _Models(x, self.common(x), cache)
-            chosen = self._cached_model(model, models)
-            columns[column] = self._scores.of_nodes(family, chosen.rows, chosen.predictions)
+            if not models_by_name:
+                models_by_name[""] = _Models(x, self.common(x), cache)
+            chosen = self._cached_model(model, models_by_name)
+            columns[column] = self._scores.of_nodes(without_suffix, chosen.rows, chosen.predictions)
 
     def _repeatable(self) -> AbstractContextManager[None]:
         """Return a context with a fixed seed, because custom problems may use random numbers for a metric."""
         return nullcontext() if self._is_builtin else seeded(0)
 
     def _metric(self, name: str, x: Models, mean: torch.Tensor) -> float | None:
-        """Return a built-in metric, one of the nodes' own models, or one of the problem at the `mean` model."""
+        """Return the value of a metric: a built-in one, one that evaluates each node's model, or one at `mean`.
+
+        The table of columns has the function of each built-in metric in its field `of`. If nodes have private
+        variables, that function gets one point for each node: the mean, with the node's own values of these variables.
+        """
         built_in = column_of(name).of
         if built_in is not None:
             value = built_in(self, x, self._with_private(mean, x))
@@ -435,19 +518,26 @@ class Observer:
         private = as_tensor(rows)[:, -self._private_dim :]
         return torch.cat([mean[:, : -self._private_dim].expand(len(rows), -1), private], dim=1)
 
-    def _local_metric(self, name: str, node: str, x: Models) -> float | None:
-        """Return the mean over nodes of a metric of their own models, that of one node, or one of `OVER_NODES`."""
+    def _local_metric(self, name: str, suffix: str, x: Models) -> float | None:
+        """Evaluate a metric on each node's model, and reduce the values to one number.
+
+        `suffix` says how: empty for the mean, "worst" or "spread" (`OVER_NODES`), or the number of a single node.
+        """
         values = self._of_node_models[name](as_tensor(x)).double()
-        if node in OVER_NODES:
-            return self._scores.summary(f"{name}.{node}", node, values, ~self._left_out)
-        if not node:
+        if suffix in OVER_NODES:
+            return self._scores.summary(f"{name}.{suffix}", suffix, values, ~self._left_out)
+        if not suffix:
             return float(self.mean_of(values[:, None])[0, 0])
         # The sum over all ranks brings the value of this node to each of them.
-        of_node = torch.where(torch.from_numpy(self._layout.nodes) == int(node), values, 0.0)
+        of_node = torch.where(torch.from_numpy(self._layout.nodes) == int(suffix), values, 0.0)
         return float(total(of_node[:, None], self._layout)[0])
 
     def objective(self, mean: torch.Tensor) -> float:
-        """Return `(1/n) sum f_i + r` at one point `[1, dim]`, or with private variables at one for each node."""
+        """Return the objective `(1/n) sum f_i + r` at the point `mean [1, dim]`.
+
+        In an equilibrium, nodes may have private variables, which are coordinates with a separate solution for each
+        node. `mean` is then `[rows, dim]`, and each node is evaluated at its own row.
+        """
         if self._private_dim:
             values = self._problem.loss(mean, self._layout.nodes) + self._problem.composite(mean)
             return float(self.mean_of(values[:, None])[0, 0])
@@ -466,7 +556,9 @@ class Observer:
             losses = problem.loss(tiled_points, nodes.repeat(count))
         smooth = self._mean_row(losses.numpy(force=True).reshape(-1, count))
         if problem.unseen_clients:
+            # Without the unseen clients, the weights of the nodes no longer have the mean 1.
             smooth = smooth / self._mean_scale
+        # A custom problem may define a term r without declaring `has_composite`, so it is always asked.
         if self._is_builtin and not problem.has_composite:
             return smooth
         return smooth + torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
@@ -506,7 +598,11 @@ class Observer:
         return (self.mean_square(x, self.optimum) / float((self.optimum**2).sum())) ** 0.5
 
     def stationarity(self, mean: torch.Tensor) -> float:
-        """Return the squared norm of the proximal gradient mapping at one point `[1, dim]`."""
+        """Return the squared norm of the proximal gradient mapping at one point, `mean [1, dim + buffers]`.
+
+        Nodes may have private variables, which are coordinates with a separate solution for each node. Then `mean` has
+        a row for each node, gradients are not averaged in these coordinates, and the result is the mean over the nodes.
+        """
         gradients = self._problem.gradient(mean.expand(self._layout.rows, -1).contiguous(), self._layout.nodes)
         g = self._with_private(self.mean_of(gradients), gradients)
         assert self._step is not None
@@ -517,47 +613,60 @@ class Observer:
         return float((mapping**2).sum())
 
     def mean_of(self, values: Models) -> torch.Tensor:
-        """Return the mean over honest nodes `[1, d]`."""
+        """Return the mean `[1, d]` over the nodes that count: all but the Byzantine ones and the unseen clients.
+
+        The rows are stored in blocks, or as one row that all nodes share (`alike`), or as a plain tensor.
+        """
         if isinstance(values, RowBlocks):
-            honest = values if self._bad is None else values.without(self._bad.numpy()[:, 0])
+            honest = values if self._left_out_rows is None else values.without(self._left_out_rows.numpy()[:, 0])
             return torch.from_numpy(honest.total(self._layout)[None] / self._n_counted)
         if alike(values):
+            # Summing and dividing gives the same rounding as if every row were stored.
             return (total_of_equal(values[0], self._n_counted) / self._n_counted)[None]
         return torch.from_numpy(self._mean_row(values.numpy(force=True))[None])
 
     def _mean_row(self, values: NDArray) -> NDArray:
         """Return the mean over honest nodes `[d]`. For small arrays, NumPy needs a fraction of the time of torch."""
-        if self._bad is None:
+        if self._left_out_rows is None:
             honest = values
         else:
-            honest = np.where(self._bad.numpy(), values.dtype.type(0), values)
+            honest = np.where(self._left_out_rows.numpy(), values.dtype.type(0), values)
         return total_of_array(honest, self._layout) / self._n_counted
 
     def mean_square(self, x: Models, point: torch.Tensor) -> float:
         """Return `(1/n) sum_i ||x_i - point||^2`, buffers of models aside."""
         if self._private_dim or isinstance(x, RowBlocks):
-            return float(self._mean_row(self._squares(x, point)[:, None])[0])
+            return float(self._mean_row(self._row_squared_distances(x, point)[:, None])[0])
         return float(self._mean_squares(x[:, None], point)[0])
 
     def _mean_squares(self, stack: torch.Tensor, points: torch.Tensor) -> NDArray[np.float64]:
-        """Return `mean_square` for each observation in `stack [rows, count, .]`, with its own point or a common one."""
+        """Return for each observation the mean over nodes of the squared distance from a point, `[observations]`.
+
+        `stack` is `[nodes, observations, width]`. `points` has one point for each observation, or one for all.
+        """
         rows = stack.numpy(force=True)
         width = stack.shape[2]
         centres = points.numpy(force=True).reshape(-1, points.shape[-1])[:, : self._problem.dim]
-        if alike(stack):
+        if alike(stack):  # All nodes have the same model, so the first one gives the mean.
             return squared_distances(rows[0], centres)
         return self._mean_row(squared_distances(rows.reshape(-1, width), centres).reshape(len(rows), -1))
 
     def errors(self, x: Models) -> NDArray[np.float64]:
-        """Return the terms of `distance` for each row, or without an optimum those of `consensus`."""
+        """Return the squared distance `[rows]` of each node's model from the optimum, or else from the mean model.
+
+        The mean model keeps each node's own values in the coordinates that are private to the nodes.
+        """
         if self.optimum is None:
             point = self._with_private(self.mean_of(x), x)
         else:
             point = self.optimum
-        return self._squares(x, point)
+        return self._row_squared_distances(x, point)
 
-    def _squares(self, x: Models, point: torch.Tensor) -> NDArray[np.float64]:
-        """Return the squared distance of each row from a point, or with private variables from its own one."""
+    def _row_squared_distances(self, x: Models, point: torch.Tensor) -> NDArray[np.float64]:
+        """Return the squared distance `[rows]` of each row of x from a point.
+
+        If some coordinates are private to the nodes, `point` has a separate row for each row of x.
+        """
         dim = self._problem.dim
         points = point.detach().reshape(-1, point.shape[-1])[:, :dim]
         if self._private_dim:
@@ -565,15 +674,24 @@ class Observer:
         blocks = in_blocks(x)
         return blocks.of_each_row(partial(_squares_from, points.to(blocks[0].device, torch.float64)))
 
-    def _is_of_a_node(self, name: str) -> bool:
-        family, _, node = name.partition(".")
-        return family in self._of_node_models and (
-            node in OVER_NODES or (node.isdigit() and int(node) < self._layout.n)
+    def _is_node_metric_with_suffix(self, name: str) -> bool:
+        """Return whether a name is `METRIC.SUFFIX`, for a metric that is evaluated on each node's model.
+
+        The suffix must be the number of a node, or a summary over nodes (`OVER_NODES`): "worst" or "spread".
+        """
+        metric, _, suffix = name.partition(".")
+        return metric in self._of_node_models and (
+            suffix in OVER_NODES or (suffix.isdigit() and int(suffix) < self._layout.n)
         )
 
     def _refuse_unknown(self) -> None:
-        """Raise an error for a metric that is unknown, or has no meaning for this problem."""
+        """Raise an error for a metric that is unknown, or has no meaning for this problem.
+
+        Scores of predictions, such as `test_f1`, are checked by `Scores.knows`. Any other metric must be in `allowed`:
+        the built-in ones and those of the problem, without the meaningless ones.
+        """
         meaningless = self._meaningless_metrics()
+        # Perplexity needs a test loss of classes, and only problems with classes have an accuracy.
         has_test_scores = {"test_loss", "test_accuracy"} <= self._of_mean_model.keys()
         excluded = meaningless if has_test_scores else (*meaningless, "test_perplexity")
         allowed = [name for name in (*BUILT_IN, *self._of_mean_model, *self._of_node_models) if name not in excluded]
@@ -587,8 +705,10 @@ class Observer:
         """Return the built-in metrics that have no meaning for this problem."""
         names = MEANINGLESS[self._goal]
         if self._private_dim:
+            # Some coordinates have a separate solution for each node, so there is no single optimum to divide by.
             names += ("relative_error",)
         if self._problem.only_ranks:
+            # The problem can only say which of some points is better, and has no loss.
             names += ("loss", "suboptimality", "stationarity")
         if not self._problem.has_gradient:
             names += ("stationarity",)
@@ -597,6 +717,7 @@ class Observer:
     def _check_metric(self, name: str, allowed: Sequence[str], meaningless: Collection[str]) -> None:
         """Raise an error if a metric names an unknown model, has no meaning, or is unknown itself."""
         model, _, rest = name.partition(".")
+        # The caller has removed the names of known models, so whatever still precedes a score is an unknown one.
         if score_in(rest) and not self._is_provided(name):
             models = ", ".join(dict.fromkeys(("server", *self._model_names)))
             raise InputError(f"record.metrics: this method has no model {model!r}, as in {name!r}. Use {models}")
@@ -604,7 +725,8 @@ class Observer:
             raise InputError(
                 f"record.metrics: {name!r} has no meaning for problem {self._problem.kind!r}. Use one of {few(allowed)}"
             )
-        if name not in allowed and not self._is_of_a_node(name):
+        # `allowed` does not list the variants with a suffix, such as `NAME.3` or `NAME.worst`.
+        if name not in allowed and not self._is_node_metric_with_suffix(name):
             hint = _hint_for(name, allowed)
             raise InputError(f"record.metrics: {name!r} is unknown{hint}. This problem has {', '.join(allowed)}")
 
@@ -641,7 +763,11 @@ def _models_of_prediction(prediction: Callable[..., Any] | None, models: Sequenc
 
 
 def _optimum_for(problem: Problem, names: Sequence[str] | None) -> torch.Tensor | None:
-    """Return the optimum. That of a large problem can take longer than the run, so one of the metrics must need it."""
+    """Return the problem's optimum, or None if it has none or it is not worth computing.
+
+    The optimum of a large problem can take longer than the run, so it is only computed if one of the metrics `names`
+    needs it. `names=None` stands for the default metrics, which do.
+    """
     if problem.dim * int(problem.records.sum()) <= SMALL:
         return problem.optimum()
     if names is not None and not any(name.rpartition(".")[2] in OF_OPTIMUM for name in names):
@@ -677,12 +803,16 @@ def _of_nodes(metric: Callable[..., torch.Tensor], nodes: NDArray[np.int64], x: 
     return metric(x, nodes)
 
 
-def _expanded(names: Sequence[str], extra: Sequence[str]) -> list[str]:
-    """Replace `NAME.*` by all metrics with this prefix, such as `NAME.3`."""
+def _expanded(names: Sequence[str], available: Sequence[str]) -> list[str]:
+    """Replace each `NAME.*` by all `available` metrics that begin with `NAME.`, such as one for each node.
+
+    A pattern without a match stays in the list, and is later reported as an unknown metric.
+    """
     expanded: list[str] = []
     for name in names:
-        family = [member for member in extra if name.endswith(".*") and member.startswith(name[:-1])]
-        expanded += family or [name]
+        is_pattern = name.endswith(".*")
+        matches = [metric for metric in available if metric.startswith(name[:-1])] if is_pattern else []
+        expanded += matches or [name]
     return expanded
 
 

@@ -39,6 +39,11 @@ class Keeper:
     """
 
     def __init__(self, prepared: Prepared, observer: Observer, folder: Path, observed: int) -> None:
+        """Prepare to save the best model by the metric `keep.best`, if the scenario names one.
+
+        A resumed run has `observed` earlier observations. `_best` is the best value so far, signed so that higher is
+        better. Without a metric, the sign is never used.
+        """
         self._prepared = prepared
         self._observer = observer
         self._folder = folder
@@ -52,7 +57,7 @@ class Keeper:
             earlier_values = read_metrics(folder)[self._metric].to_pylist()[:observed]
         else:
             earlier_values = []
-        # No value is worse than nan, so the first model is saved even if it violates a constraint (infinite loss).
+        # `value <= nan` is always false, so the first model is saved even if it violates a constraint (infinite loss).
         best = max((self._sign * value for value in earlier_values if value is not None), default=math.nan)
         # All ranks compute the mean of a better model together.
         self._best = broadcast_scalar(best, prepared.layout)
@@ -68,7 +73,10 @@ class Keeper:
             write_rows(self._folder / BEST, self._without_private(mean[0].numpy()))
 
     def ended(self, runner: Runner) -> None:
-        """Write the final models, unless only an app knows them."""
+        """Write the final models and the clients' metrics, unless the user's code holds the models, as in Flower.
+
+        A problem with a box may work in scaled coordinates, so its points are also written in the user's units.
+        """
         p = self._prepared
         if not p.kind.has_models:
             return
@@ -80,37 +88,46 @@ class Keeper:
     def _write_final_models(self, models: Models) -> None:
         """Write the mean model, and the models of all nodes if they differ, are wanted and are small enough."""
         p = self._prepared
-        mean = self._observer.common(models)[0].numpy()
+        mean = self._observer.common(models)[0].numpy()  # the server's model if there is one, as a vector
         are_equal = self._are_equal(models)
-        tensors, fixed = p.problem.tensors()
-        # Under a launcher, every process runs the user's script, which may use the model at its end.
+        tensor_layout, shared_tensors = p.problem.tensors()
+        # Every rank caches the module: under a launcher, each runs the user's script, which may use it at its end.
         remember(self._folder, p.problem.module, p.problem.node_states)
         if p.layout.rank == 0:
-            n_equal_nodes = p.layout.n if are_equal else 0
-            write_mean(self._folder, self._without_private(mean), tensors, fixed, n_equal_nodes)
+            n_equal_nodes = p.layout.n if are_equal else 0  # 0: the mean does not stand for the nodes' models
+            write_mean(self._folder, self._without_private(mean), tensor_layout, shared_tensors, n_equal_nodes)
         if self._wants_node_models() and not are_equal and p.layout.n * mean.nbytes <= LARGE:
             rows = gather_rows(as_tensor(models).numpy(), p.layout)
             if rows is not None:
                 write_rows(self._folder / NODES, rows, p.topology.position)
 
     def _wants_node_models(self) -> bool:
-        """Return whether the model of each node is worth saving."""
+        """Return whether the model of each node is worth saving.
+
+        A single run always wants them. A sweep has many runs, which would fill the disk, so it only wants personal
+        models, and none during tuning.
+        """
         p = self._prepared
-        # A sweep has many runs, and nodes of a graph that approach one model would fill its disk.
+        # Nodes of a graph usually approach one model. With a server, models that differ are the clients' own ones.
         are_personal = p.topology.is_server or has_personal_models(p)
-        is_in_sweep = bool(p.scenario.cell)
+        is_in_sweep = bool(p.scenario.cell)  # Only the runs of a sweep have a cell of its grid.
         return not is_in_sweep or (are_personal and not p.scenario.is_tuning)
 
     def _are_equal(self, models: Models) -> bool:
-        """Return whether all nodes of all ranks use the server's model, or the same model if there is no such name."""
+        """Return whether the clients of all ranks have exactly the server's model, so that one copy suffices.
+
+        If the algorithm has no model named "server", they are compared with the first client. Nodes of a graph, and
+        nodes with private variables, count as different without a comparison.
+        """
         p = self._prepared
-        named = self._observer.named
+        model_by_name = self._observer.named
         if not p.topology.is_server or private_dim(p.problem):
             return False
-        if named is None or "server" not in p.algorithm.models():
+        if model_by_name is None or "server" not in p.algorithm.models():
             reference = models[0].cpu()
         else:
-            reference = named("server")[0].cpu()
+            reference = model_by_name("server")[0].cpu()
+        # If all rows of a block are views of one stored row (`alike`), only that one is compared.
         distinct = (block[:1] if alike(block) else block for block in in_blocks(models).blocks)
         is_equal = all(torch.equal(rows, reference.to(rows.device).expand_as(rows)) for rows in distinct)
         # The ranks compare hashes of their models, which are much shorter than the models.
@@ -128,18 +145,21 @@ class Keeper:
     def _keep_clients(self, runner: Runner) -> None:
         """Write the final metrics of each client's model on its own held-out records."""
         p = self._prepared
-        if p.setting.privacy is not None and not any(name.startswith("own_test") for name in self._observer.names):
+        records_client_tests = any(name.startswith("own_test") for name in self._observer.names)
+        if p.setting.privacy is not None and not records_client_tests:
             return  # The user keeps these metrics out of the results, because the guarantee does not cover them.
-        if not self._observer.client_metrics and not p.problem.has_records("validation", own=True):
+        has_held_out_records = self._observer.client_metrics or p.problem.has_records("validation", own=True)
+        if not has_held_out_records:
             return
         values = self._observer.of_clients(runner.models())
         if not values:
             return
         columns = np.stack([column.double().numpy() for column in values.values()], axis=1)
         rows = gather_rows(columns, p.layout)
-        if rows is None:
+        if rows is None:  # Only rank 0 gets the rows.
             return
-        self._write_clients(dict(zip(values, rows[p.topology.position].T, strict=True)))
+        by_node_number = rows[p.topology.position]  # `[n, metrics]`
+        self._write_clients(dict(zip(values, by_node_number.T, strict=True)))
 
     def _write_clients(self, by_client: dict[str, NDArray[Any]]) -> None:
         """Write these metrics of the clients, after their numbers of training and test records."""

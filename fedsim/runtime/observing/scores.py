@@ -99,7 +99,11 @@ def _auc(p: Predictions) -> float:
 
 
 def _targets(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """Return the labels and the outputs of each target that has a label. A missing label is nan, or an integer -100."""
+    """Return pairs of true and predicted numbers for a regression score, without the missing labels.
+
+    A missing label is nan, or an integer -100. If none is missing, there is one pair `[records, columns]`. Otherwise
+    each column that has any label gives its own pair of vectors, because their lengths differ.
+    """
     labels, outputs = (v.reshape(len(v), -1).double() for v in (p.labels, _outputs(name, p)))
     if not p.labels.is_floating_point():
         labels = labels.masked_fill(labels == IGNORED, math.nan)
@@ -167,40 +171,49 @@ class Scores:
         base: Path,
         objects: Mapping[str, Any] | None = None,
     ) -> None:
+        """Collect the built-in scores that fit the problem's predictions, and load the user's `custom` ones."""
         self._problem = problem
         self._layout = layout
+        # A built-in score needs "classes", "scores" or "numbers" among the predictions, or "" if it needs nothing.
         kinds = ("", *problem.answer_kinds())
         self._functions = {name: function for name, (needs, function) in BUILT_IN.items() if needs in kinds}
         self.directions = score_directions({"scores": custom})
-        self._guesses: list[str] = []
+        self._notes_on_guesses: list[str] = []
         self._custom_scores: list[CustomScore] = []
         for name, entry in custom.items():
             score = _load_custom_score(name, entry, base, objects or {})
             self._custom_scores.append(score)
             self._functions[name] = partial(_of_user, name, score)
-        self.custom = tuple(custom)
+        self.custom = tuple(custom)  # only the names
         self._needs_outputs = False
         self._undefined: dict[str, str] = {}
-        self._definitions: dict[str, str] = {}
+        self._notes_on_definitions: dict[str, str] = {}
 
     @property
     def notes(self) -> list[str]:
         """Notes on guessed directions and definitions, and on the scores that were last undefined."""
         on_shapes = [score.note for score in self._custom_scores if score.note]
-        return [*self._guesses, *on_shapes, *self._definitions.values(), *self._undefined.values()]
+        return [*self._notes_on_guesses, *on_shapes, *self._notes_on_definitions.values(), *self._undefined.values()]
 
     def note_guesses(self, deciding: Sequence[str]) -> None:
-        """Add a note for each custom score without a direction in these metrics, by which a run decides."""
+        """Add a note for each custom score for which fedsim has to guess whether high or low values are better.
+
+        Only the scores in `deciding` matter: the metrics by which a run stops, keeps its best model, or is tuned. A
+        metric such as `test_mine` contains the score `mine`. The guess is the direction of the column `test_NAME`.
+        """
         for name in dict.fromkeys(score["score"] for score in map(score_in, deciding) if score):
             if name in self.directions and self.directions[name] is None:
                 best = "highest" if column_of(f"test_{name}").higher_is_better else "lowest"
-                self._guesses.append(
+                self._notes_on_guesses.append(
                     f"record.scores.{name}: by its name, the {best} value counts as best. Declare this as "
                     f"{{function: ..., best: {best}}}"
                 )
 
     def knows(self, name: str) -> bool:
-        """Return whether this is the name of a score, and prepare to compute it.
+        """Return whether this is the name of a score, and note if predictions must keep their outputs for it.
+
+        A suffix (`over`) summarises or selects nodes. So it needs a score with a value for each node, whose scope is
+        `own_` or `node_`, and a node that it selects must exist.
 
         Raises:
             InputError: it is one, but the run does not have its records, its clients or its kind of labels.
@@ -219,8 +232,8 @@ class Scores:
         self._needs_outputs |= score not in WITHOUT_OUTPUTS
         if not over:
             return True
-        names_missing_node = over.isdigit() and int(over) >= problem.n
-        return scope in ("own_", "node_") and not names_missing_node
+        is_node_out_of_range = over.isdigit() and int(over) >= problem.n
+        return scope in ("own_", "node_") and not is_node_out_of_range
 
     def _check_score_exists(self, metric: str, score: str) -> None:
         """Raise an error if the score in the name of a metric is unknown, or does not fit the labels."""
@@ -233,11 +246,16 @@ class Scores:
         )
 
     def _check_records_exist(self, metric: str, scope: str, records: str) -> None:
-        """Raise an error if the problem lacks the test or validation records that a metric needs."""
+        """Raise an error if the problem lacks the test or validation records that a metric needs.
+
+        The scopes `own_` and `pooled_` both need each node's own records: one scores them node by node, and the other
+        all together.
+        """
         are_own = scope in ("own_", "pooled_")
         if self._problem.has_records(records, own=are_own):
             return
         key = "held_out" if records == "test" else "validation"
+        # Common test records have two sources: "Set problem.data.held_out or problem.partition.held_out".
         alternative = "data.held_out or problem." if records == "test" and not are_own else ""
         raise InputError(
             f"record.metrics: {metric!r} has no {records} records. Set problem.{alternative}partition.{key}: 0.2"
@@ -246,7 +264,11 @@ class Scores:
     def __call__(
         self, name: str, x: Models, common: torch.Tensor, left_out: NDArray[np.bool_], cache: Cache
     ) -> float | None:
-        """Return a metric, or None if it is undefined.
+        """Return the score with this name, such as `own_test_f1.worst`, or None if it is undefined.
+
+        Without a scope, the common model is scored. `own_` scores each node's model on its own records, and `node_` on
+        the common ones. `pooled_` joins the predictions of `own_`, and scores them once. The suffix `over` is a
+        summary, or restricts the nodes to the unseen clients or to one number.
 
         Args:
             x, common: the models of this rank's nodes, and the server's or the mean model.
@@ -260,7 +282,8 @@ class Scores:
         else:
             counted = ~left_out
         if not scope:
-            value = self._score(score, self._predictions("", records, common, cache)[0])
+            (of_common_model,) = self._predictions("", records, common, cache)
+            value = self._score(score, of_common_model)
         elif scope == "pooled_":
             value = self._score(score, self._pooled(self._predictions("own_", records, x, cache), counted))
         else:
@@ -271,7 +294,9 @@ class Scores:
     def summary(self, name: str, over: str, own: torch.Tensor, counted: NDArray[np.bool_]) -> float | None:
         """Return the mean of a metric over the nodes in the mask `counted`, or its `worst` tenth or its `spread`.
 
-        `own [rows]` are the values of this rank's nodes. The result is None if all values are undefined.
+        `over` chooses among these. It may also be the number of the only node in `counted`, whose undefined value then
+        causes no note. `own [rows]` are the values of this rank's nodes. The result is None if all values are
+        undefined.
         """
         values = own.numpy()[counted[self._layout.nodes]]
         if self._layout.size > 1:
@@ -309,7 +334,12 @@ class Scores:
         return cache[scope, records, score]
 
     def _parts(self, name: str) -> tuple[str, ...]:
-        """Return the groups of `SCORED`. The name of a further test set is part of the records."""
+        """Split the name of a score into (scope, records, score, over). Absent parts are empty.
+
+        `own_test_f1.worst` gives `("own_", "test", "f1", "worst")`: whose model, which records, which function, and
+        which summary over nodes. With a further test set `noisy`, `test_noisy_f1` has the records "test_noisy" and the
+        score "f1".
+        """
         match = SCORED.fullmatch(name)
         assert match is not None
         scope, records, score, over = match.groups("")
@@ -319,31 +349,41 @@ class Scores:
         return scope, records, score, over
 
     def _predictions(self, scope: str, records: str, x: Models, cache: Cache) -> list[Predictions]:
-        """Return the predictions of each of this rank's nodes, or those of the common model if there is no scope."""
+        """Return the predictions of each of this rank's nodes, or those of the common model if `scope` is empty.
+
+        With the scope `own_`, each node predicts its own records, and otherwise the common ones. If the algorithm has
+        its own way to predict, `cache[PREDICTION]` returns that function for a row of x.
+        """
         if (scope, records) not in cache:
             states = self._problem.node_states
             answers = []
             nodes = self._layout.nodes.tolist() if scope else [None]
-            for place, node in enumerate(nodes):
+            for row, node in enumerate(nodes):
                 with states.viewing(node) if states else nullcontext():
-                    owner = node if scope == "own_" else None
+                    owner_of_records = node if scope == "own_" else None
                     if PREDICTION in cache:
-                        function = cache[PREDICTION](place if scope else None)
-                        answer = self._problem.predictions_by(function, x[place], records, owner, self._needs_outputs)
+                        function = cache[PREDICTION](row if scope else None)
+                        answer = self._problem.predictions_by(
+                            function, x[row], records, owner_of_records, self._needs_outputs
+                        )
                     else:
-                        answer = self._problem.predictions(x[place], records, owner, self._needs_outputs)
+                        answer = self._problem.predictions(x[row], records, owner_of_records, self._needs_outputs)
                     answers.append(answer)
             cache[scope, records] = answers
         return cache[scope, records]
 
     def _score(self, score: str, p: Predictions) -> float:
-        """Return a score of some predictions: nan without labels, and the worst value if the model has diverged."""
+        """Return a score of some predictions: nan without labels, and the worst value if the model has diverged.
+
+        Loss and accuracy are exempt from both rules, and are always computed. The worst value is 0 for scores from 0 to
+        1 (`RATES`). If a record has several labels, `f1` and `auc` also get a note on how they are averaged.
+        """
         if score in ("loss", "accuracy"):
             return self._functions[score](p)
         if not (p.labels != IGNORED).any():
             return math.nan
         if score in ("f1", "auc") and _has_several_labels(p):
-            self._definitions[score] = (
+            self._notes_on_definitions[score] = (
                 f"{score} is a mean over the columns of the labels, each of which is a separate question. If they are "
                 "the positions of a sequence, flatten outputs and labels in step"
             )
@@ -381,13 +421,14 @@ def _load_custom_score(name: str, entry: Any, base: Path, objects: Mapping[str, 
     """Return the score of an entry of `record.scores`. A script's function in `objects` takes precedence."""
     function = entry["function"] if isinstance(entry, Mapping) else entry
     function = objects.get(name, function)
+    # `function` is now a callable, or its name, or the placeholder that a saved scenario has for a script's function.
     if str(function).startswith(OF_SCRIPT):
         raise InputError(
             f"record.scores.{name}: it was a function of a script, which the folder does not contain. Run the "
             "script again, or name such functions as file.py:function"
         )
     if isinstance(function, str):
-        function = registry.find("model", function, base)
+        function = registry.find("model", function, base)  # Names are resolved like those of models: file.py:function
     if name in BUILT_IN or not name.isidentifier() or not callable(function):
         raise InputError(
             f"record.scores.{name}: give a function of outputs and labels, under a name of letters and digits "
