@@ -65,6 +65,7 @@ def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
     section = prepared.scenario.algorithm or {}
     # Old defaults only apply to keys that the scenario does not set. Recorded parameters take precedence.
     old_defaults = {name: value for name, value in recorded["defaults"].items() if name not in section}
+    # The round trip through JSON turns texts such as "inf" back into numbers.
     parameters = {**old_defaults, **from_json(to_json(recorded["parameters"]))}
     algorithm = prepared.algorithm
     if parameters and is_dataclass(algorithm):
@@ -185,7 +186,7 @@ def _instance_of_saved_class(present: Any, name: str | None) -> Any:
     The classes differ if an update of fedsim has changed a default. `present` is returned if they agree, or if the
     named class is not available. Only classes of fedsim are imported, because a folder must not decide which code runs.
     """
-    is_unchanged = name == f"{type(now).__module__}:{type(now).__qualname__}"
+    is_unchanged = name == f"{type(present).__module__}:{type(present).__qualname__}"
     if name is None or is_unchanged or not name.startswith("fedsim."):
         return present
     module, _, qualified = name.partition(":")

@@ -441,7 +441,7 @@ class Observer:
         return self._metric(metric, x, common)
 
     def _is_provided(self, name: str) -> bool:
-        """Return whether the observer, the problem or the algorithm computes this metric, and not the class `Scores`."""
+        """Return whether the observer, the problem or the algorithm computes this metric, and not `Scores`."""
         without_suffix = name.partition(".")[0]  # A suffix is a node's number, or a summary such as `worst`.
         if without_suffix in self._delegated_to_scores:
             return False
@@ -558,7 +558,7 @@ class Observer:
         if problem.unseen_clients:
             # Without the unseen clients, the weights of the nodes no longer have the mean 1.
             smooth = smooth / self._mean_scale
-        # A custom problem may define a term r without declaring `has_composite`, so it is always asked.
+        # A custom problem may define a term r although `has_composite` is false, so it is always asked.
         if self._is_builtin and not problem.has_composite:
             return smooth
         return smooth + torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
