@@ -23,7 +23,11 @@ if TYPE_CHECKING:
 
 
 def features_of(p: Prepared) -> Iterator[Feature]:
-    """Yield the features that the scenario asks for, in any order. `engine/features/order.py` has the order of all."""
+    """Yield the features that the scenario asks for: the optional parts that the engine calls during a run.
+
+    The guard adds the noise of a private algorithm, and the pace slows gradients down. `Traffic` counts the bytes on
+    each edge, for runs that record frames. They come in any order; `engine/features/order.py` has the order of all.
+    """
     yield from _features_with_sections(p.scenario)
     guard = guard_of(p)
     if guard is not None:
@@ -63,7 +67,10 @@ def _features_of_cluster(p: Prepared, platform: Platform) -> Iterator[Feature]:
 
 
 def guard_of(p: Prepared) -> Guard | None:
-    """Return the guard that adds noise to the releases of a private algorithm. Without `privacy`, it adds none."""
+    """Return the guard that adds noise to what a private algorithm releases, or None for other algorithms.
+
+    If the scenario has no section `privacy`, the guard adds no noise.
+    """
     from fedsim.algorithms.private import PrivateAlgorithm
 
     if not isinstance(p.algorithm, PrivateAlgorithm):
@@ -79,6 +86,8 @@ def guard_of(p: Prepared) -> Guard | None:
     budget = _epsilon_budget(p)
     seed = _noise_seed(p.scenario)
     guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
+    # The noise is calibrated so that the planned releases fit into `privacy.epsilon`. The ledger, which checks the
+    # budget, may rely on this unless `stop.epsilon` sets a lower one.
     if guard.ledger is not None and privacy is not None and budget == privacy.epsilon:
         guard.ledger.promised = promised(noise_multipliers, p.algorithm.plan(p.setting))
     return guard

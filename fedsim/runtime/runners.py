@@ -100,7 +100,12 @@ def _block_size(p: Prepared) -> Any:
 
 
 def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
-    """Return the runner of a synchronous method that starts at `x0 [rows, dim]`."""
+    """Return the runner of a synchronous method that starts at `x0 [rows, dim]`.
+
+    Equal rows of `x0` may share their memory. `separate` stores each one, unless the method selects the clients of each
+    round (`plays_in_cohorts`). On a GPU, `links` carry tensors between ranks, directly or else through the host.
+    `siblings` are other cells of a sweep with which the run may share its rounds.
+    """
     from fedsim.api.rows import moved
     from fedsim.engine.rounds.run import Rounds
     from fedsim.parallel.links import ThroughHost
@@ -170,14 +175,15 @@ def _cluster_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
 
 
 def _poisson_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
+    """Return the runner of gossip on Poisson clocks. Its `player` is the implementation that runs the events."""
     from fedsim.engine.events.run import Events
 
-    loop = p.scenario.engine.get("player", "auto")
-    return _gossip(Events, p, x0, stop=p.scenario.stop, player=loop, node_rates=node_rates_of(p))
+    player = p.scenario.engine.get("player", "auto")
+    return _gossip(Events, p, x0, stop=p.scenario.stop, player=player, node_rates=node_rates_of(p))
 
 
 def node_rates_of(p: Prepared) -> NDArray[np.float64] | None:
-    """Return the gradients per unit of time of each node `[n]`, or None if each has one."""
+    """Return the gradients per unit of time of each node `[n]`, or None for the default rate of 1 at all nodes."""
     from fedsim.cluster.platform import per_node
 
     rates = p.scenario.schedule.get("node_rates")

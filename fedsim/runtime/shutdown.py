@@ -36,9 +36,10 @@ class GracefulShutdown:
     """
 
     def __init__(self) -> None:
-        self.asked = False
+        self.asked = False  # whether a signal has asked this process to stop
         self.seconds_left = math.inf
-        self.is_due: Callable[[], bool] = lambda: False
+        self.is_due: Callable[[], bool] = lambda: False  # whether a checkpoint is due
+        # A piece is the simulation between two checks. Its length and progress are in rounds or units of time.
         self._piece_length = 0.0
         self._piece_progress = 0.0
         self._piece_started_at = time.perf_counter()
@@ -50,7 +51,11 @@ class GracefulShutdown:
         self.asked = True
 
     def advance(self, runner: Runner, until: float, layout: Layout, whole: bool) -> str | None:
-        """Simulate up to `until`. Return `SIGNAL` or `CHECKPOINT` if this was the reason to pause before, else None.
+        """Simulate up to `until`. Return `SIGNAL` or `CHECKPOINT` if this was the reason to pause before.
+
+        The result is None otherwise, also if `seconds_left` have passed on the clock of rank 0. A piece is the
+        simulation between two checks. The very first one is short, one round or 1/64 of the way, since the speed is not
+        known yet.
 
         Args:
             runner: simulates the run.
@@ -66,23 +71,27 @@ class GracefulShutdown:
         # The run advances in pieces, between which the ranks agree on signals and checkpoints.
         while runner.now < until:
             before = runner.now
-            runner.advance(min(until, before + self._next_step(runner, whole)))
+            runner.advance(min(until, before + self._plan_rest_of_piece(runner, whole)))
             self._piece_progress += runner.now - before
             if self._piece_has_ended(layout, is_live, is_at_observation=runner.now >= until):
-                is_late = time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
-                has_signal, is_over, is_due = self._start_piece(layout, whole, is_late)
+                is_late_here = time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
+                has_signal, is_time_up, is_checkpoint_due = self._start_piece(layout, whole, is_late_here)
                 if has_signal:
                     return SIGNAL
-                if is_over:
+                if is_time_up:
                     return None
-                if is_due:
+                if is_checkpoint_due:
                     return CHECKPOINT
             if runner.now <= before:  # A budget is used up, so the run cannot continue.
                 break
         return None
 
-    def _next_step(self, runner: Runner, whole: bool) -> float:
-        """Return the rest of the current piece in rounds or units of time. A live run always starts a new piece."""
+    def _plan_rest_of_piece(self, runner: Runner, whole: bool) -> float:
+        """Return how many rounds or units of time to simulate before the next check for signals.
+
+        A piece is the simulation between two checks. A live run, which follows real time and has `seconds_per_unit`,
+        starts a new piece of `LIVE` seconds in every call.
+        """
         if runner.seconds_per_unit is not None:
             self._piece_length = LIVE / runner.seconds_per_unit
             self._piece_progress = 0.0
@@ -90,20 +99,29 @@ class GracefulShutdown:
         return max(1.0, math.floor(rest)) if whole else rest
 
     def _piece_has_ended(self, layout: Layout, is_live: bool, is_at_observation: bool) -> bool:
-        """Return whether the ranks must now agree on signals and checkpoints."""
+        """Return whether the ranks must now agree on signals and checkpoints, which ends a piece of simulation.
+
+        A piece ends after its planned length. It ends earlier at an observation if the run follows real time
+        (`is_live`), has several ranks, has received a signal (`asked`), or has spent `PIECE` seconds on the piece.
+        """
         if self._piece_progress >= self._piece_length * (1 - 1e-9):
             return True
         # Observations may take much longer than the rounds between them, so a piece may also end at one.
         # Several ranks always end it there, because their own clocks could lead to different decisions.
-        is_overdue = is_live or layout.size > 1 or self.asked or time.perf_counter() - self._piece_started_at > PIECE
-        return is_overdue and is_at_observation
+        ends_at_observations = (
+            is_live or layout.size > 1 or self.asked or time.perf_counter() - self._piece_started_at > PIECE
+        )
+        return ends_at_observations and is_at_observation
 
     def _start_piece(self, layout: Layout, whole: bool, over: bool) -> tuple[bool, bool, bool]:
-        """Start a new piece of about `PIECE` seconds.
+        """Agree with the other ranks on whether to pause, and plan the next piece: the simulation up to a check.
+
+        Its length, in rounds or units of time, is chosen to take about `PIECE` seconds. `is_late_here` says that this
+        rank has used up the run's seconds, and `self.asked` that it has received a signal.
 
         Returns:
-            Whether any rank has received a signal, whether the time is `over`, and whether a checkpoint is due. Rank 0
-            decides about the last two.
+            Whether any rank has received a signal, whether the run's seconds are used up, and whether a checkpoint is
+            due. Rank 0 decides about the last two.
         """
         now = time.perf_counter()
         ideal_length = self._piece_progress * PIECE / max(now - self._piece_started_at, 1e-6)

@@ -83,23 +83,24 @@ class Watchers:
         self._scenario = scenario
         self._folder = folder
         self._progress = progress
-        self._named: dict[str, Any] = {}
+        self._loaded_hooks: dict[str, Any] = {}
         self.notes: list[str] = []
         self._failed: set[str] = set()
-        named = json.loads(os.environ.get(NAMED, "{}"))
-        for name in named.get("names", ()):
-            self._call_safely(name, self._load_hook, name, Path(named["base"]))
+        # `--hook` passes the names of the hooks, and the folder they refer to, in this environment variable.
+        from_environment = json.loads(os.environ.get(NAMED, "{}"))
+        for name in from_environment.get("names", ()):
+            self._call_safely(name, self._load_hook, name, Path(from_environment["base"]))
 
     def _load_hook(self, name: str, base: Path) -> None:
         with trusting():
             hook = find("hook", name, base)
         # Every run gets a separate object, which can store data of this run.
-        self._named[name] = hook() if isinstance(hook, type) else hook
+        self._loaded_hooks[name] = hook() if isinstance(hook, type) else hook
 
     @property
     def only_displays(self) -> bool:
         """Whether there is no hook but the progress bar of the command line."""
-        return not self._named and getattr(self._progress, "__module__", "") == "fedsim.cli.progress"
+        return not self._loaded_hooks and getattr(self._progress, "__module__", "") == "fedsim.cli.progress"
 
     def start(self) -> None:
         """Pass on the configuration: the resolved scenario as a dictionary."""
@@ -108,9 +109,9 @@ class Watchers:
             self._call_method_of_all("start", configuration)
 
     def __call__(self, name: str, now: float, horizon: float, row: dict[str, Any]) -> None:
-        """Pass on a row of metrics and counts."""
-        for called, hook in self._named.items():
-            self._call_safely(called, hook, name, now, horizon, dict(row))
+        """Pass a row of metrics and counts of the run `name` to the hooks of `--hook`, and to `progress`."""
+        for hook_name, hook in self._loaded_hooks.items():
+            self._call_safely(hook_name, hook, name, now, horizon, dict(row))
         if self._progress:
             self._progress(name, now, horizon, row)
 
@@ -120,7 +121,7 @@ class Watchers:
         self._call_method_of_all("end", files)
 
     def _hooks_by_name(self) -> dict[str, Any]:
-        return {**self._named, **({"progress": self._progress} if self._progress else {})}
+        return {**self._loaded_hooks, **({"progress": self._progress} if self._progress else {})}
 
     def _call_method_of_all(self, method: str, value: Any) -> None:
         for name, hook in self._hooks_by_name().items():

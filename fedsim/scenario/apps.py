@@ -26,7 +26,11 @@ def code_of_app(problem: Mapping[str, Any] | None, base: Path) -> str:
 
 
 def with_app(merged: Mapping[str, Any], errors: ValidationErrors) -> dict[str, Any]:
-    """Return the sections of a run, completed if they describe a Flower app. The app is also the algorithm."""
+    """Return the sections of a run, completed if they describe a Flower app. The app is also the algorithm.
+
+    Users write the short kind `flower` (`KIND`). Completed sections, which may be read again, name the classes of the
+    app's problem and method instead (`PROBLEM` and `METHOD`).
+    """
     problem = merged.get("problem")
     if not isinstance(problem, Mapping) or problem.get("kind") not in (KIND, PROBLEM):
         return dict(merged)

@@ -156,7 +156,7 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
     sections = scenario.components
     if algorithm._is_app:
         with at("algorithm"):
-            _refuse_parts_of_methods(scenario, topology, problem)
+            _refuse_unsuitable_for_app(scenario, topology, problem)
     if isinstance(algorithm, ServerAlgorithm) and not topology.is_server:
         raise InputError(f"topology: {algorithm.called} needs a server. Use {{kind: server, n: ...}}")
     if topology.is_server and scenario.mixing is not None:
@@ -211,7 +211,7 @@ def _selects_clients(algorithm: Algorithm) -> bool:
     return isinstance(algorithm, SyncAlgorithm) and algorithm.plays_in_cohorts
 
 
-def _refuse_parts_of_methods(scenario: Scenario, topology: Topology, problem: Problem) -> None:
+def _refuse_unsuitable_for_app(scenario: Scenario, topology: Topology, problem: Problem) -> None:
     """Reject the parts of a scenario that a Flower app cannot use, because it brings its own problem and method."""
     from fedsim.flower.scenario import FlowerProblem
 
@@ -219,7 +219,8 @@ def _refuse_parts_of_methods(scenario: Scenario, topology: Topology, problem: Pr
         raise InputError("algorithm.kind: flower only runs Flower apps. Use `fedsim flower`")
     if not topology.is_server:
         raise InputError("topology.kind: a Flower app has a server. Use {kind: server, n: ...}")
-    for section in (*NOT_FOR_APPS, *order.sections()):
+    sections_of_engine_features = order.sections()
+    for section in (*NOT_FOR_APPS, *sections_of_engine_features):
         if scenario.sections.get(section) is not None:
             raise InputError(f"{section}: a Flower app does not support this section. Remove it")
 
@@ -305,8 +306,9 @@ def _check_faults_are_tolerated(cluster: Cluster, algorithm: Algorithm) -> None:
 def refuse_revealing_absences(scenario: Scenario, algorithm: Algorithm, setting: Setting) -> None:
     """Reject absent clients if epsilon would not remain an upper bound. The algorithm must be resolved.
 
-    An absent client adds 0 to a release, which keeps its sensitivity and its noise. This is safe if absences do not
-    depend on anything secret, and if the noise does not need the absent clients.
+    An absent client adds 0 to a published noisy sum, which keeps its sensitivity and its noise. This is unsafe in two
+    cases. With `secagg`, the clients add the noise, so a part of it would be missing. With `churn`, absences depend on
+    the duration of rounds, which may reveal the size of a random sample (`secret_counts`) or a user's data.
     """
     cluster = scenario.components.get("cluster")
     privacy = setting.privacy
@@ -336,21 +338,25 @@ def _refuse_no_prox(problem: Problem, algorithm: Algorithm, base: Path) -> None:
         )
 
 
-def _refuse_unsupported_layers(problem: Problem, algorithm: Algorithm, privacy: Privacy | None, virtual: bool) -> None:
+def _refuse_unsupported_layers(
+    problem: Problem, algorithm: Algorithm, privacy: Privacy | None, on_poisson_clocks: bool
+) -> None:
     """Raise an error if the algorithm does not support the model's local layers or running statistics.
 
     Args:
         problem: the problem with the model.
         algorithm: the algorithm.
         privacy: the privacy guarantee, if there is one.
-        virtual: whether asynchronous events follow Poisson clocks or a trace.
+        on_poisson_clocks: whether asynchronous events follow Poisson clocks or a trace.
     """
     name = algorithm.called
     sync = isinstance(algorithm, SyncAlgorithm)
-    # In an asynchronous run, running statistics may only stay on their nodes, and only if its time is `virtual`.
-    allowed_buffers = problem.local_buffers if virtual else 0
-    if not sync and problem.buffers > allowed_buffers:
-        if virtual:
+    # Buffers are running statistics. Local ones stay on their nodes, and the others are sent.
+    sends_statistics = problem.buffers > problem.local_buffers
+    # Asynchronous runs never send statistics. Only those on Poisson clocks can keep them on the nodes.
+    needs_rounds = sends_statistics if on_poisson_clocks else problem.buffers > 0
+    if needs_rounds and not sync:
+        if on_poisson_clocks:
             way = "Keep them on their nodes (local: [BatchNorm2d]), or use"
         else:
             way = "Use"
@@ -358,16 +364,20 @@ def _refuse_unsupported_layers(problem: Problem, algorithm: Algorithm, privacy: 
             "problem.model: it has running statistics (batch norm), which only synchronous methods "
             f"send, and {name} is asynchronous. {way} group or layer norm, or a synchronous method"
         )
-    if problem.buffers > problem.local_buffers and privacy is not None:
+    if sends_statistics and privacy is not None:
         raise InputError(
             "problem.model: it would send running statistics of the records (batch norm), which no "
             "noise protects. Use group or layer norm"
         )
-    refuse_local_layers(problem, algorithm, virtual, is_private=privacy is not None)
+    refuse_local_layers(problem, algorithm, on_poisson_clocks, is_private=privacy is not None)
 
 
 def refuse_local_layers(problem: Problem, algorithm: Algorithm, virtual: bool, is_private: bool = False) -> None:
-    """Raise an error if the model has personal layers, but the algorithm sends whole models."""
+    """Raise an error if the model has personal layers, but the run sends whole models, as private runs do.
+
+    A synchronous method that selects clients (`plays_in_cohorts`) must store their layers between rounds
+    (`keeps_layers`). An asynchronous one needs `virtual` time: Poisson clocks or a trace, not a cluster or real time.
+    """
     if isinstance(algorithm, SyncAlgorithm):
         usable = algorithm.keeps_layers or not algorithm.plays_in_cohorts
     else:

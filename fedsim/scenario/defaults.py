@@ -24,22 +24,31 @@ def default_weights(parts: Sequence[Part], base: Path) -> str:
 
 
 def changed_weights(parts: Sequence[Part], base: Path) -> Iterator[str]:
-    """Yield a warning if some variants change the default weights of the others."""
+    """Yield a warning if variants lose their default `problem.weights: samples` because of other variants.
+
+    All variants must minimise the same objective, so one method that prefers uniform weights makes them the default for
+    all.
+    """
     by_samples = [weighs_samples(part.merged, base) for part in parts]
-    causes = [part for part, weighs in zip(parts, by_samples, strict=True) if not weighs]
-    changed = [part for part, weighs in zip(parts, by_samples, strict=True) if weighs and _takes_weights(part, base)]
-    if causes and changed:
+    prefer_uniform = [part for part, by_records in zip(parts, by_samples, strict=True) if not by_records]
+    prefer_samples = [
+        part
+        for part, by_records in zip(parts, by_samples, strict=True)
+        if by_records and _uses_default_weights(part, base)
+    ]
+    if prefer_uniform and prefer_samples:
         yield (
-            f"problem.weights: the default is uniform because of {_names(causes)}. Alone, {_names(changed)} would"
+            f"problem.weights: the default is uniform because of {_names(prefer_uniform)}. Alone, {_names(prefer_samples)} would"
             " have samples. Set problem.weights to choose the objective of all variants"
         )
 
 
-def _takes_weights(part: Part, base: Path) -> bool:
+def _uses_default_weights(part: Part, base: Path) -> bool:
     """Return whether the problem of a variant has weights, and leaves them to the default."""
     problem = part.merged.get("problem")
     if isinstance(problem, Provided):
-        return getattr(problem.value, "_weights", "") is None
+        # A `Network` stores None if the script gave no weights. Objects without this attribute take no default.
+        return hasattr(problem.value, "_weights") and problem.value._weights is None
     if not isinstance(problem, Mapping):
         return False
     # `with_weights` only adds a key if the problem has weights, and the section does not set them.
@@ -51,7 +60,11 @@ def _names(parts: Sequence[Part]) -> str:
 
 
 def with_weights(section: Mapping[str, Any], weights: str | None, base: Path) -> dict[str, Any]:
-    """Return a problem's section with the weights of its nodes, if its method has a default (`weights`)."""
+    """Return a copy of a problem's section, with the default `weights` of its nodes added where they apply.
+
+    Nothing is added if `weights` is None, if the section sets its own, if the problem has no such key, or if it is a
+    custom class, whose kind has a colon (`file.py:Class`).
+    """
     problem = dict(section)
     kind = str(section.get("kind"))
     if ":" in kind or "weights" in problem or weights is None:

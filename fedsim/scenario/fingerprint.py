@@ -68,7 +68,12 @@ def _of_function(function: FunctionType) -> Any:
 
 
 def _content(obj: Any) -> Any:
-    """Return the values that stand for an object in its hash, or None if its pickle does."""
+    """Return the values to hash in place of an object, or None to hash its ordinary pickle.
+
+    A module stands for its name and, if it is the user's, the hashes of its files. A wrapper, such as a property,
+    stands for what it wraps. An object with cached properties is hashed without their values, which only appear with
+    use.
+    """
     torch = sys.modules.get("torch")
     if torch and isinstance(obj, torch.Tensor):
         data = obj.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()

@@ -74,20 +74,25 @@ class ProvidedObjects:
 
 
 def objects_in(sections: Mapping[str, Any], base: Path) -> ProvidedObjects:
-    """Return the objects among the sections of a run. Sections that contain functions or arrays are built here, too.
+    """Return the topology, problem and algorithm of a run, as far as a script has given them as objects.
+
+    Keys that a sweep sets in such an object are applied to a copy. An algorithm's section that contains functions, and
+    a problem's section that contains arrays, are built into objects here, too.
 
     Raises:
         InputError: the algorithm cannot be built, or an object does not accept the keys of a cell.
     """
     objects = {
-        name: _changed(name, sections[name], base) for name in _READY if isinstance(sections.get(name), Provided)
+        name: _with_swept_keys(name, sections[name], base)
+        for name in _CONVERTER_BY_SECTION
+        if isinstance(sections.get(name), Provided)
     }
     algorithm = sections.get("algorithm")
     problem = sections.get("problem")
     if isinstance(algorithm, Mapping) and any(isinstance(value, Provided) for value in algorithm.values()):
-        objects["algorithm"] = build("algorithm", _values(algorithm), base)
+        objects["algorithm"] = build("algorithm", _unwrapped(algorithm), base)
     if isinstance(problem, Mapping) and isinstance(problem.get("data"), Provided):
-        objects["problem"] = _on_arrays(_values(problem))
+        objects["problem"] = _problem_on_arrays(_unwrapped(problem))
     return ProvidedObjects(**objects)
 
 
@@ -108,15 +113,15 @@ def score_functions(sections: dict[str, Any]) -> dict[str, Any]:
     return functions
 
 
-def _changed(name: str, given: Provided, base: Path) -> Any:
+def _with_swept_keys(name: str, given: Provided, base: Path) -> Any:
     """Return an object, or a copy with the keys that a cell sets."""
     if not given.changes:
         return given.value
     from fedsim.problems.network import Network
 
     if isinstance(given.value, Network):
-        return given.value.with_keys(_values(given.changes))
-    return with_keys(given.value, _values(given.changes), base, (name,))
+        return given.value.with_keys(_unwrapped(given.changes))
+    return with_keys(given.value, _unwrapped(given.changes), base, (name,))
 
 
 def content_of(value: Any) -> Any:
@@ -142,22 +147,25 @@ def plain_section(value: Any) -> Any:
 
 def with_names(sections: Mapping[str, Any]) -> dict[str, Any]:
     """Return sections as plain data, with names in place of the functions and custom objects inside of them."""
-    named = as_data(_values(sections), lambda value: fingerprint(value)[:16])
+    named = as_data(_unwrapped(sections), lambda value: fingerprint(value)[:16])
     # Runs share the sections that they do not change, which `SharedSections` recognises by their identity.
     return {key: section if named[key] == section else named[key] for key, section in sections.items()}
 
 
-def _values(section: Any) -> Any:
-    """Return a section in which the Python objects stand for themselves, at any depth."""
+def _unwrapped(section: Any) -> Any:
+    """Return a section in which each `Provided` wrapper is replaced by the object inside it, at any depth."""
     if isinstance(section, Provided):
         return section.value
     if isinstance(section, Mapping):
-        return {key: _values(value) for key, value in section.items()}
-    return [_values(value) for value in section] if isinstance(section, list) else section
+        return {key: _unwrapped(value) for key, value in section.items()}
+    return [_unwrapped(value) for value in section] if isinstance(section, list) else section
 
 
 def provided(name: str, given: Any) -> Provided | None:
-    """Wrap a Python object that replaces a section. Return None for plain data, and for sections that need it.
+    """Wrap a Python object that is given for the key `name`, or return None if the value is to be plain data.
+
+    Only the topology, the problem and the algorithm can be objects. A tuple or list under a key `data` is wrapped, too,
+    so that its arrays are not turned into lists.
 
     Raises:
         InputError: the object cannot replace this section.
@@ -166,17 +174,20 @@ def provided(name: str, given: Any) -> Provided | None:
         return given
     if name.rpartition(".")[2] == "data" and isinstance(given, tuple | list):
         return Provided(given)  # arrays stay arrays
-    if name not in _READY or isinstance(given, PLAIN):
+    if name not in _CONVERTER_BY_SECTION or isinstance(given, PLAIN):
         return None
-    return Provided(_READY[name](given))
+    return Provided(_CONVERTER_BY_SECTION[name](given))
 
 
-def _on_arrays(section: Mapping[str, Any]) -> ProblemSpec:
+def _problem_on_arrays(section: Mapping[str, Any]) -> ProblemSpec:
     """Return a problem whose data are arrays of a script. Scenario files cannot contain these."""
     from fedsim.problems.build import OnArrays
 
     data = section["data"]
-    if len(data) != 2 and not (len(data) == 3 and isinstance(data[2], Mapping)):
+    # The features and the labels may be followed by a mapping, which is no array and is left to `OnArrays`.
+    has_mapping = len(data) == 3 and isinstance(data[2], Mapping)
+    n_arrays = 2 if has_mapping else len(data)
+    if n_arrays != 2:
         raise InputError(f"problem.data: got {len(data)} arrays. Give two: (features [N, d], labels [N])")
     return OnArrays(section)
 
@@ -216,4 +227,4 @@ def _named(given: Any) -> str:
     return f"the class {given.__name__}"
 
 
-_READY = {"topology": _topology, "problem": _problem, "algorithm": _algorithm}
+_CONVERTER_BY_SECTION = {"topology": _topology, "problem": _problem, "algorithm": _algorithm}

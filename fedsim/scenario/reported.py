@@ -62,7 +62,11 @@ def reported_keys(parts: Sequence[Part]) -> str:
 
 
 def for_each_value(parts: Sequence[Part], errors: ValidationErrors, base: Path) -> list[Part]:
-    """Return every variant once for each value of `report`, and add errors of the section to `errors`."""
+    """Repeat every variant in `parts` for each combination of the values that the section `report` lists.
+
+    For example, `report: {topology.n: [8, 16]}` has one axis, and doubles the variants. If the section is empty or
+    invalid, the variants are returned unchanged. The context `errors.at` catches and records an error.
+    """
     section = parts[0].merged.get("report")
     if any(part.merged.get("report") != section for part in parts):
         errors.add(("variants",), "report is for all variants. Give it once, outside of the variants")
@@ -78,12 +82,15 @@ def for_each_value(parts: Sequence[Part], errors: ValidationErrors, base: Path) 
 
 
 def _axes(section: Any, parts: Sequence[Part], base: Path) -> dict[str, dict[str, Any]]:
-    """Return the values of each reported key by their titles."""
+    """Return the values that the section `report` lists for each key, by their titles in figures and tables.
+
+    A title omits the keys inside a value that a sweep replaces anyway.
+    """
     if not isinstance(section, Mapping):
         raise InputError(f"got {quoted(section)}. Give keys with lists of values, such as topology.n: [8, 16]")
     axes = {}
     for key, given in section.items():
-        axes[str(key)] = _labelled(str(key), given, partial(_unswept, str(key), parts, base))
+        axes[str(key)] = _labelled(str(key), given, partial(_without_swept_keys, str(key), parts, base))
     count = math.prod(map(len, axes.values())) * len(parts)
     if count > MOST_RUNS:
         raise InputError(f"got {count:,} variants times values. Use at most {MOST_RUNS:,}")
@@ -93,23 +100,37 @@ def _axes(section: Any, parts: Sequence[Part], base: Path) -> dict[str, dict[str
 def _for_each_combination(
     part: Part, axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path
 ) -> Iterator[Part]:
-    """Yield a variant once for each combination of the reported values."""
+    """Yield a variant once for each combination of the values in the section `report`.
+
+    `axes` maps each key to its values by their labels. A new variant is named like `fedavg, n = 8`. It keeps the two
+    halves of that name as `method` and `value`.
+    """
     # A title leaves out the keys with a single value, unless all keys have only one.
     are_all_single = all(len(values) == 1 for values in axes.values())
     shown = [len(values) > 1 or are_all_single for values in axes.values()]
     for labels in itertools.product(*axes.values()):
         merged = dict(part.merged)
         changes = {key: values[label] for (key, values), label in zip(axes.items(), labels, strict=True)}
-        seen = apply(merged, changes, ("report",), errors, base)
+        errors_with_origin = apply(merged, changes, ("report",), errors, base)
         title = ", ".join(itertools.compress(labels, shown))
         name = f"{part.variant}, {title}" if part.variant else title
         yield replace(
-            part, variant=name, merged=merged, origin=seen.origin, method=part.variant, value=title, reported=changes
+            part,
+            variant=name,
+            merged=merged,
+            origin=errors_with_origin.origin,
+            method=part.variant,
+            value=title,
+            reported=changes,
         )
 
 
 def _check_reported_keys(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors, base: Path) -> bool:
-    """Return whether the reported keys are set nowhere else, and add an error for each one that is."""
+    """Return whether all `keys` of the section `report` are valid, and add an error for each one that is not.
+
+    A key must belong to a section of a run, must not replace the methods of baselines, and must not also be overridden
+    or swept in one of the variants (`parts`).
+    """
     n_earlier_errors = len(errors.found)
     for key in keys:
         if key.partition(".")[0] in NOT_REPORTED:
@@ -123,14 +144,19 @@ def _check_reported_keys(parts: Sequence[Part], keys: Sequence[str], errors: Val
 
 
 def _check_key(key: str, part: Part, errors: ValidationErrors, base: Path) -> None:
-    """Add an error for each override and each axis of a variant that sets a reported key, under any of its names."""
+    """Add an error for each override and each axis of a variant that conflicts with a key of `report`.
+
+    An override conflicts if it lies inside what the key replaces; an axis, if the key lies inside it. Paths are dotted
+    keys split at their dots, with the method's own name for `lr`. The layer `("override",)` stands for the overrides of
+    the command line or the script.
+    """
     path = _own_path(key, part, base)
     # A reported kind replaces its whole section.
     replaced = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
-    for changed_path, (where, source) in part.origin.changed.items():
+    for changed_path, (layer, place_of_override) in part.origin.changed.items():
         if _lies_in(changed_path, replaced):
-            advice = f"Use report.{key}=..." if where == ("override",) else "Remove it here, or from report"
-            errors.add(source, f"{key} is in report, which gives its values. {advice}")
+            advice = f"Use report.{key}=..." if layer == ("override",) else "Remove it here, or from report"
+            errors.add(place_of_override, f"{key} is in report, which gives its values. {advice}")
     axes = part.merged.get("sweep")
     if not isinstance(axes, Mapping):
         return
@@ -149,17 +175,20 @@ def _lies_in(path: tuple[str, ...], outer: tuple[str, ...]) -> bool:
     return path[: len(outer)] == outer
 
 
-def _unswept(key: str, parts: Sequence[Part], base: Path, value: Any) -> Any:
-    """Return a value of a reported section without the keys that the sweep of a variant replaces."""
+def _without_swept_keys(key: str, parts: Sequence[Part], base: Path, value: Any) -> Any:
+    """Return one of the values that `report` lists for `key`, without the inner keys that a sweep replaces.
+
+    For example, if `key` is `topology` and a variant sweeps `topology.n`, `{kind: ring, n: 8}` becomes `{kind: ring}`.
+    """
     for part in parts:
         algorithm = value if key == "algorithm" else part.merged.get("algorithm")
-        for name in _swept_keys(part, algorithm, base):
-            if name == f"{key}.kind":
+        for swept_key in _swept_keys(part, algorithm, base):
+            if swept_key == f"{key}.kind":
                 return None  # The sweep replaces the whole value.
             # A new kind removes the other keys of its section.
-            replaced = name.removesuffix(".kind")
-            if replaced.startswith(f"{key}."):
-                value = _without(value, replaced.removeprefix(f"{key}."))
+            swept_part = swept_key.removesuffix(".kind")
+            if swept_part.startswith(f"{key}."):
+                value = _without(value, swept_part.removeprefix(f"{key}."))
     return value
 
 
@@ -186,13 +215,13 @@ def _without(section: Any, key: str) -> Any:
 
 
 def _labelled(key: str, given: Any, unswept: Callable[[Any], Any]) -> dict[str, Any]:
-    """Return the values of a reported key by their titles in figures and tables.
+    """Return the values that the section `report` gives for `key`, by their titles in figures and tables.
 
-    They are a list, `{log: [a, b, n]}`, or a mapping that names them: `{small: {kind: ring, n: 8}, ...}`. Titles only
-    describe the `unswept` part of a value.
+    They are a list, `{log: [a, b, n]}`, or a mapping that names them: `{small: {kind: ring, n: 8}, ...}`.
+    `without_swept_keys` removes from a value the keys that a sweep replaces, so that titles omit them.
 
     Raises:
-        InputError: it is none of these, or a sweep makes two values equal.
+        InputError: `given` has none of these three forms, or a sweep makes two values equal.
     """
     if isinstance(given, Mapping) and any(isinstance(given.get(kind), list) for kind in RANGES):
         raise InputError(f"{key}: got {quoted(given)}, a range for a search. List the values, or move it to sweep")
@@ -205,6 +234,7 @@ def _labelled(key: str, given: Any, unswept: Callable[[Any], Any]) -> dict[str, 
         (values,) = axes_of({key: given}).values()
         assert isinstance(values, tuple)
         titles = _distinguishing_titles(key.rpartition(".")[2], [*map(unswept, values)])
+    # Values are counted by their texts, since sections are not hashable. Fewer remain if a sweep makes two equal.
     if len({repr(unswept(value)) for value in values}) < len(set(map(repr, values))):
         raise InputError(f"{key}: its values only differ in keys that sweep replaces. Remove these keys from sweep")
     return dict(zip(titles, values, strict=True))
@@ -231,7 +261,11 @@ def _differing_keys(sections: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def _title_of(leaves: Mapping[str, Any], shown: Sequence[str], fallback: str) -> str:
-    """Return a title such as `ring, n = 8` from the `shown` keys. Without any, use the first text among the values."""
+    """Return a title such as `ring, n = 8` from the `shown` keys of `leaves`, a section's innermost values.
+
+    Texts appear alone, and other values with their keys. If no shown key has a value, the title is the first text in
+    `leaves`, or else `fallback`.
+    """
     present = {key: leaves[key] for key in shown if leaves.get(key) is not None}
     title = ", ".join(leaf if isinstance(leaf, str) else f"{key} = {written(leaf)}" for key, leaf in present.items())
     if title:

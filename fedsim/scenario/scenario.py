@@ -125,13 +125,14 @@ class Scenario:
 
     def digest(self) -> str:
         """Return the SHA-256 of everything that affects the results, including the hashes of custom code."""
-        if self.started_as:
+        if self.started_as:  # A resumed run keeps its first digest, although later versions may add defaults.
             return self.started_as
         excluded = NOT_IN_DIGEST if self.depends_on_cluster else (*NOT_IN_DIGEST, "cluster")
         relevant = {key: value for key, value in self._content().items() if key not in excluded}
         objects = self.objects
         if objects and self.variant:  # Variants may have different objects.
             objects = (*objects, self.variant)
+        # "live" names the sections that are Python objects. Renaming this key would change all digests.
         text = json.dumps({**relevant, "sources": dict(self.sources), "live": objects}, sort_keys=True, default=str)
         return hashlib.sha256(text.encode()).hexdigest()
 
@@ -143,7 +144,12 @@ class Scenario:
         return may_fail or "cluster_seconds" in (self.stop or {}) or self.schedule.get("kind") == "cluster"
 
     def identity(self) -> dict[str, Any]:
-        """Return the entries of `run.json` that distinguish this run from the others of its study."""
+        """Return the entries of `run.json` that distinguish this run from the others of its study.
+
+        `tuned_on` is the metric of `select`. In a sweep, `cell` has the swept values, and `of` names their variant.
+        `reported_as` has the method and its value of the section `report`. The default weights of the nodes are stored
+        for runs with Python objects, which have no section that could show them.
+        """
         entries: dict[str, Any] = {
             "name": self.name,
             "variant": self.variant,
@@ -171,7 +177,12 @@ class Scenario:
         return marks | {name: dict(value) for name, value in optional.items() if value}
 
     def loaded_code(self) -> dict[str, Any]:
-        """Return the entry of `run.json` for the files that custom code has loaded without an import statement."""
+        """Return the entry of `run.json` for the files that custom code has loaded without an import statement.
+
+        Custom code comes from named files (`sources`), imported modules (`modules`) or a script's objects
+        (`needs_script`). A run without any has nothing to list. `unforeseen` finds the loaded files whose hashes are
+        not known yet.
+        """
         if not (self.sources or self.modules or self.needs_script):
             return {}
         known_hashes = {*self.sources.values(), *self.modules.values()}
@@ -179,10 +190,12 @@ class Scenario:
         return {"loaded": loaded} if loaded else {}
 
     def key(self) -> str:
-        """Return the SHA-256 of everything that affects the result files. Runs with equal keys need not be repeated.
+        """Return the SHA-256 of everything that affects the result files. Runs with equal keys are not repeated.
 
-        In addition to `digest`, it covers recorded metrics, relevant engine options, used files, the content of Python
-        objects, and fedsim's version.
+        In addition to `digest`, it covers recorded metrics, relevant engine options, used files (`_hashes`) and
+        fedsim's version. Where present, it covers the cluster, the score that the run is tuned on, the section `keep`,
+        and the code of the user's modules or Flower app. Python objects (`given`) add their content and the default
+        weights of the nodes, which no section shows for them.
         """
         engine = {name: value for name, value in (self.engine or {}).items() if name not in NOT_IN_KEY}
         parts = [self.digest(), dict(self.record or {}), engine, self._hashes(), __version__]
@@ -272,13 +285,18 @@ def _graph_files(values: Any, base: Path) -> Iterator[str]:
         if key not in OF_GRAPH_FILES or not isinstance(value, str):
             continue
         found = find(value, base)
-        # The other places of the search path belong to fedsim.
+        # `find` also tries a suffix, a subfolder and fedsim's own graphs. Yield the relative name that it has
+        # matched in `base`. One of fedsim's own graphs matches none.
         candidates = value, f"{value}.yaml", f"topologies/{value}", f"topologies/{value}.yaml"
         yield from (name for name in candidates if base / name == found)
 
 
 def named_files(value: Any, base: Path) -> Iterator[str]:
-    """Yield the files that the values of a section refer to."""
+    """Yield the files that the values of a section refer to.
+
+    Some kinds of data read a whole folder; `OF_FOLDERS` has the pattern of their files. A list of 100 or more entries
+    is taken for inline data rather than file names, and is not searched.
+    """
     if isinstance(value, Mapping):
         if str(value.get("kind")) in OF_FOLDERS:
             yield from _files_in_folder(str(value.get("file")), OF_FOLDERS[value["kind"]], base)

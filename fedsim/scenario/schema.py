@@ -117,7 +117,11 @@ def _sections_of_components(definitions: dict[str, Any]) -> dict[str, Any]:
 
 
 def _problem(definitions: dict[str, Any]) -> dict[str, Any]:
-    """Return the schema of the section `problem`, with the arguments of each model, and with Flower apps."""
+    """Return the schema of the section `problem`, with the arguments of each model, and with Flower apps.
+
+    `_component` gives one alternative for each registered kind, and `_choice` builds a further one. For Flower apps,
+    `apps.KIND` is the kind that users write, and `apps.KEYS` names the class that declares its keys.
+    """
     definitions["model"], arguments_of_models = _models()
     problem = _component("problem", definitions)
     (module,) = (choice for choice in problem["anyOf"] if choice.get("title") == "module")

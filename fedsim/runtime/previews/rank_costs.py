@@ -20,10 +20,11 @@ MOVED = 5e9  # bytes of rows that one process can mix or update per second
 
 
 def spread(p: Prepared, ranks: int) -> dict[str, Any]:
-    """Return rows, neighbouring ranks and messages of each rank, and whether several processes are faster.
+    """Return how the nodes and the traffic are split over `ranks` processes, and whether this is faster.
 
-    `sent` is the number of rows that a rank sends in every mixing step. For asynchronous algorithms, it is the number
-    of exchanges with other ranks per unit of time.
+    A rank is a process, and `rows` is its number of nodes. `sent` is the number of models that it sends in every mixing
+    step, or for asynchronous algorithms its exchanges with other ranks per unit of time. `share` is the largest ratio
+    of `sent` to a rank's work: its nodes, or its events.
 
     Raises:
         InputError: there are more ranks than nodes.
@@ -36,13 +37,15 @@ def spread(p: Prepared, ranks: int) -> dict[str, Any]:
     neighbouring_ranks = np.unique(routes, axis=0)
     rows = np.diff(layout.ranges)
 
-    in_rounds = p.rates is None
+    in_rounds = p.rates is None  # Only asynchronous gossip has rates.
     if in_rounds:
-        sent = np.bincount(routes[:, 0], minlength=ranks)
+        senders = routes[:, 0]
+        sent = np.bincount(senders, minlength=ranks)
         work = rows
     else:
         sent, work = _exchanges(p, owner, is_cut, rows)
     share = float(np.max(sent / np.maximum(work, 1e-300)))
+    float64_bytes = 8
     return {
         "ranks": ranks,
         "rows": rows.tolist(),
@@ -50,7 +53,7 @@ def spread(p: Prepared, ranks: int) -> dict[str, Any]:
         "sent": sent.tolist(),
         "per": "mixing" if in_rounds else "unit of time",
         "share": share,
-        "verdict": _verdict(share, int(rows.max()) * p.problem.dim * 8, in_rounds),
+        "verdict": _verdict(share, int(rows.max()) * p.problem.dim * float64_bytes, in_rounds),
     }
 
 
@@ -68,18 +71,32 @@ def _routes_between_ranks(ends: np.ndarray, owners: np.ndarray) -> np.ndarray:
     return distinct[:, 1:]
 
 
-def _exchanges(p: Prepared, owner: np.ndarray, cut: np.ndarray, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return each rank's exchanges with other ranks, and all its events, per unit of time."""
+def _exchanges(
+    p: Prepared, owner: np.ndarray, is_cut: np.ndarray, nodes_per_rank: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return each rank's exchanges with other ranks, and all its events, per unit of time.
+
+    `owner [m, 2]` has the ranks of both ends of each edge, and `is_cut [m]` marks the edges on which they differ.
+    """
     assert p.rates is not None
-    rates = p.rates.rates
-    ranks = len(rows)
-    with_other_ranks = sum(np.bincount(owner[cut, side], weights=rates[cut], minlength=ranks) for side in (0, 1))
-    within_rank = np.bincount(owner[~cut, 0], weights=rates[~cut], minlength=ranks)
-    return np.asarray(with_other_ranks), rows + within_rank + with_other_ranks
+    edge_rates = p.rates.rates
+    ranks = len(nodes_per_rank)
+    at_first_end = np.bincount(owner[is_cut, 0], weights=edge_rates[is_cut], minlength=ranks)
+    at_second_end = np.bincount(owner[is_cut, 1], weights=edge_rates[is_cut], minlength=ranks)
+    with_other_ranks = at_first_end + at_second_end
+    within_rank = np.bincount(owner[~is_cut, 0], weights=edge_rates[~is_cut], minlength=ranks)
+    gradients = nodes_per_rank  # Each node counts as one gradient event per unit of time.
+    return with_other_ranks, gradients + within_rank + with_other_ranks
 
 
 def _verdict(share: float, size: int, rounds: bool) -> str:
-    """Judge a job by the largest `share` of a rank's work that involves others, and by the bytes of its models."""
+    """Return a sentence on whether several processes are faster than one.
+
+    `share` is the largest share of a rank's work that involves others, and `model_bytes` the size of a rank's models.
+    In rounds, shares up to `PAYS` were measured to be faster, and those above `MAY_PAY` not. For asynchronous events,
+    the first limit is halved, and up to four times that limit only pays for expensive events. `MOVED` is the bytes that
+    a process mixes per second, and `MESSAGE` the seconds of a message.
+    """
     what = "models" if rounds else "events"
     if rounds and size / MOVED < MESSAGE:
         return (
@@ -99,7 +116,11 @@ def _verdict(share: float, size: int, rounds: bool) -> str:
 
 
 def as_lines(facts: dict[str, Any]) -> list[str]:
-    """Return the table as lines. For more than 16 ranks, it only has the minimum and the maximum of each column."""
+    """Return the result of `spread` as the lines of a table: the nodes, neighbours and traffic of each process.
+
+    For more than 16 ranks, the table only has the minimum and the maximum of each column. `facts["rows"]` counts nodes.
+    Synchronous methods count their traffic per "mixing", which the table calls a round.
+    """
     columns = [facts["rows"], facts["neighbours"], facts["sent"]]
     names = [str(rank) for rank in range(facts["ranks"])]
     if facts["ranks"] > 16:

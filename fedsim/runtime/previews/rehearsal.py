@@ -41,7 +41,7 @@ def rehearse(p: Prepared) -> None:
     p = replace(p, problem=_without_queries(p.problem))
     with suppress(Diverged, _Queried):
         if p.kind.in_rounds:
-            _try_first_round(p)
+            _try_until_first_active_round(p)
         else:
             _try_first_gradient(p)
 
@@ -53,8 +53,11 @@ def _is_too_large(p: Prepared) -> bool:
     return p.topology.n > MOST_NODES or numbers_per_round > MOST_NUMBERS
 
 
-def _try_first_round(p: Prepared) -> None:
-    """Simulate rounds until a node has taken part in one, but at most `MOST_ROUNDS`."""
+def _try_until_first_active_round(p: Prepared) -> None:
+    """Simulate rounds until some node has computed or sent something, but at most `MOST_ROUNDS`.
+
+    The first rounds may have no participants, and then test nothing. `activity` counts gradients, queries and messages.
+    """
     runner = p.runner()
     runner.start()
     at_start = activity(runner, p.layout)
@@ -65,7 +68,11 @@ def _try_first_round(p: Prepared) -> None:
 
 
 def _try_first_gradient(p: Prepared) -> None:
-    """Compute one gradient or one loss of an asynchronous run. Starting its events would compile their loop."""
+    """Compute one gradient or one loss of an asynchronous run. Starting its events would compile their loop.
+
+    The trial is a batch of two rows, both of the first node. A `DynamicsAlgorithm` whose nodes have no clocks for
+    gradient events (`node_clocks`) is tried with the loss instead.
+    """
     x = start_rows(p.scenario, p.problem, p.layout)[[0, 0]]
     nodes = p.layout.nodes[[0, 0]]
     computes_gradients = not isinstance(p.algorithm, DynamicsAlgorithm) or p.algorithm.dynamics(p.setting).node_clocks
