@@ -86,7 +86,7 @@ class GracefulShutdown:
                 break
         return None
 
-    def _plan_rest_of_piece(self, runner: Runner, whole: bool) -> float:
+    def _plan_rest_of_piece(self, runner: Runner, in_whole_rounds: bool) -> float:
         """Return how many rounds or units of time to simulate before the next check for signals.
 
         A piece is the simulation between two checks. A live run, which follows real time and has `seconds_per_unit`,
@@ -96,7 +96,7 @@ class GracefulShutdown:
             self._piece_length = LIVE / runner.seconds_per_unit
             self._piece_progress = 0.0
         rest = self._piece_length - self._piece_progress
-        return max(1.0, math.floor(rest)) if whole else rest
+        return max(1.0, math.floor(rest)) if in_whole_rounds else rest
 
     def _piece_has_ended(self, layout: Layout, is_live: bool, is_at_observation: bool) -> bool:
         """Return whether the ranks must now agree on signals and checkpoints, which ends a piece of simulation.
@@ -113,7 +113,7 @@ class GracefulShutdown:
         )
         return ends_at_observations and is_at_observation
 
-    def _start_piece(self, layout: Layout, whole: bool, over: bool) -> tuple[bool, bool, bool]:
+    def _start_piece(self, layout: Layout, in_whole_rounds: bool, is_late_here: bool) -> tuple[bool, bool, bool]:
         """Agree with the other ranks on whether to pause, and plan the next piece: the simulation up to a check.
 
         Its length, in rounds or units of time, is chosen to take about `PIECE` seconds. `is_late_here` says that this
@@ -129,9 +129,9 @@ class GracefulShutdown:
         wanted = min(max(ideal_length, self._piece_length / 4), 16 * self._piece_length)
         self._piece_started_at = now
         self._piece_progress = 0.0
-        piece = max(1, math.floor(wanted)) if whole else wanted
+        next_length = max(1, math.floor(wanted)) if in_whole_rounds else wanted
         # Other ranks read these bytes as float64, whatever the types of the four values are.
-        of_rank = np.array([self.asked, piece, over, self.is_due()], dtype=np.float64)
+        of_rank = np.array([self.asked, next_length, is_late_here, self.is_due()], dtype=np.float64)
         by_rank = [part.view(np.float64) for part in layout.transport.all_gather(as_bytes(of_rank))]
         # A signal on any rank counts. Rank 0 decides everything else.
         has_signal = any(values[0] for values in by_rank)

@@ -26,20 +26,21 @@ def default_weights(parts: Sequence[Part], base: Path) -> str:
 def changed_weights(parts: Sequence[Part], base: Path) -> Iterator[str]:
     """Yield a warning if variants lose their default `problem.weights: samples` because of other variants.
 
-    All variants must minimise the same objective, so one method that prefers uniform weights makes them the default for
-    all.
+    All variants must minimise the same objective, so one method that prefers uniform weights makes them the default
+    for all.
     """
-    by_samples = [weighs_samples(part.merged, base) for part in parts]
-    prefer_uniform = [part for part, by_records in zip(parts, by_samples, strict=True) if not by_records]
-    prefer_samples = [
-        part
-        for part, by_records in zip(parts, by_samples, strict=True)
-        if by_records and _uses_default_weights(part, base)
-    ]
-    if prefer_uniform and prefer_samples:
+    prefer_uniform = []
+    prefer_samples = []
+    for part in parts:
+        if weighs_samples(part.merged, base):
+            prefer_samples.append(part)
+        else:
+            prefer_uniform.append(part)
+    affected = [part for part in prefer_samples if _uses_default_weights(part, base)]
+    if prefer_uniform and affected:
         yield (
-            f"problem.weights: the default is uniform because of {_names(prefer_uniform)}. Alone, {_names(prefer_samples)} would"
-            " have samples. Set problem.weights to choose the objective of all variants"
+            f"problem.weights: the default is uniform because of {_names(prefer_uniform)}. Alone, {_names(affected)}"
+            " would have samples. Set problem.weights to choose the objective of all variants"
         )
 
 

@@ -184,9 +184,9 @@ def _problem_on_arrays(section: Mapping[str, Any]) -> ProblemSpec:
     from fedsim.problems.build import OnArrays
 
     data = section["data"]
-    # The features and the labels may be followed by a mapping, which is no array and is left to `OnArrays`.
-    has_mapping = len(data) == 3 and isinstance(data[2], Mapping)
-    n_arrays = 2 if has_mapping else len(data)
+    # The features and the labels may be followed by a dictionary of options, such as `held_out` and `normalise`.
+    has_options = len(data) == 3 and isinstance(data[2], Mapping)
+    n_arrays = 2 if has_options else len(data)
     if n_arrays != 2:
         raise InputError(f"problem.data: got {len(data)} arrays. Give two: (features [N, d], labels [N])")
     return OnArrays(section)
@@ -213,6 +213,11 @@ def _problem(given: Any) -> Problem | ProblemSpec:
 
 
 def _algorithm(given: Any) -> Algorithm:
+    """Return a script's algorithm object, with its components built where it still holds them as plain data.
+
+    For example, a script may pass `compress={"kind": "top_k", ...}`. `described_in` builds such fields, and `derived`
+    returns a copy of the algorithm that has them.
+    """
     from fedsim.api.algorithm import Algorithm
 
     if isinstance(given, Algorithm):

@@ -73,7 +73,8 @@ def replaced_by_axes(merged: Mapping[str, Any], origin: Origin, axes: Mapping[st
         changed_key = ".".join(path)
         for swept_key, values in axes.items():
             if changed_key.startswith(f"{swept_key}."):
-                yield f"{'.'.join(layer)}: {changed_key} has no effect, since the sweep replaces {swept_key}. Set it on that axis"
+                reason = f"since the sweep replaces {swept_key}"
+                yield f"{'.'.join(layer)}: {changed_key} has no effect, {reason}. Set it on that axis"
             elif changed_key == swept_key and layer == ("short",):
                 short_value = section_at(merged, path[:-1]).get(path[-1])
                 if values != (short_value,):

@@ -214,7 +214,7 @@ def _without(section: Any, key: str) -> Any:
     return {name: value for name, value in section.items() if name != outer}
 
 
-def _labelled(key: str, given: Any, unswept: Callable[[Any], Any]) -> dict[str, Any]:
+def _labelled(key: str, given: Any, without_swept_keys: Callable[[Any], Any]) -> dict[str, Any]:
     """Return the values that the section `report` gives for `key`, by their titles in figures and tables.
 
     They are a list, `{log: [a, b, n]}`, or a mapping that names them: `{small: {kind: ring, n: 8}, ...}`.
@@ -233,9 +233,9 @@ def _labelled(key: str, given: Any, unswept: Callable[[Any], Any]) -> dict[str, 
     else:
         (values,) = axes_of({key: given}).values()
         assert isinstance(values, tuple)
-        titles = _distinguishing_titles(key.rpartition(".")[2], [*map(unswept, values)])
+        titles = _distinguishing_titles(key.rpartition(".")[2], [*map(without_swept_keys, values)])
     # Values are counted by their texts, since sections are not hashable. Fewer remain if a sweep makes two equal.
-    if len({repr(unswept(value)) for value in values}) < len(set(map(repr, values))):
+    if len({repr(without_swept_keys(value)) for value in values}) < len(set(map(repr, values))):
         raise InputError(f"{key}: its values only differ in keys that sweep replaces. Remove these keys from sweep")
     return dict(zip(titles, values, strict=True))
 

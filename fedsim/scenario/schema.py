@@ -164,6 +164,11 @@ def _search_range() -> dict[str, Any]:
 
 
 def _around() -> dict[str, Any]:
+    """Return the schema of an axis `{around: 0.1}`, whose value a search multiplies and divides as needed.
+
+    `low` and `high` limit the values. `neutral` is the value while the step size is searched. With `momentum: true`,
+    the search scales `1 - value` instead.
+    """
     numbers = {name: {"type": "number"} for name in ("around", "low", "high", "neutral")}
     return {
         "type": "object",
@@ -184,13 +189,17 @@ def _overrides() -> dict[str, Any]:
 
 
 def _topology() -> dict[str, Any]:
-    """Return the schema of a topology: a kind with its parameters, a file, or a generator of networkx."""
+    """Return the schema of a topology: a kind with its parameters, a file, or a generator of networkx.
+
+    fedsim's own kinds are the graphs that have a short form such as `ring:8` (`SHORT`), and `server`. Each is described
+    by the docstring of the function that builds it (`maker`). Nested definitions are discarded.
+    """
     from fedsim.topology.generators import SHORT, keys_of_kind, maker
 
     names = [*SHORT, "server"]
-    choices = [_choice(kind, keys_of_kind(kind), _summary(maker(kind)), {}) for kind in names]
+    choices = [_choice(kind, keys_of_kind(kind), _summary(maker(kind)), definitions={}) for kind in names]
     other = {"properties": {"kind": {"type": "string", "not": {"enum": names}}}, "required": ["kind"]}
-    return {"type": "object", "anyOf": [*choices, _schema_of_class(GraphFile, {}), other]}
+    return {"type": "object", "anyOf": [*choices, _schema_of_class(GraphFile, definitions={}), other]}
 
 
 def _summary(documented: Any) -> str:
@@ -208,7 +217,10 @@ def _choice(kind: str, cls: type, summary: str, definitions: dict[str, Any], **m
 
 
 def _component(section: str, definitions: dict[str, Any]) -> dict[str, Any]:
-    """Return the schema of a section with a `kind`: a registered one, an alias, or custom code (`module:name`)."""
+    """Return the schema of a section with a `kind`: a registered one, an alias, or custom code (`module:name`).
+
+    The sections in `registry.LISTS` may instead be written as a list of lists.
+    """
     choices = [_registered_choice(section, kind, definitions) for kind in registry.kinds(section)]
     for name in registry.ALIASES.get(section, {}):
         choices.append(_alias_choice(section, name, choices))
@@ -247,14 +259,14 @@ def _models() -> tuple[dict[str, Any], list[dict[str, Any]]]:
         model = registry.find("model", kind, Path())
         names.append({"const": kind, "title": kind, "description": _summary(model)})
         if kind in NO_ARGUMENTS:
-            of_arguments = {}
+            of_arguments = {"maxProperties": 0}
         else:
+            # The first 2 parameters of a model come from the data, and not from the scenario.
             of_arguments = _schema_of_class(keys_of(model, 2, typed=True), {})
         is_this_model = {"properties": {"model": {"const": kind}}, "required": ["model"]}
-        arguments.append(
-            {"if": is_this_model, "then": {"properties": {"arguments": of_arguments or {"maxProperties": 0}}}}
-        )
-    return {"anyOf": [*names, {"type": "string", "pattern": ":"}]}, arguments
+        arguments.append({"if": is_this_model, "then": {"properties": {"arguments": of_arguments}}})
+    custom_model = {"type": "string", "pattern": ":"}  # such as `file.py:Class`
+    return {"anyOf": [*names, custom_model]}, arguments
 
 
 class _KeysOnly(GenerateJsonSchema):
@@ -276,7 +288,10 @@ def _schema_of_class(cls: type, definitions: dict[str, Any]) -> dict[str, Any]:
 
 
 def _linked(schema: Any) -> Any:
-    """Replace the names of sections, which the factory has left, by references to their definitions."""
+    """Return a schema in which each placeholder `{"registered": SECTION}` refers to that section's definition.
+
+    The factory of components writes such a placeholder for a field that holds a component of a registered kind.
+    """
     if isinstance(schema, dict) and "registered" in schema:
         return {"$ref": f"#/$defs/{schema['registered']}"}
     if isinstance(schema, dict):

@@ -120,7 +120,11 @@ class Select:
 
     @property
     def question(self) -> dict[str, Any]:
-        """The question as plain data for `study.json`, with all defaults."""
+        """What the study compares, as plain data for `study.json`, with all defaults.
+
+        `metric` is compared at the end or at a budget (`at`), and `best` is its better direction. With a target such as
+        `distance=1e-6` (`to`), the `cost` to reach it is compared instead.
+        """
         facts = {"metric": self.judged, "best": "highest" if self.highest else "lowest", "at": self.at}
         if self.goal is None:
             return facts
@@ -131,7 +135,10 @@ class Select:
         return int(min(count_cells(axes), self.trials or math.inf))
 
     def _check_goal(self) -> None:
-        """Raise an error unless `to` is one metric with a value, `cost` is known, and no other key contradicts them."""
+        """Check the key `to`, a target such as `distance=1e-10`, which `goal` parses into a metric and a value.
+
+        A target needs a known `cost`, and excludes the keys `metric`, `best` and `at`.
+        """
         for key in ("metric", "best"):
             if field_values(self)[key] is not None:
                 raise refusal([((key,), "does not go with to, which names the metric itself. Remove one of them")])
@@ -194,7 +201,11 @@ def score_directions(record: Any) -> dict[str, str | None]:
 
 
 def higher_is_better(name: str, declared: Mapping[str, str | None]) -> bool:
-    """Return the direction of a column in a run. `declared` has `highest`, `lowest` or None for its custom scores."""
+    """Return whether higher values of the column `name` are better.
+
+    `declared` has `highest`, `lowest` or None for each custom score. `score_in` splits the name of a score's column:
+    its part `score` is the score itself, and `over` says how the nodes' values are combined, such as by their spread.
+    """
     score = score_in(name)
     # A lower spread is better, whatever the direction of its score.
     if score and score["over"] != "spread" and declared.get(score["score"]):

@@ -45,13 +45,14 @@ class Origin:
 
     def of(self, path: Sequence[str]) -> tuple[str, str]:
         """Return the position of a key as FILE:LINE, and its name at this position."""
-        parts = tuple(str(p) for p in path)
-        where, source = self._changed(parts)
-        if where == ("override",):
-            return "override", ".".join(parts)
-        line = self.lines.nearest(source)
+        key_path = tuple(str(p) for p in path)
+        layer, path_in_file = self._layer_and_file_path(key_path)
+        if layer == ("override",):
+            # The command line or the script has set the key, so it has no line in the file.
+            return "override", ".".join(key_path)
+        line = self.lines.nearest(path_in_file)
         position = f"{self.file}:{line}" if line else self.file
-        return position, ".".join((*where, *parts))
+        return position, ".".join((*layer, *key_path))
 
     def has_new_kind(self, section: Sequence[str]) -> bool:
         """Return whether an override changed the kind of a section."""
@@ -62,12 +63,16 @@ class Origin:
         """Return whether an override replaced the whole section."""
         return self.changed.get(tuple(section), ((), ("",)))[1][-1] == ".".join(section)
 
-    def _changed(self, parts: Path_) -> tuple[Path_, Path_]:
-        """Return the variant or override that has changed a key (empty if none), and the key's path in the file."""
+    def _layer_and_file_path(self, parts: Path_) -> tuple[Path_, Path_]:
+        """Return which layer has set a key, and the key's path in the file. `parts` is the key, split at its dots.
+
+        A layer is, for example, `("variants", "fast")` or `("override",)`; it is empty for an unchanged key. The
+        innermost overridden section that contains the key decides.
+        """
         for length in range(len(parts), 0, -1):
             if parts[:length] in self.changed:
-                where, source = self.changed[parts[:length]]
-                return where, (*source, *parts[length:])
+                layer, path_of_override = self.changed[parts[:length]]
+                return layer, (*path_of_override, *parts[length:])
         return (), parts
 
     @contextmanager
@@ -135,6 +140,7 @@ class ValidationErrors:
         try:
             yield
         except InputError as error:
+            # A `placed` error already has file and line in its text. Otherwise, `add` finds them for each mistake.
             if error.placed or not error.mistakes:
                 self.add_text(str(error))
             else:
@@ -151,7 +157,11 @@ class ValidationErrors:
 
     @contextmanager
     def in_variant(self, variant: str | None) -> Iterator[None]:
-        """Name the variant in errors about unknown keys of overrides, since other variants may have these keys."""
+        """Name the variant in errors about unknown keys of overrides, since other variants may have these keys.
+
+        `found` maps the text of each error to a hint that the report prints after it. Errors are only stored as texts,
+        so these ones are recognised by their wording.
+        """
         n_earlier_errors = len(self.found)
         yield
         if variant:
@@ -165,24 +175,28 @@ class ValidationErrors:
         if count == 0:
             return
         heading = "1 error" if count == 1 else f"{count} errors"
-        lines = [f"  {text}{addition}" for text, addition in list(self.found.items())[:MOST]]
+        lines = [f"  {text}{hint}" for text, hint in list(self.found.items())[:MOST]]
         if count > MOST:
             lines.append(f"  ... and {count - MOST:,} more")
         error = InputError(f"{heading}, nothing was run:\n" + "\n".join(lines))
-        error.placed = True
+        error.placed = True  # The lines have their positions already, so no caller may put another one in front.
         raise error
 
 
 def complete(
     key: str, cls: type, values: Mapping[str, Any], errors: ValidationErrors
 ) -> tuple[dict[str, Any], Any | None]:
-    """Return a plain section with its defaults, and its object, or None instead of the object if there are errors."""
+    """Build the dataclass `cls` from the section `key`. Return the values with their defaults, and the object.
+
+    Values that are None are left out. If there are errors, return the given values, and None as the object.
+    """
     with errors.collecting():
         section = make(cls, values, at=(key,))
         # For `metrics`, None stands for the default metrics, and is kept.
-        keys = {name: value for name, value in asdict(section).items() if value is not None or name == "metrics"}
-        return {name: _without_none(value) for name, value in keys.items()}, section
-    return dict(values), None
+        top_level = {name: value for name, value in asdict(section).items() if value is not None or name == "metrics"}
+        # `_without_none` does the same inside nested sections.
+        return {name: _without_none(value) for name, value in top_level.items()}, section
+    return dict(values), None  # `collecting` has caught an error.
 
 
 def complete_cluster(
@@ -237,13 +251,15 @@ def _algorithm(values: Mapping[str, Any], base: Path) -> Any:
 def _suggestion(cls: type, path: Path_) -> str:
     """Return a sentence with a value to try for a missing key of a method, or an empty text."""
     key = ".".join(path)
-    tuned = "or let fedsim tune it with `baselines: []` and `select`"
+    advice_to_tune = "or let fedsim tune it with `baselines: []` and `select`"
+    # The key is the step size, or a section that contains it, such as `optimiser` for `optimiser.step`.
     if f"{step_key(cls)}.".startswith(f"{key}."):
-        return f". Set a step size such as lr: 0.1, {tuned}"
-    axis = space_of(cls, Scales()).get(key)
+        return f". Set a step size such as lr: 0.1, {advice_to_tune}"
+    search_space = space_of(cls, Scales())  # for default constants, since the problem has not been built
+    axis = search_space.get(key)
     if axis is None:
         return ""
-    return f". Try {key}: {axis.start if isinstance(axis, Around) else axis[0]}, {tuned}"
+    return f". Try {key}: {axis.start if isinstance(axis, Around) else axis[0]}, {advice_to_tune}"
 
 
 def is_section(path: Path_, value: Any, errors: ValidationErrors) -> bool:

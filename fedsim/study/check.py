@@ -58,9 +58,10 @@ def check(
         raise InputError(f"check: got the precision {precision:g}. Use a number between 0 and 1")
     prepare_machine()
     study = scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short)
-    study = surveyed(study)
-    if study.is_open:
+    study = surveyed(study)  # This fits the search spaces to the problem, and drops baselines that do not apply.
+    if study.is_open:  # The open search tunes baselines and `around` axes. Print what it will try.
         announce(study, has_plan=True)
+    # The privacy settings of the runs must be comparable.
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
     return map_variants(study, lambda p: describe(p, precision, ranks), {})
 
@@ -72,7 +73,12 @@ def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[st
 
 
 def _described(p: Prepared, precision: float, ranks: int | None) -> dict[str, Any]:
-    """Return the facts of a variant, after a rehearsal of its first round."""
+    """Return the facts of a variant, after a rehearsal of its first round.
+
+    `spread` is the split over processes, and `cluster` the predicted times; both need models, which a Flower app hides.
+    `certified` is a rate that fedsim proves itself, with a sentence on what it covers. `guarantee` is the bound that
+    the method declares. Expected costs follow from it unless the run has `broken` some of its assumptions.
+    """
     rehearse(p)
     guarantee = guarantee_of(p)
     facts = _basic_facts(p) | _communication_facts(p)
@@ -145,15 +151,19 @@ def _expected(p: Prepared, rate: float, prefactor: float, precision: float) -> d
 
 
 def _expected_costs(p: Prepared, time: float) -> dict[str, float]:
-    """Return the expected costs of an asynchronous algorithm in this time, from the rates of nodes and edges."""
+    """Return the expected costs of an asynchronous algorithm in this time, from the rates of nodes and edges.
+
+    In a dual method, both ends of an edge compute a dual gradient in each exchange. In a method without `node_clocks`,
+    nodes have no gradient events, so only exchanges count.
+    """
     if isinstance(p.algorithm, DynamicsAlgorithm):
-        table = p.algorithm.dynamics(p.setting)
+        dynamics = p.algorithm.dynamics(p.setting)
     else:
-        table = None
+        dynamics = None
     exchanges = time * float(p.setting.rates.sum())
-    if table is not None and table.dual:
+    if dynamics is not None and dynamics.dual:
         return {"dual_gradients": 2 * exchanges, "communications": exchanges}
-    if table is not None and not table.node_clocks:
+    if dynamics is not None and not dynamics.node_clocks:
         return {"gradients": 0.0, "communications": exchanges}
     node_rates = node_rates_of(p)
     total_rate = p.topology.n if node_rates is None else float(node_rates.sum())
@@ -179,15 +189,18 @@ def _warnings_on_problem(p: Prepared) -> list[str]:
     warnings = []
     if p.setting.mu == 0:
         warnings.append("mu = 0: the theory guarantees no linear convergence for this problem")
-    if p.problem.intercept:
-        warnings.append(p.problem.intercept)
+    warning_on_intercept = p.problem.intercept
+    if warning_on_intercept:
+        warnings.append(warning_on_intercept)
     if rho := p.problem.weak_convexity:
         warnings.append(
             f"problem.composite is weakly convex, rho = {rho:g}: its prox needs steps below 1/rho = {1 / rho:g}"
         )
+    # This network cannot compute the models of several nodes together. Its fact `rows` describes that in words.
     if p.problem.module is not None and p.problem.rows_alone:
         warnings.append(f"nodes' models are computed {p.problem.facts()['rows']}")
-    if not p.kind.has_models:
+    is_flower_app = not p.kind.has_models
+    if is_flower_app:
         warnings.append("the costs and the simulated time of an app are only known after its run")
     elif p.setting.L is None:
         warnings.append("L is unknown, so fedsim cannot check the step sizes")

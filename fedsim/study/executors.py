@@ -105,7 +105,7 @@ class Workers:
         waiting = list(runs)
         # An error of an earlier call may have been corrected.
         for folder in waiting:
-            _change_status(folder, ("failed",), status="waiting")
+            _update_if_unlocked(folder, ("failed",), status="waiting")
         objects = {str(folder.resolve()): _objects_of(run) for folder, run in runs.items()}
         message = "stopped by a signal; the tasks on the executor were cancelled"
         with stopped_on_sigterm(message), shipped(waiting[0].parent, objects) as shipment:
@@ -114,25 +114,34 @@ class Workers:
     def _submit_until_ended(
         self, waiting: list[Path], until: Until | None, shipment: Shipment, ended: Callable[[Path], None]
     ) -> None:
-        """Submit the waiting runs that no other command has locked, wait for them, and repeat until none is left."""
-        collect = partial(_collect_ended, waiting, until, ended)
+        """Submit the waiting runs that no other command has locked, wait for them, and repeat until none is left.
+
+        A run leaves `waiting` when it has ended, or has reached the budget `until`. The `shipment` carries the user's
+        code and Python objects to the workers.
+        """
+        remove_ended_from_waiting = partial(_collect_ended, waiting, until, ended)
         fruitless_attempts = 0
         while waiting:
             free = [folder for folder in waiting if _is_free(folder)]
             if not free:
                 time.sleep(PAUSE)
-                collect()
+                remove_ended_from_waiting()
                 continue
             work_before = _saved_work(waiting)
-            futures = self._submit(_ready_for_attempt(free), until, shipment)
-            errors = _wait_for(futures, collect)
+            futures = self._submit(_prepare_attempt(free), until, shipment)
+            errors = _wait_for(futures, remove_ended_from_waiting)
             has_progressed = _saved_work(waiting) != work_before
             fruitless_attempts = 0 if has_progressed else fruitless_attempts + 1
             if fruitless_attempts == 2:
-                raise _given_up(waiting, errors)
+                raise _mark_killed_and_describe(waiting, errors)
 
     def _submit(self, folders: Sequence[Path], until: Until | None, shipment: Shipment) -> list[Any]:
-        """Submit the runs of these folders in at most `jobs` tasks, and return their futures."""
+        """Submit the runs of these folders as tasks, one for each job of the executor, and return their futures.
+
+        The `shipment` has the user's code and Python objects. Two environment variables are passed on: `NAMED` lists
+        the hooks, and `UNTRUSTED` the code that a copied folder may run. A unique token keeps Dask from answering a
+        repeated task from its cache.
+        """
         submitit = sys.modules.get("submitit")
         executor: Any = self.executor
         has_job_arrays = submitit is not None and isinstance(executor, submitit.Executor)
@@ -140,7 +149,7 @@ class Workers:
         jobs = min(self.jobs or default_jobs, len(folders))
         environment = {name: os.environ[name] for name in (NAMED, UNTRUSTED) if name in os.environ}
         tasks = [
-            Task(share, until, shipment, environment, __version__, self._sweep, token=uuid.uuid4().hex)
+            Task(share, until, shipment, environment, version=__version__, sweep=self._sweep, token=uuid.uuid4().hex)
             for share in _shares_of_tasks(folders, jobs)
         ]
         try:
@@ -154,7 +163,11 @@ class Workers:
 
 
 def _shares_of_tasks(folders: Sequence[Path], jobs: int) -> list[tuple[str, ...]]:
-    """Return the runs of each task. With fewer tasks than runs, each gets all runs, and starts at another one."""
+    """Return the runs of each task, where `jobs` is the number of tasks.
+
+    With fewer tasks than runs, every task lists all runs, from a different starting point, and locks prevent duplicate
+    work. With one task per run, or on a disk without locks, the runs are dealt out in turn.
+    """
     names = tuple(str(folder.resolve()) for folder in folders)
     # Without locks, two tasks must not have the same run.
     if jobs == len(names) or not can_lock(folders[0]):
@@ -172,12 +185,13 @@ def _collect_ended(waiting: list[Path], until: Until | None, ended: Callable[[Pa
     return not waiting
 
 
-def _ready_for_attempt(folders: Sequence[Path]) -> list[Path]:
+def _prepare_attempt(folders: Sequence[Path]) -> list[Path]:
     """Clear the errors of earlier attempts, and return the runs in the order in which they are submitted."""
-    # Runs that were lost come last, so that one that kills its worker does not hold up the others.
+    # Runs with the status "waiting" come first, since False sorts before True. The others were tried before, and
+    # come last, so that one that kills its worker does not hold up the rest.
     ordered = sorted(folders, key=lambda folder: RunFolder(folder).read_run()["status"] != "waiting")
     for folder in ordered:
-        _change_status(folder, ("interrupted", "failed"), error=None)
+        _update_if_unlocked(folder, ("interrupted", "failed"), error=None)
     return ordered
 
 
@@ -234,11 +248,15 @@ def _is_settled(folder: Path, until: Until | None) -> bool:
 
 def _is_free(folder: Path) -> bool:
     """Return whether no process simulates a run. If its worker was lost, correct its status."""
-    return _change_status(folder, ("running",), status="interrupted")
+    return _update_if_unlocked(folder, ("running",), status="interrupted")
 
 
-def _change_status(folder: Path, statuses: Sequence[str], **facts: Any) -> bool:
-    """Change the facts of a run that is free and has one of these statuses. Return whether it is free."""
+def _update_if_unlocked(folder: Path, statuses: Sequence[str], **facts: Any) -> bool:
+    """Write `facts` into a run's `run.json` if the run has one of these statuses, and is free.
+
+    A run is free if it has not ended, and no other process has locked it. Return whether it is free, whether or not
+    anything was written.
+    """
     with claim(folder) as state:
         files = RunFolder(folder)
         if state is State.FREE:
@@ -253,14 +271,19 @@ def _saved_work(folders: Sequence[Path]) -> dict[Path, float]:
     return {f: max((saved["wall_seconds"] for saved in RunFolder(f).checkpoints()), default=0.0) for f in folders}
 
 
-def _given_up(folders: Sequence[Path], errors: Sequence[str]) -> RunError:
-    """Mark lost runs as killed, and return the error for runs that made no progress. `errors` are those of tasks."""
+def _mark_killed_and_describe(folders: Sequence[Path], task_errors: Sequence[str]) -> RunError:
+    """Return the error for runs that made no progress in two attempts, and mark the lost ones as killed.
+
+    A run counts as lost with its task if it has recorded no error of its own. `task_errors` come from the executor.
+    """
     run_errors = {folder: RunFolder(folder).read_run().get("error") for folder in folders}
-    task_error = errors[0] if errors else "its time ended before the first checkpoint"
-    reason = run_errors[folders[0]] or task_error
+    first_task_error = task_errors[0] if task_errors else "its time ended before the first checkpoint"
+    reason = run_errors[folders[0]] or first_task_error
     for folder, error in run_errors.items():
         if not error:
-            _change_status(folder, ("running", "interrupted"), status="killed", error=f"its task was lost ({reason})")
+            _update_if_unlocked(
+                folder, ("running", "interrupted"), status="killed", error=f"its task was lost ({reason})"
+            )
     return RunError(
         f"{len(folders)} runs made no progress in two attempts, such as {folders[0].name}: {reason}\nThe others have"
         " ended. Repeat the sweep to try these again"

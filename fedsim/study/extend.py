@@ -139,8 +139,9 @@ def extend(scenario: Scenario, folder: Path, progress: Progress | None) -> None:
     on_root(lambda: _copy_as_interrupted(scenario, folder, copy))
     run_one(scenario, copy, progress=progress, again=True)
     on_root(lambda: _swap(folder, copy))
+    # `_swap` has moved the files. What follows only updates what this process remembers about the folder.
     rename(copy, folder)
-    trust(folder)
+    trust(folder)  # This process has run the custom code, so it may use it again to rebuild the model.
 
 
 def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
@@ -164,11 +165,15 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
 
 
 def _usable_checkpoints(short: Result, long: Scenario, files: RunFolder) -> list[dict[str, Any]]:
-    """Return the checkpoints of a finished run from which the longer run can continue."""
+    """Return the checkpoints of a finished run from which the longer run can continue.
+
+    The short run has a last row of metrics at its horizon, which the longer run may not record. So only checkpoints
+    from before that row are usable; `saved["rows"]` counts the rows that a checkpoint has.
+    """
     # The last row of the short run only recurs in the longer run if it falls on a regular observation.
-    n_intervals = short.settings["schedule"]["horizon"] / long.record["every"]
-    last_row_recurs = abs(n_intervals - round(n_intervals)) < 1e-9 and not long.record.get("intervals")
-    if long.keep is not None and not last_row_recurs:
+    horizon_in_periods = short.settings["schedule"]["horizon"] / long.record["every"]
+    long_has_last_row = abs(horizon_in_periods - round(horizon_in_periods)) < 1e-9 and not long.record.get("intervals")
+    if long.keep is not None and not long_has_last_row:
         return []  # The kept best model may be from a row that the longer run lacks.
     return [saved for saved in files.checkpoints() if saved["rows"] < short.observations]
 
@@ -180,11 +185,17 @@ def _swap(folder: Path, copy: Path) -> None:
     origin = {"horizon": short.settings["schedule"]["horizon"], "digest": short.digest}
     files.write_run({**files.read_run(), "extended_from": origin})
     folder.rename(folder.with_name(folder.name + SHORTER))
+    # The old run is now set aside. This moves `copy` to `folder`, and then deletes the old run.
     finish_swaps(folder)
 
 
 def finish_swaps(folder: Path) -> None:
-    """Put the longer runs of a run or a study into place, also if a process was killed while it did that."""
+    """Put the longer runs of a run or a study into place, also if a process was killed while it did that.
+
+    A swap has three steps: rename the old run X to `X.shorter`, rename `X.longer` to X, and delete `X.shorter`. Any
+    `X.shorter` thus marks an unfinished swap. If the second step is done already, it renames X to itself, which is
+    harmless.
+    """
     folder = folder.resolve()
     for shorter in (folder.with_name(folder.name + SHORTER), *folder.glob(f"*{SHORTER}")):
         place = shorter.with_suffix("")

@@ -59,12 +59,15 @@ class Fork:
         os.close(questions)
         os.close(answers)
 
-    def _serve(self, main: Callable[[], None], questions: int, answers: int) -> None:
-        """Run `main` in the copy, and end it without returning to the code of the original."""
+    def _serve(self, main: Callable[[], None], input_descriptor: int, output_descriptor: int) -> None:
+        """Run `main` in the forked child, and exit without returning to the code of the parent process.
+
+        The two file descriptors are the pipes that become the child's standard input and output.
+        """
         code = 1
         try:
             _detach_from_original()
-            self._redirect_streams(questions, answers)
+            self._redirect_streams(input_descriptor, output_descriptor)
             main()
             code = 0
         except BaseException:

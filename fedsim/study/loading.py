@@ -22,6 +22,8 @@ def study_of(
 ) -> Study:
     """Return the study of a file or a dictionary, whose sections are replaced by `sections`. See `fedsim.run`.
 
+    A dictionary is merged with `sections`, whereas a file gets them as overrides. A loaded study accepts no changes.
+
     Raises:
         InputError: the scenario is invalid.
     """
@@ -32,6 +34,7 @@ def study_of(
     if isinstance(scenario, Mapping | None):
         return load_study({**(scenario or {}), **sections}, overrides=overrides, short=short)
     if not isinstance(scenario, str | PathLike):
+        # This is no valid scenario, and `load_study` raises the error for its type.
         return load_study(scenario, overrides=overrides, short=short)
     changes = {**sections, **parsed(overrides)} if sections else overrides
     return load_study(scenario, overrides=changes, short=short, base=_base_of(located(scenario)))

@@ -48,14 +48,17 @@ def open_search(
     advance: Callable[[Sequence[Scenario]], None],
     saved: Callable[[int], None],
 ) -> tuple[Study, list[Choice]]:
-    """Search until every variant has converged, or has had `select.trials` cells.
+    """Search until every variant has converged, or has tried `select.trials` cells (combinations of values).
+
+    `study` is the plan, and `search.study` grows by the tuning runs. At the end, the scenario is loaded once more for
+    the runs of the selected cells.
 
     Args:
         study: the study.
         folder: folder of the tuning runs.
         begin: creates the folders of a study's tuning runs, on rank 0.
         advance: simulates runs to their end.
-        saved: called with the number of cells that a converged search does not need.
+        saved: told how many trials a variant has saved by converging early, for the display of progress.
 
     Returns:
         The study with all tuning runs and the runs of the selected cells, and the reasons for this selection.
@@ -114,9 +117,13 @@ class _Search:
         """Select the best cell of a variant, and print it."""
         tuning = self.tunings[variant]
         name = variant or self.study.name
-        choice = Choice(**on_root(partial(_choice, self.select, name, tuning, self.folder, has_converged)))
+        # Only rank 0 reads the results. It sends the choice to the others as plain data.
+        choice_fields = on_root(partial(_choice, self.select, name, tuning, self.folder, has_converged))
+        choice = Choice(**choice_fields)
+        # If the data depend on the seed, the tuned step size is reduced, since it may diverge on other data.
         self.choices[variant] = _with_smaller_step(choice, self.reduced_steps.get(variant))
-        self.saved(self.select.cells_of(tuning.axes) - len(tuning.history))
+        n_unused_trials = self.select.cells_of(tuning.axes) - len(tuning.history)
+        self.saved(n_unused_trials)  # This lowers the total in the display of progress.
         values = ", ".join(f"{key.removeprefix('algorithm.')}={written(value)}" for key, value in choice.cell.items())
         progress = f"{len(self.choices)} of {len(self.tunings)}"
         say("tuned", f"{progress}: {name} in {choice.cells} cells: {values or 'no keys'}")
@@ -151,7 +158,11 @@ def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Sce
 def _scores(
     select: Select, folder: Path, cells: Mapping[str | None, Cell], runs: Sequence[Scenario]
 ) -> list[list[float]]:
-    """Return the score of each variant's cell from these finished runs. A cell without runs was rejected."""
+    """Return a score for each variant that is a key of `cells`, from its finished runs (`run.of` names it).
+
+    A score is a list that compares entry by entry, and lower is better. A variant without runs had a cell that its
+    method rejected, and gets the worst score.
+    """
     scores = []
     for variant in cells:
         results = [Result(folder / run.folder) for run in runs if run.of == variant]
@@ -160,7 +171,11 @@ def _scores(
 
 
 def _choice(select: Select, name: str, tuning: _Tuning, folder: Path, has_converged: bool) -> dict[str, Any]:
-    """Return the fields of a variant's `Choice`. If all its cells fail, it runs with the first one."""
+    """Return the fields of a variant's `Choice`: its best cell, or its first cell if all cells have failed.
+
+    `edges` lists the reasons why a better cell may exist; `UNSETTLED` adds that the search needed more trials.
+    `decided` says how a tie was broken, and is cleared with the ties.
+    """
     runs = [(dict(run.cell), Result(folder / run.folder)) for run in tuning.runs]
     try:
         (choice,) = choose(select, {name: runs}, {name: tuning.axes})
@@ -191,7 +206,11 @@ def _needs_more_trials(tuning: _Tuning) -> bool:
 
 
 def _still_gains(scores: Sequence[list[float]]) -> bool:
-    """Return whether the last quarter of the trials has clearly improved the best score."""
+    """Return whether the last quarter of the trials has clearly improved the best score.
+
+    Lower scores are better. Without a target, a score is `[metric]`. With one, it is `[number of seeds that miss the
+    target, cost to reach it, metric]`.
+    """
     if len(scores) < 4:
         return True
     last_quarter = len(scores) // 4

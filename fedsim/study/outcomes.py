@@ -20,7 +20,11 @@ OF_DEVICE = ("CUDA error", "CUDA driver", "CUBLAS_STATUS", "CUDNN_STATUS", "NCCL
 
 
 def is_of_machine(error: BaseException) -> bool:
-    """Return whether an error may not occur on another machine, or at another time."""
+    """Return whether the machine is to blame for an error, so that the run might succeed elsewhere or later.
+
+    Some causes are known by their type (`OF_MACHINE`, such as `OSError`). NumPy and torch raise general errors, which
+    are known by words about memory (`TOO_LARGE`) or the GPU (`OF_DEVICE`) in their messages.
+    """
     if isinstance(error, Diverged):
         return False
     for cause in _causes(error):
@@ -39,14 +43,18 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def note_failure(folder: Path, error: Exception) -> None:
-    """Write why a run has failed, with a traceback if the error is not one of fedsim's."""
+    """Write why a run has failed, with a traceback if the error is not one of fedsim's.
+
+    If the machine is to blame, such as by a lack of memory, the run only counts as interrupted. Any other failure is
+    the run's outcome (`is_result`). It is `refused` if the input was rejected before the run started.
+    """
     files = RunFolder(folder)
     facts = files.read_run()
     if is_of_machine(error):
         facts |= {"status": "interrupted", "error": str(error)}
     else:
-        # A run that has started has already written its own status.
-        is_refused = isinstance(error, InputError) and facts["status"] != "failed"
+        had_started = facts["status"] == "failed"  # A run that fails after its start writes this status itself.
+        is_refused = isinstance(error, InputError) and not had_started
         facts |= {"status": "failed", "error": str(error), "is_result": True, "refused": is_refused}
     if not isinstance(error, FedsimError):
         facts |= {"error": f"{type(error).__name__}: {error}", "traceback": traceback.format_exception(error)}

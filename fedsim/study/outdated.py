@@ -18,10 +18,11 @@ if TYPE_CHECKING:
 
 
 def renew_outdated(runs: Sequence[Scenario], root: Path) -> None:
-    """Say which files have changed since an earlier sweep in this folder. Call this before the folders are written.
+    """Reset the runs whose files have changed since an earlier sweep in this folder, and say which files.
 
-    Most files are part of a folder's name, so that a changed run gets a new folder. A run starts again in its old one
-    if it has loaded a file without an import statement, and this has changed.
+    A folder's name has a hash of the files that the scenario names or imports, so changing those just leads to a new
+    folder. Files that custom code loads in other ways are not in this hash. If they change, the old results are
+    removed. Call this before the folders are written.
     """
     runs = [run for run in runs if run.named_files or run.modules or run.needs_script]
     if not runs or not (root / STUDY).exists():
@@ -29,15 +30,21 @@ def renew_outdated(runs: Sequence[Scenario], root: Path) -> None:
     current_folders = {run.folder for run in runs}
     replaced = [run.facts for run in StudyResult(root).runs if run.folder.name not in current_folders]
     earlier_facts = {(facts["variant"], facts["seed"]): facts for facts in replaced}
-    changes = [_renew(run, root / run.folder, earlier_facts.get((run.variant, run.seed), {})) for run in runs]
+    changes = [
+        _reset_if_outdated(run, root / run.folder, earlier_facts.get((run.variant, run.seed), {})) for run in runs
+    ]
     n_repeated = sum(1 for files in changes if files)
     if n_repeated > 0:
         names = few(dict.fromkeys(name for files in changes for name in files))
         say("repeat", f"{names} changed since the last sweep in this folder, so {n_repeated} runs are repeated")
 
 
-def _renew(run: Scenario, folder: Path, earlier_facts: Mapping[str, Any]) -> Sequence[str]:
-    """Return the changed files because of which a run is repeated. If it keeps its folder, remove the old results."""
+def _reset_if_outdated(run: Scenario, folder: Path, earlier_facts: Mapping[str, Any]) -> Sequence[str]:
+    """Remove a run's results if they are outdated, and return the changed files that make it run again.
+
+    If its folder does not exist yet, there is nothing to remove, and the files are compared with `earlier_facts`, those
+    of the run that it replaces. Otherwise only the files that custom code has `loaded` without an import can differ.
+    """
     has_new_folder = not (folder / RUN).exists()
     if has_new_folder:
         return _changed_since(earlier_facts, run)

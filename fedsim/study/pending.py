@@ -57,7 +57,7 @@ class Waiting(Generic[T]):
 
     def __init__(self, runs: Iterable[T]) -> None:
         self._runs = OrderedDict.fromkeys(runs)
-        self._held_in_a_row = 0
+        self._n_locked_in_a_row = 0
 
     def __len__(self) -> int:
         return len(self._runs)
@@ -69,16 +69,17 @@ class Waiting(Generic[T]):
         return run in self._runs
 
     def take(self, preferred: Iterable[T] = (), avoided: Container[T] = ()) -> T:
-        """Return the next run, if possible a preferred one, or else one that is not avoided.
+        """Remove and return the next run: if possible a preferred one, or else one that is not avoided.
 
-        If other commands have locked all remaining runs, pause first.
+        `note` counts how many runs in a row were locked by other commands. After a locked run, the runs are taken in
+        strict order, so once this count reaches their number, all have been tried. Then this method pauses first.
         """
-        if self._held_in_a_row >= len(self._runs):
+        if self._n_locked_in_a_row >= len(self._runs):
             time.sleep(PAUSE)
-            self._held_in_a_row = 0
+            self._n_locked_in_a_row = 0
         # After a locked run, the order must be kept, so that all others are tried before the pause.
         candidates: Iterable[T] = self._runs
-        if not self._held_in_a_row:
+        if not self._n_locked_in_a_row:
             not_avoided = (run for run in self._runs if run not in avoided)
             candidates = chain(preferred, not_avoided, self._runs)
         run = next(run for run in candidates if run in self._runs)
@@ -86,12 +87,15 @@ class Waiting(Generic[T]):
         return run
 
     def note(self, run: T, state: State) -> None:
-        """Store the state of a run that was taken."""
+        """Put a run from `take` back at the end of the queue if another command has locked it (`State.HELD`).
+
+        `_runs` is a dictionary that serves as an ordered set, so its values are None.
+        """
         if state is State.HELD:
             self._runs[run] = None
-            self._held_in_a_row += 1
+            self._n_locked_in_a_row += 1
         else:
-            self._held_in_a_row = 0
+            self._n_locked_in_a_row = 0
 
 
 def write_pending_run(scenario: Scenario, folder: Path) -> None:
@@ -113,10 +117,10 @@ def read_run_of_study(folder: Path, objects: Mapping[str, Any] | None = None) ->
 
 def start_again(scenario: Scenario, folder: Path) -> None:
     """Remove the results of a run of a sweep, unless another command simulates it."""
-    with holding(folder) as is_held:
-        if not is_held:
+    with holding(folder) as got_lock:
+        if not got_lock:
             return
-        # With its old facts, a run whose removal is interrupted is removed again by the next command.
+        # `run.json` is replaced last. If this process is killed before, the next command still finds the run outdated.
         for file in folder.iterdir():
             if file.is_dir():
                 shutil.rmtree(file)
@@ -126,7 +130,11 @@ def start_again(scenario: Scenario, folder: Path) -> None:
 
 
 def _changed_part(mark: str, before: Any, now: Any) -> str:
-    """Return the files, or the part of the scenario, in which a mark of a run differs from the recorded one."""
+    """Return the words that name what has changed since a run started: some files, or a part of its scenario.
+
+    `mark` is an entry of `run.json` that a resumed run must keep. `files` and `modules` map names to hashes. If no such
+    name is to blame, the words refer to the scenario.
+    """
     if mark in ("files", "modules"):
         names = [name for name in {**before, **now} if before.get(name) != now.get(name)]
         if names:
@@ -137,6 +145,10 @@ def _changed_part(mark: str, before: Any, now: Any) -> str:
 
 def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
     """Return the scenario that `write_pending_run`, or a run, has written to a folder.
+
+    Nothing that the run has recorded may have changed: neither the files that its custom code has `loaded`, nor its
+    marks, which are its digest, the hashes of its files, and its recorded metrics. Marks may differ if they only come
+    from an earlier version of fedsim. `started_as` makes the scenario keep the recorded digest.
 
     Args:
         folder: folder of the run.
@@ -159,7 +171,10 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
 
 
 def _with_recorded_identity(scenario: Scenario, facts: Mapping[str, Any]) -> Scenario:
-    """Return the scenario with its place in its study, which only the facts in `run.json` contain."""
+    """Return the scenario with its variant, its cell and its role in the study, which only `run.json` records.
+
+    In a sweep, `of` names the variant to which the cell belongs.
+    """
     return replace(
         scenario,
         variant=facts["variant"],
@@ -169,13 +184,18 @@ def _with_recorded_identity(scenario: Scenario, facts: Mapping[str, Any]) -> Sce
         reported_as=facts.get("reported_as", {}),
         is_tuning=facts.get("is_tuning", False),
         tuned_on=facts.get("tuned_on", ""),
-        # The default weights depend on all variants of the study. With a problem as object, the scenario lacks them.
+        # The default weights of the nodes in the objective depend on all variants. If the problem is a Python
+        # object, `scenario.yaml` has no section that could store them.
         weights=facts.get("weights", scenario.weights),
     )
 
 
 def _as_of_earlier_version(scenario: Scenario, folder: Path, facts: Mapping[str, Any]) -> Scenario:
-    """Return the scenario of a run whose marks differ only because a later version has added defaults or marks.
+    """Return the scenario of a run that an earlier version, with fewer defaults or checks, may have started.
+
+    Marks are the entries of `run.json` that must not change, such as the digest and the hashes of files. If the
+    sections as written, without today's defaults, give the recorded digest, the run keeps that digest (`started_as`).
+    Otherwise the marks must match the scenario with its defaults; a digest that still differs raises the error.
 
     Raises:
         Unavailable: the run has really changed.
@@ -191,25 +211,30 @@ def _as_of_earlier_version(scenario: Scenario, folder: Path, facts: Mapping[str,
 
 
 def _check_recorded_marks(scenario: Scenario, files: set[str], folder: Path, facts: Mapping[str, Any]) -> None:
-    """Raise an error if a mark that the run has recorded differs from the scenario's. Only these `files` count."""
+    """Raise an error if the scenario's digest, file hashes or other `marks` differ from those in `facts`.
+
+    Only these `files` count. The marks pass through JSON, so that they have the same types as the recorded ones.
+    """
     marks = from_json(to_json(scenario.marks()))
     marks["files"] = {name: hashed for name, hashed in marks["files"].items() if name in files}
-    for name, now in marks.items():
-        if name in facts and facts[name] != now:
-            raise _error_on_change(folder, _changed_part(name, facts[name], now))
+    for name, current_value in marks.items():
+        if name in facts and facts[name] != current_value:
+            raise _error_on_change(folder, _changed_part(name, facts[name], current_value))
 
 
 def _recorded_files(scenario: Scenario, facts: Mapping[str, Any]) -> set[str]:
-    """Return the files that a run has recorded, and those that have been added to its folders of data since then.
+    """Return the files that a run has recorded, and those that have been added to its folders of data since.
 
-    Released versions have not recorded all files, such as those in the home folder or in a folder of texts.
+    Earlier versions did not record every file, such as those in the home folder or in a folder of texts. So an
+    unrecorded file only counts as added if it has the folder and the suffix of a recorded one. `with_stem("*")` reduces
+    a path to these two.
     """
     from fedsim.scenario.scenario import named_files
 
     recorded = set(facts.get("files", ()))
-    patterns = {Path(name).with_stem("*") for name in recorded}
+    folders_and_suffixes = {Path(name).with_stem("*") for name in recorded}
     named = named_files(scenario.sections, scenario.base)
-    return recorded | {name for name in named if Path(name).with_stem("*") in patterns}
+    return recorded | {name for name in named if Path(name).with_stem("*") in folders_and_suffixes}
 
 
 def _error_on_change(folder: Path, what: str) -> Unavailable:
@@ -245,7 +270,11 @@ def _was_observed_at(folder: Path, until: Until | None) -> bool:
 
 
 def prune(folder: Path, until: Until) -> None:
-    """Mark a paused run as stopped by halving, and remove its checkpoints."""
+    """Mark a run as stopped early, because a search found it worse than others at the budget `until`.
+
+    `until` is a cost and its amount, and is recorded as `{cost: amount}`. The checkpoints are removed. A run that has
+    already ended or failed is left as it is. `alone` keeps other commands out meanwhile.
+    """
     with alone(folder):
         files = RunFolder(folder)
         if not is_settled(folder):
@@ -255,7 +284,10 @@ def prune(folder: Path, until: Until) -> None:
 
 
 def reopen(folder: Path, until: Until | None) -> None:
-    """Let a pruned run start again if it is needed up to `until` after all, because the search has other settings."""
+    """Set a pruned run back to waiting if it has not reached the budget `until` (None stands for its end).
+
+    This happens if a search is repeated with other settings, and now needs more of a run that it had stopped early.
+    """
     files = RunFolder(folder)
     facts = files.read_run()
     if facts["status"] == "pruned" and not _was_observed_at(folder, until):
@@ -273,12 +305,12 @@ def claim(folder: Path, until: Until | None = None) -> Iterator[State]:
 @contextmanager
 def _locked(folder: Path, until: Until | None = None) -> Iterator[State]:
     """Lock the folder of a run in this context if possible, and yield the state of the run."""
-    # The run borrows this lock (see `Journal`).
-    with holding(folder, lends=True) as is_held:
-        if is_held:
+    # The `Journal` of a run locks the folder, too. With `lends`, it uses this lock instead of failing to get one.
+    with holding(folder, lends=True) as got_lock:
+        if got_lock:
             yield State.ENDED if has_ended(folder, until) else State.FREE
         else:
-            yield State.HELD
+            yield State.HELD  # by another command
 
 
 def simulate_folder(
@@ -293,8 +325,11 @@ def simulate_folder(
 ) -> State:
     """Simulate or continue the run of a folder, unless it has ended or another command has locked it.
 
-    An error is written to `run.json` (see `outcomes`), and appended to `errors`. This function only raises `Stopped`
-    after a signal, and, in a job of several processes, errors that may have occurred on some of them only.
+    The result is the state in which the run was found, so FREE means that this call has simulated it.
+
+    Errors are not raised, but written to `run.json` (see `outcomes`), and appended to `errors`. There are two
+    exceptions: `Stopped` after a signal, and, in a job of several processes, errors that may have hit only some of
+    them.
 
     Args:
         folder: folder of the run.
@@ -309,6 +344,8 @@ def simulate_folder(
     from fedsim.study.single_run import run_one
 
     def attempt() -> Exception | None:
+        """Run from the last checkpoint (`again`), possibly together with similar `siblings`. Return any error."""
+        # With several processes, other errors may have hit only this one, so they must end the whole job.
         caught = Exception if connected().size == 1 else (Diverged, InputError)
         try:
             run = scenario or read_run_of_study(folder, objects)
@@ -321,7 +358,8 @@ def simulate_folder(
         if state is not State.FREE:
             return state
         error = attempt()
-        # An error in other code may be temporary, so the run gets a second attempt.
+        # An error in other code may be temporary, so the run gets a second attempt. This does not apply to errors of
+        # the machine, such as a lack of memory, which leave the run to a later command.
         if error and not isinstance(error, Diverged | InputError) and not is_of_machine(error):
             error = attempt()
         if error:
@@ -332,7 +370,7 @@ def simulate_folder(
 def _report_failure(error: Exception, folder: Path, scenario: Scenario | None, errors: list[Exception] | None) -> None:
     """Write the error of a run into its folder, and append it to `errors` unless the run has diverged."""
     # An input error that comes from changed files is no result of the scenario, so the run stays missing.
-    if isinstance(error, InputError) and scenario and not _has_its_files(scenario, folder):
+    if isinstance(error, InputError) and scenario and not _has_unchanged_files(scenario, folder):
         error = Unavailable(str(error))
     if connected().rank == 0:
         with suppress(OSError):  # On a full disk, the run stays without a result.
@@ -341,9 +379,12 @@ def _report_failure(error: Exception, folder: Path, scenario: Scenario | None, e
         errors.append(error)
 
 
-def _has_its_files(scenario: Scenario, folder: Path) -> bool:
+def _has_unchanged_files(scenario: Scenario, folder: Path) -> bool:
     """Return whether the files of a scenario are still those with which its folder was written."""
     try:
-        return connected().rank > 0 or scenario.marks()["files"] == RunFolder(folder).read_run()["files"]
+        if connected().rank > 0:
+            return True  # Only rank 0 is sure to see the folder, and it alone records failures.
+        current_hashes = scenario.marks()["files"]
+        return current_hashes == RunFolder(folder).read_run()["files"]
     except Unavailable:
         return False

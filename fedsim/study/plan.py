@@ -39,10 +39,14 @@ LISTED = 40  # variants that the plan shows
 
 
 def surveyed(study: Study) -> Study:
-    """Return the study with the search spaces for its problem, and without the baselines that do not apply to it.
+    """Return the study with search spaces that fit its problem, and without the baselines that do not apply.
+
+    The study is loaded twice more: with the constants of its problems, to try the baselines, and then without those
+    that failed. `study.baselines` has the user's request (`asked`), the variants that are baselines (`kinds`), and the
+    reasons for those that are `left_out`.
 
     Raises:
-        InputError: the problem cannot be built, no method applies, or a baseline of a list does not.
+        InputError: the problem cannot be built, no method applies, or a baseline that the user has named does not.
     """
     if not study.baselines or "survey" in study.source:
         return study
@@ -55,7 +59,7 @@ def surveyed(study: Study) -> Study:
     for variant, run in _first_runs(study).items():
         if variant in study.baselines["kinds"] and (reason := _obstacle(study, run, shared)):
             left_out[variant] = reason
-    refuse_left_out(asked, left_out, bool(study.axes.keys() - left_out.keys()))
+    refuse_left_out(asked, left_out, has_others=bool(study.axes.keys() - left_out.keys()))
     scales = {variant: variant_scales for variant, variant_scales in scales.items() if variant not in left_out}
     return load_study(**{**study.source, "survey": {"scales": scales, "left_out": left_out}})
 
@@ -69,7 +73,11 @@ def _first_runs(study: Study) -> dict[str | None, Scenario]:
 
 
 def _scales(run: Scenario, shared: dict[str, Any]) -> Scales:
-    """Return the constants of a run's problem and graph, around which the search spaces are placed."""
+    """Return the constants of a run's problem and graph, around which the search spaces are placed.
+
+    Unknown constants get the defaults of the class `Scales`. Without a positive mu, a condition number of 10,000 is
+    assumed. The cache `shared` is cleared beyond `KEPT` entries, to limit its memory.
+    """
     if len(shared) > KEPT:
         shared.clear()
     topology, _, problem = prepare_problem(run, shared)
@@ -80,7 +88,7 @@ def _scales(run: Scenario, shared: dict[str, Any]) -> Scales:
     with suppress(InputError):
         laplacian = setting.laplacian_eigenvalues if topology.m else laplacian
 
-    # With few digits, the cells do not depend on the rounding errors of a machine.
+    # With few digits, the values that a search tries do not depend on the rounding errors of a machine.
     def rounded(value: float) -> float:
         return float(f"{value:.6g}")
 
@@ -90,13 +98,17 @@ def _scales(run: Scenario, shared: dict[str, Any]) -> Scales:
 
 
 def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
-    """Return the reason why a baseline does not apply, or an empty text."""
+    """Return the reason why the baseline of this run does not apply, or an empty text. `run.of` is its variant.
+
+    The checks are, in order: the method fits the topology; it is meant for such scenarios; a trial of its start raises
+    no error; and the compared cost, by the name of its total count, covers its work.
+    """
     assert study.select
     question = Question.of(study.select)
     kind = study.baselines["kinds"][run.of]
     topology, _, problem = prepare_problem(run, shared)
     algorithm = run.provided.algorithm or run.make_algorithm()
-    if reason := _other_topology(algorithm, has_server=topology.is_server):
+    if reason := _topology_mismatch(algorithm, has_server=topology.is_server):
         return reason
     reason = _other_purpose(run, algorithm, kind, question, problem.has_gradient)
     # Only `baselines: all` leaves out methods for other purposes. A method that the user has listed is tried.
@@ -105,17 +117,18 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
     try:
         prepared = _rehearsed(study, run, shared)
     except (InputError, Unsupported) as error:
-        # A question that the scenario cannot answer is no fault of a method.
+        # An error's text begins with its key. One about `select` is the scenario's fault, and not the method's.
         if str(error).startswith("select"):
             raise
         return without_place(str(error), run.origin.file)
     return _uncounted_cost(prepared, kind, count_of(question.cost) or recorded_as(question.cost))
 
 
-def _other_topology(algorithm: Any, has_server: bool) -> str:
+def _topology_mismatch(algorithm: Any, has_server: bool) -> str:
     """Return a reason if a method needs a server but has a graph, or the reverse. Otherwise return an empty text."""
     if needs_server(type(algorithm)) and not has_server:
         return "it needs a server"
+    # `traits.graph` says where a method works. Of its values, only "both ways or server" includes a server.
     if has_server and isinstance(algorithm.traits, Traits) and algorithm.traits.graph != "both ways or server":
         return "it needs a graph"
     return ""
@@ -131,7 +144,11 @@ def _rehearsed(study: Study, run: Scenario, shared: dict[str, Any]) -> Prepared:
 
 
 def _other_purpose(run: Scenario, algorithm: Any, kind: str, question: Question, has_gradient: bool) -> str:
-    """Return the reason why `all` leaves out a method that is for other scenarios, or an empty text."""
+    """Return why `baselines: all` leaves out a method that is meant for other scenarios, or an empty text.
+
+    `question` has the metric and the cost that the study compares. Scores of personal models have the prefix `own_` or
+    `pooled_`. `WORK` says what a method computes, if that is not gradients.
+    """
     score = score_in(question.metric)
     if isinstance(algorithm, PrivateAlgorithm) and run.privacy is None:
         return "it is for scenarios with privacy"
@@ -146,10 +163,14 @@ def _other_purpose(run: Scenario, algorithm: Any, kind: str, question: Question,
     return ""
 
 
-def _uncounted_cost(prepared: Prepared, kind: str, cost: str) -> str:
-    """Return a reason if a baseline would win because the cost does not count what it does."""
-    work = WORK.get(kind, "gradients")
-    if cost in LOCAL_WORK and cost.replace("samples", "gradients") != work:
+def _uncounted_cost(prepared: Prepared, method: str, cost: str) -> str:
+    """Return a reason if a baseline would win only because `cost` ignores its effort, or else an empty text.
+
+    `LOCAL_WORK` lists the counts of computation, and `WORK` names the one that a method spends instead of gradients.
+    """
+    work = WORK.get(method, "gradients")
+    counted_work = "gradients" if cost == "samples" else cost  # Samples are the records that gradients read.
+    if cost in LOCAL_WORK and counted_work != work:
         return f"{cost} do not count its work, which are {work}"
     if cost in TRAFFIC and not prepared.algorithm.communicates:
         return f"it spends no {cost}"
@@ -159,7 +180,12 @@ def _uncounted_cost(prepared: Prepared, kind: str, cost: str) -> str:
 
 
 def reduced_steps(study: Study) -> dict[str | None, str]:
-    """Return the key of each tuned step size that is multiplied by `SAFETY`, because the seeds have different data."""
+    """Return, by variant, the key of the step size that the search must reduce after tuning it.
+
+    The best step size is close to one that diverges. If a variant's runs (`run.of` names it) have different data, the
+    caller therefore multiplies it by `SAFETY`. Only axes `{around: ...}` without a lower limit are reduced, so that the
+    result stays valid.
+    """
     keys = {}
     for variant, run in _first_runs(study).items():
         data_seeds = {other.data_seed for other in (*study.tuning, *study.runs) if other.of == variant}
@@ -194,7 +220,11 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
 
 
 def _effort_lines(study: Study) -> Iterator[tuple[str, str]]:
-    """Yield labels and lines with the numbers of runs and seeds, and the question of a study that tunes."""
+    """Yield labels and lines with the numbers of runs and seeds, and what a study that tunes compares.
+
+    A cell is a combination of swept values. `study.axes` has the axes of each variant, and `cells_of` counts the cells
+    that are tried on them.
+    """
     n_seeds = len({run.seed for run in study.runs})
     select = study.select
     if select is None:

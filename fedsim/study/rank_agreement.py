@@ -59,12 +59,17 @@ def _description_of_rank(runs: Sequence[Scenario]) -> dict[str, Any]:
     return {"host": platform.node(), "files": hashes, "same": settings}
 
 
-def _check_same_files(of_root: dict[str, str], of_other: dict[str, str], place: str) -> None:
+def _check_same_files(root_hashes: dict[str, str], other_hashes: dict[str, str], place: str) -> None:
     """Raise an error for the first file whose hash differs between rank 0 and the rank that `place` names."""
-    for name, on_root_rank, on_other in _differences(of_root, of_other):
-        how = "has another content" if on_root_rank and on_other else "is missing"
-        where = "rank 0" if on_other and not on_root_rank else place
-        raise RunError(f"ranks disagree: {name} {how} on {where}. Every host needs the same file")
+    difference = next(_differences(root_hashes, other_hashes), None)
+    if difference is None:
+        return
+    name, root_hash, other_hash = difference
+    root_has_file = bool(root_hash)
+    other_has_file = bool(other_hash)
+    how = "has another content" if root_has_file and other_has_file else "is missing"
+    where = "rank 0" if other_has_file and not root_has_file else place
+    raise RunError(f"ranks disagree: {name} {how} on {where}. Every host needs the same file")
 
 
 def _check_same_settings(of_root: dict[str, Any], of_other: dict[str, Any], place: str) -> None:

@@ -80,24 +80,29 @@ def run(
         Diverged: a value is not finite any more. The results so far are in the folder `error.folder`.
     """
     prepare_machine()
-    connected()
+    connected()  # This connects the processes of a job, if there are several.
     given = {"topology": topology, "problem": problem, "algorithm": algorithm}
     sections |= {name: value for name, value in given.items() if value is not None}
     if isinstance(scenario, str | PathLike):
         scenario = located(scenario)
     if isinstance(scenario, Path) and scenario.is_dir():
         changes = {**sections, **parsed(overrides)}
-        with _guarded(scenario, changes):
-            study, earlier = _runs_of(scenario, changes, short)
+        with _restricting_custom_code(scenario, changes):
+            study, earlier = _changed_study_and_old_runs(scenario, changes, short)
             return _run(study, folder, progress, earlier)
-    return _run(study_of(scenario, sections, overrides, short), folder, progress, {})
+    return _run(study_of(scenario, sections, overrides, short), folder, progress, earlier={})
 
 
-def _guarded(folder: str | Path, changes: Mapping[str, Any]) -> AbstractContextManager[None]:
-    """Return the context for work on a result folder, in which a copy can only run the code of the changes."""
+def _restricting_custom_code(folder: str | Path, changes: Mapping[str, Any]) -> AbstractContextManager[None]:
+    """Return a context that limits which custom code may run during work on a folder of results.
+
+    A folder that the user has made (`is_own`) is not limited. In one that was copied from elsewhere, only the code that
+    the user names in `changes` may run. Such names are relative to the base folders of the runs.
+    """
 
     def look() -> dict[str, Any]:
         results = load(folder)
+        # Without changes, no code is named, so no base folders are needed.
         return {"is_own": is_own(results), "bases": sorted({str(run.base) for run in results.runs if changes})}
 
     facts = on_root(look)
@@ -108,17 +113,21 @@ def _guarded(folder: str | Path, changes: Mapping[str, Any]) -> AbstractContextM
 def _run(
     study: Study, folder: str | Path | None, progress: Progress | None, earlier: Mapping[str, Result]
 ) -> Result | StudyResult:
-    """Run a loaded study. `earlier` has finished runs from which it may take the results."""
+    """Run a loaded study. `earlier` has finished runs from which it may take the results.
+
+    If a run differs from an earlier one only in its cluster, `retimed` computes its new times. If that returns None,
+    the run is simulated. `own` says that fedsim has chosen the folder. A single run prints its warnings, but no plan.
+    """
     transport = connected()
     refuse_disagreement((*study.tuning, *study.runs), transport)
     _refuse_missing_ranks(study, transport.size)
     if study.is_sweep:
         return run_sweep(study, folder, progress)
     if len(study.runs) == 1:
-        text = study.runs[0].to_yaml()
+        single_scenario_yaml = study.runs[0].to_yaml()
     else:
-        text = None
-    root = Path(on_root(lambda: str(usable_folder(folder, study.name, text))))
+        single_scenario_yaml = None
+    root = Path(on_root(lambda: str(usable_folder(folder, study.name, single_scenario_yaml))))
     with attach_folder_to_errors(root, own=not folder), using_threads(_idle_cores()):
         if len(study.runs) > 1:
             return run_study(study, root, progress, earlier=earlier)
@@ -155,11 +164,17 @@ def _refuse_missing_ranks(study: Study, size: int) -> None:
                     )
 
 
-def _runs_of(folder: Path, overrides: dict[str, Any], short: bool) -> tuple[Study, dict[str, Result]]:
-    """Return the scenarios of a folder with overrides, and its finished runs by the names of their folders.
+def _changed_study_and_old_runs(
+    folder: Path, overrides: dict[str, Any], short: bool
+) -> tuple[Study, dict[str, Result]]:
+    """Return the study of a result folder with overrides, and its finished runs by the names of their folders.
+
+    `refuse_traps` rejects a copied folder that would be unsafe to run. The study keeps the keys of its section `report`
+    (`reported`), and what it compares.
 
     Raises:
-        InputError: there are no overrides, or an override has several values, or sections were Python objects.
+        InputError: there are no overrides, the folder is not trusted, or its tuning has not ended. Also if an
+            override adds seeds or a sweep, or if sections were Python objects.
     """
     if not overrides:
         raise InputError(
@@ -194,7 +209,10 @@ def _changed_scenario(result: Result, overrides: dict[str, Any], short: bool, ro
 
 
 def _question_of(results: Result | StudyResult) -> dict[str, Any]:
-    """Return the question that finished results were tuned for or state, as plain data; empty if there is none."""
+    """Return what finished results compare, from their `select` or `question`, as plain data; else empty.
+
+    The metric is the one that reports use (`stated`): a score on test records replaces one on validation records.
+    """
     select = results.facts.get("select") or results.facts.get("question") or {}
     question = {key: select[key] for key in ("metric", "best", "at", "to", "cost") if key in select}
     if asked := stated([results]):
@@ -234,25 +252,36 @@ def resume(
             that the result would differ from that of an uninterrupted run.
     """
     prepare_machine()
-    on_root(lambda: _refuse_unusable(folder, trust))
+    on_root(lambda: _repair_and_check_folder(folder, trust))
     given = {"topology": topology, "problem": problem, "algorithm": algorithm}
     given = plain({name: value for name, value in given.items() if value is not None})
     of_variants = plain(variants or {})
     changes = parsed(overrides)
-    with _guarded(folder, changes):
+    with _restricting_custom_code(folder, changes):
         return _resume(Path(folder), changes, given, of_variants, progress)
 
 
 def _resume(
-    root: Path, changes: dict[str, Any], given: dict[str, Any], own: dict[str, Any], progress: Progress | None
+    root: Path,
+    changes: dict[str, Any],
+    common_objects: dict[str, Any],
+    variant_objects: dict[str, Any],
+    progress: Progress | None,
 ) -> Result | StudyResult:
-    """Resume a folder, with the Python objects for all runs (`given`) and for each variant (`own`)."""
+    """Resume a folder: extend its runs if there are `changes`, or else continue its sweep or its unfinished runs.
+
+    `root` is the real folder, and `readable` the same or, on a rank that cannot see it, a temporary copy. Folders store
+    no Python objects, so `needed_again` picks each variant's from those that the script passes again. `sweep_source`
+    has the arguments that load a sweep again. `own=False` says that fedsim has not chosen the folder.
+    """
     with attach_folder_to_errors(root, own=False), readable_everywhere(root, connected()) as readable:
         results = load(readable)
-        _refuse_sweep(results, changes)
+        _check_sweep_can_resume(results, changes)
         is_unfinished = any(run.status != "finished" for run in results.runs)
-        needs_objects = bool(given or own or changes or is_unfinished)
-        saved = _SavedRuns(results, root, readable, needed_again(results, given, own) if needs_objects else {})
+        needs_objects = bool(common_objects or variant_objects or changes or is_unfinished)
+        saved = _SavedRuns(
+            results, root, readable, needed_again(results, common_objects, variant_objects) if needs_objects else {}
+        )
         if changes:
             return saved.extend(changes, progress)
         if isinstance(results, Result) and results.status == "finished":
@@ -301,7 +330,11 @@ class _SavedRuns:
         return self.results.facts["source"] | {"base": str(self.results.cells[0].base)}
 
     def pending(self) -> list[tuple[Scenario, Path]]:
-        """Return the scenario and the real folder of a single run, or of each run of a study that has not ended."""
+        """Return the scenario and the folder of each run to continue. The folder is in `root`, not in a rank's copy.
+
+        A study leaves out the runs that have ended. A single run is always returned: the caller has dealt with a
+        finished one. `objects` has the Python objects that replace sections in each variant.
+        """
         is_single_run = isinstance(self.results, Result)
         runs = [run for run in self.results.runs if is_single_run or not has_ended(run.folder)]
         scenarios = [read_pending_run(run.folder, self.objects[run.facts.get("variant")]) for run in runs]
@@ -314,26 +347,28 @@ class _SavedRuns:
         return scenario, self.root / run.folder.relative_to(self.readable)
 
 
-def _refuse_sweep(found: Result | StudyResult, changes: Mapping[str, Any]) -> None:
-    """Check that a sweep can be continued from its folder alone."""
-    if isinstance(found, Result) or "sweep" not in found.facts:
+def _check_sweep_can_resume(results: Result | StudyResult, changes: Mapping[str, Any]) -> None:
+    """Raise an error if the results are a sweep that is to be extended, or whose runs need Python objects."""
+    if isinstance(results, Result) or "sweep" not in results.facts:
         return
     if changes:
         raise InputError(
-            f"{found.folder}: the runs of a sweep cannot be extended, since the best cell depends on the horizon."
+            f"{results.folder}: the runs of a sweep cannot be extended, since the best cell depends on the horizon."
             " Repeat the sweep with the new value"
         )
-    if any(run.facts.get("objects") for run in found.cells):
+    if any(run.facts.get("objects") for run in results.cells):
         raise InputError(
-            f"{found.folder}: this sweep has Python objects, which the folder does not contain. To continue it, repeat"
-            " its call of fedsim.sweep with this folder"
+            f"{results.folder}: this sweep has Python objects, which the folder does not contain. To continue it,"
+            " repeat its call of fedsim.sweep with this folder"
         )
 
 
-def _refuse_unusable(folder: str | Path, trust: bool) -> None:
-    """Check that a folder can be written to, and that it is trusted if it has `traps`.
+def _repair_and_check_folder(folder: str | Path, trust: bool) -> None:
+    """Prepare a folder for `resume`, and raise an error if it cannot be written to or is unsafe to run.
 
-    If a process was killed while it created the folder, the missing files are added.
+    First, this completes what a killed process has left half done: replacing a run by its extension, or creating the
+    folder's files. With `trust`, the folder is then adopted as the user's own. Otherwise `refuse_traps` rejects a
+    copied folder that would be unsafe to run.
     """
     root = Path(folder)
     finish_swaps(root)

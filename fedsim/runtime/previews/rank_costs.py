@@ -89,7 +89,7 @@ def _exchanges(
     return with_other_ranks, gradients + within_rank + with_other_ranks
 
 
-def _verdict(share: float, size: int, rounds: bool) -> str:
+def _verdict(share: float, model_bytes: int, in_rounds: bool) -> str:
     """Return a sentence on whether several processes are faster than one.
 
     `share` is the largest share of a rank's work that involves others, and `model_bytes` the size of a rank's models.
@@ -97,18 +97,18 @@ def _verdict(share: float, size: int, rounds: bool) -> str:
     the first limit is halved, and up to four times that limit only pays for expensive events. `MOVED` is the bytes that
     a process mixes per second, and `MESSAGE` the seconds of a message.
     """
-    what = "models" if rounds else "events"
-    if rounds and size / MOVED < MESSAGE:
+    what = "models" if in_rounds else "events"
+    if in_rounds and model_bytes / MOVED < MESSAGE:
         return (
-            f"not faster: a single process averages these models in {size / MOVED * 1e6:.2g} us, less than the time of"
-            " a message"
+            f"not faster: a single process averages these models in {model_bytes / MOVED * 1e6:.2g} us, less than"
+            " the time of a message"
         )
-    limit = PAYS if rounds else PAYS / 2
-    if share <= limit:
+    faster_up_to = PAYS if in_rounds else PAYS / 2
+    if share <= faster_up_to:
         return f"faster if cores are free: {100 * share:.2g} % of a process's {what} involve another process"
-    if share <= MAY_PAY and rounds:
+    if share <= MAY_PAY and in_rounds:
         return f"possibly slightly faster: a process sends up to {100 * share:.2g} % of its models to others"
-    if share <= 4 * limit:
+    if share <= 4 * faster_up_to:
         return (
             f"faster only for large models or slow gradients: {100 * share:.2g} % of a process's events involve others"
         )
