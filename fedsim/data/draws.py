@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-TOGETHER = 1024  # nodes whose numbers fit into the cache
+NODES_PER_BLOCK = 1024  # nodes whose numbers fit into the cache
 
 
 def generator(seed: int, purpose: str, node: int = 0) -> np.random.Generator:
@@ -49,9 +49,11 @@ def fill_with_normals(seed: int, purpose: str, arrays: Sequence[NDArray[np.float
     ends = np.cumsum([0, *(array.shape[1] for array in flat)])
     streams = generators(seed, purpose, range(n))
     # One call for each node is faster than one for each of its arrays.
-    rows = np.empty((min(TOGETHER, n), ends[-1]))
-    for begin in range(0, n, TOGETHER):
-        block = rows[: n - begin]
+    rows = np.empty((min(NODES_PER_BLOCK, n), ends[-1]))
+    for begin in range(0, n, NODES_PER_BLOCK):
+        n_in_block = min(NODES_PER_BLOCK, n - begin)
+        block = rows[:n_in_block]
+        # `zip` takes one stream for each row. The next block continues with the stream of the next node.
         for row, rng in zip(block, streams, strict=False):
             rng.standard_normal(out=row)
         for array, first, end in zip(flat, ends[:-1], ends[1:], strict=True):

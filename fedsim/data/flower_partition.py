@@ -46,7 +46,10 @@ class FlowerPartition(Partition):
         return [np.array(partitioner.load_partition(node)[:]["__record"], np.int64) for node in range(n)]
 
     def described(self, data: Data, parts: Parts) -> Data:
-        # These partitioners rely on `FederatedDataset`, which shuffles the records first.
+        """Return the data, with a warning note if records that are sorted by class were cut in their given order.
+
+        Flower's partitioners expect that `FederatedDataset` has shuffled the records first.
+        """
         records = np.concatenate(parts)
         is_in_order = np.array_equal(records, np.arange(len(records)))
         if not is_in_order or not data.classes:

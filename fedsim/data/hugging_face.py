@@ -46,7 +46,7 @@ def has_transform(data: Any) -> bool:
     return is_dataset(data) and data.format["type"] == "custom"
 
 
-def _own_classes(data: Any, label: Label) -> Classes | None:
+def _label_column_and_names(data: Any, label: Label) -> Classes | None:
     """Return the label column of a data set with the names of its classes, or None if it names none."""
     features = data.features if is_dataset(data) else {}
     keys = (label,) if isinstance(label, str) else LABELS
@@ -64,7 +64,10 @@ def _named_columns(data: Any) -> dict[str, tuple[str, ...]]:
 
 
 def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
-    """Return the names of the classes of some data sets by number, or none if their labels have no names.
+    """Return the class names, indexed by class number. The result is empty if the labels have no names.
+
+    `parts` are the data of the splits or clients. Each may wrap several Hugging Face Datasets. One Dataset may lack the
+    last classes, so the result is the longest list of names that any has for the label column.
 
     Raises:
         InputError: they give different names to the same number, in any column.
@@ -72,7 +75,7 @@ def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
     datasets = [source for part in parts for source in sources(part)]
     names_by_column = _agreed_names_by_column(datasets)
     for dataset in datasets:
-        if classes := _own_classes(dataset, label):
+        if classes := _label_column_and_names(dataset, label):
             return names_by_column[classes.column]
     return ()
 
@@ -123,15 +126,19 @@ def _with_common_numbering(parts: Mapping[Key, Any]) -> tuple[dict[Key, Any], li
 def _without_unlabelled_records(
     parts: Mapping[Key, Any], label: Label, ignored: int
 ) -> tuple[dict[Key, Any], list[str]]:
-    """Return the data sets without hidden splits and without the unlabelled records that the loss uses, and notes."""
+    """Remove the records that have no label. Return the remaining data sets, and notes on the removals.
+
+    A test or validation split without any label is removed entirely. Elsewhere, unlabelled records stay if the loss
+    skips them, which it does if its `ignored` label is `NO_LABEL`.
+    """
     result = dict(parts)
     notes = []
     n_removed = 0
     for key, part in parts.items():
-        classes = _own_classes(part, label)
+        classes = _label_column_and_names(part, label)
         if classes is None:
             continue
-        has_label = _numbers(part, classes.column) != NO_LABEL
+        has_label = _category_numbers(part, classes.column) != NO_LABEL
         is_hidden_split = key in ("test", "validation") and not has_label.any()
         if is_hidden_split:
             notes.append(f"no record of the split {key} has a label, so the run leaves it out")
@@ -145,25 +152,29 @@ def _without_unlabelled_records(
 
 
 def _renumbered(parts: Mapping[Key, Any], column: str) -> tuple[dict[Key, Any], list[str]]:
-    """Return the data sets that need other numbers in a column, with these, and the names of all categories.
+    """Give the categories of a column one numbering. Return the changed data sets, and the names by number.
 
-    The categories are numbered as in the first of the data sets that have the most.
+    The data set with the most categories decides the order. In a tie, the first one decides.
     """
-    names_by_part = {key: classes.names for key, part in parts.items() if (classes := _own_classes(part, column))}
+    names_by_part = {
+        key: classes.names for key, part in parts.items() if (classes := _label_column_and_names(part, column))
+    }
     # The longest list of names decides the order.
     longest_first = sorted(names_by_part.values(), key=len, reverse=True)
     names = list(dict.fromkeys(name for part_names in longest_first for name in part_names))
-    number_of = {name: number for number, name in enumerate(names)}
+    number_by_name = {name: number for number, name in enumerate(names)}
     changed = {}
     for key, part_names in names_by_part.items():
         if list(part_names) != names[: len(part_names)]:
-            # The last entry is that of -1.
-            numbers = np.array([*(number_of[name] for name in part_names), NO_LABEL])
-            changed[key] = _with_labels(parts[key], column, numbers[_numbers(parts[key], column)], names)
+            # A missing label is -1. As an index, it selects the appended last entry, and so stays missing.
+            new_by_old_number = np.array([*(number_by_name[name] for name in part_names), NO_LABEL])
+            changed[key] = _with_labels(
+                parts[key], column, new_by_old_number[_category_numbers(parts[key], column)], names
+            )
     return changed, names
 
 
-def _numbers(data: Any, column: str) -> NDArray[np.int64]:
+def _category_numbers(data: Any, column: str) -> NDArray[np.int64]:
     return data.select_columns([column]).with_format("arrow")[:][column].fill_null(NO_LABEL).to_numpy()
 
 
@@ -182,7 +193,7 @@ def formatted_like(data: Any, other: Any) -> Any:
     return data.with_format(form["type"], form["columns"], form["output_all_columns"], **form["format_kwargs"])
 
 
-def _single_values(data: Any) -> list[str]:
+def _scalar_columns(data: Any) -> list[str]:
     """Return the columns that have one number or text for each record."""
     features = data.features if is_dataset(data) else {}
     return [name for name, kind in features.items() if type(kind).__name__ in ("Value", "ClassLabel")]
@@ -190,21 +201,25 @@ def _single_values(data: Any) -> list[str]:
 
 def columns(data: Any) -> dict[str, NDArray[Any]]:
     """Return the columns that a partition can use. `data.data` would ignore `shuffle` and `select`."""
-    names = _single_values(data)
+    names = _scalar_columns(data)
     return arrow_columns(data.select_columns(names).with_format("arrow")[:]) if names else {}
 
 
-def _shown(data: Any) -> list[str]:
+def _visible_columns(data: Any) -> list[str]:
     """Return the columns that the records have in their format."""
     return data.column_names if data.format["output_all_columns"] else data.format["columns"]
 
 
 def is_table(data: Any, label: str | None, accepted: Accepted | None, drop: Collection[str]) -> bool:
-    """Return whether a Dataset has several features, each in a separate column, like a frame."""
-    if not is_dataset(data) or has_transform(data) or not set(_shown(data)) <= set(_single_values(data)):
+    """Return whether a Dataset is a table: several features, each in a column of single numbers or texts.
+
+    A Dataset with a column `text` is no table. Neither is one whose features are all arguments of the network's
+    `forward`, which `accepted` lists. The network gets such features by name.
+    """
+    if not is_dataset(data) or has_transform(data) or not set(_visible_columns(data)) <= set(_scalar_columns(data)):
         return False
     labels = LABELS if label is None else (label,)
-    features = set(_shown(data)) - {*drop, *labels}
+    features = set(_visible_columns(data)) - {*drop, *labels}
     arguments = accepted.names if accepted else ()
     return len(features) > 1 and "text" not in features and not features.issubset(arguments)
 
@@ -213,12 +228,16 @@ def frame(table: Any, drop: Collection[str]) -> Any:
     """Return the columns of a table that its format shows, and those in `drop`, which a partition may need."""
     if not is_dataset(table):
         return table
-    return table.to_pandas()[[name for name in table.column_names if name in (*_shown(table), *drop)]]
+    return table.to_pandas()[[name for name in table.column_names if name in (*_visible_columns(table), *drop)]]
 
 
 def table_notes(table: Any, label: str | None, drop: Collection[str]) -> tuple[str, ...]:
     """Return a note if the inputs of a table contain categories, which the model gets as numbers."""
-    named = [name for name in _shown(table) if hasattr(table.features[name], "names") and name not in (label, *drop)]
+    named = [
+        name
+        for name in _visible_columns(table)
+        if hasattr(table.features[name], "names") and name not in (label, *drop)
+    ]
     if not named:
         return ()
     return (f"the model gets the numbers of the categories in {few(named)}. For one-hot inputs, store them as text",)

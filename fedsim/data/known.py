@@ -56,16 +56,20 @@ class Bundled(KnownSource):
     constant: ClassVar[Constant] = "refuse"
 
     def read(self, around: LoadContext) -> Data:
-        """Return a data set from the files of scikit-learn, without importing this library."""
+        """Return a data set from the files of scikit-learn, without importing this library.
+
+        `self.features` are the names of the features. A partition can use each feature as a column, except in a set
+        that keeps constant features: the pixels of digits.
+        """
         table = self._read_table()
-        features = np.ascontiguousarray(table[:, :-1])
+        values = np.ascontiguousarray(table[:, :-1])
         labels = table[:, -1].copy()
-        columns = {} if self.constant == "keep" else dict(zip(self.features, features.T, strict=True))
+        columns = {} if self.constant == "keep" else dict(zip(self.features, values.T, strict=True))
         task: Task = "regression"
         if self.classes:
             task = "binary" if len(self.classes) == 2 else "multiclass"
             labels = labels.astype(np.int64)
-        data = Data(features, labels, columns, self.kind, task, self.classes, self.features)
+        data = Data(values, labels, columns, self.kind, task, self.classes, self.features)
         return checked(data, self.constant)
 
     def _read_table(self) -> NDArray[np.float64]:
@@ -239,13 +243,16 @@ class Images(KnownSource):
     deviation: Positive = 1.0
 
     def read(self, around: LoadContext) -> Data:
-        """Return the images as rows of pixels. With `held_out`, a share of the training images replaces the test set.
+        """Return the training images as rows of pixels, with the official test images as the common test set.
+
+        If the option `self.held_out` is set, the official test images are not read. `load` then splits a test set off
+        the training images.
 
         Raises:
             InputError: the data set is not downloaded. The message contains the command that downloads it.
         """
         paths = {name.removesuffix(".gz"): path for name, path in catalogue.files(self.kind).items()}
-        train = checked(self._part(paths, "train"), "keep")
+        train = checked(self._part(paths, "train"), constant="keep")
         if self.held_out:
             return train
         return replace(train, held_out=self._part(paths, "t10k"))

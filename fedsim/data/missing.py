@@ -157,7 +157,10 @@ def places_of(records: NDArray[np.int64], count: int) -> NDArray[np.int64]:
 
 
 def gaps_of_records(gaps: tuple[Gap, ...], records: NDArray[np.int64], count: int) -> tuple[Gap, ...]:
-    """Return the missing cells of a selection of `count` records, with the new record numbers."""
+    """Return the missing cells of the selected `records`, numbered by their position in the selection.
+
+    `count` is the number of records before the selection.
+    """
     if not gaps:
         return gaps
     places = places_of(records, count)

@@ -23,6 +23,11 @@ class Rows:
     """A Dataset whose records are the rows of some arrays or lists, or of dictionaries of them."""
 
     def __init__(self, columns: Sequence[Any], which: str) -> None:
+        """Store the columns, and check that they have the same number of records.
+
+        A column is an array, a list, or a dictionary of them. The leaves are all these arrays and lists; one without a
+        length counts as empty. `which` names the split in the error, such as "train".
+        """
         self._columns = [dict(one) if isinstance(one, Mapping) else one for one in columns]
         self._leaves = []
         for column in self._columns:
@@ -57,7 +62,12 @@ def _has_numbers(column: Any) -> bool:
 
 
 def dataset_of(given: Any, which: str) -> Any:
-    """Return data as a Dataset. A tuple has one array or list for each part of a record, as a `TensorDataset` has."""
+    """Return data as a Dataset. `which` names the split in errors, such as "train".
+
+    A tuple has one array or list for each part of a record, as a `TensorDataset` has. A list usually has the records
+    themselves. It counts as `[inputs, labels]` only if the labels are an array with the length of the inputs; `is_pair`
+    checks the form of the inputs.
+    """
     if type(given) is torch.utils.data.TensorDataset:
         return Rows(given.tensors, which)
     is_pair_of_arrays = is_pair(given) and hasattr(given[1], "shape")
@@ -68,7 +78,10 @@ def dataset_of(given: Any, which: str) -> Any:
 
 
 def table_of(given: Any, which: str, name: str, label: Label) -> Data:
-    """Return the records of a Dataset or of a tuple of arrays, without reading any."""
+    """Return the records of a Dataset or of a tuple of arrays, without reading any.
+
+    In messages, `which` names the split, such as "train", and `name` the whole data set.
+    """
     dataset = dataset_of(given, which)
     if not len(dataset):
         raise InputError(f"{which}: it has no records")
@@ -78,11 +91,12 @@ def table_of(given: Any, which: str, name: str, label: Label) -> Data:
             return dataset.__getitems__(places)
         return [dataset[place] for place in places]
 
-    stacked = dataset.stacked if isinstance(dataset, Rows) and dataset.are_numbers else None
+    read_stacked_batch = dataset.stacked if isinstance(dataset, Rows) and dataset.are_numbers else None
+    # These data sets compute a record only when it is read.
     lazy_datasets = tuple(one for one in hugging_face.sources(dataset) if not isinstance(one, list | Rows))
-    records: Any = Originals(read, np.arange(len(dataset)), label, stacked, lazy_datasets)
+    records: Any = Originals(read, np.arange(len(dataset)), label, read_stacked_batch, lazy_datasets)
     columns = hugging_face.columns(dataset)
-    # The labels are placeholders until a partition asks for them (`with_labels`).
+    # The NaN labels and the task "regression" are placeholders until a partition asks for labels (`with_labels`).
     return Data(records, np.full(len(dataset), np.nan), columns, name, "regression")
 
 

@@ -104,12 +104,21 @@ def refuse_other_than_dataset(given: Any, which: str) -> None:
 
 
 def _of_arrays(inputs: Any, labels: Any) -> Pairs:
-    """Return the records of arrays. Files and bytes are converted batch by batch if they are too large as floats."""
-    may_grow = isinstance(inputs, np.memmap) or _is_bytes(inputs)
-    if may_grow and len(inputs):
+    """Return the records of arrays of inputs and labels.
+
+    A memory-mapped file or an array of bytes may not fit into memory once it is converted to floats. It is then
+    converted batch by batch.
+    """
+
+    def read_inputs(places: list[int]) -> tuple[Inputs, None]:
+        """Return the converted inputs of a batch, and None because the labels are already in memory."""
+        return as_inputs(inputs[places]), None
+
+    may_outgrow_memory = isinstance(inputs, np.memmap) or _is_bytes(inputs)
+    if may_outgrow_memory and len(inputs):
         first = as_inputs(inputs[0])
         if _is_too_large(first, len(inputs)):
-            batches = _batches(lambda places: (as_inputs(inputs[places]), None), len(inputs), first, TOO_LARGE)
+            batches = _batches(read_inputs, len(inputs), first, why=TOO_LARGE)
             return Pairs(batches, as_labels(labels), _notes_on(inputs))
     return Pairs(_in_memory(as_inputs(inputs)), as_labels(labels), _notes_on(inputs))
 
@@ -140,6 +149,11 @@ class _RecordReader:
     """Reads the records of a Dataset as pairs of input and label. `which` names the split in messages."""
 
     def __init__(self, dataset: Any, which: str, keys: Keys) -> None:
+        """Prepare to read a Dataset. `which` names its split in messages, such as "train".
+
+        The Hugging Face Datasets within it return arrays of bytes as wider integers. Their columns of bytes are noted,
+        so that `record` can restore the type.
+        """
         self.dataset = dataset
         self.which = which
         self.keys = keys
@@ -171,7 +185,12 @@ class _RecordReader:
 
 
 def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
-    """Return the records of a Dataset: in memory if they fit and never change, and else as a reader of batches."""
+    """Return the records of a Dataset: in memory if they fit and never change, and else as a reader of batches.
+
+    Three checks of rising cost look for a reason to read in batches: the first record shows signs of change, the
+    records are too large, or reading all of them shows changes. The reason is a text for messages, or None while there
+    is none.
+    """
     count = len(dataset)
     reader = _RecordReader(dataset, which, keys)
     # Unless the Dataset is known to be constant, `watch` looks for signs that its records change between readings.
@@ -181,25 +200,29 @@ def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
     first = as_inputs(first_input)
     notes = _notes_on(first_input)
     read = partial(reader.batch, first=first)
-    why_unloaded = None if watch is None else watch.reason()
+    reason_for_batches = None if watch is None else watch.reason()
     is_large = _is_too_large(first, count)
-    if why_unloaded is None and is_large:
-        why_unloaded = TOO_LARGE
+    if reason_for_batches is None and is_large:
+        reason_for_batches = TOO_LARGE
 
-    if why_unloaded is None:
+    if reason_for_batches is None:
         inputs, labels = read(list(range(count)))
         if watch is not None:
-            why_unloaded = watch.reason() or _why_different(read, inputs, labels)
-        if why_unloaded is None:
+            reason_for_batches = watch.reason() or _why_different(read, inputs, labels)
+        if reason_for_batches is None:
             return Pairs(_in_memory(inputs), labels, notes)
 
-    notes += _repetition_notes(which, why_unloaded, watch)
+    notes += _notes_on_unseeded_randomness(which, reason_for_batches, watch)
     labels, label_notes = _labels_of_large(reader, is_constant) if is_large else (reader.all_labels(), ())
-    return Pairs(_batches(read, count, first, why_unloaded), labels, notes + label_notes)
+    return Pairs(_batches(read, count, first, reason_for_batches), labels, notes + label_notes)
 
 
 def _labels_of_large(reader: _RecordReader, is_constant: bool) -> tuple[Labels, tuple[str, ...]]:
-    """Return the labels of a large Dataset, if possible without reading its inputs, and notes for the user."""
+    """Return the labels of a large Dataset, if possible without reading its inputs, and notes for the user.
+
+    `is_constant` means that the Dataset has no transform and always returns the same records. Its stored labels are
+    then certainly right, and need no note.
+    """
     labels = _stored_labels(reader.dataset, reader.record, reader.keys.label)
     if labels is None:
         return reader.all_labels(), ()
@@ -210,14 +233,18 @@ def _labels_of_large(reader: _RecordReader, is_constant: bool) -> tuple[Labels, 
     )
 
 
-def _repetition_notes(which: str, why: str, watch: _Watch | None) -> tuple[str, ...]:
-    """Return a note if the Dataset has random numbers that the seed does not control."""
-    if why != UNSEEDED and not (watch and watch.has_own_generator()):
-        return ()
-    return (
-        f"the records of {which} change without the global generators of torch, NumPy or Python, so the seed does not "
-        "repeat this run. Use these generators in the Dataset",
-    )
+def _notes_on_unseeded_randomness(split_name: str, reason_for_batches: str, watch: _Watch | None) -> tuple[str, ...]:
+    """Return a note if the Dataset has random numbers that the seed does not control.
+
+    There are two signs: the records differed between two readings for no visible cause (the reason `UNSEEDED`), or
+    `watch` saw the Dataset use a generator of its own.
+    """
+    if reason_for_batches == UNSEEDED or (watch and watch.has_own_generator()):
+        return (
+            f"the records of {split_name} change without the global generators of torch, NumPy or Python, so the seed "
+            "does not repeat this run. Use these generators in the Dataset",
+        )
+    return ()
 
 
 def _is_constant(dataset: Any) -> bool:
@@ -258,9 +285,10 @@ def _why_different(read: Callable[[list[int]], Any], inputs: Inputs, labels: Lab
 
 
 def _stored_labels(dataset: Any, record: Callable[[int], tuple[Any, Any]], label: str | None) -> Labels | None:
-    """Return the labels from an attribute or column of a Dataset, if there is one. This avoids reading all inputs.
+    """Return the labels from an attribute or column of a Dataset, or None. This avoids reading all inputs.
 
-    They only serve partitions and the weights of nodes. A step gets its labels together with its inputs.
+    The stored labels are trusted if they agree with the first and the last record. This sample is enough, because they
+    only decide the partition and the weights of nodes. Training reads its labels together with the inputs.
     """
     columns = hugging_face.columns(dataset)
     for name in LABELS if label is None else (label,):

@@ -39,12 +39,17 @@ class Keys:
     def __init__(
         self, label: str | None, accepted: Accepted | None, drop: Collection[str], stored: Collection[str] = ()
     ) -> None:
+        """Store the hints for choosing the keys. The first record then sets the chosen keys.
+
+        `label` is the label's key if the user names one, and `drop` has the keys that the user excludes. `accepted` has
+        the arguments of the network's `forward`. `stored` has the columns of the data before their transform.
+        """
         self.label = label
         self._accepted = accepted
         self._drop = drop
         self._stored = stored
-        self.left_out: tuple[str, ...] = ()
-        self._label_key = ""  # the key of the label
+        self.left_out: tuple[str, ...] = ()  # the keys that were neither dropped nor chosen
+        self._label_key = ""  # the chosen key of the label
         self._arguments: dict[str, str] = {}  # for the key of each input, the argument of the model that gets it
 
     def pair(self, item: Mapping[str, Any], which: str) -> tuple[Any, Any]:
@@ -64,49 +69,71 @@ class Keys:
         """Find the keys of the label and of the inputs, and the arguments of the model that get them."""
         label_keys = LABELS if self.label is None else (self.label,)
         label_key = next((key for key in label_keys if key in item), None)
-        others = [key for key in item if key != label_key and key not in self._drop]
-        names = self._accepted.names if self._accepted else ()
-        candidates = self._candidates(item, others, names)
-        if label_key is None or not candidates:
+        usable_keys = [key for key in item if key != label_key and key not in self._drop]
+        argument_names = self._accepted.names if self._accepted else ()
+        input_candidates = self._candidates(item, usable_keys, argument_names)
+        if label_key is None or not input_candidates:
             raise InputError(
                 f"{which}: records with the keys {', '.join(map(str, item))}; an input (one of {', '.join(INPUTS)}, or"
                 " the only other one) and a label are needed: name it by label=, or use step"
             )
-        input_key = candidates[0]
-        further = self._further_inputs(item, others, input_key)
-        # The first argument gets the input, whatever its name is.
-        if names and input_key not in names and names[0] not in further:
-            first_argument = names[0]
+        input_key = input_candidates[0]
+        further_inputs = self._further_inputs(item, usable_keys, input_key)
+        # The main input goes to the argument of its own name. If the model has no such argument, the input goes to the
+        # model's first argument, unless a further input takes that one.
+        if argument_names and input_key not in argument_names and argument_names[0] not in further_inputs:
+            first_argument = argument_names[0]
         else:
             first_argument = input_key
         self._label_key = label_key
-        self._arguments = {input_key: first_argument, **{key: key for key in further}}
-        self.left_out = tuple(key for key in others if key not in self._arguments)
+        self._arguments = {input_key: first_argument, **{key: key for key in further_inputs}}
+        self.left_out = tuple(key for key in usable_keys if key not in self._arguments)
 
-    def _further_inputs(self, item: Mapping[str, Any], others: list[str], input_key: str) -> list[str]:
-        """Return the keys that the network gets in addition to its main input, `input_key`."""
-        names, is_open = self._accepted or ((), False)
-        takes_tokens = input_key == "input_ids" and (is_open or not names)
-        wanted = {*names, *(TOKENS if takes_tokens else ())}
-        if is_open:  # The model has `**kwargs`, and gets every array.
-            wanted.update(key for key in others if _is_array(item[key]))
-        in_order = dict.fromkeys((*TOKENS, *others))
-        return [key for key in in_order if key in others and key != input_key and key in wanted]
+    def _further_inputs(self, item: Mapping[str, Any], usable_keys: list[str], input_key: str) -> list[str]:
+        """Return the usable keys that the network gets in addition to its main input, `input_key`.
 
-    def _candidates(self, item: Mapping[str, Any], others: list[str], names: tuple[str, ...]) -> list[str]:
-        """Return the keys that could be the main input, the most likely one first."""
-        candidates = [key for key in (*names[:1], *INPUTS, *names) if key in others]
-        # Texts come last, because a tokenized data set often still has them. Among the other keys, the model's first
-        # argument comes first, and keys that a transform has added come before stored ones.
-        candidates.sort(key=lambda key: (isinstance(item[key], str), key not in names[:1], key in self._stored))
-        if not candidates and len(others) == 1:
-            candidates = others
+        It gets the keys that are named like its arguments, and with `**kwargs` every array. With `input_ids`, it also gets
+        the tokenizer's other outputs, `TOKENS`, if it has `**kwargs` or its arguments are unknown. These outputs come first.
+        """
+        argument_names, has_kwargs = self._accepted or ((), False)
+        takes_tokens = input_key == "input_ids" and (has_kwargs or not argument_names)
+        wanted = {*argument_names, *(TOKENS if takes_tokens else ())}
+        if has_kwargs:
+            wanted.update(key for key in usable_keys if _is_array(item[key]))
+        tokens_first = dict.fromkeys((*TOKENS, *usable_keys))
+        return [key for key in tokens_first if key in usable_keys and key != input_key and key in wanted]
+
+    def _candidates(
+        self, item: Mapping[str, Any], usable_keys: list[str], argument_names: tuple[str, ...]
+    ) -> list[str]:
+        """Return the keys that could be the main input, the most likely one first.
+
+        Candidates are named like the model's first argument, like one of the usual `INPUTS`, or like another argument.
+        """
+        first_argument = argument_names[:1]
+
+        def drawbacks(key: str) -> tuple[bool, bool, bool]:
+            """Return what counts against a key, the gravest first. A tokenized data set often still has its texts."""
+            is_text = isinstance(item[key], str)
+            is_not_first_argument = key not in first_argument
+            predates_transform = key in self._stored
+            return is_text, is_not_first_argument, predates_transform
+
+        candidates = [key for key in (*first_argument, *INPUTS, *argument_names) if key in usable_keys]
+        candidates.sort(key=drawbacks)
+        if not candidates and len(usable_keys) == 1:
+            candidates = usable_keys
         return candidates
 
     def notes(self) -> list[str]:
-        """Return a note if another key could have been the input."""
+        """Return a note if a key that the model does not get could have been the input.
+
+        The key `text` does not count, because tokenized data often still have it. The note recommends `step`, the
+        user's own training step, which gets whole records.
+        """
         # `_stored` has the columns before a transform, so other keys were added by it and are likely inputs.
-        added = [key for key in self.left_out if self._stored and key not in self._stored]
+        has_transform = bool(self._stored)
+        added = [key for key in self.left_out if has_transform and key not in self._stored]
         rivals = [key for key in self.left_out if key in (*INPUTS, *added) and key != "text"]
         if not rivals:
             return []

@@ -53,7 +53,9 @@ class RecordLists(Sequence[NDArray[np.int64]]):
         """Return the lists with the records of each node in ascending order."""
         falls = np.flatnonzero(self.records[1:] < self.records[:-1]) + 1
         # The lists are already sorted if the numbers only fall where the next node's list begins.
-        if (self.ends[np.searchsorted(self.ends, falls)] == falls).all():
+        boundaries = self.ends  # where one list ends and the next one begins
+        next_boundaries = boundaries[np.searchsorted(boundaries, falls)]  # at or after each fall
+        if (next_boundaries == falls).all():
             return self
         return RecordLists(self.records[np.lexsort((self.records, self.owners))], self.sizes)
 
@@ -68,4 +70,7 @@ class RecordLists(Sequence[NDArray[np.int64]]):
         if isinstance(node, slice):
             return [self[one] for one in range(*node.indices(len(self)))]
         place = range(len(self))[node]  # This handles negative numbers, and raises IndexError like a list.
-        return self.records[self.ends[place] : self.ends[place + 1]]
+        # `ends` begins with 0, so each list starts at the end of the previous one.
+        start = self.ends[place]
+        stop = self.ends[place + 1]
+        return self.records[start:stop]

@@ -61,12 +61,14 @@ class Synthetic(Source):
         return 0
 
     def read(self, around: LoadContext) -> Data:
-        """Sample the records of all nodes."""
+        """Sample the records of all `around.n` nodes. A feature that happens to be constant is kept."""
         n = around.n
         if n is None:
             raise InputError(f"data.kind: {self.kind!r} creates records for every node. Give the number of nodes")
         seed = around.seed if self.seed is None else self.seed
+        # `features` is the beginning of a longer array in `room`, which the problem later uses without a copy.
         features, room = features_with_room(n * self.samples, self.dim, n)
+        # `draw_all` fills the features in place.
         labels = self.draw_all(features.reshape(n, self.samples, self.dim), seed)
         data = Data(
             features=features,
@@ -214,6 +216,11 @@ class DadaoRegression(Synthetic):
     noise: NonNegativeFloat = 10.0
 
     def draw_all(self, a: Features, seed: int) -> Labels:
+        """Fill `a [n, samples, dim]` with the sampled features, and return the targets `[n, samples]`.
+
+        Each node has its own linear model, and one random factor that scales all its targets. The ranges of both are
+        those of the DADAO reference code.
+        """
         n = len(a)
         noise = np.empty((n, self.samples))
         coefficients = np.empty((n, self.dim))
@@ -251,6 +258,7 @@ class DadaoClassification(Synthetic):
         return 2
 
     def draw_all(self, a: Features, seed: int) -> Labels:
+        """Fill `a [n, samples, dim]` with the sampled features, and return the labels `[n, samples]`."""
         labels = np.empty((len(a), self.samples), dtype=np.int64)
         for node, rng in self.streams(len(a), seed):
             a[node], labels[node] = self._draw(rng)
@@ -284,6 +292,11 @@ class SyntheticLasso(Source):
     kind: ClassVar[str] = "synthetic_lasso"
 
     def read(self, around: LoadContext) -> Data:
+        """Return fixed regression records for `around.n` nodes.
+
+        Sines and cosines replace random numbers, so that other implementations can compute the same data. The division
+        by `sqrt(2)` makes a node's least-squares loss `||A x - b||^2 / 16`.
+        """
         if around.n is None:
             raise InputError("data.kind: 'synthetic_lasso' makes records for every node and needs the number of nodes")
         # Each node has 8 records with 6 features. Only the coefficient of feature 1 differs between nodes.

@@ -46,6 +46,10 @@ class Text(Source):
         """Return the text of each section, by section name."""
 
     def read(self, around: LoadContext) -> Data:
+        """Cut the text of each section, such as a book or a speaker, into records of `sequence + 1` characters.
+
+        The options for numeric features must keep their defaults: `normalise: none`, `target: given` and `bias: false`.
+        """
         for key in ("normalise", "target", "bias"):
             if field_values(self)[key] not in ("none", "given", False):
                 raise InputError(f"data.{key}: features of text are codes of characters, not quantities; leave it out")
@@ -53,7 +57,10 @@ class Text(Source):
 
 
 def records(sections: Mapping[str, str], sequence: int, name: str) -> Data:
-    """Return the sequences of all sections as a table.
+    """Cut the texts of all sections into records, and return them as a table.
+
+    `sequence` is the number of characters that the model reads. A record has one more, because each position predicts
+    the next character. The label of a record is its section, so that partitions by label give nodes different sections.
 
     Raises:
         InputError: all sections are shorter than a record.
@@ -147,15 +154,19 @@ class KingJames(Text, KnownSource):
     )
 
     def sections(self, around: LoadContext) -> Mapping[str, str]:
-        """Return the text of each book. The module of the package is read as a text file, and never imported."""
+        """Return the text of each book. The module of the package is read as a text file, and never imported.
+
+        The module has the whole Bible in one triple-quoted string. Dictionaries follow, with the offset of each verse
+        in this string, and with the names of the books.
+        """
         (path,) = catalogue.files(self.kind).values()
         source = path.read_text(encoding="utf-8")
         begin = source.index('"""') + 3
         end = source.index('"""', begin)
         book_starts: dict[int, int] = {}
-        # Book, chapter and verse form one number.
-        for verse, place in re.findall(r"(\d{7,8}): (\d+),", source[end:]):
-            book_starts.setdefault(int(verse) // 1_000_000, int(place))
+        # A verse's id is `book * 1_000_000 + chapter * 1000 + verse`. The first verse of a book marks its start.
+        for verse_id, offset in re.findall(r"(\d{7,8}): (\d+),", source[end:]):
+            book_starts.setdefault(int(verse_id) // 1_000_000, int(offset))
         # The file lists all short names first, then all long names.
         names = re.findall(r'Book\.\w+: "([^"]+)"', source[end:])
         cuts = [begin + book_starts[book] for book in sorted(book_starts)] + [end]

@@ -103,24 +103,25 @@ def _non_text_content(values: NDArray[Any]) -> str | np.dtype[Any] | None:
 
 
 def _refuse_numbers(key: str, levels: Sequence[str], codes: NDArray[np.int64], name: str) -> None:
-    """Raise an error if most cells of a text column are numbers.
+    """Raise an error if a text column was meant as numbers: most of its distinct values (`levels`) look like one.
 
-    Such a column was read as text because of a few other cells or separators of thousands. Columns that mix whole
-    numbers with many words contain names, such as 1, 2, 3 and G, and are accepted.
+    Such a column was read as text because of a few words, or because of a format that the reader cannot parse, such as
+    separators of thousands. The error shows the first word, or else the number with the most such formatting. Columns
+    that mix plain whole numbers with many words contain names, such as 1, 2, 3 and G, and are accepted.
     """
     is_number = np.array([bool(NUMBER.fullmatch(level)) for level in levels], bool)
     if 2 * is_number.sum() <= len(levels):
         return
     numbers = [level for level, number in zip(levels, is_number, strict=True) if number]
-    # The oddest number has the most characters besides digits and points, such as separators of thousands.
-    oddest_number = max(numbers, key=lambda level: len(re.sub(r"[\d.]", "", level)), default="")
+    # Formatting means characters besides digits and points.
+    most_formatted = max(numbers, key=lambda level: len(re.sub(r"[\d.]", "", level)), default="")
     word_records = np.flatnonzero((codes >= 0) & ~is_number[codes])
     has_few_words = 0 < 10 * len(word_records) <= len(codes)
-    if not oddest_number.isdecimal() or has_few_words:
+    if not most_formatted.isdecimal() or has_few_words:
         if len(word_records):
             record = int(word_records[0])
         else:
-            record = int(np.argmax(codes == levels.index(oddest_number)))
+            record = int(np.argmax(codes == levels.index(most_formatted)))
         raise InputError(f"data {name!r}: column {key!r} holds numbers, but {levels[codes[record]]!r} in record"
                          f" {record} is not a number. Correct it, or drop the column")  # fmt: skip
 

@@ -54,7 +54,7 @@ def _places_in_matrix(schema: pyarrow.Schema, names: Sequence[str], apart: Colle
 def in_one_pass(
     batches: Iterable[pyarrow.RecordBatch], names: Sequence[str], apart: Collection[str], records: int
 ) -> tuple[list[Any], Matrix]:
-    """Return the columns of a table that is read in batches, and its numeric columns also as a matrix.
+    """Read a table in batches. Return its columns, and its numeric features also as one matrix.
 
     The batches fit into the processor's cache, and each number is written to memory only once.
 
@@ -67,23 +67,25 @@ def in_one_pass(
     Raises:
         ArrowInvalid: a column has missing cells and whole numbers that are too large for floating point.
     """
+    # A place is the index of a column in the table. Text and whole numbers are collected as one piece per batch.
     pieces_by_place: list[list[Any]] = [[] for _ in names]
-    matrix_columns: dict[int, int] = {}  # for the place of each numeric column, its column in the matrix
+    matrix_column_by_place: dict[int, int] = {}  # for the place of each numeric column, its column in the matrix
     matrix = np.empty((0, 0))
-    stop = 0
+    n_read = 0
     for number, batch in enumerate(batches):
         if number == 0:
-            matrix_columns = _places_in_matrix(batch.schema, names, apart)
+            matrix_column_by_place = _places_in_matrix(batch.schema, names, apart)
             # `records` is an estimate, so there is some room to spare.
-            matrix = np.empty((records + records // 8 + 1000, len(matrix_columns)))
-        begin = stop
-        stop += len(batch)
-        if stop > len(matrix):
-            matrix = np.concatenate([matrix, np.empty((stop, matrix.shape[1]))])
-        _store_batch(batch, matrix[begin:stop], matrix_columns, pieces_by_place)
-    matrix = matrix[:stop]
-    matrix_names = tuple(names[place].strip() for place in matrix_columns)
-    return _joined_columns(pieces_by_place, matrix, matrix_columns), Matrix(matrix_names, matrix)
+            matrix = np.empty((records + records // 8 + 1000, len(matrix_column_by_place)))
+        begin = n_read
+        n_read += len(batch)
+        if n_read > len(matrix):
+            # The estimate was too small. Adding as many rows as were read at least doubles the matrix.
+            matrix = np.concatenate([matrix, np.empty((n_read, matrix.shape[1]))])
+        _store_batch(batch, matrix[begin:n_read], matrix_column_by_place, pieces_by_place)
+    matrix = matrix[:n_read]
+    matrix_names = tuple(names[place].strip() for place in matrix_column_by_place)
+    return _joined_columns(pieces_by_place, matrix, matrix_column_by_place), Matrix(matrix_names, matrix)
 
 
 def _store_batch(

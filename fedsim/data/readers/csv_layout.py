@@ -82,11 +82,17 @@ def layout(
         raise InputError(f"{file}: the file has no records")
     quote = quote or _quote(sample)
     separator = _separator(sample, quote)
-    ends, rows = _rows(lines, separator, quote, whole)
-    top = _first_full_row(rows)
-    names, first = _names(file, rows, top, header, label)
-    records = [row for row in rows[first:] if len(row) == len(names)]
-    return Layout(ends[first], names, separator, quote, _point(file, names, records, separator, drop))
+    lines_above_row, rows = _rows(lines, separator, quote, whole)
+    first_below_title = _first_full_row(rows)
+    names, first_record = _names(file, rows, first_below_title, header, label)
+    records = [row for row in rows[first_record:] if len(row) == len(names)]
+    return Layout(
+        lines_above_row[first_record],
+        names,
+        separator,
+        quote,
+        _decimal_separator(file, names, records, separator, drop),
+    )
 
 
 def _first_full_row(rows: Sequence[Sequence[str]]) -> int:
@@ -109,12 +115,16 @@ def _quote(lines: Sequence[str]) -> str:
 
 
 def _separator(lines: Sequence[str], quote: str) -> str:
-    """Return the separator: a character that occurs equally often in most lines, or a blank."""
+    """Return the separator: a character that occurs equally often in most lines, or else a blank, or else a comma.
+
+    A blank is chosen if the lines have equal numbers of words. Tabs are not chosen if they only stand between groups of
+    blank-separated numbers, as in `1 2 3<tab>4 5 6`.
+    """
     # Quoted cells become one letter.
     masked_lines = [re.sub(f"{quote}[^{quote}]*{quote}", "q", line) for line in lines]
     mark = _most_regular_mark(masked_lines)
-    tabs_only_group_numbers = mark == "\t" and _has_groups_of_numbers(masked_lines)
-    if mark and not tabs_only_group_numbers:
+    are_tabs_between_groups = mark == "\t" and _has_groups_of_numbers(masked_lines)
+    if mark and not are_tabs_between_groups:
         return mark
     return " " if _has_regular_words(masked_lines) else ","
 
@@ -127,7 +137,11 @@ def _has_groups_of_numbers(lines: Sequence[str]) -> bool:
 
 
 def _has_regular_words(lines: Sequence[str]) -> bool:
-    """Return whether nine in ten lines have the same number of words, and this number is more than one."""
+    """Return whether blanks split the lines into the same number of words, which must be more than one.
+
+    Nine in ten lines must agree, where one line is spared, such as a header. The first line must have several words
+    too, or it would name a single column of texts.
+    """
     lines_by_width = Counter(len(line.split()) for line in lines)
     usual_width = max(lines_by_width, key=lines_by_width.__getitem__)
     has_several_words = usual_width > 1 and len(lines[0].split()) > 1
@@ -135,7 +149,11 @@ def _has_regular_words(lines: Sequence[str]) -> bool:
 
 
 def _most_regular_mark(lines: Sequence[str]) -> str:
-    """Return the one of `MARKS` that occurs equally often in most lines, or an empty string."""
+    """Return the likeliest separator among the characters `MARKS`, or an empty string if most lines have none.
+
+    Each mark is scored by the share of lines in which it occurs equally often. Among the marks within 10% of the best
+    score, the one that has its usual count in more of the first two lines wins.
+    """
     shares = dict[str, float]()
     matches_at_top = dict[str, int]()
     for mark in MARKS:
@@ -150,9 +168,10 @@ def _most_regular_mark(lines: Sequence[str]) -> str:
 
 
 def _regularity(mark: str, lines: Sequence[str]) -> tuple[float, int]:
-    """Return the share of lines that have a mark its usual number of times, and this number.
+    """Return a score for `mark` as the separator, and the most common count of this character in a line.
 
-    The share is 0 if most lines lack the mark.
+    The score is the share of lines with exactly this count, or 0 if most lines lack the character. The first line
+    counts twice, so the score can exceed 1.
     """
     lines_by_count = Counter(line.count(mark) for line in lines if mark in line)
     usual_count = max(lines_by_count, key=lambda count: (lines_by_count[count], count), default=0)
@@ -166,37 +185,49 @@ def _regularity(mark: str, lines: Sequence[str]) -> tuple[float, int]:
 
 
 def _rows(lines: Sequence[str], separator: str, quote: str, whole: bool) -> tuple[list[int], list[list[str]]]:
-    """Return the first rows, and the number of lines above each of them."""
+    """Parse up to `ROWS` rows. Return the number of lines above each row, and the rows.
+
+    A quoted cell may span lines. The first list has one more entry, for the row that would follow. `whole` is whether
+    `lines` are the complete file.
+    """
     if separator == " ":
         rows = [split_row("", line, None) if line.strip() else [] for line in lines[:ROWS]]
         return list(range(len(rows) + 1)), rows
     reader = csv.reader(lines, delimiter=separator, quotechar=quote, skipinitialspace=True)
-    ends = [0]
+    lines_above = [0]
     rows = list[list[str]]()
     for row in reader:
-        ends.append(reader.line_num)
+        lines_above.append(reader.line_num)
         rows.append([cell.strip() for cell in row])
         if len(rows) == ROWS:
-            return ends, rows
-    # If the text is only the beginning of the file, its last row may end inside a quoted cell.
+            return lines_above, rows
+    # If the text is only the beginning of the file, its last row may end inside a quoted cell. This row is left out,
+    # provided that two rows remain: a header and a record.
     if whole or len(rows) < 3:
-        return (ends, rows)
-    return (ends[:-1], rows[:-1])
+        return lines_above, rows
+    return lines_above[:-1], rows[:-1]
 
 
 def _names(
     file: str, rows: Sequence[Sequence[str]], top: int, header: bool | None, label: str
 ) -> tuple[tuple[str, ...], int]:
-    """Return the names of the columns, and the index of the first record."""
+    """Return the names of the columns, and the index of the first record.
+
+    `first_full` is the index of the first row with the usual width. The names are in a shorter row above it, or in this
+    row itself. If the table has no header, the names are the column numbers. `header` is the user's setting (None:
+    detect it).
+    """
     first_row = rows[top]
     below = [row for row in rows[top + 1 :] if len(row) == len(first_row) and any(row)]
     above = next((row for row in reversed(rows[:top]) if any(row)), [])
     is_record = _is_record(first_row, below)
-    # A header with fewer cells than the records stands above `top`, which is the first full row.
+    # A header with fewer cells than the records stands above the first full row.
     has_short_header = len(above) < len(first_row) and sum(map(bool, above)) > 1
     # `header` and `is_record` are None if they leave the question open.
-    if header is not False and has_short_header and is_record is not False:
-        return _completed(file, above, [first_row, *below]), top
+    may_have_header = header is not False
+    may_be_record = is_record is not False
+    if may_have_header and has_short_header and may_be_record:
+        return _padded_names(file, above, [first_row, *below]), top
     if header is False or (header is None and _is_record_by_label(file, first_row, below, label, is_record)):
         return tuple(map(str, range(len(first_row)))), top
     if header is None and len(below) > 1 and _is_second_header(below[0], below[1:]):
@@ -205,11 +236,16 @@ def _names(
     return tuple(name.removeprefix("# ") for name in first_row), top + 1
 
 
-def _completed(file: str, names: Sequence[str], records: Sequence[Sequence[str]]) -> tuple[str, ...]:
-    """Return a name for every cell of records that end in a separator, or that begin with a label, as in R."""
+def _padded_names(file: str, names: Sequence[str], records: Sequence[Sequence[str]]) -> tuple[str, ...]:
+    """Pad a header that has fewer cells than the records with empty names.
+
+    The extra cells are last if they are all empty, because the lines end in a separator. One extra cell is first if its
+    values are unique: these are row labels, as R writes them. Anything else raises an InputError.
+    """
     width = len(records[0])
     n_unnamed = width - len(names)
-    if not any(any(row[-n_unnamed:]) for row in records):
+    are_last_cells_empty = not any(any(row[-n_unnamed:]) for row in records)
+    if are_last_cells_empty:
         return (*names, *[""] * n_unnamed)
     labels = [row[0] for row in records]
     if n_unnamed == 1 and names[0] and len(set(labels)) == len(labels):
@@ -223,24 +259,28 @@ def _completed(file: str, names: Sequence[str], records: Sequence[Sequence[str]]
 def _is_record_by_label(
     file: str, first: Sequence[str], below: Sequence[Sequence[str]], label: str, by_cells: bool | None
 ) -> bool:
-    """Return whether the first row is a record, given the column to predict and the result of `_is_record`.
+    """Return whether the first row is a record rather than a header, with the column to predict as a clue.
+
+    `label` is the name or the number of that column. `by_cells` is the verdict from the cells alone: True for a record,
+    False for a header, and None if both are possible.
 
     Raises:
-        InputError: it could also contain names.
+        InputError: the row could be either.
     """
-    is_named = label in first
-    if is_named and not label.isdecimal() and not any(label in row for row in below):
+    is_in_first = label in first
+    if is_in_first and not label.isdecimal() and not any(label in row for row in below):
         # Names can look like a record, such as wavelengths, or letters that are also categories.
         return False
     if by_cells is not None:
         return by_cells
-    # The label settles it if it is a name in this row, or a column number that is not in this row.
-    if label.isdecimal() == is_named:
+    suggests_header = is_in_first and not label.isdecimal()
+    suggests_record = label.isdecimal() and not is_in_first
+    if not (suggests_header or suggests_record):
         raise InputError(
             f"data.header: the first line of {file.removeprefix('data.file: ')}, {few(map(repr, first), 5)}, may"
             " hold names of columns or a record. Set header: true if these are names, or header: false."
         )
-    return not is_named
+    return suggests_record
 
 
 def _kind(cells: Sequence[str]) -> re.Pattern[str] | None:
@@ -255,26 +295,40 @@ def _kind(cells: Sequence[str]) -> re.Pattern[str] | None:
 def _is_record(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | None:
     """Return whether the first row of a table is a record (True) or contains the column names (False).
 
-    None means that both are possible.
+    None means that both are possible. The pattern of a column is the regular expression `NUMBER` or `DATE` that most of
+    its cells match, or None for text.
     """
     columns = list(zip(*below, strict=True))
-    kinds = [_kind(cells) for cells in columns]
+    patterns = [_kind(column) for column in columns]
     # A word above a column of numbers or dates is a name.
-    typed_cells = [(cell, kind) for cell, kind in zip(first, kinds, strict=False) if kind and cell not in MISSING]
-    if not below or any(not kind.fullmatch(cell) for cell, kind in typed_cells):
+    typed_cells = [
+        (cell, pattern) for cell, pattern in zip(first, patterns, strict=False) if pattern and cell not in MISSING
+    ]
+    if not below or any(not pattern.fullmatch(cell) for cell, pattern in typed_cells):
         return False
     # A word that occurs again in its column is a value.
-    text_cells = [(cell, cells) for cell, cells, kind in zip(first, columns, kinds, strict=False) if not kind and cell]
-    n_repeated = sum(cell in cells for cell, cells in text_cells)
+    text_cells = [
+        (cell, column) for cell, column, pattern in zip(first, columns, patterns, strict=False) if not pattern and cell
+    ]
+    n_repeated = sum(cell in column for cell, column in text_cells)
     if not typed_cells:
+        # In a table of only text, at least half of the words must occur again, and there must be several rows.
         return bool(n_repeated) and 2 * n_repeated >= len(text_cells) and len(below) > 2
-    if n_repeated or len({*first}) < len(first) or any(kind is DATE for _, kind in typed_cells):
+    # Column names are distinct, and are no dates.
+    has_duplicates = len({*first}) < len(first)
+    has_date = any(pattern is DATE for _, pattern in typed_cells)
+    if n_repeated or has_duplicates or has_date:
         return True
+    # Only the numbers can still decide, because columns may be named by indices or years.
     return _are_values([cell for cell, _ in typed_cells])
 
 
 def _are_values(numbers: Sequence[str]) -> bool | None:
-    """Return whether the numbers of a first row are values (True) or names of columns (False); None: either."""
+    """Return whether the numbers of a first row are values (True) or names of columns (False); None: either.
+
+    Fractions, negative numbers and a descent show values. Ascending years or indices show names. Indices are evenly
+    spaced: at least three numbers, or two that start at 0.
+    """
     if not all(re.fullmatch(r"\d+(\.0)?", cell) for cell in numbers):
         return True
     # Names of columns are whole numbers in ascending order. A repeated number leaves the question open.
@@ -296,7 +350,7 @@ def _is_second_header(row: Sequence[str], below: Sequence[Sequence[str]]) -> boo
     return len(typed) > 1 and not any(kind.fullmatch(cell) for cell, kind in typed)
 
 
-def _point(
+def _decimal_separator(
     file: str, names: Sequence[str], records: Sequence[Sequence[str]], separator: str, drop: Collection[str]
 ) -> str:
     """Return the decimal separator of the numeric columns."""

@@ -30,7 +30,7 @@ from fedsim.formats.text import UTF16, utf8
 FIRST = 1 << 16
 """Number of bytes that are read to detect the layout. More bytes are read if the lines are long."""
 
-TYPED = 1 << 20
+BYTES_FOR_TYPES = 1 << 20
 """Number of bytes that determine the column types of larger files, so that they can be read in one pass."""
 
 NO_NUMBER = {"None", "<NA>", "#NA", "-nan", "-NaN", "n.a.", "-", ".", "--"}
@@ -158,17 +158,19 @@ class _ArrowReader:
 
 
 def _read(file: BinaryIO, form: Layout, apart: Collection[str]) -> dict[str, NDArray[Any]]:
-    """Return the columns of the table.
+    """Return the columns of a table with the layout `form`.
+
+    A large file is streamed, and its numeric columns go into one matrix, except for those named in `non_features`.
 
     Raises:
         ArrowException: a row has a wrong number of cells.
     """
     file.seek(0)
-    start = file.read(TYPED)
+    start = file.read(BYTES_FOR_TYPES)
     # Larger blocks would not fit into the processor's cache. Each line must fit into one block.
     longest_line = max(map(len, start.split(b"\n")))
     reader = _ArrowReader(form, _may_have_quotes(file, form.quote.encode()), block_size=max(1 << 19, 4 * longest_line))
-    is_large = len(start) == TYPED
+    is_large = len(start) == BYTES_FOR_TYPES
     if is_large:
         types, expected_records = _types_and_length(file, start, reader)
         file.seek(0)
@@ -208,24 +210,25 @@ def _end_of_last_row(content: bytes, quote: bytes) -> int:
 def _with_long_numbers(table: pyarrow.Table, file: BinaryIO, read: Callable[..., pyarrow.Table]) -> pyarrow.Table:
     """Return a table in which whole numbers of 64 bits and more are exact, because clients often have such names.
 
-    Arrow reads them as floating point, in which different names could become equal.
+    Arrow reads them as floating point, in which different names could become equal. So `read(source, types, only)`
+    reads only these columns again, as text. The name of each column is its index, such as "3".
     """
-    places = [
+    long_columns = [
         field.name
         for field, column in zip(table.schema, table.columns, strict=True)
         if pyarrow.types.is_floating(field.type) and (pc.max(column).as_py() or 0) >= 2**63  # type: ignore[attr-defined]
     ]
-    if not places:
+    if not long_columns:
         return table
     file.seek(0)
-    texts = read(_source(file), dict.fromkeys(places, pyarrow.string()), places)
-    for place in places:
-        if pc.all(pc.match_substring_regex(texts[place], r"^\s*\d+\s*$")).as_py():  # type: ignore[attr-defined]
+    texts = read(_source(file), dict.fromkeys(long_columns, pyarrow.string()), long_columns)
+    for name in long_columns:
+        if pc.all(pc.match_substring_regex(texts[name], r"^\s*\d+\s*$")).as_py():  # type: ignore[attr-defined]
             try:
-                column = pc.utf8_trim_whitespace(texts[place]).cast(pyarrow.uint64())  # type: ignore[attr-defined]
+                column = pc.utf8_trim_whitespace(texts[name]).cast(pyarrow.uint64())  # type: ignore[attr-defined]
             except pyarrow.ArrowInvalid:
-                column = texts[place]
-            table = table.set_column(int(place), place, column)
+                column = texts[name]
+            table = table.set_column(int(name), name, column)
     return table
 
 
@@ -275,7 +278,11 @@ def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]
 
 
 def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[str, NDArray[Any]]:
-    """Return the columns without the empty rows, and the empty columns without a name, that spreadsheets add."""
+    """Return the columns as arrays by name. Empty rows and unnamed empty columns, as of spreadsheets, are left out.
+
+    Text columns are trimmed, and become numbers if possible; they are replaced in the list `columns`. Columns that are
+    no Arrow arrays need no cleaning: they are views of `matrix`, which has the numeric features of a streamed file.
+    """
     names = [name.strip() for name in form.names]
     kept_places = list[int]()
     for place, column in enumerate(columns):
@@ -293,7 +300,11 @@ def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[st
 
 
 def _without_empty_rows(arrays: dict[str, NDArray[Any]], matrix: Matrix | None) -> dict[str, NDArray[Any]]:
-    """Remove the rows in which all cells are missing. The result keeps the matrix only if there are no such rows."""
+    """Remove the rows in which all cells are missing.
+
+    `matrix` has the numeric columns as one array, which saves a copy later. It only fits if no row is removed. The
+    result is then a `Columns`, a dictionary that also carries the matrix.
+    """
     if not arrays:
         return arrays
     is_empty_row: Any = True

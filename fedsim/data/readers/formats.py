@@ -265,7 +265,10 @@ def _arff_arrays(rows: list[str], n_attributes: int, where: str, quote: str) -> 
 
 
 def _number(level: str) -> float | None:
-    """Return the number as which the CSV reader reads a nominal value, or None for text."""
+    """Return the number that the CSV reader makes of a category's text, or None if it stays text.
+
+    Among words, only true and false become numbers. Words never reach `float`, which would accept "nan" and "inf".
+    """
     try:
         if not level.isalpha():
             return float(level)
