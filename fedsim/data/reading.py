@@ -284,7 +284,7 @@ def _why_different(read: Callable[[list[int]], Any], inputs: Inputs, labels: Lab
     return None
 
 
-def _stored_labels(dataset: Any, record: Callable[[int], tuple[Any, Any]], label: str | None) -> Labels | None:
+def _stored_labels(dataset: Any, read_record: Callable[[int], tuple[Any, Any]], label: str | None) -> Labels | None:
     """Return the labels from an attribute or column of a Dataset, or None. This avoids reading all inputs.
 
     The stored labels are trusted if they agree with the first and the last record. This sample is enough, because they
@@ -295,10 +295,12 @@ def _stored_labels(dataset: Any, record: Callable[[int], tuple[Any, Any]], label
         stored = columns.get(name, getattr(dataset, name, None))
         if isinstance(stored, Sized) and len(stored) == len(dataset):
             labels = as_labels(stored)
-            ends = [0, len(dataset) - 1]
+            first_and_last = [0, len(dataset) - 1]
             # A transform may change the labels.
-            seen = as_labels([record(place)[1] for place in ends])
-            if seen.dtype == labels.dtype and np.array_equal(np.asarray(labels[ends]), np.asarray(seen)):
+            read_labels = as_labels([read_record(place)[1] for place in first_and_last])
+            if read_labels.dtype == labels.dtype and np.array_equal(
+                np.asarray(labels[first_and_last]), np.asarray(read_labels)
+            ):
                 return labels
     return None
 

@@ -92,8 +92,9 @@ class Keys:
     def _further_inputs(self, item: Mapping[str, Any], usable_keys: list[str], input_key: str) -> list[str]:
         """Return the usable keys that the network gets in addition to its main input, `input_key`.
 
-        It gets the keys that are named like its arguments, and with `**kwargs` every array. With `input_ids`, it also gets
-        the tokenizer's other outputs, `TOKENS`, if it has `**kwargs` or its arguments are unknown. These outputs come first.
+        It gets the keys that are named like its arguments, and with `**kwargs` every array. With `input_ids`, it also
+        gets the tokenizer's other outputs, `TOKENS`, if it has `**kwargs` or its arguments are unknown. These outputs
+        come first.
         """
         argument_names, has_kwargs = self._accepted or ((), False)
         takes_tokens = input_key == "input_ids" and (has_kwargs or not argument_names)

@@ -86,7 +86,11 @@ def refuse_large(unpacked: int, packed: int, where: str) -> None:
 
 
 def _one_layer(file: str, data: bytes, size: int, where: str) -> tuple[str, bytes] | None:
-    """Return the name and the content of the file inside, or None if there is none. `size` is that on the disk."""
+    """Undo one compression. Return the name and the content of the file inside, or None if there is none.
+
+    A file may be compressed several times, such as a gzip file in a zip archive. `size` is the size of the outermost
+    file in bytes, from which the limit for the unpacked size follows.
+    """
     for signature, unpack in PACKERS.items():
         if data.startswith(signature):
             return _without_ending(file), _unpacked(unpack, data, size, where)
@@ -115,7 +119,11 @@ def _refuse_unsupported_packers(data: bytes, where: str) -> None:
 
 
 def _read(open_file: Callable[[], IO[bytes]], size: int, where: str) -> bytes:
-    """Return the content of a compressed file. If it grows unusually, its size is checked before it takes memory."""
+    """Return the content of a compressed file, or raise an InputError if it unpacks to more than the limit.
+
+    `size` is the compressed size in bytes. Beyond a usual unpacked size, the first pass only counts bytes, so that a
+    file above the limit never fills the memory.
+    """
     content = io.BytesIO()
     unpacked = 0
     usual_size = max(4 * PIECE, 20 * size)
@@ -138,7 +146,11 @@ def _without_ending(file: str) -> str:
 
 
 def _of_zip(data: bytes, size: int, where: str) -> tuple[str, bytes] | None:
-    """Return the one file in a zip archive. Arrays and spreadsheets are such archives, too, and stay as they are."""
+    """Return the name and the content of the only file in a zip archive. Other numbers of files raise an InputError.
+
+    Return None for spreadsheets, which contain one of the parts in `FORMATS`, and for NumPy archives. Their own readers
+    unpack them. `size` is the compressed size in bytes, which sets the limit for the unpacked size.
+    """
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             refuse_large(sum(member.file_size for member in archive.infolist()), size, where)

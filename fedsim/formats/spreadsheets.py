@@ -48,11 +48,14 @@ def _uncomputed(data: bytes) -> str | None:
         sheet = load_workbook(io.BytesIO(data), read_only=True, data_only=data_only).worksheets[0]
         return (cell for row in sheet.iter_rows() for cell in row)
 
-    first = None
-    for written, stored in zip(cells(data_only=False), cells(data_only=True), strict=True):
-        if written.data_type == "f":
-            # A formula whose value is an empty text has another type than a number.
-            if stored.value is not None or stored.data_type != "n":
+    first_formula = None
+    for as_formula, as_value in zip(cells(data_only=False), cells(data_only=True), strict=True):
+        is_formula = as_formula.data_type == "f"
+        if is_formula:
+            # A formula that was never computed has the value None and the default type "n" (number). One that gave an
+            # empty text has the value None too, but another type.
+            was_computed = as_value.value is not None or as_value.data_type != "n"
+            if was_computed:
                 return None
-            first = first or written.coordinate
-    return first
+            first_formula = first_formula or as_formula.coordinate
+    return first_formula

@@ -145,11 +145,16 @@ def refuse_surplus(where: str, cells: Sequence[str], names: Sequence[str]) -> No
 
 
 def separator(lines: Sequence[str], other: str = "") -> str | None:
-    """Return the separator of the cells, which is one of `SEPARATORS` or `other`, or None for blanks."""
-    if not lines or re.match(r"\d+ +\d+\s", lines[0]):  # KONECT mixes blanks and tabs
+    """Return the separator of the cells, which is one of `SEPARATORS` or `other`, or None for blanks.
+
+    The character that occurs in the most lines wins, if at least half of the lines have it. Characters within quotes,
+    braces or parentheses do not count. If the first line begins with two integers and blanks between them, the result
+    is None: the edge lists of the KONECT collection begin so, and mix blanks and tabs.
+    """
+    if not lines or re.match(r"\d+ +\d+\s", lines[0]):
         return None
-    unquoted = [OUTSIDE.sub("", line) for line in lines]
-    lines_with = {mark: sum(mark in line for line in unquoted) for mark in SEPARATORS + other}
+    without_enclosed_text = [OUTSIDE.sub("", line) for line in lines]
+    lines_with = {mark: sum(mark in line for line in without_enclosed_text) for mark in SEPARATORS + other}
     best = max(lines_with, key=lines_with.__getitem__)
     return best if 2 * lines_with[best] >= len(lines) else None
 
@@ -183,17 +188,21 @@ def split_row(where: str, line: str, between: str | None) -> list[str]:
 def decimal_point(file: str, cells: Iterable[str], between: str | None) -> str:
     """Return the decimal separator of a table: a point, or a comma if no number has a decimal point.
 
+    `between` is the separator of the cells. It decides if no number proves the decimal mark.
+
     Raises:
         InputError: a number such as 1,250 may be 1250 or 1.25, and the other numbers do not decide.
     """
-    certain, doubtful = _evidence_of_decimal_marks(cells)
-    if certain:
-        return "," if certain == {","} else "."
+    proven_marks, ambiguous_number_by_mark = _evidence_of_decimal_marks(cells)
+    if proven_marks:
+        return "," if proven_marks == {","} else "."
     # Countries with decimal commas separate their cells by semicolons.
     suggests_comma = between == ";"
-    if suggests_comma and "," in doubtful:
+    if suggests_comma and "," in ambiguous_number_by_mark:
         return ","
-    ambiguous = doubtful.get("." if suggests_comma else ",")
+    # A number with the other mark could have a thousands separator, or an unexpected decimal mark.
+    unexpected_mark = "." if suggests_comma else ","
+    ambiguous = ambiguous_number_by_mark.get(unexpected_mark)
     if ambiguous is not None:
         raise InputError(
             f"{file}: {ambiguous!r} may be {re.sub('[.,]', '', ambiguous)} or {ambiguous.replace(',', '.')}. Write"
@@ -236,15 +245,19 @@ def _plain_number(cell: str, point: str) -> str:
 
 
 def whole_names(names: Iterable[str]) -> dict[str, str]:
-    """Return the label of each name. If all are whole numbers, 1.0 becomes 1, since pandas and NumPy write 1.0."""
-    unchanged = {name: name for name in names}
+    """Map each name to its cleaned spelling. If all names are whole numbers, "1.0" becomes "1".
+
+    pandas and NumPy write whole numbers as 1.0. If all names consist only of digits, they stay as they are, so that
+    "007" keeps its zeros.
+    """
+    same_spelling = {name: name for name in names}
     try:
-        numbers = {name: float(name) for name in unchanged}
+        numbers = {name: float(name) for name in same_spelling}
     except ValueError:
-        return unchanged
+        return same_spelling
     are_whole = all(x.is_integer() and abs(x) < 2**53 for x in numbers.values())
-    if all(map(str.isdecimal, unchanged)) or not are_whole:
-        return unchanged
+    if all(map(str.isdecimal, same_spelling)) or not are_whole:
+        return same_spelling
     return {name: str(int(number)) for name, number in numbers.items()}
 
 

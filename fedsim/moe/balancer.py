@@ -90,10 +90,16 @@ class LoadBalancer(torch.nn.Module):
         route_scale: float = 1.0,
         **rule: Any,
     ) -> None:
+        """Check the options, and start with biases of 0.
+
+        A token selects `top_k` experts from its `limited` best groups, and also uses `shared` further experts. `rule`
+        has the options of the balancing rule. `counts` adds up the tokens of each expert until the next update, which
+        moves them to `loads`.
+        """
         super().__init__()
         self.rule: Balancing = make(Balancing, rule, at=("LoadBalancer",))
-        refuse_senseless(self.rule)
-        refuse_impossible(num_experts, top_k, groups, limited)
+        refuse_senseless(self.rule)  # options of the rule that contradict each other
+        refuse_impossible(num_experts, top_k, groups, limited)  # sizes that allow no selection
         _refuse_unsupported(self.rule.bias_rule, given_keys=rule, score_func=score_func)
         self.top_k = top_k
         self.score_func = score_func
@@ -102,7 +108,7 @@ class LoadBalancer(torch.nn.Module):
         self.shared = shared
         self.route_norm = route_norm
         self.route_scale = route_scale
-        self._scores: torch.Tensor | None = None  # of the last micro-batch, for qb
+        self._scores: torch.Tensor | None = None  # of the last micro-batch, for quantile balancing (qb)
 
         self.register_buffer("bias", torch.zeros(num_experts))
         self.register_buffer("velocity", torch.zeros(num_experts))
@@ -136,8 +142,12 @@ class LoadBalancer(torch.nn.Module):
             raise InputError(f"LoadBalancer: got logits of {logits.shape[-1]} experts, but it has {len(self.bias)}")
 
     def _select_and_count(self, logits: torch.Tensor, mask: torch.Tensor | None) -> torch.Tensor:
-        """Return the experts `[..., K]` of the tokens. In training, also keep what the next update needs."""
+        """Return the experts `[..., K]` of the tokens. In training, also keep what the next update needs.
+
+        The update needs the number of tokens of each expert. The rule qb, quantile balancing, needs the scores too.
+        """
         with torch.no_grad():
+            # `scores_of` computes the sigmoid from tanh in several steps. torch's own function needs only one.
             scores = logits.sigmoid() if self.score_func == "sigmoid" else scores_of(logits, self.score_func)
             if self.training and self.rule.bias_rule == "qb":
                 by_token = scores.flatten(0, -2)
@@ -173,7 +183,8 @@ class LoadBalancer(torch.nn.Module):
     def _choose(self, scores: torch.Tensor) -> torch.Tensor:
         """Return the experts with the largest biased scores. The function overwrites the scores."""
         biased = scores.mul_(1 + self.bias) if self.rule.bias_rule == "mult" else scores.add_(self.bias)
-        if self.groups > self.limited:
+        n_groups_per_token = self.limited
+        if n_groups_per_token < self.groups:
             biased = self._only_best_groups(biased)
         return biased.topk(self.top_k, dim=-1).indices
 
@@ -211,7 +222,11 @@ class LoadBalancer(torch.nn.Module):
             self.velocity.copy_(velocity)
 
     def _follow_quantiles(self, processes: int) -> None:
-        """Move the biases towards those that would have balanced the stored scores, averaged over the processes."""
+        """Move the biases towards those that would have balanced the stored scores, averaged over the processes.
+
+        `rule_rounds` is the number of iterations that compute these biases, and `ema` is the weight of the old ones.
+        This rule has no step size: a rate of 0 only marks a step without an update.
+        """
         assert self._scores is not None
         bias = self.bias.cpu().numpy()
         if len(self._scores):
@@ -219,7 +234,9 @@ class LoadBalancer(torch.nn.Module):
         proposal = torch.from_numpy(bias).to(self.bias)
         if processes > 1:
             torch.distributed.all_reduce(proposal)
-        if self.rule.rate(int(self.steps)) > 0:
+        # `proposal` is now the sum over the processes.
+        is_update_due = self.rule.rate(int(self.steps)) > 0
+        if is_update_due:
             self.bias.copy_(self.rule.ema * self.bias + (1 - self.rule.ema) * proposal / processes)
         self._scores = None
 

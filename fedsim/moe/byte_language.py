@@ -104,6 +104,11 @@ class ByteLanguage(Problem):
     has_gradient = False
 
     def __init__(self, p: ByteLanguageParameters, n: int, seed: int, text: NDArray[np.uint8]) -> None:
+        """Divide the text among the hosts and the validation set, and sample the initial model.
+
+        `records`, `common` and `per_host` are counts: of each host's possible sequences, of the weights that all hosts
+        share, and of the weights of one host's experts.
+        """
         self.p = p
         self.n = n
         self.shape = p.shape()
@@ -120,6 +125,7 @@ class ByteLanguage(Problem):
         self.per_host = model.count(self.shape.one_expert()) * self.shape.layers * p.moe_num_experts // n
         self.dim = self.common + n * self.per_host
         self.initial = self._initial_model(seed)
+        # The cache of `evaluate`: its last arguments as bytes, and its last result.
         self._evaluated: tuple[bytes, dict[str, Any]] | None = None
 
     def _ranges_of_hosts(self, training_bytes: int) -> NDArray[np.int64]:
@@ -211,16 +217,20 @@ class ByteLanguage(Problem):
     def _check_sizes(self, text: NDArray[np.uint8]) -> None:
         """Raise an InputError if the sizes do not fit each other, the hosts or the text."""
         p = self.p
-        s = self.shape
-        refuse_impossible(s.experts, s.top_k, s.groups, s.limited)
-        if s.experts % self.n:
+        shape = self.shape
+        refuse_impossible(
+            shape.experts, shape.top_k, shape.groups, shape.limited
+        )  # a token may use `limited` of the groups
+        if shape.experts % self.n:
             raise InputError(
-                f"problem.moe_num_experts: got {s.experts} experts for {self.n} hosts. Use a multiple "
+                f"problem.moe_num_experts: got {shape.experts} experts for {self.n} hosts. Use a multiple "
                 f"of {self.n}, because every host has the same number"
             )
         if p.d_model % p.heads:
             raise InputError(f"problem.heads: got {p.heads}, which does not divide d_model = {p.d_model}")
-        needed = p.validation * (p.sequence + 1) + self.n * 2 * (p.sequence + 1)
+        bytes_per_sequence = p.sequence + 1  # the last byte is only a target
+        n_sequences = p.validation + 2 * self.n  # those for validation, and two for each host
+        needed = n_sequences * bytes_per_sequence
         if len(text) < needed:
             raise InputError(
                 f"problem.corpus: {p.corpus} has {len(text)} bytes, but these sizes need {needed}. "

@@ -70,11 +70,12 @@ class Host:
         self.sent = np.zeros_like(self.loads)
 
     def begin(self, text: torch.Tensor) -> None:
-        """Run bytes `[B, S + 1]` through the dense block."""
+        """Start a micro-batch: reset its records, and run the bytes `[B, S + 1]` through block 0, which has no experts."""
         self._targets = text[:, 1:]
-        self._cuts = []
-        self._away = []
-        self.micro_loads = np.zeros_like(self.loads)
+        self._cuts = []  # for each layer, where the autograd graph was cut to send tokens
+        self._away = []  # for each layer, the inputs and results of this host's experts
+        self.micro_loads = np.zeros_like(self.loads)  # selections of each expert in this micro-batch
+        # In block 0, `before_experts` is the whole block. Its second result, the input of experts, is not needed.
         self._x, _ = model.before_experts(self.shape, self.weights, 0, model.embed(self.weights, text[:, :-1]))
 
     def dispatch(self, layer: int) -> tuple[torch.Tensor, NDArray[np.int64]]:
@@ -92,12 +93,18 @@ class Host:
         return rows.detach(), counts
 
     def combine(self, returned: torch.Tensor) -> None:
-        """Add the results that the experts returned. The next piece starts here."""
-        x, sent, gating, order = self._pending
-        # Detached copies cut the graph here, so that the backward pass can exchange gradients between its pieces.
-        x_leaf, gates_leaf, returned_leaf = (t.detach().requires_grad_() for t in (x, gating.gates, returned))
-        self._cuts.append(Cut(sent, x, gating, x_leaf, gates_leaf, returned_leaf))
-        self._x = model.combined(x_leaf, gates_leaf, order, returned_leaf)
+        """Add the experts' results for the tokens that `dispatch` has sent to the residual.
+
+        Autograd cannot follow tensors to other hosts. So the computation continues from detached copies, and a `Cut`
+        keeps both sides. `back` later passes the gradients from the copies to the originals.
+        """
+        residual, sent_rows, gating, slots = self._pending
+        x_leaf, gates_leaf, returned_leaf = (t.detach().requires_grad_() for t in (residual, gating.gates, returned))
+        cut = Cut(
+            sent=sent_rows, x=residual, gating=gating, x_leaf=x_leaf, gates_leaf=gates_leaf, returned=returned_leaf
+        )
+        self._cuts.append(cut)
+        self._x = model.combined(x_leaf, gates_leaf, slots, returned_leaf)
 
     def loss(self, share: float) -> float:
         """Run the backward pass of the last piece, and return the loss in nats.
@@ -114,7 +121,10 @@ class Host:
         return _gradient(self._cuts[layer].returned)
 
     def back(self, layer: int, sent: torch.Tensor, aux: torch.Tensor, losses: Losses, share: float) -> None:
-        """Run the backward pass of the piece that ends at a layer's cut.
+        """Run the backward pass of a layer's attention and router, which precede the sending of its tokens.
+
+        The forward pass continued from detached copies of the residual and the gates: `x_leaf` and `gates_leaf`. Their
+        gradients are known by now, and are passed to the originals.
 
         Args:
             sent: gradient of the sent tokens.
@@ -130,7 +140,8 @@ class Host:
         ]
         if bool(aux.any()):
             outputs_with_gradients.append((cut.gating.mean, aux.to(cut.gating.mean)))
-        router = self.weights[f"{layer + 1}.router"]
+        block = layer + 1  # block 0 is dense
+        router = self.weights[f"{block}.router"]
         balancing_loss = losses.of(self.shape, cut.gating, router, sequences=len(self._targets))
         if balancing_loss is not None:
             outputs_with_gradients.append((balancing_loss, torch.full_like(balancing_loss, share)))
@@ -138,7 +149,9 @@ class Host:
         torch.autograd.backward(outputs, gradients)
 
     def play_experts(self, layer: int, received: torch.Tensor, counts: NDArray[np.int64]) -> torch.Tensor:
-        """Return the results of this host's experts for the received rows, in the same order.
+        """Run this host's experts on the received rows, and return the results in the same order.
+
+        The inputs and results are also kept in `_away`, for the backward pass in `back_experts`.
 
         Args:
             received: `[items, d]`, ordered by source host, then by expert.

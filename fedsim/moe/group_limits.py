@@ -41,28 +41,32 @@ class Choices(NamedTuple):
 def limited_assignment(scores: NDArray, top_k: int, groups: int, limited: int) -> Assignment:
     """Return the assignment `[T, E]` with the largest total score, balanced loads and `limited` groups per token.
 
-    The result is exact to 1e-6. Its `bound` is the dual value at `prices`. It is slightly larger than the optimum,
-    because under group limits no prices reach the optimum.
+    Prices are biases `[E]` that nearly balance the loads, and give an upper `bound` of the total score. An integer
+    program then solves the problem among each token's nearly best experts at these prices.
+
+    The result is exact to 1e-6. Its `bound` is slightly larger than the optimum, because under group limits no prices
+    reach the optimum.
 
     Raises:
         InputError: there are too many ways to select groups.
     """
     group_sets = _group_sets(groups, limited)
-    gamma = np.ascontiguousarray(scores, dtype=np.float64)
-    prices, bound = _prices(gamma, top_k, groups, group_sets)
-    choices = _choices(gamma + prices, group_sets, groups, top_k)
+    scores64 = np.ascontiguousarray(scores, dtype=np.float64)
+    prices, bound = _prices(scores64, top_k, groups, group_sets)
+    choices = _choices(scores64 + prices, group_sets, groups, top_k)
 
     # The program only gets the choices within `slack` of each token's best one. If its result is within `slack` of
     # the bound, no other choice can be part of a better one. Otherwise, the slack grows.
-    slack = 1e-3 * float(gamma.std())
+    slack = 1e-3 * float(scores64.std())
     while True:
-        allowed = _allowed(gamma + prices, choices, group_sets, groups, slack)
-        chosen = _solve_integer_program(gamma, top_k, groups, limited, allowed)
-        value = -np.inf if chosen is None else float(gamma[chosen].sum())
+        allowed = _allowed(scores64 + prices, choices, group_sets, groups, slack)
+        chosen = _solve_integer_program(scores64, top_k, groups, limited, allowed)
+        value = -np.inf if chosen is None else float(scores64[chosen].sum())
         gap = bound - value
         if chosen is not None and gap <= slack + 1e-9:
             return Assignment(value, bound, prices, chosen, loads=chosen.sum(axis=0))
-        if slack > 2 * np.ptp(gamma) * top_k:
+        allowed_every_choice = slack > 2 * np.ptp(scores64) * top_k
+        if allowed_every_choice:
             raise RunError("exact assignment: no balanced one within the group limits was found")
         slack = min(gap + 1e-9, 8 * slack)
 
@@ -78,9 +82,11 @@ def _group_sets(groups: int, limited: int) -> NDArray[np.int64]:
 
 
 def _prices(gamma: Floats, top_k: int, groups: int, group_sets: NDArray[np.int64]) -> tuple[Floats, float]:
-    """Return prices near the dual optimum, and the dual value there.
+    """Return prices `[E]` that nearly balance the loads, and the upper bound of the total score that they give.
 
-    They are the best point of a subgradient method.
+    Prices are biases that are added to the scores `gamma [T, E]`. A subgradient method lowers the bound (the dual
+    value), and its best point is returned. Step n has the size `0.5 std(gamma) / n^0.7`. Each row of `group_sets` is a
+    set of groups that a token may use together.
     """
     tokens, experts = gamma.shape
     target = tokens * top_k / experts
@@ -90,7 +96,9 @@ def _prices(gamma: Floats, top_k: int, groups: int, group_sets: NDArray[np.int64
     for n in range(1, STEPS + 1):
         biased = gamma + prices
         choices = _choices(biased, group_sets, groups, top_k)
-        value = dual_value(float(choices.value.max(axis=1).sum()), prices, tokens, top_k)
+        # Each token takes the set of groups in which its top K biased scores have the largest sum.
+        biased_total = float(choices.value.max(axis=1).sum())
+        value = dual_value(biased_total, prices, tokens, top_k)
         if value < lowest_value:
             best_prices = prices
             lowest_value = value
@@ -102,12 +110,17 @@ def _prices(gamma: Floats, top_k: int, groups: int, group_sets: NDArray[np.int64
 def _loads_of_best_choices(
     biased: Floats, choices: Choices, group_sets: NDArray[np.int64], groups: int
 ) -> NDArray[np.int64]:
-    """Return the loads `[E]` if every token takes its best experts within its best set of groups."""
+    """Return the loads `[E]` if every token takes its best experts within its best set of groups.
+
+    For each token and each set in `group_sets`, `choices.value` is the sum of the K best biased scores, and
+    `choices.least` is the smallest of them.
+    """
     experts = biased.shape[1]
     group_of_expert = np.arange(experts) * groups // experts
     best_set = choices.value.argmax(axis=1)
     open_groups = group_sets[best_set]  # [T, limited]
-    is_open = (open_groups[:, :, None] == group_of_expert).any(axis=1)
+    is_in_group = open_groups[:, :, None] == group_of_expert  # [T, limited, E]
+    is_open = is_in_group.any(axis=1)  # [T, E]
     kth_best_score = np.take_along_axis(choices.least, best_set[:, None], axis=1)
     return (is_open & (biased >= kth_best_score)).sum(axis=0)
 
@@ -115,7 +128,11 @@ def _loads_of_best_choices(
 def _allowed(
     biased: Floats, choices: Choices, group_sets: NDArray[np.int64], groups: int, slack: float
 ) -> NDArray[np.bool_]:
-    """Return the experts `[T, E]` with which a token loses at most `slack` against its best choice."""
+    """Return which experts `[T, E]` a token can use while its total stays within `slack` of its best total.
+
+    A total is the sum of K scores plus prices (`biased`). Each row of `group_sets` is a set of groups that a token may
+    use together. For each token and set, `choices.value` is the best total, and `choices.least` its smallest term.
+    """
     best = choices.value.max(axis=1, keepdims=True)
     is_allowed = np.zeros(biased.shape, np.bool_)
     width = biased.shape[1] // groups
@@ -125,7 +142,8 @@ def _allowed(
         for group in chosen:
             part = slice(group * width, (group + 1) * width)
             # To use an expert outside its top K, a token gives up the K-th best one, whose score is `least`.
-            is_allowed[:, part] |= value + np.minimum(0.0, biased[:, part] - least) >= best - slack
+            total_with_expert = value + np.minimum(0.0, biased[:, part] - least)
+            is_allowed[:, part] |= total_with_expert >= best - slack
     return is_allowed
 
 
@@ -136,6 +154,11 @@ class _Variables:
     """
 
     def __init__(self, allowed: NDArray[np.bool_], groups: int) -> None:
+        """Number the 0-1 variables of the integer program.
+
+        A "use" is a (token, expert) that `allowed [T, E]` marks. A "pair" is a (token, group) with at least one use.
+        Each has one variable. `_pair_of_use` gives the index of the pair to which each use belongs.
+        """
         self._n_tokens, self._n_experts = allowed.shape
         self.token, self.expert = np.nonzero(allowed)
         group = self.expert * groups // self._n_experts
@@ -155,7 +178,11 @@ class _Variables:
         return self._ones_at(self._token_of_pair, self.n_uses + np.arange(self.n_pairs), n_rows=self._n_tokens)
 
     def expert_minus_its_group(self) -> Any:
-        """Return the matrix of the differences between each use of an expert and the token's use of its group."""
+        """Return the constraint matrix for `x[token, expert] - y[token, group of the expert]`.
+
+        It has one row for each allowed (token, expert), called a use. The first `n_uses` columns are the variables x,
+        and the variables y follow. `_pair_of_use` has the index of each use's y.
+        """
         uses = np.arange(self.n_uses)
         of_experts = self._ones_at(uses, uses, n_rows=self.n_uses)
         of_groups = self._ones_at(uses, self.n_uses + self._pair_of_use, n_rows=self.n_uses)
@@ -171,7 +198,11 @@ class _Variables:
 def _solve_integer_program(
     gamma: Floats, top_k: int, groups: int, limited: int, allowed: NDArray[np.bool_]
 ) -> NDArray[np.bool_] | None:
-    """Return the best balanced assignment among the allowed choices, or None if there is none."""
+    """Return the best balanced assignment `[T, E]` among the allowed choices, or None if there is none.
+
+    `gamma [T, E]` has the scores, and a token may use `limited` groups. The first `n_uses` variables say whether a
+    token uses an expert. The other `n_pairs` say whether it uses a group, and cost nothing.
+    """
     from scipy.optimize import Bounds, LinearConstraint, milp
 
     tokens, experts = gamma.shape
@@ -194,31 +225,41 @@ def _solve_integer_program(
 
 
 def _choices(biased: Floats, group_sets: NDArray[np.int64], groups: int, top_k: int) -> Choices:
-    """Return each token's sum of its top-k scores, and the least of them, for every set of open groups."""
-    choices = Choices(np.empty((len(biased), len(group_sets))), np.empty((len(biased), len(group_sets))))
+    """Return the sum and the smallest of each token's top-k scores within each set of groups, `[T, sets]`.
+
+    The experts form `groups` groups of equal size. Each row of `group_sets` lists groups that a token may use together.
+    """
+    sums = np.empty((len(biased), len(group_sets)))
+    smallest = np.empty((len(biased), len(group_sets)))
     # Each group's scores descend, and end in -inf, so that the merge never runs past a group.
     ordered = -np.sort(-biased.reshape(len(biased), groups, -1), axis=2)
-    _merge(np.pad(ordered, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf), group_sets, top_k, *choices)
-    return choices
+    padded = np.pad(ordered, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf)
+    _merge(padded, group_sets, top_k, sums, smallest)  # fills the last two
+    return Choices(value=sums, least=smallest)
 
 
 @njit(cache=True)
 def _merge(ordered, group_sets, top_k, value, least):  # pragma: no cover - compiled
-    """Write the sum and the smallest of each token's K best scores in the selected groups, whose scores are sorted."""
+    """Find each token's K best scores within each set of groups, by merging the groups' sorted scores.
+
+    `ordered [T, groups, width + 1]` has each group's scores in descending order, followed by -inf. `group_sets [sets,
+    limited]` has group numbers. The sum of the K scores is written to `value [T, sets]`, and the smallest of them to
+    `least [T, sets]`.
+    """
     # `n_taken` counts the scores that each group has contributed. Each step takes the largest next score.
     n_taken = np.zeros(ordered.shape[1], np.int64)
-    for i in range(ordered.shape[0]):
-        for s in range(group_sets.shape[0]):
+    for token in range(ordered.shape[0]):
+        for set_index in range(group_sets.shape[0]):
             n_taken[:] = 0
             total, last = 0.0, 0.0
             for _ in range(top_k):
-                best = group_sets[s, 0]
+                best_group = group_sets[set_index, 0]
                 for place in range(1, group_sets.shape[1]):
-                    g = group_sets[s, place]
-                    if ordered[i, g, n_taken[g]] > ordered[i, best, n_taken[best]]:
-                        best = g
-                last = ordered[i, best, n_taken[best]]
+                    group = group_sets[set_index, place]
+                    if ordered[token, group, n_taken[group]] > ordered[token, best_group, n_taken[best_group]]:
+                        best_group = group
+                last = ordered[token, best_group, n_taken[best_group]]
                 total += last
-                n_taken[best] += 1
-            value[i, s] = total
-            least[i, s] = last
+                n_taken[best_group] += 1
+            value[token, set_index] = total
+            least[token, set_index] = last

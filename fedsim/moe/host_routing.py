@@ -27,22 +27,31 @@ class Part:
     def __init__(
         self, rule: Balancing, s: RouterScores, batch: Batch, node: int, layer: int, bias: NDArray[np.float64]
     ) -> None:
-        tokens = batch.hosts[node]
+        """Take the scores of one host's tokens in one layer from the batch, and select their experts.
+
+        `s` is the routing problem. `batch.hosts` has the token indices of each host, and `s.records` their numbers.
+        """
+        token_indices = batch.hosts[node]
         self.rule = rule
         self.s = s
         self.layer = layer
         self.bias = bias
-        self.scores = batch.scores[layer][tokens]
+        self.scores = batch.scores[layer][token_indices]
         if batch.logits is None:
             self.logits = None
         else:
-            self.logits = batch.logits[layer][tokens]
+            self.logits = batch.logits[layer][token_indices]
         self._routed = len(self.scores)  # number of tokens with at least one expert
-        first = int(s.records[:node].sum())
-        self.selected = self._select(first)
+        tokens_on_earlier_hosts = int(s.records[:node].sum())
+        self.selected = self._select(tokens_on_earlier_hosts)
 
     def _select(self, first: int) -> Selected:
-        """Return the experts under the balancing rule. `first` is the number of tokens on the earlier hosts."""
+        """Return the experts under the balancing rule. `first` is the number of tokens on the earlier hosts.
+
+        Some rules select without the scores, or by other values, such as logits. `_selection_of` then computes the
+        totals from the real scores. The rule bip gets its bias from an integer program, and mult selects by `scores *
+        (1 + bias)`.
+        """
         problem = self.s
         scores = self.scores
         match self.rule.bias_rule:
@@ -66,12 +75,18 @@ class Part:
                 return problem.select(scores, self.bias, multiply=self.rule.bias_rule == "mult")
 
     def _let_experts_choose(self) -> Selected:
-        """Let each expert take its best tokens, and count the tokens that get an expert."""
-        is_taken = rules.expert_choice(self.scores, self.s.top_k)
+        """Return the selection in which each expert takes its best tokens.
+
+        Some tokens may get no expert, so `_routed` is set to the number of those that get one.
+        """
+        problem = self.s
+        is_taken = rules.expert_choice(self.scores, problem.top_k)
         self._routed = int(is_taken.any(axis=1).sum())
         score = float(self.scores[is_taken].sum())
-        no_lists = np.empty((len(self.scores), 0), np.int64)  # tokens have different numbers of experts
-        return Selected(experts=no_lists, loads=is_taken.sum(axis=0), score=score, biased=score)
+        # Tokens have different numbers of experts, which fit no array `[T, K]`.
+        experts_unlisted = np.empty((len(self.scores), 0), np.int64)
+        # This rule has no bias, so the biased total equals the plain one.
+        return Selected(experts=experts_unlisted, loads=is_taken.sum(axis=0), score=score, biased=score)
 
     def _selection_of(self, experts: NDArray[np.int64]) -> Selected:
         chosen = np.take_along_axis(self.scores, experts, axis=1).sum()
@@ -83,15 +98,25 @@ class Part:
         return to_scores(self.logits + self.bias, self.s.p.score_func)
 
     def proposal(self) -> NDArray[np.float64]:
-        """Return this host's proposal for the next bias (qb), or the gradient with respect to the bias (aux_loss)."""
+        """Return this host's input `[E]` to the next update of the bias. Its meaning depends on the rule.
+
+        For quantile balancing (qb), it is the bias that would balance these tokens. For aux_loss, it is the gradient of
+        the auxiliary loss with respect to the bias. The other rules need none, and get zeros.
+        """
+        problem = self.s
         if self.rule.bias_rule == "qb":
-            return rules.quantile_bias(self.scores, self.bias, self.s.top_k, self.rule.rule_rounds)
+            return rules.quantile_bias(self.scores, self.bias, problem.top_k, self.rule.rule_rounds)
         if self.rule.bias_rule == "aux_loss":
-            return _aux_slope(self._shifted_scores(), self.logits, self.bias, self.selected.loads, self.s)
-        return np.zeros(self.s.experts)
+            return _aux_loss_gradient(self._shifted_scores(), self.logits, self.bias, self.selected.loads, problem)
+        return np.zeros(problem.experts)
 
     def sums(self, best: NDArray[np.float64] | None) -> dict[str, float]:
-        """Return this host's contribution to every sum over tokens."""
+        """Return this host's contribution to every sum over tokens.
+
+        `score` and `biased` add up the selected scores without and with biases, and `gate` the gates. `kept` is the
+        score that remains after full experts have dropped tokens: without a capacity, all of it. `best` is the best
+        fixed bias `[layers, E]`, or None if no regret is recorded.
+        """
         selected = self.selected
         sums = {"score": selected.score, "biased": selected.biased, "kept": selected.score, "gate": self._gate_sum()}
         if self.rule.capacity_factor is not None:
@@ -118,25 +143,36 @@ class Part:
         return float((~fits).sum()), float((chosen_scores * fits).sum())
 
     def _regret(self, best_bias: NDArray[np.float64]) -> float:
-        """Return the dual value of these tokens at the host's bias, minus that at the best fixed bias."""
-        target = len(self.scores) * self.s.top_k / self.s.experts
-        at_own_bias = self.selected.biased - target * self.bias.sum()
-        at_best_bias = self.s.select(self.scores, best_bias).biased - target * best_bias.sum()
+        """Return the dual value of these tokens at the host's bias, minus that at the best fixed bias.
+
+        The dual value is the sum of the selected biased scores, minus the target load times the sum of the biases.
+        """
+        problem = self.s
+        target_load = len(self.scores) * problem.top_k / problem.experts
+        at_own_bias = self.selected.biased - target_load * self.bias.sum()
+        at_best_bias = problem.select(self.scores, best_bias).biased - target_load * best_bias.sum()
         return at_own_bias - at_best_bias
 
 
-def _aux_slope(
-    scores: NDArray, logits: NDArray | None, bias: NDArray, loads: NDArray[np.int64], s: RouterScores
+def _aux_loss_gradient(
+    scores: NDArray, logits: NDArray | None, bias: NDArray, loads: NDArray[np.int64], problem: RouterScores
 ) -> NDArray[np.float64]:
-    """Return the gradient of `E sum f_k P_k` with respect to the shift of the logits, for constant f."""
+    """Return the gradient of the auxiliary loss `E sum_k f_k P_k` with respect to the bias that shifts the logits.
+
+    f_k is expert k's share of all selections, and counts as constant. P_k is its mean score, after each token's scores
+    are normalised to the sum 1.
+    """
     assert logits is not None
-    share = s.experts * loads / (len(scores) * s.top_k)
-    # `slope` is the derivative of a score by its own logit. Softmax scores are coupled, and already normalised.
-    if s.p.score_func == "sigmoid":
-        slope = scores * (1 - scores)
-    elif s.p.score_func == "softmax":
+    score_func = problem.p.score_func
+    share = problem.experts * loads / (len(scores) * problem.top_k)  # E f
+    if score_func == "softmax":
+        # Softmax scores are coupled, and already normalised.
         return ((scores * share) - scores * (scores @ share)[:, None]).mean(axis=0)
+    # `slope` is the derivative of a score by its own logit.
+    if score_func == "sigmoid":
+        slope = scores * (1 - scores)
     else:
+        # The derivative of sqrt(softplus) is sigmoid / (2 sqrt(softplus)). The sigmoid is computed from tanh.
         slope = 0.5 * (1 + np.tanh((logits + bias) / 2)) / (2 * scores)
     total = scores.sum(axis=1, keepdims=True)
     weighted = (scores @ share)[:, None] / total

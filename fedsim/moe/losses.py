@@ -28,7 +28,11 @@ class Losses:
     similarity: float = 0.0
 
     def of(self, shape: Shape, gating: Gating, router: torch.Tensor, sequences: int) -> torch.Tensor | None:
-        """Return the weighted sum of the losses, or None if all weights are 0."""
+        """Return the weighted sum of the auxiliary losses of one layer, or None if all weights are 0.
+
+        The fields of `self` are the weights. `gating.z` is the z-loss, the mean squared log-sum-exp of the logits.
+        `sequences` is the number of sequences in the micro-batch.
+        """
         parts = [self.z * gating.z] if self.z else []
         if self.sequence:
             parts.append(self.sequence * sequence_loss(shape, gating.scores, sequences))
@@ -40,18 +44,19 @@ class Losses:
 
 
 def sequence_loss(shape: Shape, scores: torch.Tensor, sequences: int) -> torch.Tensor:
-    """Return the mean over sequences of `sum_k f_k P_k` (DeepSeek-V3's complementary loss), which is 1 at uniformity.
+    """Return DeepSeek-V3's balancing loss within each sequence, averaged over the sequences.
 
-    `f_k` is `E/(K S)` times the number of the sequence's tokens whose unbiased top-K contains k. It is not
-    differentiated. P_k is the mean of the scores after normalisation over the experts. `scores` has the shape
-    `[sequences S, E]`.
+    With E experts, K of them per token, and S tokens per sequence, `scores` has the shape `[sequences * S, E]`. The
+    loss of a sequence is `sum_k f_k P_k`, which is 1 for uniform routing. `f_k` is `E/(K S)` times the number of tokens
+    that have expert k among their K highest scores, without biases. It is not differentiated. `P_k` is the expert's
+    mean score after normalisation over the experts.
     """
     zero_bias = np.zeros(shape.experts)
     chosen, _ = selected(scores, zero_bias, shape.top_k)  # from all experts, without group limits
     counts = torch.zeros_like(scores).scatter(1, chosen, 1.0)
-    share = counts.view(sequences, -1, shape.experts).mean(dim=1) * (shape.experts / shape.top_k)
-    mean = (scores / scores.sum(dim=1, keepdim=True)).view(sequences, -1, shape.experts).mean(dim=1)
-    return (share * mean).sum(dim=1).mean()
+    f = counts.view(sequences, -1, shape.experts).mean(dim=1) * (shape.experts / shape.top_k)
+    P = (scores / scores.sum(dim=1, keepdim=True)).view(sequences, -1, shape.experts).mean(dim=1)
+    return (f * P).sum(dim=1).mean()
 
 
 def importance_loss(scores: torch.Tensor) -> torch.Tensor:

@@ -56,18 +56,20 @@ class Shape:
         """Return the sizes of the common weights: embeddings, attention, dense and shared experts, routers."""
         d = self.d
         sizes: Sizes = {"embedding": (VOCABULARY, d), "position": (self.sequence, d), "norm": (d,)}
-        for block in range(self.layers + 1):
+        for block in range(self.layers + 1):  # `layers` counts only the blocks with experts
             sizes |= {
                 f"{block}.norm1": (d,),
                 f"{block}.norm2": (d,),
                 f"{block}.qkv": (d, 3 * d),
                 f"{block}.out": (d, d),
             }
+            # Block 0 has a dense feed-forward layer. In the others, the `shared` experts, each of the width `expert`,
+            # form one such layer. Its matrix `up` has two halves: one for the gate, and one for the value.
             width = self.dense if block == 0 else self.shared * self.expert
             if width:
                 sizes |= {f"{block}.up": (d, 2 * width), f"{block}.down": (width, d)}
             if block:
-                sizes[f"{block}.router"] = (d, self.experts)
+                sizes[f"{block}.router"] = (d, self.experts)  # one logit for each routed expert
         return sizes | {"head": (d, VOCABULARY)}
 
     def one_expert(self) -> Sizes:
@@ -169,14 +171,18 @@ def before_experts(shape: Shape, w: Weights, block: int, x: torch.Tensor) -> tup
 
 
 def gate(shape: Shape, w: Weights, block: int, h: torch.Tensor, bias: NDArray[np.float64], rule: str) -> Gating:
-    """Select experts by biased scores, and compute gates from unbiased scores, for `h [T, d]`."""
+    """Select experts by biased scores, and compute gates from unbiased scores, for `h [T, d]`.
+
+    `shape` also has the routing options: a token may use `limited` of the `groups` of experts. The balancing rule
+    "mult" selects by `scores * (1 + bias)`, and the others by `scores + bias`.
+    """
     logits = h @ w[f"{block}.router"]
     scores = scores_of(logits, shape.score_func)
-    experts, loads = selected(scores, bias, shape.top_k, shape.groups, shape.limited, rule == "mult")
+    experts, loads = selected(scores, bias, shape.top_k, shape.groups, shape.limited, multiply=rule == "mult")
     gates = gates_of(scores.gather(1, experts), shape.route_norm, shape.route_scale)
     mean = (scores / scores.sum(dim=1, keepdim=True)).mean(dim=0)
-    z = logits.logsumexp(dim=1).square().mean()
-    return Gating(experts, gates, loads, mean, z, scores)
+    z_loss = logits.logsumexp(dim=1).square().mean()  # penalises large logits
+    return Gating(experts=experts, gates=gates, loads=loads, mean=mean, z=z_loss, scores=scores)
 
 
 def gates_of(scores: torch.Tensor, normalise: bool, scale: float) -> torch.Tensor:

@@ -10,10 +10,14 @@ from fedsim.moe.selection import Floats, Ints, select
 def selected(
     scores: torch.Tensor, bias: Floats, top_k: int, groups: int = 1, limited: int = 1, multiply: bool = False
 ) -> tuple[torch.Tensor, Ints]:
-    """Return the experts `[T, K]` of `selection.select` on the device of the scores, and their loads `[E]`."""
+    """Return each token's K best experts `[T, K]` on the device of the scores, and the experts' loads `[E]`.
+
+    Experts are ranked by `scores + bias`, or with `multiply` by `scores * (1 + bias)`. A token may only use its
+    `limited` best groups of experts. The CPU uses compiled code, and other devices use torch.
+    """
     if scores.is_cpu:
-        chosen = select(scores.detach().numpy(), bias, top_k, groups, limited, multiply)
-        return torch.from_numpy(chosen.experts), chosen.loads
+        cpu_result = select(scores.detach().numpy(), bias, top_k, groups, limited, multiply)
+        return torch.from_numpy(cpu_result.experts), cpu_result.loads
     experts = by_sorting(scores.detach(), torch.from_numpy(bias).to(scores.device), top_k, groups, limited, multiply)
     slots = experts.flatten()
     loads = slots.new_zeros(len(bias)).index_add_(0, slots, torch.ones_like(slots))

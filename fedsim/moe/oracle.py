@@ -53,6 +53,10 @@ def dual_value(biased: float, bias: Floats, tokens: int, top_k: int) -> float:
 def exact_assignment(scores: NDArray, top_k: int, rounds: int = 200) -> Assignment:
     """Return the assignment with the largest total score and balanced loads.
 
+    Subgradient steps find biases that nearly balance the loads. Then tokens move from overloaded to underloaded experts
+    along the cheapest chains of experts (paths). This also gives the optimal biases, called prices. Their dual value
+    bounds every total score, and so proves the result optimal.
+
     Args:
         scores: `[T, E]`.
         rounds: number of subgradient steps before the search for paths. More steps lead to fewer paths.
@@ -60,18 +64,19 @@ def exact_assignment(scores: NDArray, top_k: int, rounds: int = 200) -> Assignme
     Raises:
         RunError: the bound differs from the value by more than 1e-9, because of rounding errors.
     """
-    gamma = np.ascontiguousarray(scores, dtype=np.float64)
-    bias = _subgradient_biases(gamma, top_k, rounds)
-    low, extra = divmod(len(gamma) * top_k, gamma.shape[1])
-    chosen = np.zeros(gamma.shape, np.bool_)
-    np.put_along_axis(chosen, select(gamma, bias, top_k).experts, True, axis=1)
-    # If the load is no whole number, `extra` experts get one more token. The most popular ones start with it.
-    pooled = np.zeros(gamma.shape[1], np.bool_)
-    pooled[np.argsort(bias, kind="stable")[:extra]] = True
-    prices = _balance_by_paths(gamma, chosen, pooled, low)
+    scores64 = np.ascontiguousarray(scores, dtype=np.float64)
+    bias = _subgradient_biases(scores64, top_k, rounds)
+    base_load, n_extra = divmod(len(scores64) * top_k, scores64.shape[1])
+    chosen = np.zeros(scores64.shape, np.bool_)
+    np.put_along_axis(chosen, select(scores64, bias, top_k).experts, True, axis=1)
+    # If the load is no whole number, `n_extra` experts get one more token. The most popular ones start with it.
+    has_extra_token = np.zeros(scores64.shape[1], np.bool_)
+    has_extra_token[np.argsort(bias, kind="stable")[:n_extra]] = True
+    prices = _balance_by_paths(scores64, chosen, has_extra_token, base_load)  # changes `chosen` in place
     prices -= prices.mean()
-    value = float(gamma[chosen].sum())
-    bound = dual_value(select(gamma, prices, top_k).biased, prices, len(gamma), top_k)
+    value = float(scores64[chosen].sum())
+    total_with_prices = select(scores64, prices, top_k).biased
+    bound = dual_value(total_with_prices, prices, len(scores64), top_k)
     if not abs(bound - value) <= 1e-9 * max(1.0, abs(value)):
         raise RunError(f"exact assignment: value {value!r} and bound {bound!r} differ; this is a bug in fedsim")
     return Assignment(value, bound, prices, chosen, chosen.sum(axis=0))
@@ -83,7 +88,11 @@ def exact_prices(scores: NDArray, top_k: int) -> Floats:
 
 
 def _subgradient_biases(gamma: Floats, top_k: int, rounds: int) -> Floats:
-    """Return biases near the dual optimum: the best point of a subgradient method with steps `spread / sqrt(n)`."""
+    """Return biases `[E]` that nearly balance the loads for the scores `gamma [T, E]`.
+
+    A subgradient method minimises the dual value: the sum of the selected biased scores, minus the target load times
+    the sum of the biases. Step n has the size `0.5 std(gamma) / sqrt(n)`. The best point is returned.
+    """
     bias = np.zeros(gamma.shape[1])
     best_bias = np.zeros(gamma.shape[1])
     lowest_value = np.inf
@@ -119,7 +128,11 @@ def _write_cheapest_moves(gamma, chosen, k, cost, token):  # pragma: no cover - 
 
 @njit(cache=True)
 def _add_moves_of_token(gamma, chosen, i, k, cost, token):  # pragma: no cover - compiled
-    """Update the cheapest moves from k after k has received a token."""
+    """Update the cheapest moves away from expert k, which now has token i.
+
+    Moving a token to another expert loses the difference of its scores `gamma [T, E]`. `cost[k, other]` is the smallest
+    such loss, and `token[k, other]` is the token that has it. Both tables are changed in place.
+    """
     for other in range(gamma.shape[1]):
         loss = gamma[i, k] - gamma[i, other]
         if not chosen[i, other] and loss < cost[k, other]:
@@ -131,8 +144,9 @@ def _add_moves_of_token(gamma, chosen, i, k, cost, token):  # pragma: no cover -
 def _edge_cost(cost, pooled, start, end):  # pragma: no cover - compiled
     """Return the cost of an edge between two experts, or between an expert and the pool, which is node E.
 
-    The pool lends places beyond floor(L), and `pooled` marks the experts that have borrowed one. Such an expert can be
-    reached from the pool, to return its place. Any other one can reach the pool, to borrow a place.
+    If the mean load is no whole number, some experts may take one token more than the rounded-down mean. The pool lends
+    these permits, and `pooled` marks the experts that hold one. Such an expert can be reached from the pool, to return
+    its permit. Any other one can reach the pool, to borrow a permit. Both are free.
     """
     pool = len(pooled)
     if start == pool:
@@ -144,7 +158,11 @@ def _edge_cost(cost, pooled, start, end):  # pragma: no cover - compiled
 
 @njit(cache=True)
 def _relax_edges(cost, pooled, distance, before):  # pragma: no cover - compiled
-    """Shorten the distances along every edge once, and update the predecessors. Return whether one has changed."""
+    """Make one sweep of Bellman-Ford over all edges. Return whether a distance has become shorter.
+
+    `distance` and `before`, the predecessor of each node, are updated in place. The nodes are the experts and a pool
+    that permits one extra token. `pooled` marks the experts with such a permit, which decides the pool's edges.
+    """
     has_changed = False
     for start in range(len(distance)):
         if distance[start] == np.inf:
@@ -200,17 +218,22 @@ def _path_to(end, before):  # pragma: no cover - compiled
 
 @njit(cache=True)
 def _balance_by_paths(gamma, chosen, pooled, low):  # pragma: no cover - compiled
-    """Move tokens along shortest paths until every load is `low`, or `low + 1` if pooled, and return the prices."""
+    """Move tokens along shortest paths until the loads are balanced. Return the prices: the optimal biases `[E]`.
+
+    `gamma [T, E]` has the scores. Each expert must get `low` tokens, or one more if `pooled [E]` marks it. A path can
+    hand such a mark to another expert through an extra node, the pool. The assignment `chosen [T, E]` and `pooled` are
+    changed in place. `cost[a, b]` is the least score that is lost by moving a token from expert a to b.
+    """
     experts = gamma.shape[1]
     cost = np.full((experts, experts), np.inf)
-    token = np.full((experts, experts), -1)
+    cheapest_token = np.full((experts, experts), -1)
     for k in range(experts):
-        _write_cheapest_moves(gamma, chosen, k, cost, token)
+        _write_cheapest_moves(gamma, chosen, k, cost, cheapest_token)
     loads = chosen.sum(axis=0)
     excess = np.empty(experts, np.int64)
     # The graph has a node for each expert, and a last one for the pool.
     distance = np.empty(experts + 1)
-    before = np.empty(experts + 1, np.int64)
+    predecessor = np.empty(experts + 1, np.int64)
     is_overloaded = np.zeros(experts + 1, np.bool_)
 
     while True:
@@ -219,20 +242,24 @@ def _balance_by_paths(gamma, chosen, pooled, low):  # pragma: no cover - compile
             is_overloaded[k] = excess[k] > 0
         if not is_overloaded.any():
             break
-        _write_shortest_paths(cost, pooled, is_overloaded, distance, before)
-        path = _path_to(_nearest_underloaded(excess, distance), before)
-        moves = _move_along(path, chosen, pooled, loads, token)
-        _update_cheapest_moves(gamma, chosen, moves, cost, token)
+        _write_shortest_paths(cost, pooled, is_overloaded, distance, predecessor)
+        path = _path_to(_nearest_underloaded(excess, distance), predecessor)
+        moves = _move_along(path, chosen, pooled, loads, cheapest_token)
+        _update_cheapest_moves(gamma, chosen, moves, cost, cheapest_token)
 
     # The distances from all nodes are prices at which no move gains anything.
     all_nodes = np.ones(experts + 1, np.bool_)
-    _write_shortest_paths(cost, pooled, all_nodes, distance, before)
+    _write_shortest_paths(cost, pooled, all_nodes, distance, predecessor)
     return distance[:experts].copy()
 
 
 @njit(cache=True)
 def _move_along(path, chosen, pooled, loads, token):  # pragma: no cover - compiled
-    """Move the cheapest token along each edge of a path. Return the moves as rows (token, old expert, new expert)."""
+    """Move the cheapest token along each edge of a path. Return the moves as rows (token, old expert, new expert).
+
+    `token[a, b]` is the cheapest token to move from expert a to b. `pooled` marks the experts that may have one token
+    more than the others. The last node, the pool, lends these extra places, so its edges move no token.
+    """
     pool = len(pooled)
     moves = np.empty((len(path), 3), np.int64)
     n_moves = 0
@@ -257,7 +284,11 @@ def _move_along(path, chosen, pooled, loads, token):  # pragma: no cover - compi
 
 @njit(cache=True)
 def _update_cheapest_moves(gamma, chosen, moves, cost, token):  # pragma: no cover - compiled
-    """Bring the tables `cost` and `token` up to date after the moves (token, old expert, new expert)."""
+    """Update the tables of the cheapest possible moves after `moves` were made: rows (token, old expert, new expert).
+
+    `gamma [T, E]` has the scores, and `chosen [T, E]` the new assignment. `cost[a, b]` is the least score that is lost
+    by moving a token from expert a to b, and `token[a, b]` is that token.
+    """
     experts = gamma.shape[1]
     # The cheapest moves of a stale expert must be computed again from all its tokens.
     is_stale = np.zeros(experts, np.bool_)
@@ -267,7 +298,7 @@ def _update_cheapest_moves(gamma, chosen, moves, cost, token):  # pragma: no cov
         for k in range(experts):  # moves of this token may have disappeared or become possible
             if not chosen[mover, k] or is_stale[k]:
                 continue
-            if token[k, new] == mover:
+            if token[k, new] == mover:  # this move has become impossible, because the token already uses `new`
                 is_stale[k] = True
             else:
                 _add_moves_of_token(gamma, chosen, mover, k, cost, token)

@@ -21,8 +21,8 @@ from fedsim.moe.replay_metrics import View
 from fedsim.moe.router_scores import Batch, RouterScores
 from fedsim.moe.rules import Balancing
 
-EVERY_BATCH = 2**17  # largest batch (in scores) for which `oracle: auto` computes every optimum: about 0.1 s
-LIMITED = 2**13  # the same with group limits, which need an integer program: some seconds
+MAX_SCORES_FOR_OPTIMUM = 2**17  # largest batch for which `oracle: auto` computes every optimum: about 0.1 s
+MAX_SCORES_WITH_GROUP_LIMITS = 2**13  # the same with group limits, which need an integer program: some seconds
 
 
 @dataclass
@@ -112,7 +112,10 @@ class RouterReplay(Balancing, SyncAlgorithm):
     _best: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> RouterReplay:
-        """Raise an error for other problems and contradictory keys. Compute the best fixed bias for the regret."""
+        """Return a copy that knows the problem and, if the regret is recorded, the best fixed bias.
+
+        `derived` makes a copy with these private fields. Other problems and contradictory keys raise an InputError.
+        """
         problem = setting.problem
         if not isinstance(problem, RouterScores):
             raise InputError(f"router_replay needs problem 'router_scores', got {problem.kind!r}")
@@ -121,13 +124,13 @@ class RouterReplay(Balancing, SyncAlgorithm):
         ready = self.derived(_problem=problem)
         if not self.regret:
             return ready
-        if not ready._is_dual:
+        if not ready._selects_by_common_added_bias:
             raise InputError(
                 "algorithm.regret: the regret needs selection by score plus a bias that is equal on "
                 "all hosts. Use bias_rule sign, prop, tanh, qb or none, bias_sync global, and no "
                 "group limits"
             )
-        return ready.derived(_best=ready._comparator())
+        return ready.derived(_best=ready._best_fixed_bias())
 
     def _check_rule_fits(self, problem: RouterScores) -> None:
         """Raise an InputError if the rule needs logits that were not recorded, or cannot respect limits."""
@@ -145,23 +148,34 @@ class RouterReplay(Balancing, SyncAlgorithm):
             )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return L, the floor of maxvio, the curvature at the optimal biases, the stable rate, and the regret."""
+        """Return the theoretical values for this problem: the target load L, and the imbalance that sampling causes.
+
+        `maxvio_floor` is the mean of `max load / L - 1` at the best fixed bias p*. Its factor kappa_E is the expected
+        maximum of E standard normals. If `problem.bends` has estimates of the dual function's curvature, the
+        curvatures, the stable rate and the predicted growth of the regret follow.
+        """
         problem = self._problem
         floor = theory.sampling_floor(problem.tokens, problem.experts, problem.top_k)
         constants = [
             Constant("L", problem.tokens * problem.top_k / problem.experts, "K T / E, tokens per expert"),
             Constant("maxvio_floor", floor, "kappa_E sqrt((1 - K/E)/L E/(E - 1)), mean MaxVio of i.i.d. batches at p*"),
         ]
-        if self._is_dual and problem.bends:
+        if self._selects_by_common_added_bias and problem.bends:
             constants += self._curvature_constants()
-            growth = self._growth
+            growth = self._regret_growth
             if growth is not None:
+                # The law `N^power` is described by its exponent, and the other laws by their factor for all layers.
                 value = growth.power if growth.rate is None else growth.rate * problem.layers
                 constants.append(Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}"))
         return tuple(constants)
 
     def _curvature_constants(self) -> list[Constant]:
-        """Return the extreme curvatures of the dual function, the stable rate, and the range of the optimal biases."""
+        """Return the extreme curvatures of the dual function, the stable rate, and the range of the optimal biases.
+
+        `bends` has the optimal biases and the curvature of each layer. The curvature is the Laplacian matrix of how
+        often two experts tie for a token's last place. `prop_limit` is the largest rate u at which the rule `prop`,
+        with steps in proportion to the load error, does not oscillate. In its formula, d is `bias_delay`.
+        """
         by_layer = self._problem.bends
         smallest = min(curvature.smallest for _, curvature in by_layer)
         spread = max(float(np.ptp(prices)) for prices, _ in by_layer)
@@ -175,11 +189,16 @@ class RouterReplay(Balancing, SyncAlgorithm):
         ]
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
+        """Return warnings about a rate that makes the loads oscillate, and about an optimum that is not computed.
+
+        The rule `prop` takes steps in proportion to the load error. Its stable rate is known if `problem.bends` has
+        estimates of the curvature. The second note tells the user that the setting `oracle: each` forces the optimum.
+        """
         problem = self._problem
         rate = self.bias_update_rate
         notes = [*rules.notes(self, problem.p.score_func)]
         is_constant_prop = self.bias_rule == "prop" and self.bias_schedule == "const"
-        knows_stable_rate = is_constant_prop and self._is_dual and bool(problem.bends)
+        knows_stable_rate = is_constant_prop and self._selects_by_common_added_bias and bool(problem.bends)
         if knows_stable_rate and rate > self._stable_rate:
             notes.append(f"bias_update_rate {rate:g} is above prop_limit {self._stable_rate:.3g}: loads will swing")
         if self.oracle == "auto" and not self._has_optimum:
@@ -201,13 +220,16 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return unit * rules.stable_rate(s.top_k, s.experts, self._largest_curvature, self.bias_delay)
 
     @property
-    def _growth(self) -> theory.Growth | None:
-        """Expected growth of one layer's regret, if batches are i.i.d. and every step uses its own loads."""
+    def _regret_growth(self) -> theory.Growth | None:
+        """Expected growth of one layer's regret, or None if the theory does not apply.
+
+        The theory needs i.i.d. batches, an update in every step, loads without delay, and no cap on the biases.
+        """
         problem = self._problem
         updates_every_step = self.bias_update_interval == 1 and self.bias_freeze_step is None
         if not problem.iid or not updates_every_step or self.bias_delay or self.bias_cap is not None:
             return None
-        _, curvature = problem.bends[0]
+        _optimal_bias, curvature = problem.bends[0]  # i.i.d. layers are alike, so only the first has an estimate
         return theory.predicted_regret(
             self.bias_rule,
             self.bias_schedule,
@@ -230,10 +252,16 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return await self._route(self._problem.batch(k + 1, rng.shared("router scores")), bias, velocity, s, f)
 
     def local_model(self, s: ReplayState, f: Oracle) -> torch.Tensor:
-        """Return for each host its biases (at its position among all hosts), its loads, its sums, and the optimum."""
+        """Return one vector for each host. It is no model: the metrics are computed from the mean of these vectors.
+
+        The vector has one block of biases for each of the n hosts, the loads of this host's tokens (`own`), its sums
+        over tokens such as the total score, and the batch's largest possible total score.
+        """
         # Each host fills only its own place, so that the mean over hosts still contains every host's biases.
         placed_biases = torch.zeros(len(s.bias), f.n, s.bias[0].numel(), dtype=torch.float64)
-        placed_biases[torch.arange(len(s.bias)), torch.from_numpy(f.nodes)] = s.bias.flatten(1)
+        rows = torch.arange(len(s.bias))
+        host_of_row = torch.from_numpy(f.nodes)
+        placed_biases[rows, host_of_row] = s.bias.flatten(1)
         optimum = s.optimum.expand(len(s.bias), 1)
         return torch.cat([placed_biases.flatten(1), s.own.flatten(1).double(), s.sums, optimum], dim=1)
 
@@ -246,15 +274,20 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return {name: partial(self._metric, name) for name in names}
 
     def _whether_metrics_apply(self) -> dict[str, bool]:
-        """Return for each metric beyond those of the loads whether it has a meaning, in the order of the columns."""
+        """Map each metric other than the load metrics to whether it applies. The order is that of the result's columns.
+
+        A `stationary` problem repeats one batch, and a `moving` one changes its distribution. `maxvio_global`, the
+        worst relative overload on the whole stream, needs neither: new batches from a fixed distribution. It also needs
+        a stored bias, which quantile balancing (qb) and the rules that use loads have.
+        """
         problem = self._problem
         selects_by_common_bias = self.bias_rule in ("none", "qb", *rules.BY_LOADS) and self.bias_sync == "global"
         return {
             "score_ratio": self._has_optimum,
-            "gap": self._is_dual and self._has_optimum,
-            "lagrangian": self._is_dual,
-            "benefit": self._is_dual and problem.stationary,
-            "penalty": self._is_dual and problem.stationary,
+            "gap": self._selects_by_common_added_bias and self._has_optimum,
+            "lagrangian": self._selects_by_common_added_bias,
+            "benefit": self._selects_by_common_added_bias and problem.stationary,
+            "penalty": self._selects_by_common_added_bias and problem.stationary,
             "bias_spread": True,
             "bias_range": True,
             "maxvio_floor": not problem.stationary,
@@ -269,23 +302,24 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return View(mean[0].numpy(), self._problem).metric(name, self.bias_rule == "mult")
 
     @property
-    def _is_dual(self) -> bool:
+    def _selects_by_common_added_bias(self) -> bool:
         """Whether the selection is the best response to additive biases that are equal on all hosts."""
         additive = self.bias_rule in ("none", "sign", "prop", "tanh", "qb")
         return additive and self.bias_sync == "global" and not self._problem.limited_groups
 
     @property
     def _has_optimum(self) -> bool:
-        """Whether the exact optimum is computed. With `oracle: auto`, only small problems get it."""
-        s = self._problem
-        size = s.layers * s.tokens * s.experts
-        if s.limited_groups:
-            small = size <= LIMITED
+        """Whether the exact optimum is computed: always with `oracle: each`, and with `auto` if it is cheap."""
+        problem = self._problem
+        n_scores = problem.layers * problem.tokens * problem.experts
+        if problem.limited_groups:
+            is_cheap = n_scores <= MAX_SCORES_WITH_GROUP_LIMITS
         else:
-            small = s.stationary or size <= EVERY_BATCH
-        return self.oracle == "each" or (self.oracle == "auto" and small)
+            # A stationary problem repeats one batch, whose optimum is computed only once.
+            is_cheap = problem.stationary or n_scores <= MAX_SCORES_FOR_OPTIMUM
+        return self.oracle == "each" or (self.oracle == "auto" and is_cheap)
 
-    def _comparator(self) -> NDArray[np.float64]:
+    def _best_fixed_bias(self) -> NDArray[np.float64]:
         """Return the biases `[layers, E]` against which the regret is measured."""
         s = self._problem
         if self.comparator is not None:
@@ -296,9 +330,14 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return s.best_fixed
 
     async def _next_biases(self, s: ReplayState, n: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the biases and velocities after step n, from the oldest known loads or from the proposals."""
+        """Return the biases and velocities after step n.
+
+        Most rules use the loads of `bias_delay` steps ago. Two use what the hosts computed from their last scores, the
+        `proposal`: a gradient for aux_loss, and a new bias for quantile balancing (qb).
+        """
         if self.bias_rule not in ("qb", "aux_loss"):
-            return rules.updated(self, s.bias, s.velocity, s.known[:, -1], self._problem.top_k, n)
+            delayed_loads = s.known[:, -1]  # the oldest in the history
+            return rules.updated(self, s.bias, s.velocity, delayed_loads, self._problem.top_k, n)
         if self.bias_sync == "global":
             proposal = await Mean(s.proposal.flatten(1))
         else:
@@ -307,7 +346,8 @@ class RouterReplay(Balancing, SyncAlgorithm):
         rate = self.rate(n)
         if self.bias_rule == "aux_loss":
             return s.bias - rate * proposal, s.velocity
-        if rate > 0:
+        is_update_due = rate > 0  # qb has no step size
+        if is_update_due:
             return self.ema * s.bias + (1 - self.ema) * proposal, s.velocity
         return s.bias, s.velocity
 
@@ -320,7 +360,12 @@ class RouterReplay(Balancing, SyncAlgorithm):
     async def _route(
         self, batch: Batch, bias: torch.Tensor, velocity: torch.Tensor, last: ReplayState | None, f: Oracle
     ) -> ReplayState:
-        """Route the hosts' tokens, and return the state that follows `last`, which is None for the first batch."""
+        """Route the hosts' tokens, and return the state that follows `last`, which is None for the first batch.
+
+        `bias`, the hosts' loads and their proposals for the next update have the shape `[rows, layers, E]`, with one
+        row for each local host. `velocity`, the momentum of the bias, is only passed on. `sums` has totals over tokens
+        for the metrics, and `optimum` is the largest total score under balanced loads.
+        """
         problem: RouterScores = self._problem
         host_loads, proposal, sums = self._route_on_hosts(batch, bias, last, f.nodes)
         loads = (await Sum(host_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
@@ -333,12 +378,25 @@ class RouterReplay(Balancing, SyncAlgorithm):
             known = torch.cat([visible[:, None], last.known[:, :-1]], dim=1)
             self._continue_sums(sums, last, bias)
         optimum = bias.new_full((1, 1), problem.optimum_of(batch) if self._has_optimum else 0.0)
-        return ReplayState(bias, velocity, proposal, host_loads, known, sums.flatten(1), loads, optimum)
+        return ReplayState(
+            bias=bias,
+            velocity=velocity,
+            proposal=proposal,
+            own=host_loads,
+            known=known,
+            sums=sums.flatten(1),
+            loads=loads,
+            optimum=optimum,
+        )
 
     def _route_on_hosts(
         self, batch: Batch, bias: torch.Tensor, last: ReplayState | None, nodes: NDArray[np.int64]
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Return the hosts' loads and proposals, `[rows, layers, E]` each, and their sums `[rows, SUMS, layers]`."""
+        """Route each host's tokens. Return the loads, the proposals for the next update, and the totals over tokens.
+
+        Loads and proposals have the shape `[rows, layers, E]`. The totals are named in `SUMS`, and have the shape
+        `[rows, SUMS, layers]`. `_best` is the best fixed bias, which only the regret needs.
+        """
         problem: RouterScores = self._problem
         loads = torch.zeros_like(bias, dtype=torch.int64)
         proposal = torch.zeros_like(bias)
@@ -349,14 +407,20 @@ class RouterReplay(Balancing, SyncAlgorithm):
             proposal.numpy()[row, layer] = part.proposal()
             values = part.sums(self._best)
             if last is not None:
-                # The benefit is the biased score of the new selection, minus that of the last one with the new bias.
-                # Its bias is subtracted here, and its score in `_continue_sums`.
-                values["benefit"] = values["biased"] - float((bias[row, layer] * last.own[row, layer]).sum())
+                # benefit = new biased total - new bias * last loads - last total score.
+                # `_continue_sums` subtracts the third term later.
+                last_loads = last.own[row, layer]
+                values["benefit"] = values["biased"] - float((bias[row, layer] * last_loads).sum())
             sums.numpy()[row, :, layer] = [values.get(name, 0.0) for name in SUMS]
         return loads, proposal, sums
 
     def _continue_sums(self, sums: torch.Tensor, last: ReplayState, bias: torch.Tensor) -> None:
-        """Complete the sums `[rows, SUMS, layers]` that depend on the last step: benefit, penalty and regret."""
+        """Complete in place the sums `[rows, SUMS, layers]` that depend on the last step.
+
+        The benefit is what the tokens gain by switching experts under the new bias. So far, it lacks one term: the
+        total score of the last selection, which they give up. The penalty is the step of the bias times the last load
+        error. The regret adds up over all steps.
+        """
         last_sums = last.sums.reshape(sums.shape)
         sums[:, SUMS.index("benefit")] -= last_sums[:, SUMS.index("score")]
         sums[:, SUMS.index("penalty")] = self._penalty(last, bias)

@@ -19,6 +19,12 @@ class View:
     """Parts of the mean of all hosts' output vectors."""
 
     def __init__(self, mean: NDArray[np.float64], s: RouterScores) -> None:
+        """Unpack the mean of the vectors that the hosts report, for the routing problem `s`.
+
+        Each host reports only its own part, so n times the mean restores all biases and the totals. `SUMS` names the
+        totals over tokens. `first_bias` is the bias of host 0, and `optimum` the largest total score under balanced
+        loads.
+        """
         self.s = s
         n = s.n
         size = s.layers * s.experts
@@ -33,7 +39,13 @@ class View:
         self.optimum = float(mean[-1])
 
     def metric(self, name: str, multiply: bool = False) -> float:
-        """Return one metric by its name. `multiply` selects experts by scores times 1 + bias."""
+        """Return one metric by its name.
+
+        `score_ratio` divides the score that was kept after dropping tokens by the optimum. Maxvio is the largest load
+        over the mean load, minus 1. Only `maxvio_global` routes tokens anew, and needs `multiply`: whether the rule
+        selects by `scores * (1 + bias)`. `self.bias` has the biases of all hosts, `first_bias` those of host 0, and
+        `self.s` is the problem.
+        """
         if name in self.sums:
             return self._metric_of_sum(name)
         match name:
@@ -51,7 +63,11 @@ class View:
                 return theory.balance_metric(name, self.loads, self.first_bias, self.bias)
 
     def _metric_of_sum(self, name: str) -> float:
-        """Return a sum over tokens as a metric: per token and layer, as a share of all slots, or as the total."""
+        """Return a sum over tokens as a metric.
+
+        The gates and the auxiliary loss (aux) are averaged over tokens and layers. `dropped` is a share of all
+        selections, of which each token makes `top_k` in each layer. Other sums stay totals.
+        """
         problem = self.s
         by_layer = self.sums[name]
         if name in ("gate", "aux"):
@@ -69,7 +85,11 @@ class View:
         return sum(dual_value(biased, bias, self.s.tokens, self.s.top_k) for biased, bias in layers)
 
     def _maxvio_of_held_out(self, multiply: bool) -> float:
-        """Return maxvio of the current biases on tokens that represent the whole stream."""
+        """Return the largest load over the mean load, minus 1, on tokens that represent the whole stream.
+
+        The tokens are routed with the current bias of host 0, which all hosts share. With `multiply`, experts are
+        selected by `scores * (1 + bias)` instead of `scores + bias`.
+        """
         problem = self.s
         layers = zip(problem.held_out, self.first_bias, strict=True)
         loads = np.stack([problem.select(scores, bias, multiply).loads for scores, bias in layers])

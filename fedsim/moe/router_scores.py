@@ -93,6 +93,10 @@ class Batch:
     """
 
     def __init__(self, logits: NDArray | None, scores: NDArray, hosts: list[NDArray[np.int64] | slice]) -> None:
+        """Store a batch. `hosts` has the token indices of each host, as an array or a slice.
+
+        `optimum` caches the largest total score under balanced loads, once `optimum_of` has computed it.
+        """
         self.logits = logits
         self.scores = scores
         self.hosts = hosts
@@ -106,6 +110,11 @@ class RouterScores(Problem):
     has_gradient = False
 
     def __init__(self, p: RouterScoresParameters, n: int, seed: int, base: Path) -> None:
+        """Load the recorded scores if there is a file, and check the sizes.
+
+        `limited` is the number of groups of experts that a token may use. `records` is the number of tokens of each
+        host, because tokens are this problem's records.
+        """
         self.p = p
         self.n = n
         self._seed = seed
@@ -118,7 +127,7 @@ class RouterScores(Problem):
         self.limited = self.groups if p.num_limited_groups is None else p.num_limited_groups
         refuse_impossible(self.experts, self.top_k, self.groups, self.limited)
         self.records = self._tokens_per_host()
-        self._last: tuple[Any, Batch] | None = None  # the last batch, after its key
+        self._last: tuple[Any, Batch] | None = None  # (cache key, batch) of the last call of `batch`
 
     def _tokens_per_host(self) -> NDArray[np.int64]:
         """Return the number of tokens of each host. Raise an InputError if a host would have none."""
@@ -172,7 +181,12 @@ class RouterScores(Problem):
         return self._recorded is None and self.p.workload in MOVING
 
     def batch(self, step: int, fresh: np.random.Generator) -> Batch:
-        """Return the global batch of a step. `fresh` samples new batches. The last batch is cached."""
+        """Return the global batch of a step. The last batch is cached.
+
+        `fresh` is this step's random generator. It is only used if the option `p.fresh` asks for a new sample in every
+        step. The cache key is whatever identifies the batch: the generator's Philox key, or the step, or 0 if all steps
+        have the same batch.
+        """
         is_sampled = self._recorded is None and self.p.fresh
         if is_sampled:
             # The generator of each step has its own key, so equal keys give equal batches.
@@ -197,24 +211,24 @@ class RouterScores(Problem):
         from fedsim.moe.oracle import exact_assignment
 
         if batch.optimum is None:
-            if self.limited < min(self.groups, self.top_k):
+            # A token may use `limited` groups. Its K experts lie in at most K groups, so a larger limit never matters.
+            does_limit_matter = self.limited < min(self.groups, self.top_k)
+            if does_limit_matter:
                 best = (limited_assignment(s, self.top_k, self.groups, self.limited) for s in batch.scores)
             else:
-                # With K or more open groups, or with all of them, the limit excludes no choice.
                 best = (exact_assignment(s, self.top_k) for s in batch.scores)
             batch.optimum = sum(assignment.value for assignment in best)
         return batch.optimum
 
     def sample(self, tokens: int) -> NDArray:
-        """Return scores `[layers, T, E]` of about `tokens` tokens from the stream's distribution.
-
-        For recorded scores, and for one batch that all steps use, these are tokens of the simulation itself. If steps
-        have new batches, they are other tokens. If the distribution changes, they are spread over a period.
-        """
-        if self.steps > 1:
+        """Return scores `[layers, T, E]` of about `tokens` tokens from the stream's distribution."""
+        is_recording_of_several_steps = self.steps > 1
+        if is_recording_of_several_steps:
             return self._sample_of_recording(tokens)
         if self.stationary:
+            # All steps use one batch. It is the whole distribution, whatever number of tokens is asked for.
             return self.batch(0, generator(self._seed, "router scores")).scores
+        # Fresh batches give other tokens than the simulation's. A changing distribution is sampled over a period.
         return self._sample_of_random_stream(tokens)
 
     def _sample_of_recording(self, tokens: int) -> NDArray:
@@ -226,10 +240,14 @@ class RouterScores(Problem):
     def _sample_of_random_stream(self, tokens: int) -> NDArray:
         """Return the scores of about this number of tokens, from random batches that are spread over one period."""
         p = self.p
-        n_batches = math.ceil(tokens / self.tokens)
-        if self.moving:
-            # A moving distribution needs batches from its whole period. Without fresh noise, only `period` differ.
-            n_batches = max(n_batches, min(p.period, 32)) if p.fresh else min(n_batches, p.period)
+        batch_size = self.tokens
+        n_batches = math.ceil(tokens / batch_size)
+        if self.moving and p.fresh:
+            # Every batch has new noise. Cover the period with at least 32 of its steps, or all if it has fewer.
+            n_batches = max(n_batches, min(p.period, 32))
+        elif self.moving:
+            # All batches have the same noise, so there are only `period` different ones.
+            n_batches = min(n_batches, p.period)
         streams = generators(self._seed, "router sample", range(n_batches)) if p.fresh else [None] * n_batches
         batches = [self._draw_logits(step=k * p.period // n_batches, rng=rng) for k, rng in enumerate(streams)]
         tokens_per_batch = math.ceil(tokens / n_batches)
@@ -243,19 +261,23 @@ class RouterScores(Problem):
     @cached_property
     def best_fixed(self) -> NDArray[np.float64]:
         """The bias `[layers, E]` that balances a large sample of the stream, or all recorded scores."""
-        from fedsim.moe.theory import best_fixed
+        from fedsim.moe.theory import best_fixed as best_bias_of_layer
 
-        if self.steps > 1:
+        is_recording_of_several_steps = self.steps > 1
+        if is_recording_of_several_steps:
             tokens = self.steps * self.tokens
         else:
-            tokens = max(1, SAMPLED // self.dim)
-        return np.stack([best_fixed(part, self.top_k) for part in self.sample(tokens)])
+            scores_per_token = self.dim
+            tokens = max(1, SAMPLED // scores_per_token)  # `SAMPLED` limits the number of scores
+        return np.stack([best_bias_of_layer(part, self.top_k) for part in self.sample(tokens)])
 
     @cached_property
     def bends(self) -> list[tuple[NDArray[np.float64], Curvature]]:
-        """Optimal prices `[E]` and the curvature of the dual function there, for each recorded or one random layer.
+        """For each layer, the optimal biases `[E]` (prices), and the curvature of the dual function at these biases.
 
-        The list is empty if there are too few tokens to estimate densities, or if all scores are equal.
+        Random layers all have the same distribution, so only the first one gets an entry. The list is empty if every
+        token uses all experts, if all scores are equal, or if there are fewer than 40 tokens per expert, which are too
+        few for the estimate.
         """
         from fedsim.moe.oracle import exact_prices
         from fedsim.moe.theory import curvature
@@ -292,7 +314,11 @@ class RouterScores(Problem):
         return {**names, **source, "maxvio_floor": floor}
 
     def _make_batch(self, step: int, fresh: np.random.Generator | None) -> Batch:
-        """Return the batch of a step: from the recording, which repeats, or from random logits."""
+        """Return the batch of a step: from the recording, which repeats, or from random logits.
+
+        `fresh` is the generator of this step's noise. With None, every step has the same noise. `self.p` has the
+        problem's options.
+        """
         if self._recorded is None:
             logits = self._draw_logits(step, fresh)
         elif self.p.file_holds == "logits":
@@ -324,10 +350,14 @@ class RouterScores(Problem):
         return np.split(np.arange(self.tokens), ends[:-1])
 
     def _tokens_of_hosts(self, scores: NDArray) -> list[NDArray[np.int64] | slice]:
-        """Return the tokens of each host. With `shard: favourite`, the scores of the first layer decide."""
-        shares = self._shares()
+        """Return the token indices of each host.
+
+        With `shard: favourite`, the tokens are first sorted by their best expert in layer 0, so that the hosts differ.
+        """
+        consecutive_indices = self._shares()
         if self.p.shard != "favourite":
-            # Slices of consecutive tokens need no copies.
-            return [slice(int(part[0]), int(part[-1]) + 1) if len(part) else part for part in shares]
-        order = np.argsort(scores[0].argmax(axis=1), kind="stable")
-        return [np.sort(order[part]) for part in shares]
+            # Slices need no copies. An empty part has no first and last index, and stays an array.
+            return [slice(int(part[0]), int(part[-1]) + 1) if len(part) else part for part in consecutive_indices]
+        best_expert = scores[0].argmax(axis=1)
+        by_best_expert = np.argsort(best_expert, kind="stable")
+        return [np.sort(by_best_expert[part]) for part in consecutive_indices]

@@ -67,7 +67,7 @@ class Balancing:
     drop_policy: Literal["probs", "position"] = "probs"
 
     def rate(self, n: int) -> float:
-        """Return u at step n = 1, 2, ..., or 0 in steps without an update."""
+        """Return the step size of the biases in step n = 1, 2, ..., or 0 in steps without an update."""
         is_frozen = self.bias_freeze_step is not None and n >= self.bias_freeze_step
         is_due = n % self.bias_update_interval == 0
         if is_frozen or not is_due:
@@ -91,7 +91,11 @@ def refuse_senseless(rule: Balancing) -> None:
 
 
 def notes(rule: Balancing, score_func: str) -> tuple[str, ...]:
-    """Return notes about known problems with these options."""
+    """Return a warning if the rule `sign` is used with softmax scores.
+
+    Softmax scores depend on each other, and their size differs between tokens. So no fixed step size u suits all
+    tokens. The rule `prop`, whose steps are proportional to the load error, is an alternative.
+    """
     if rule.bias_rule == "sign" and score_func == "softmax":
         return (
             "bias_rule sign with softmax scores: they are coupled, and of another size for every token, so that one"
@@ -133,7 +137,9 @@ def _load_error(loads: torch.Tensor, top_k: int, unit: str) -> torch.Tensor:
 
 def _after_step(rule: Balancing, bias: torch.Tensor, step: torch.Tensor) -> torch.Tensor:
     """Return the bias plus a step, with the centring and the cap that the rule asks for."""
-    if rule.center_bias and rule.bias_rule != "mult":  # a shift of p changes the selection by gamma (1 + p)
+    # A centred step keeps the mean of the bias. The rule "mult" selects by `score * (1 + bias)`, so a common shift of
+    # its biases would change the selection.
+    if rule.center_bias and rule.bias_rule != "mult":
         step = step - step.mean(dim=-1, keepdim=True)
     if rule.bias_cap is None:
         return bias + step
@@ -148,29 +154,34 @@ def stable_rate(top_k: int, experts: int, largest: float, delay: int = 0) -> flo
 def quantile_bias(scores: NDArray, bias: NDArray, top_k: int, rounds: int) -> NDArray[np.float64]:
     """Return the biases of quantile balancing for one batch `[T, E]`, with zero mean, starting at `bias [E]`.
 
-    `a_i` is the (K+1)-th largest of `s_ik - beta_k` over the experts, and `beta_k` is the (L+1)-th largest of
-    `s_ik - a_i` over the tokens. The bias is `-beta` (Megatron-LM, `quantile_balancing`). If K = E, every token uses
-    all experts, and the bias only loses its mean.
+    Two thresholds are computed in turn, so that each token keeps K experts, and each expert L = K T / E tokens. `a_i`
+    is the (K+1)-th largest of `s_ik - beta_k` over the experts, and `beta_k` is the (L+1)-th largest of `s_ik - a_i`
+    over the tokens. `beta` is subtracted from the scores, so the bias is `-beta` (Megatron-LM, `quantile_balancing`).
+    If K = E, every token uses all experts, and the bias only loses its mean.
     """
     if top_k == scores.shape[1]:
         return bias - bias.mean()
     beta = -bias
     for _ in range(rounds):
-        a = _descending(scores - beta, top_k, axis=1)
-        beta = _descending(scores - a[:, None], _target_load(scores, top_k), axis=0)
+        a = _value_at_rank(scores - beta, top_k, axis=1)
+        beta = _value_at_rank(scores - a[:, None], _target_load(scores, top_k), axis=0)
     return beta.mean() - beta
 
 
 def integer_programme_bias(scores: NDArray, top_k: int, rounds: int) -> NDArray[np.float64]:
-    """Return `-q` of BIP balancing (arXiv 2502.15451).
+    """Return the biases `[E]` of balancing by a binary integer program (BIP, arXiv 2502.15451).
 
-    It uses the same quantiles as `quantile_bias`, but starts from q = 0 and does not allow negative prices.
+    It alternates between two thresholds, the program's dual variables: each token keeps K experts above its threshold,
+    and each expert its target load. Unlike in `quantile_bias`, they start at 0 and are never negative. The bias is
+    minus the experts' threshold.
     """
-    q = np.zeros(scores.shape[1])
+    expert_threshold = np.zeros(scores.shape[1])
     for _ in range(rounds):
-        p = np.maximum(0.0, _descending(scores - q, top_k, axis=1))
-        q = np.maximum(0.0, _descending(scores - p[:, None], _target_load(scores, top_k), axis=0))
-    return -q
+        token_threshold = np.maximum(0.0, _value_at_rank(scores - expert_threshold, top_k, axis=1))
+        expert_threshold = np.maximum(
+            0.0, _value_at_rank(scores - token_threshold[:, None], _target_load(scores, top_k), axis=0)
+        )
+    return -expert_threshold
 
 
 def sinkhorn_bias(scores: NDArray, rounds: int, tolerance: float = 1e-4) -> NDArray[np.float64]:
@@ -205,11 +216,13 @@ def expert_choice(scores: NDArray, top_k: int) -> NDArray[np.bool_]:
 def forced(tokens: int, first: int, experts: int, top_k: int, hosts: int = 1) -> NDArray[np.int64]:
     """Return experts `[tokens, K]` with equal loads per expert and per host, independent of the scores.
 
-    Consecutive slots are assigned to consecutive hosts. If the number of slots is not divisible, loads differ by at
-    most 1 per expert and per host. `first` is the number of the first token in the global batch, so that each host
-    continues the assignment of the host before it.
+    A slot is one of a token's K choices. The slots take the experts in a fixed cycle. If the number of slots is not
+    divisible, loads differ by at most 1 per expert and per host. `first` is the number of the first token in the global
+    batch, so that each host continues the assignment of the host before it.
     """
     expert_cycle = np.arange(experts)
+    # If all hosts have equally many experts, the cycle visits the first expert of every host, then the second, and so
+    # on. Otherwise, it visits the experts by number.
     if experts % hosts == 0:
         expert_cycle = expert_cycle.reshape(hosts, -1).T.ravel()
     slots = (np.arange(tokens, dtype=np.int64) + first)[:, None] * top_k + np.arange(top_k)
@@ -231,7 +244,7 @@ def _target_load(scores: NDArray, top_k: int) -> int:
     return len(scores) * top_k // scores.shape[1]
 
 
-def _descending(values: NDArray, place: int, axis: int) -> NDArray[np.float64]:
+def _value_at_rank(values: NDArray, place: int, axis: int) -> NDArray[np.float64]:
     """Return the (place + 1)-th largest value along an axis, or -inf if there are at most `place` values."""
     size = values.shape[axis]
     if place >= size:

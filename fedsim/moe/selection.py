@@ -131,17 +131,18 @@ def _select_from_all(scores, bias, multiply, experts, loads):  # pragma: no cove
 @njit(inline="always")
 def _write_best_groups(row, width, group_scores, best_groups):  # pragma: no cover - compiled
     """Write the best groups of `width` experts, and their scores: the sum of their two largest values in the row."""
-    limited = len(best_groups)
+    n_wanted = len(best_groups)
     for group in range(len(row) // width):
-        first = second = -np.inf
+        largest = second_largest = -np.inf
         for e in range(group * width, (group + 1) * width):
-            if row[e] > first:
-                first, second = row[e], first
-            elif row[e] > second:
-                second = row[e]
-        total = first + second if width > 1 else first
-        if group < limited or total > group_scores[limited - 1]:
-            _insert(total, group, group_scores, best_groups, min(group, limited), limited)
+            if row[e] > largest:
+                largest, second_largest = row[e], largest
+            elif row[e] > second_largest:
+                second_largest = row[e]
+        total = largest + second_largest if width > 1 else largest
+        if group < n_wanted or total > group_scores[n_wanted - 1]:
+            # Insert this group into the ranking, of which `min(group, n_wanted)` places are filled so far.
+            _insert(total, group, group_scores, best_groups, min(group, n_wanted), n_wanted)
 
 
 @njit(inline="always")
@@ -158,24 +159,28 @@ def _write_top_k_of_groups(row, width, groups, best, chosen):  # pragma: no cove
 
 @njit(cache=True)
 def _select_in_groups(scores, bias, groups, limited, multiply, experts, loads):  # pragma: no cover - compiled
-    """Write each token's K best experts in its `limited` best groups, and count their loads. Return both totals."""
-    score = 0.0
-    biased = 0.0
-    width = scores.shape[1] // groups
-    best = np.empty(experts.shape[1])
-    row = np.empty(scores.shape[1])
+    """Write each token's K best experts in its `limited` best groups to `experts`, and count their `loads`.
+
+    Return the sum of the selected scores, without and with biases. The `_write_*` functions fill their last arguments,
+    which are buffers that all tokens reuse.
+    """
+    total_score = 0.0
+    total_biased = 0.0
+    group_size = scores.shape[1] // groups
+    top_values = np.empty(experts.shape[1])
+    biased_row = np.empty(scores.shape[1])
     group_scores = np.empty(limited)
     open_groups = np.empty(limited, np.int64)
     for token in range(len(scores)):
         chosen = experts[token]
-        _write_biased(scores, token, bias, multiply, row)
-        _write_best_groups(row, width, group_scores, open_groups)
-        _write_top_k_of_groups(row, width, open_groups, best, chosen)
-        for slot in range(len(best)):
+        _write_biased(scores, token, bias, multiply, biased_row)
+        _write_best_groups(biased_row, group_size, group_scores, open_groups)
+        _write_top_k_of_groups(biased_row, group_size, open_groups, top_values, chosen)
+        for slot in range(len(top_values)):
             loads[chosen[slot]] += 1
-            score += scores[token, chosen[slot]]
-            biased += best[slot]
-    return score, biased
+            total_score += scores[token, chosen[slot]]
+            total_biased += top_values[slot]
+    return total_score, total_biased
 
 
 def kept(experts: Ints, scores: NDArray, capacity: int, policy: str) -> NDArray[np.bool_]:

@@ -22,17 +22,20 @@ Floats = NDArray[np.float64]
 
 
 def load_metrics(loads: Floats, hosts: int) -> dict[str, float]:
-    """Return the metrics of loads `[layers, E]`, averaged over the layers (`dead` is the total).
+    """Return the metrics of loads `[layers, E]`, averaged over the layers.
 
-    `maxvio` is `(max A - L) / L`. `host_maxvio` is the same for the loads of whole hosts, which determine the time of a
-    step.
+    `maxvio` is the largest load divided by the mean load, minus 1. `host_maxvio` is the same for the loads of whole
+    hosts, which determine the time of a step. `dead` is the number of experts without a token in all layers together.
+    If a layer has routed no token yet, all metrics are 0.
     """
     target = loads.mean(axis=1, keepdims=True)
     if not (target > 0).all():
         return {"maxvio": 0.0, "min_load": 0.0, "overload": 0.0, "load_cv": 0.0, "host_maxvio": 0.0, "dead": 0.0}
     relative = loads / target
-    per_host = np.add.reduceat(relative, starts(loads.shape[1], hosts), axis=1)
-    sizes = np.diff([*starts(loads.shape[1], hosts), loads.shape[1]])
+    # Each host has a range of consecutive experts, whose loads are added up.
+    first_experts = starts(loads.shape[1], hosts)
+    per_host = np.add.reduceat(relative, first_experts, axis=1)
+    sizes = np.diff([*first_experts, loads.shape[1]])
     return {
         "maxvio": float((relative.max(axis=1) - 1).mean()),
         "min_load": float(relative.min(axis=1).mean()),
@@ -49,14 +52,19 @@ def names_by_expert(layers: int, experts: int) -> list[str]:
 
 
 def balance_metric(name: str, loads: Floats, bias: Floats, biases: Floats) -> float:
-    """Return a metric of the loads or the bias `[layers, E]`, or of the biases of all hosts `[n, layers, E]`."""
+    """Return a metric of the loads `[layers, E]` or of the biases.
+
+    `bias [layers, E]` is the one bias that `bias.LAYER.EXPERT` reports. `biases [n, layers, E]` has those of all hosts.
+    """
     # Names such as `load.0.3` ask for the value of one layer and expert.
     what, *place = name.split(".")
     if place:
         values = loads if what == "load" else bias
         return float(values[tuple(map(int, place))])
-    if name in ("bias_spread", "bias_range"):
-        return float(np.ptp(biases, axis=0 if name == "bias_spread" else 2).max())
+    if name == "bias_spread":  # the largest difference between hosts
+        return float(np.ptp(biases, axis=0).max())
+    if name == "bias_range":  # the largest difference between experts
+        return float(np.ptp(biases, axis=2).max())
     return load_metrics(loads, len(biases))[name]
 
 
@@ -79,9 +87,12 @@ def largest_normal(count: int) -> float:
 
 
 def sampling_floor(tokens: int, experts: int, top_k: int) -> float:
-    """Return the mean MaxVio of a batch of i.i.d. tokens at the best fixed bias.
+    """Return the mean MaxVio, `max load / mean load - 1`, of a batch of i.i.d. tokens at the best fixed bias.
 
-    No rule that only uses earlier loads can have a smaller mean.
+    No rule that only uses earlier loads can have a smaller mean. Each load is binomial, with the relative variance `(1
+    - share) / (tokens * share)`. The factor `E / (E - 1)` accounts for the fixed sum of the loads. In the normal
+    approximation, the largest load lies `largest_normal(E)` deviations above the mean: the expected maximum of E
+    standard normals.
     """
     if experts == 1 or top_k == experts:
         return 0.0
@@ -144,9 +155,9 @@ def _tie_density(biased: Floats, weakest_chosen: NDArray[np.int64], runner_up: N
 def best_fixed(scores: NDArray, top_k: int) -> Floats:
     """Return the bias that balances many tokens `[T, E]` on average.
 
-    The function takes eight Newton steps from the exact prices of the first tokens. The regret relative to this bias
-    has an error of about `E / (2 T)` times the number of simulated tokens. T must therefore be much larger than that
-    number.
+    The exactly balancing bias of the first 32,768 tokens is cheap to compute. Eight Newton steps on all tokens improve
+    it. T must be much larger than the number of tokens that a run simulates, because each simulated token adds an error
+    of about `E / (2 T)` to the regret against this bias.
     """
     first = scores[:32768]
     bias = exact_prices(first, top_k)
@@ -173,22 +184,32 @@ class Growth(NamedTuple):
 def predicted_regret(
     rule: str, schedule: str, rate: float, unit: str, tokens: int, top_k: int, found: Curvature
 ) -> Growth | None:
-    """Return the growth law of the regret for i.i.d. batches, or None if it is unknown.
+    """Return how the regret grows with the number of steps for i.i.d. batches, or None if this is unknown.
 
-    It is also None for `prop` with a constant step so large that the bias oscillates (`step lambda_E >= 2`).
+    `found` is the estimated curvature of the dual function. Laws are known for the rules `sign` and `prop`, whose steps
+    are proportional to the load error in the given `unit`. There is none if a constant step of `prop` makes the bias
+    oscillate: if the step times the largest curvature is at least 2.
     """
     experts = len(found.eigenvalues) + 1
     share = top_k / experts
     if rule == "prop":
-        step = rate * {"relative": 1 / share, "fraction": 1.0, "tokens": tokens}[unit]
-        return _regret_of_prop(schedule, step, top_k * (1 - share), found)
+        # The law needs the step for an error that is measured as a fraction of all tokens.
+        units_per_fraction = {"relative": 1 / share, "fraction": 1.0, "tokens": tokens}
+        step = rate * units_per_fraction[unit]
+        choice_variance = top_k * (1 - share)  # E choices, each with the variance share (1 - share)
+        return _regret_of_prop(schedule, step, choice_variance, found)
     if rule == "sign":
         return _regret_of_sign(schedule, rate, tokens, share, found)
     return None
 
 
 def _regret_of_prop(schedule: str, step: float, noise: float, curvature: Curvature) -> Growth | None:
-    """Return the law for steps in proportion to the error. `noise` is the total variance of a token's choices."""
+    """Return how the regret grows over N steps that are proportional to the load error.
+
+    The schedule is `const`, `inv_sqrt`, or else `inv_n`. The result is None if a constant step makes the bias
+    oscillate. `noise` is the total variance of a token's choices. The formulas are asymptotic, and were derived for
+    fedsim by adding up the regret along each eigenvector of the curvature.
+    """
     eigenvalues = curvature.eigenvalues
     variances = curvature.variances
     if schedule == "const":
@@ -200,13 +221,18 @@ def _regret_of_prop(schedule: str, step: float, noise: float, curvature: Curvatu
         return Growth("sqrt N", step * noise / 2)
     # Steps of `step / n` are too short for a logarithmic regret if the flattest direction is too flat.
     if step * curvature.smallest <= 0.5:
-        return Growth("N^power", None, 1 - 2 * step * curvature.smallest)
+        return Growth("N^power", rate=None, power=1 - 2 * step * curvature.smallest)
     by_direction = eigenvalues * variances * step**2 / (2 * (2 * step * eigenvalues - 1))
     return Growth("ln N", float(by_direction.sum()))
 
 
 def _regret_of_sign(schedule: str, rate: float, tokens: int, share: float, curvature: Curvature) -> Growth:
-    """Return the law for steps by the sign of the error. `share` is K / E."""
+    """Return how the regret grows over N steps by the sign of the load error: a function of N, and its factor.
+
+    The schedule is `const`, `inv_sqrt`, or else `inv_n`. `share` is K / E. `per_step` is the regret of one step of the
+    size `rate`, derived for fedsim with normal load errors. Their mean absolute value, `sqrt(2 / pi)` deviations, gives
+    the constants with pi. For `N^power`, only the exponent is known.
+    """
     experts = len(curvature.eigenvalues) + 1
     deviation = math.sqrt(share * (1 - share))  # of one token's choice of one expert
     # The errors of two experts have the correlation -1 / (E - 1), which the arcsine converts to that of their signs.
@@ -219,5 +245,5 @@ def _regret_of_sign(schedule: str, rate: float, tokens: int, share: float, curva
     # Near the optimum, the mean sign is linear in the error, so the rule acts like `prop` with this step.
     step = rate * math.sqrt(2 / math.pi * tokens) / deviation
     if step * curvature.smallest <= 0.5:
-        return Growth("N^power", None, 1 - 2 * step * curvature.smallest)
+        return Growth("N^power", rate=None, power=1 - 2 * step * curvature.smallest)
     return Growth("ln N", per_step)

@@ -147,13 +147,16 @@ class MoETraining(Step, SyncAlgorithm):
         return self.derived(_problem=problem, _steps=self._steps_of_schedule(setting.rounds))
 
     def _steps_of_schedule(self, rounds: int) -> int:
-        """Return the step in which the cosine schedule ends, or 0 if there is none. It must fall after the warm-up."""
-        end = self.learning_rate_end
-        if end is None:
+        """Check the cosine schedule of the learning rate, and return its length, which is that of the whole run.
+
+        Without a final learning rate, there is no schedule, and the result is 0.
+        """
+        final_rate = self.learning_rate_end
+        if final_rate is None:
             return 0
-        if end > self.learning_rate or rounds <= self.warmup:
+        if final_rate > self.learning_rate or rounds <= self.warmup:
             raise InputError(
-                f"algorithm.learning_rate_end: {end:g} given; it must not be above learning_rate"
+                f"algorithm.learning_rate_end: {final_rate:g} given; it must not be above learning_rate"
                 f" ({self.learning_rate:g}), and the schedule ({rounds} steps) must outlast warmup ({self.warmup})"
             )
         return rounds
@@ -162,21 +165,31 @@ class MoETraining(Step, SyncAlgorithm):
         return rules.notes(self, self._problem.p.score_func)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return the target load, the sampling floor, and the size of a balanced all-to-all exchange."""
-        p = self._problem
-        s = p.shape
-        tokens = self.tokens(p)
-        bytes_per_token = s.d * (4 if p.p.dtype == "float32" else 8)
-        crossing_bytes = tokens / self.accumulation * s.top_k * bytes_per_token * (1 - 1 / p.n)
+        """Return the number of parameters, the target load L, the imbalance from sampling, and the traffic.
+
+        The traffic is that of one all-to-all exchange: T tokens go to K experts each, as d numbers of `width` bytes.
+        With balanced loads, the share 1/n stays on its host.
+        """
+        problem = self._problem
+        shape = problem.shape
+        tokens = self.tokens(problem)
+        bytes_per_token = shape.d * (4 if problem.p.dtype == "float32" else 8)
+        crossing_bytes = tokens / self.accumulation * shape.top_k * bytes_per_token * (1 - 1 / problem.n)
+        floor = theory.sampling_floor(tokens, shape.experts, shape.top_k)
         return (
-            Constant("parameters", p.dim, "common weights and all experts"),
-            Constant("L", tokens * s.top_k / s.experts, "K T / E, tokens per expert and step"),
-            Constant("maxvio_floor", theory.sampling_floor(tokens, s.experts, s.top_k), "of a batch, i.i.d. tokens"),
+            Constant("parameters", problem.dim, "common weights and all experts"),
+            Constant("L", tokens * shape.top_k / shape.experts, "K T / E, tokens per expert and step"),
+            Constant("maxvio_floor", floor, "of a batch, i.i.d. tokens"),
             Constant("bytes_per_route", crossing_bytes, "T K d width (1 - 1/n), one all-to-all of balanced rows"),
         )
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrainingState:
-        """Start from the problem's initial weights, with biases of 0. The scenario's `start` is not used."""
+        """Start from the problem's initial weights, with biases of 0. The scenario's `start` is not used.
+
+        The first `problem.common` weights are common to all hosts, and the experts follow. `own` and `sent` count the
+        last step's selections before and after dropping, and `known` is the history of loads. Fields can share a tensor
+        of zeros, because rounds never change a state in place.
+        """
         problem: ByteLanguage = self._problem
         shape = problem.shape
         rows = len(f.nodes)
@@ -203,6 +216,11 @@ class MoETraining(Step, SyncAlgorithm):
         )
 
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
+        """Take one step of AdamW, and update the biases from the loads of `bias_delay` steps ago.
+
+        `known` is the history of loads, the newest first. `own` and `sent` count each host's selections of experts
+        before and after dropping.
+        """
         shape = self._problem.shape
         hosts = [self._host(s, row) for row in range(len(f.nodes))]
         losses = await self._accumulate_gradients(hosts, f, rng)
@@ -215,7 +233,7 @@ class MoETraining(Step, SyncAlgorithm):
 
         host_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
         known = await self._with_newest_loads(s.known, host_loads)
-        # Before round `bias_delay`, no loads are known. With equal ones, the error is 0.
+        # Before round `bias_delay`, no loads are old enough. Equal loads stand in, which leave the biases unchanged.
         delayed_loads = known[:, -1] if k >= self.bias_delay else torch.ones_like(host_loads)
         bias, velocity = rules.updated(self, s.bias, s.velocity, delayed_loads, shape.top_k, k + 1)
 
@@ -250,7 +268,12 @@ class MoETraining(Step, SyncAlgorithm):
         return torch.cat([newest[:, None], known[:, :-1]], dim=1)
 
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:
-        """Return for each host the common weights, and its experts, biases and loads at its position."""
+        """Return one vector for each host, such that their mean has the whole model and all data for the metrics.
+
+        After the common weights come the experts, the biases, and the selections before and after dropping (`own` and
+        `sent`). Each of the four has n blocks. A host fills only its own block, with n times its values, which the mean
+        over the n hosts restores. The last entry is the host's training loss.
+        """
         rows = len(s.experts)
         device = s.experts.device
         parts = [s.weights.expand(rows, -1).double()]
@@ -264,7 +287,9 @@ class MoETraining(Step, SyncAlgorithm):
 
     def metrics(self, setting: Setting) -> Mapping[str, Callable[[torch.Tensor], float | None]]:
         shape = self._problem.shape
-        names = ["val_loss", "train_loss", "maxvio_global", *theory.load_metrics(np.ones((1, shape.experts)), 1)]
+        # Only the names of the load metrics are needed, so any loads will do.
+        load_metric_names = list(theory.load_metrics(np.ones((1, shape.experts)), hosts=1))
+        names = ["val_loss", "train_loss", "maxvio_global", *load_metric_names]
         names += ["maxvio_floor", "bias_range", "bias_spread", "bytes_per_route", "modelled_seconds"]
         names += ["dropped"] if self.capacity_factor is not None else []
         names += theory.names_by_expert(shape.layers, shape.experts)
@@ -275,32 +300,36 @@ class MoETraining(Step, SyncAlgorithm):
 
     def _host(self, s: TrainingState, row: int) -> Host:
         """Return a host with differentiable copies of the common weights and of its experts."""
-        p: ByteLanguage = self._problem
+        problem: ByteLanguage = self._problem
+        shape = problem.shape
 
-        def leaves(flat: torch.Tensor, sizes: Any) -> dict[str, torch.Tensor]:
+        def trainable_copies(flat: torch.Tensor, sizes: Any) -> dict[str, torch.Tensor]:
             return {name: w.clone().requires_grad_() for name, w in model.named(flat, sizes).items()}
 
-        common = leaves(s.weights[0], p.shape.common())
-        expert_sizes = p.shape.one_expert()
-        experts = [[leaves(expert, expert_sizes) for expert in layer] for layer in p.host_experts(s.experts[row])]
+        common = trainable_copies(s.weights[0], shape.common())  # all hosts share the only row
+        expert_sizes = shape.one_expert()
+        experts_by_layer = problem.host_experts(s.experts[row])
+        experts = [[trainable_copies(expert, expert_sizes) for expert in layer] for layer in experts_by_layer]
         capacity = None
         if self.capacity_factor is not None:
-            tokens = self.sequences * p.p.sequence
-            capacity = math.ceil(self.capacity_factor * p.shape.top_k * tokens / p.shape.experts)
-        return Host(p.shape, common, experts, s.bias[row].numpy(), self.bias_rule, capacity, self.drop_policy)
+            sequence_length = problem.p.sequence
+            tokens = self.sequences * sequence_length
+            capacity = math.ceil(self.capacity_factor * shape.top_k * tokens / shape.experts)
+        return Host(shape, common, experts, s.bias[row].numpy(), self.bias_rule, capacity, self.drop_policy)
 
     async def _micro_batch(self, hosts: list[Host], f: Oracle) -> NDArray[np.float64]:
         """Run the forward and backward pass, and return each host's weighted loss.
 
-        The gradients are added up in the hosts' leaves.
+        The gradients add up in `.grad` of the hosts' weights. They travel to the same addresses as the tokens did.
         """
         share = 1.0 / self.accumulation
         layers = range(self._problem.shape.layers)
-        ways = [await self._forward(hosts, layer, f) for layer in layers]
+        addresses = [await self._forward(hosts, layer, f) for layer in layers]
+        # `loss` weights only the gradients by `share`, and returns the unweighted value.
         losses = np.array([host.loss(share) * share for host in hosts])
         aux_gradients = await self._aux_gradients(hosts)
         for layer in reversed(layers):
-            await self._backward(hosts, layer, ways[layer], aux_gradients[:, layer])
+            await self._backward(hosts, layer, addresses[layer], aux_gradients[:, layer])
         return losses
 
     async def _backward(self, hosts: list[Host], layer: int, ways: _Ways, aux_gradients: torch.Tensor) -> None:
@@ -310,10 +339,14 @@ class MoETraining(Step, SyncAlgorithm):
         input_gradients = [host.back_experts(layer, rows) for host, rows in zip(hosts, arrived.by_row(), strict=True)]
         returned = await Route(torch.cat(input_gradients), *ways.to_owners)
         for host, rows, aux_gradient in zip(hosts, returned.by_row(), aux_gradients, strict=True):
-            host.back(layer, rows, aux_gradient, self._losses, share=1.0 / self.accumulation)
+            host.back(layer, rows, aux_gradient, self._loss_weights, share=1.0 / self.accumulation)
 
     async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> _Ways:
-        """Send the tokens of a layer to their experts and back. Return the addresses of both directions."""
+        """Send the tokens of a layer to their experts and back. Return the addresses of both directions.
+
+        `hosts` are the hosts of this process, out of `f.n` in total. `Route(rows, destinations, senders)` sends each
+        row from a local host to any host. `by_row()` of its result has the rows that each local host received.
+        """
         tokens, counts = zip(*(host.dispatch(layer) for host in hosts), strict=True)
         # There is one table `[experts of a host]` for each pair of a local sender and a destination host.
         tables = np.stack(counts).reshape(len(hosts) * f.n, -1)
@@ -330,7 +363,9 @@ class MoETraining(Step, SyncAlgorithm):
             for host, rows, table in zip(hosts, arrived.by_row(), announced.by_row(), strict=True)
         ]
 
-        to_owners = arrived.source, np.arange(len(hosts)).repeat(np.diff(arrived.offsets))
+        # Each result goes back to the source of its token, from the host that received the token.
+        n_received = np.diff(arrived.offsets)
+        to_owners = arrived.source, np.arange(len(hosts)).repeat(n_received)
         returned = await Route(torch.cat(results), *to_owners)
         for host, rows in zip(hosts, returned.by_row(), strict=True):
             host.combine(rows)
@@ -342,7 +377,12 @@ class MoETraining(Step, SyncAlgorithm):
         return total.cpu().reshape(1, *own.shape[1:])
 
     async def _aux_gradients(self, hosts: list[Host]) -> torch.Tensor:
-        """Return the gradient `alpha E f_k` of the auxiliary loss for the mean scores, `[rows, layers, E]`."""
+        """Return the gradient of the auxiliary loss with respect to the experts' mean scores, `[rows, layers, E]`.
+
+        It is `aux_loss_coeff * E` times each expert's share of the selections, weighted for one micro-batch.
+        `micro_loads` counts the selections of this micro-batch, and `loads` those of the step so far. With the scope
+        `sequence`, the result is 0, because each host differentiates that loss itself.
+        """
         loads = torch.from_numpy(np.stack([host.micro_loads for host in hosts])).double()
         if not self.aux_loss_coeff or self.aux_loss_scope == "sequence":
             return torch.zeros_like(loads)
@@ -353,12 +393,17 @@ class MoETraining(Step, SyncAlgorithm):
         return self.aux_loss_coeff / self.accumulation * loads.shape[-1] * share
 
     @property
-    def _losses(self) -> Losses:
-        if self.aux_loss_scope == "sequence":
-            sequence = self.aux_loss_coeff
-        else:
-            sequence = 0.0
-        return Losses(self.z_loss_coeff, sequence, self.importance_loss_coeff, self.simbal_coeff)
+    def _loss_weights(self) -> Losses:
+        """The coefficients of the auxiliary losses that each host computes itself.
+
+        `aux_loss_coeff` is among them only with the scope `sequence`. `_aux_gradients` handles the other scopes.
+        """
+        return Losses(
+            z=self.z_loss_coeff,
+            sequence=self.aux_loss_coeff if self.aux_loss_scope == "sequence" else 0.0,
+            importance=self.importance_loss_coeff,
+            similarity=self.simbal_coeff,
+        )
 
     def rate_of_learning(self, k: int) -> float:
         """Return the learning rate at step k = 0, 1, ...
@@ -387,7 +432,7 @@ class MoETraining(Step, SyncAlgorithm):
         """Return the weights and moments after step k (Loshchilov & Hutter, 2019). Weight decay applies to matrices."""
         rate = self.rate_of_learning(k)
         is_decayed = model.decayed(sizes, x.device).to(x.dtype)
-        # A row of experts has several of them, so the mask of one is repeated.
+        # `sizes` may describe one expert, while a row of x has all experts of a host. Repeat the mask for each of them.
         is_decayed = is_decayed.repeat(x.shape[1] // len(is_decayed))
         m = self.beta1 * m + (1 - self.beta1) * g
         v = self.beta2 * v + (1 - self.beta2) * g * g

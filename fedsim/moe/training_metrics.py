@@ -44,6 +44,11 @@ class TrainingView:
     """The model, the biases and loads of all hosts, and sums over the hosts, extracted from the mean `[numbers]`."""
 
     def __init__(self, mean: NDArray[np.float64], problem: ByteLanguage, rule: Step) -> None:
+        """Unpack the mean of the vectors that the hosts report: the model, biases, loads, sent rows, and the loss.
+
+        `sent` counts the selections that were not dropped. Counts are rounded, because taking the mean may have made
+        them inexact. Despite its name, `first_bias` is the mean of the hosts' biases.
+        """
         self.problem = problem
         self.rule = rule
         n = problem.n
@@ -75,7 +80,11 @@ class TrainingView:
         return self.problem.evaluate(torch.from_numpy(self.model), self.first_bias, self.rule.bias_rule)
 
     def _metric_of_last_step(self, name: str) -> float:
-        """Return a metric of the last step's loss, traffic or loads."""
+        """Return a metric of the last step's loss, traffic or loads.
+
+        A route is one all-to-all exchange of tokens. The tokens go to their experts once for each layer and each of the
+        `accumulation` micro-batches. `self.bias` has the biases of all hosts, and `first_bias` their mean.
+        """
         if name == "train_loss":
             return self.train_loss
         if name == "dropped":
@@ -109,17 +118,22 @@ class TrainingView:
         busiest host from the whole step.
         """
         problem = self.problem
-        rule = self.rule
+        step_settings = self.rule
         crossing = self._rows_to_other_hosts()
         shape = problem.shape
-        busiest_rows = np.maximum(crossing.sum(axis=2).max(axis=1), crossing.sum(axis=1).max(axis=1)).sum()
-        tokens = self._rows_between_hosts().sum(axis=1).max(axis=1).sum()
+        # The counts of rows have the axes [layer, sender, receiver]. Each layer has its own busiest host.
+        most_sent = crossing.sum(axis=2).max(axis=1)
+        most_received = crossing.sum(axis=1).max(axis=1)
+        busiest_rows = np.maximum(most_sent, most_received).sum()
+        tokens_by_layer_and_host = self._rows_between_hosts().sum(axis=1)
+        tokens = tokens_by_layer_and_host.max(axis=1).sum()
+        expert_width = shape.expert
         # Forward and backward cost three passes, with two operations for each entry of an expert's three matrices.
-        flops = 3 * 2 * 3 * shape.d * shape.expert * tokens
+        flops = 3 * 2 * 3 * shape.d * expert_width * tokens
         # A layer has five exchanges: the counts, and the four of the rows.
-        messages = 5 * shape.layers * rule.accumulation * (problem.n - 1)
+        messages = 5 * shape.layers * step_settings.accumulation * (problem.n - 1)
         return float(
-            rule.latency * messages
-            + 4 * busiest_rows * self._bytes_per_row * rule.seconds_per_byte
-            + flops * rule.seconds_per_flop
+            step_settings.latency * messages
+            + 4 * busiest_rows * self._bytes_per_row * step_settings.seconds_per_byte
+            + flops * step_settings.seconds_per_flop
         )

@@ -213,9 +213,9 @@ def _names(
 ) -> tuple[tuple[str, ...], int]:
     """Return the names of the columns, and the index of the first record.
 
-    `first_full` is the index of the first row with the usual width. The names are in a shorter row above it, or in this
-    row itself. If the table has no header, the names are the column numbers. `header` is the user's setting (None:
-    detect it).
+    `top` is the index of the first row with the usual width. The names are in a shorter row above it, or in this row
+    itself. If the table has no header, the names are the column numbers. `header` is the user's setting (None: detect
+    it).
     """
     first_row = rows[top]
     below = [row for row in rows[top + 1 :] if len(row) == len(first_row) and any(row)]

@@ -157,7 +157,7 @@ class _ArrowReader:
         return {"read_options": reading, "parse_options": parsing, "convert_options": conversion}
 
 
-def _read(file: BinaryIO, form: Layout, apart: Collection[str]) -> dict[str, NDArray[Any]]:
+def _read(file: BinaryIO, form: Layout, non_features: Collection[str]) -> dict[str, NDArray[Any]]:
     """Return the columns of a table with the layout `form`.
 
     A large file is streamed, and its numeric columns go into one matrix, except for those named in `non_features`.
@@ -176,7 +176,8 @@ def _read(file: BinaryIO, form: Layout, apart: Collection[str]) -> dict[str, NDA
         file.seek(0)
         try:
             batches = pyarrow.csv.open_csv(_source(file), **reader.options(types))
-            return _cleaned(*in_one_pass(batches, form.names, apart, expected_records), form)
+            columns, matrix = in_one_pass(batches, form.names, non_features, expected_records)
+            return _cleaned(columns, matrix, form)
         except pyarrow.ArrowInvalid as error:
             # A line is longer than a block, or the types at the beginning do not fit the rest of the file.
             if "straddling" in str(error):

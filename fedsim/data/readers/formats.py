@@ -264,14 +264,14 @@ def _arff_arrays(rows: list[str], n_attributes: int, where: str, quote: str) -> 
     return [table[name] for name in neutral_names]
 
 
-def _number(level: str) -> float | None:
+def _number(text: str) -> float | None:
     """Return the number that the CSV reader makes of a category's text, or None if it stays text.
 
     Among words, only true and false become numbers. Words never reach `float`, which would accept "nan" and "inf".
     """
     try:
-        if not level.isalpha():
-            return float(level)
-        return {"true": 1.0, "false": 0.0}[level.lower()]
+        if not text.isalpha():
+            return float(text)
+        return {"true": 1.0, "false": 0.0}[text.lower()]
     except (KeyError, ValueError):
         return None
