@@ -70,7 +70,7 @@ class Host:
         self.sent = np.zeros_like(self.loads)
 
     def begin(self, text: torch.Tensor) -> None:
-        """Start a micro-batch: reset its records, and run the bytes `[B, S + 1]` through block 0, which has no experts."""
+        """Start a micro-batch, and run its bytes `[B, S + 1]` through block 0, which has no experts."""
         self._targets = text[:, 1:]
         self._cuts = []  # for each layer, where the autograd graph was cut to send tokens
         self._away = []  # for each layer, the inputs and results of this host's experts

@@ -107,7 +107,7 @@ class Part:
         if self.rule.bias_rule == "qb":
             return rules.quantile_bias(self.scores, self.bias, problem.top_k, self.rule.rule_rounds)
         if self.rule.bias_rule == "aux_loss":
-            return _aux_loss_gradient(self._shifted_scores(), self.logits, self.bias, self.selected.loads, problem)
+            return _aux_slope(self._shifted_scores(), self.logits, self.bias, self.selected.loads, problem)
         return np.zeros(problem.experts)
 
     def sums(self, best: NDArray[np.float64] | None) -> dict[str, float]:
@@ -154,7 +154,7 @@ class Part:
         return at_own_bias - at_best_bias
 
 
-def _aux_loss_gradient(
+def _aux_slope(
     scores: NDArray, logits: NDArray | None, bias: NDArray, loads: NDArray[np.int64], problem: RouterScores
 ) -> NDArray[np.float64]:
     """Return the gradient of the auxiliary loss `E sum_k f_k P_k` with respect to the bias that shifts the logits.
