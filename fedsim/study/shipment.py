@@ -45,23 +45,25 @@ class Shipment:
 
 @contextmanager
 def shipped(folder: Path, objects: Objects) -> Iterator[Shipment]:
-    """Write the pinned code and the objects once for all processes. The file exists in this context.
+    """Write the user's code and objects into one file for all processes, and remove the file after this context.
+
+    The code is pinned: each source file is read only once, so that all processes run the same text.
 
     Raises:
         InputError: the objects cannot be written.
     """
     with user_code.pinning() as sources:
         pickled_objects = _pickled(objects) if any(objects.values()) else b""
-        parts = dict(sources), pickled_objects
-    if not any(parts):
+        code = dict(sources)
+    if not code and not pickled_objects:
         yield Shipment()
         return
-    content = pickle.dumps(parts)
+    content = pickle.dumps((code, pickled_objects))
     file = folder.resolve() / f".shipment-{uuid.uuid4().hex}"
-    with whole(file) as written:
+    with whole(file) as written:  # The file only appears when it is complete.
         written.write(content)
     shipment = Shipment(str(file), hashlib.sha256(content).hexdigest())
-    del parts, pickled_objects, content  # The objects may be large.
+    del code, pickled_objects, content  # The objects may be large.
     try:
         yield shipment
     finally:

@@ -54,12 +54,17 @@ class Family:
     """The cells in these folders, for the worker that simulates them. They are read when one of them needs a stack."""
 
     def __init__(self, folders: Sequence[str], shared: dict[str, Any]) -> None:
+        """Remember the folders of similar runs, whose rounds can be computed together. Nothing is read yet.
+
+        `shared` is the worker's cache of objects that are built from sections. `Siblings` coordinates the joint
+        computation, and calls the method `_read_algorithms` when it needs the algorithms of all runs.
+        """
         self.folders = folders
         self._shared = shared
-        self._scenarios = dict[str, "Scenario"]()
-        self._siblings = Siblings(self._algorithms)
+        self._scenarios: dict[str, Scenario] = {}
+        self._siblings = Siblings(self._read_algorithms)
 
-    def _algorithms(self) -> list[Any]:
+    def _read_algorithms(self) -> list[Any]:
         self._scenarios = {name: read_run_of_study(Path(name)) for name in self.folders}
         return [prepare(run, self._shared).algorithm for run in self._scenarios.values()]
 

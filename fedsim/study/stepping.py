@@ -80,10 +80,11 @@ def steps(
     study = study_of(scenario, sections, overrides, short)
     _check_single_run(study)
     prepared = prepare(study.runs[0])
+    # In a Flower app, the user's code holds the models, so fedsim has no state to yield.
     if not prepared.kind.has_models:
         raise InputError("steps: only a Flower app knows its state. Use fedsim.run")
     loop = _steps(prepared)
-    _UNFINISHED.add(loop)
+    _UNFINISHED.add(loop)  # If the script leaves the loop early, it is closed before Python exits.
     return loop
 
 
@@ -125,11 +126,14 @@ def _state(p: Prepared, runner: Runner) -> Any:
 
 
 def _state_like(template: Any, tensors: Mapping[str, Any]) -> Any:
-    """Return a state with the class and the plain values of `template`, whose other fields are these tensors."""
-    # The constructor is bypassed, and `object.__setattr__` also works for a frozen class.
+    """Return a new state of the class of `template`, filled with these tensors.
+
+    Fields that hold a number, a text or None in `template` keep that value.
+    """
+    # A custom constructor may need other arguments, so it is bypassed. `object.__setattr__` works for frozen classes.
     state = object.__new__(type(template))
     for field in fields(template):
         value = getattr(template, field.name)
-        is_number = value is None or isinstance(value, int | float | str)
-        object.__setattr__(state, field.name, value if is_number else tensors[field.name])
+        is_plain_value = value is None or isinstance(value, int | float | str)
+        object.__setattr__(state, field.name, value if is_plain_value else tensors[field.name])
     return state

@@ -43,6 +43,7 @@ def sweep(
 ) -> StudyResult:
     """Run all cells of a scenario's `sweep`. With `select`, then run the selected cells on the reporting seeds.
 
+    A cell is one combination of the swept values. The reporting seeds are those of the final results, after the tuning.
     Without a `sweep` section, variants and seeds are the cells. A later call with more of them only runs the new ones.
 
     Args:
@@ -51,8 +52,9 @@ def sweep(
         short: as for `run`.
         folder: folder for the results (default `runs/NAME`). Results of earlier calls in it are reused.
         cell: run only the cell with this number (see `numbered`).
-        progress: function that is called with ("cells", ended, all, {"failed": ...}) after every cell. Under `best`,
-            the dictionary also has the best cell of each variant so far, with its value of `metric`.
+        progress: function that is called after every cell, as `progress("cells", n_ended, n_cells, details)`. The
+            dictionary `details` has the key `failed`. Its key `best` has the best cell of each variant so far, with
+            its value of `metric`.
         executor: runs the cells, such as a `ProcessPoolExecutor`, a Dask `Client` or an executor of submitit. Its
             workers need the same fedsim, and access to the folder. By default, cells run in parallel on this machine,
             or, if the scenario has Python objects, in this process.
@@ -74,6 +76,7 @@ def sweep(
         overrides = {**sections, **parsed(overrides)}
     study = load_study(scenario, overrides=overrides, short=short)
     if len(study.runs) > 1 and not study.is_sweep:
+        # An empty `sweep` section turns the variants and seeds into cells.
         study = load_study(scenario, overrides={**parsed(overrides), "sweep": {}}, short=short)
     refuse_disagreement((*study.tuning, *study.runs), connected())
     if not study.is_sweep:
@@ -104,18 +107,31 @@ def run_sweep(
 
 
 def _guarded(study: Study, root: Path) -> AbstractContextManager[None]:
-    """Return a context in which the cells of a copied sweep can only run the code that the study names."""
+    """Return a context in which results that were copied into `root` can only run the code that the study names.
+
+    A folder from elsewhere could name any code in its files, so it is not trusted.
+    """
     runs = (*study.tuning, *study.runs)
     allowed = {code for run in runs for code in named_by_user(run.sections, run.base)}
     if runs:
         allowed.update(named_by_user(study.source, runs[0].base))
-    # The caller may already guard the folder, from which the study then comes.
-    is_safe = on_root(lambda: is_distrusting() or not _checked_copies(root, allowed))
-    return guarded(root, allowed, is_safe)
+
+    def needs_no_further_guard() -> bool:
+        if is_distrusting():
+            # The caller already guards the folder, from which the study then comes.
+            return True
+        copies = _checked_copies(root, allowed)
+        return not copies
+
+    return guarded(root, allowed, is_trusted=on_root(needs_no_further_guard))
 
 
 def _checked_copies(root: Path, allowed: set[Any]) -> list[Path]:
-    """Return the results in `root` that were copied there. Raise an error if they name code that is not `allowed`."""
+    """Return the folders of results in `root` that this user did not create there, after checking them.
+
+    `refuse_traps` raises an error if a folder is unsafe, for example because it names code that is not `allowed`.
+    `plays=True` says that its runs will be simulated, and not only read.
+    """
     folders = [root] if (root / STUDY).exists() else [file.parent for file in root.rglob(RUN)]
     copies = [folder for folder in folders if not is_own(load(folder))]
     for folder in copies:
@@ -144,7 +160,7 @@ def cell_facts(study: StudyResult, number: int) -> dict[str, Any]:
 
 
 def cell_line(study: StudyResult, number: int) -> str:
-    """Return the same as one line."""
+    """Return a line with the variant, seed and status of one cell, and a second line with its folder."""
     facts = cell_facts(study, number)
     error = f": {facts['error']}" if facts["error"] else ""
     return (

@@ -28,7 +28,7 @@ Span = tuple[str, int, float, float]
 SHOWN_AS = {"overlapping": "communicating"}
 KINDS = {"computing": (COLOURS[0], 0.8), "communicating": (COLOURS[1], 0.4)}
 # Rounds, or units of time, that are shown by default.
-ROUNDS, UNITS = 3, 20
+ROUNDS, DEFAULT_UNITS = 3, 20
 
 
 def timeline(
@@ -56,9 +56,9 @@ def timeline(
     if scenario.cluster is None:
         raise InputError(f"{folder}: the scenario has no cluster section, so there are no times to draw")
     if scenario.schedule["kind"] == "rounds":
-        spans, last = _of_rounds(run, scenario, end)
+        spans, last = _spans_of_rounds(run, scenario, end)
     else:
-        spans, last = _of_events(scenario, end)
+        spans, last = _spans_of_events(scenario, end)
     if not begin < last:
         raise InputError(
             f"timeline: got the period from {begin:g} s to {last:g} s. The end must be later than the start"
@@ -71,7 +71,7 @@ def timeline(
     return _draw(shown, begin, last, out or run.folder / "plots" / "timeline", width)
 
 
-def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
+def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
     """Return the activities of a run in rounds, and the end of the plot in simulated seconds."""
     if run.status == "finished" and scenario.make_algorithm().pools_records:
         return _of_pooled_records(run, prepare(scenario), end)
@@ -79,7 +79,9 @@ def _of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list
         raise InputError(
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
         )
-    spans, watch = _watched()
+    # The replay calls `watch`, which appends each activity to `spans`.
+    spans, watch = _span_recorder()
+    # `clocks.now` has the time of each node. `clocks.latest` is one time, at which the last of them is ready.
     latest = 0.0
     for rounds, clocks in enumerate(replayed_rounds(run, scenario, watch)):
         latest = clocks.latest
@@ -99,28 +101,32 @@ def _of_pooled_records(run: Result, prepared: Prepared, end: float | None) -> tu
     return [("computing", node, 0.0, seconds)], seconds if end is None else end
 
 
-def _of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
-    """Return the activities of an asynchronous run, and the end of the plot in simulated seconds."""
+def _spans_of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
+    """Return the activities of an asynchronous run, and the end of the plot in simulated seconds.
+
+    By default, the plot covers `DEFAULT_UNITS` units of the method's time.
+    """
     prepared = prepare(scenario)
-    time = prepared.gossip
-    if time is None:
+    timing = prepared.gossip
+    if timing is None:  # An asynchronous run without gossip has a server.
         return _of_server(prepared, end)
-    last = UNITS * time.unit if end is None else end
-    return list(_spans(time.gossip(), last / time.unit, time.unit)), last
+    seconds_per_unit = timing.unit
+    last = DEFAULT_UNITS * seconds_per_unit if end is None else end
+    return list(_spans(timing.gossip(), until=last / seconds_per_unit, unit=seconds_per_unit)), last
 
 
 def _of_server(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
     """Return the activities and the plot's end of an asynchronous run with a server, by simulating it again."""
     runner = replace(prepared, problem=without_gradients(prepared.problem)).runner()
     assert isinstance(runner, ServerEvents)
-    spans, runner.watch = _watched()
-    last = UNITS * runner.unit if end is None else end
+    spans, runner.watch = _span_recorder()
+    last = DEFAULT_UNITS * runner.unit if end is None else end
     runner.start()
     runner.advance(last / runner.unit)
     return spans, last
 
 
-def _watched() -> tuple[list[Span], Watch]:
+def _span_recorder() -> tuple[list[Span], Watch]:
     """Return an empty list of activities, and a function that appends to it."""
     spans = list[Span]()
 
@@ -131,10 +137,14 @@ def _watched() -> tuple[list[Span], Watch]:
 
 
 def _spans(gossip, until: float, unit: float) -> Iterator[Span]:
-    """Yield a node's gradients, and the exchanges that it has started, from offer to answer."""
+    """Simulate the gossip up to the time `until`, and yield the activities of all nodes, in seconds.
+
+    A gradient lasts from the event READ to APPLY. An exchange lasts from OFFER to ANSWER, at the node that started it.
+    """
     # The start of each open activity, by its node and first event. Times are in units of `unit` seconds.
     start_times: dict[tuple[int, int], float] = {}
     while True:
+        # Each call gives the next batch of events, as columns: node, kind, time, and one that is not needed here.
         entries = gossip.until(until)
         if not len(entries.time):
             break

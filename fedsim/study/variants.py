@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 T = TypeVar("T")
-CLIENT_TIME = (
+NOTE_ON_CLIENT_TIME = (
     "cluster: a call of algorithm.client lasts as long as one gradient over the samples that it returns, for any"
     " number of steps. Consider this when you compare cluster_seconds"
 )
@@ -46,6 +46,7 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
     for scenario in first_runs.values():
         with errors.collecting():
             prepared = prepare(scenario, shared)
+            # The observer and the runner are only built because this checks their settings.
             observer_of(prepared)
             prepared.runner()
             results.append(make(prepared))
@@ -74,7 +75,10 @@ def refuse_hopeless(study: Study, shared: dict[str, Any], with_notes: bool = Fal
 
 
 def _one_run_per_cell(study: Study) -> list[list[Scenario]]:
-    """Return for each variant the first run of each of its cells."""
+    """Return for each variant the first run of each of its cells. A cell is one combination of the swept values.
+
+    If the study tunes, its cells are among the tuning runs. `run.of` names the variant from which a cell was derived.
+    """
     variants: dict[str | None, dict[str, Scenario]] = {}
     for run in study.tuning or study.runs:
         cells = variants.setdefault(run.of or run.variant, {})
@@ -89,20 +93,22 @@ def _try_until_valid(study: Study, cells: list[Scenario], shared: dict[str, Any]
         try:
             prepared = prepare(scenario, shared)
             refuse_unrecorded(study, prepared)
-            prepared.runner()
+            prepared.runner()  # Building the runner checks its settings.
             return notes(prepared) if with_notes else []
         except InputError as error:
             refusals.append(error)
     first_refusal = refusals[0]
+    # A study may report each value of an axis separately. Then the error names the value to which it applies.
     if value := cells[0].reported_as.get("value"):
         first_refusal.args = (f"{first_refusal} (for {value}, see report)",)
     raise first_refusal
 
 
 def refuse_unrecorded(study: Study, prepared: Prepared) -> None:
-    """Check before the tuning starts that a run records the metric and the cost of the question.
+    """Check before the tuning starts that a run records the metric and the cost by which cells are selected.
 
-    This only covers metrics that every problem has. Algorithms and problems can add others.
+    The study's "question" is what its `select` section asks for. The check only covers metrics that every problem has.
+    Algorithms and problems can add others.
     """
     if study.question:
         question = Question.stored(study.question)
@@ -110,14 +116,17 @@ def refuse_unrecorded(study: Study, prepared: Prepared) -> None:
         needed_section = {"cluster_seconds": "cluster", "epsilon": "privacy"}.get(question.cost)
         if needed_section and prepared.scenario.sections.get(needed_section) is None:
             raise InputError(f"select: this scenario has no {question.cost}. Add the section {needed_section}")
+    # The observer is only built because this checks the settings of what is recorded.
     observer_of(prepared)
 
 
 def _check_metric_is_recorded(question: Question, prepared: Prepared) -> None:
     """Raise an error if the question is about a built-in metric that the run does not record."""
-    # An open search has added its target to `stop`, whose error would name a key that the user has not written.
+    # A search may have copied its target into the section `stop`. That section is left out here, because an error
+    # about it would name a key that the user has not written.
     without_stop = replace(prepared.scenario, sections={**prepared.scenario.sections, "stop": None})
     recorded = observer_of(replace(prepared, scenario=without_stop)).names
+    # Only the columns of built-in metrics have an `of`, which computes them.
     is_built_in = column_of(question.metric).of is not None
     if is_built_in and question.metric not in recorded:
         key = "metric" if question.target is None else "to"
@@ -127,16 +136,20 @@ def _check_metric_is_recorded(question: Question, prepared: Prepared) -> None:
 
 
 def notes(p: Prepared) -> list[str]:
-    """Return the notes of the algorithm, and a note if results may depend on the number of processes."""
+    """Return all notes and warnings on the prepared run `p`: on its scenario, graph, problem and algorithm.
+
+    They include a guarantee whose assumptions fail. `broken_bits` warns if the results may depend on the number of
+    processes, even in the last bits.
+    """
     guarantee = p.algorithm.guarantee(p.setting)
     # The classes of fedsim are tested, so only custom classes are checked.
     is_ours = all(type(part).__module__.startswith("fedsim.") for part in (p.problem, p.algorithm))
     note_on_processes = None if is_ours else broken_bits(p)
     lines = [*_meaning_of_alias(p), *p.scenario.warnings, *unused_keys(p), *p.topology.notes, *p.problem.notes]
-    lines += [*_tuning_on_test_records(p), *_numbers_of_named_nodes(p), *p.algorithm.notes(p.setting)]
-    lines += [*_same_phase(p), *_fixed_graphs_only(p), *_exactly_scaled(p)]
+    lines += [*_tuning_on_test_records(p), *_note_on_node_numbers(p), *p.algorithm.notes(p.setting)]
+    lines += [*_warning_on_restart_phase(p), *_warning_on_changing_graph(p), *_warnings_on_private_scaling(p)]
     if p.platform is not None and isinstance(p.algorithm, OwnClient):
-        lines.append(CLIENT_TIME)
+        lines.append(NOTE_ON_CLIENT_TIME)
     if guarantee is not None and guarantee.void:
         lines.append(f"no guarantee: {'; '.join(guarantee.broken)}")
     if note_on_processes:
@@ -151,24 +164,29 @@ def _meaning_of_alias(p: Prepared) -> list[str]:
     return [f"{kind} is {meaning}"] if meaning else []
 
 
-def _tuning_on_test_records(p: Prepared) -> list[str]:
-    """Return a warning if the score by which the study is tuned sees the test records."""
-    if not score_in(p.scenario.tuned_on):
+def _tuning_on_test_records(prepared: Prepared) -> list[str]:
+    """Return a warning if the study is tuned by a score that is computed on records that include the test records."""
+    metric = prepared.scenario.tuned_on
+    is_score = score_in(metric) is not None
+    if not is_score:
         return []
-    warning = overlap_note(p.scenario.tuned_on, p.problem.facts())
+    warning = overlap_note(metric, prepared.problem.facts())
     return [warning] if warning else []
 
 
-def _fixed_graphs_only(p: Prepared) -> list[str]:
+def _warning_on_changing_graph(p: Prepared) -> list[str]:
     """Return a warning if a method that is made for a fixed graph has a time-varying mixing matrix."""
     traits = p.algorithm.traits
-    # A custom method may have a parameter of this name.
-    if not isinstance(traits, Traits) or traits.changing or not p.setting.mixing_changes:
+    # In a custom method, `traits` may be a parameter with another meaning.
+    if not isinstance(traits, Traits):
+        return []
+    supports_changing_mixing = traits.changing
+    if supports_changing_mixing or not p.setting.mixing_changes:
         return []
     return [f"{p.algorithm.called} is made for a fixed mixing matrix, and may not converge with this time-varying one"]
 
 
-def _exactly_scaled(p: Prepared) -> list[str]:
+def _warnings_on_private_scaling(p: Prepared) -> list[str]:
     """Return a warning if the records of a private run are scaled by statistics of all records."""
     data = (p.scenario.problem or {}).get("data")
     if p.setting.privacy is None or not isinstance(data, Mapping):
@@ -182,8 +200,8 @@ def _exactly_scaled(p: Prepared) -> list[str]:
     ]
 
 
-def _numbers_of_named_nodes(p: Prepared) -> list[str]:
-    """Return the numbers of named nodes, if the scenario has settings for nodes by number."""
+def _note_on_node_numbers(p: Prepared) -> list[str]:
+    """Return a note that says which number each named node has, if the scenario sets values by node number."""
     scenario = p.scenario
     names = p.topology.labels
     if names is None:
@@ -210,7 +228,7 @@ def _is_by_node(value: Any, n: int) -> bool:
     return isinstance(value, list) and len(value) == n
 
 
-def _same_phase(p: Prepared) -> list[str]:
+def _warning_on_restart_phase(p: Prepared) -> list[str]:
     """Return a warning if every observation is in the same phase of the algorithm's restarts."""
     if isinstance(p.algorithm, DIFF2GD):
         period = p.algorithm.restart_period

@@ -31,7 +31,7 @@ from fedsim.system.processes import GROUP, pipes_to_parent
 LONG = 20.0
 """Seconds of remaining work from which new processes are worth their start, which takes a few seconds each."""
 # Number of problems, topologies and rates that a worker keeps for its next runs.
-KEPT = 8
+MOST_CACHED = 8
 
 Worker = subprocess.Popen[bytes] | Fork
 Ended = Callable[[Path], None]
@@ -71,8 +71,15 @@ def play_all(
     """Simulate the pending runs in these folders, up to `until`. The `run.json` of each run contains its outcome.
 
     If the machine ends a run, for example because memory is short, the run is repeated alone after all others. After
-    SIGTERM or Ctrl-C, all workers save a checkpoint and exit before this function returns. If a worker has a
-    stack for the rounds of one of the `families`, it gets the other runs of this family next.
+    SIGTERM or Ctrl-C, all workers save a checkpoint and exit before this function returns.
+
+    Args:
+        folders: the folders of the runs.
+        ended: function that is called with the folder of each run that has ended.
+        until: the budget at which the runs pause, if any.
+        families: for each run, the similar runs whose rounds can be computed together with it. A worker that does so
+            gets the other runs of this family next.
+        pool: workers that stay alive after this call (default: new ones).
 
     Raises:
         Stopped: this process has received SIGTERM.
@@ -83,28 +90,34 @@ def play_all(
         # Idle workers hold memory, which the repetition may need.
         pool.close()
         pool.idle.clear()
-    lost = _play_in_parallel(lost, ended, until, {}, final=True)
-    lost = [folder for folder in lost if RunFolder(folder).read_run()["status"] == "killed"]
-    if lost:
+    lost_again = _play_in_parallel(lost, ended, until, families={}, final=True)
+    killed = [folder for folder in lost_again if RunFolder(folder).read_run()["status"] == "killed"]
+    if killed:
         raise RunError(
-            f"{len(lost)} of {len(folders)} runs were killed twice, the second time while no other run was active"
-            f" ({lost[0].name}: {RunFolder(lost[0]).read_run()['error']}). The others have ended."
+            f"{len(killed)} of {len(folders)} runs were killed twice, the second time while no other run was active"
+            f" ({killed[0].name}: {RunFolder(killed[0]).read_run()['error']}). The others have ended."
             " `fedsim resume` repeats these"
         )
 
 
 def _next_run(
-    waiting: Waiting[Path], families: Families, family: Sequence[Path], other_families: Iterable[Sequence[Path]]
+    waiting: Waiting[Path],
+    family_of: Families,
+    own_family: Sequence[Path],
+    families_of_other_workers: Iterable[Sequence[Path]],
 ) -> tuple[Path, Sequence[Path]]:
-    """Take the next run for a worker, preferably of its last `family`. Return it with those that share its stack."""
-    of_others = set(chain.from_iterable(other_families))
-    folder = waiting.take(family, of_others)
+    """Take the next run for a worker, and return it with the runs that the worker may compute together with it.
+
+    A family is a group of similar runs whose rounds can be computed together. The worker's `own_family` is preferred.
+    """
+    of_others = set(chain.from_iterable(families_of_other_workers))
+    folder = waiting.take(own_family, of_others)
     # A run of another worker's family is simulated alone. A run of a new family brings its waiting siblings.
     if folder in of_others:
         return folder, [folder]
-    if folder in family:
-        return folder, family
-    return folder, [folder, *(other for other in families.get(folder, ()) if other in waiting)]
+    if folder in own_family:
+        return folder, own_family
+    return folder, [folder, *(other for other in family_of.get(folder, ()) if other in waiting)]
 
 
 def _play_in_parallel(
@@ -115,7 +128,11 @@ def _play_in_parallel(
     final: bool,
     kept: Pool | None = None,
 ) -> list[Path]:
-    """Return the folders of the runs that are still missing. The `final` attempt has one worker, and ends them all."""
+    """Simulate the runs in worker processes, and return the folders of those that were left without a result.
+
+    The `final` attempt has one worker, and calls `ended` even for such runs. `families` groups the runs that can be
+    computed together. `kept` is the caller's pool of workers; without it, a new one is used.
+    """
     if not folders:
         return []
     gpus = _gpus_for(folders)
@@ -123,7 +140,7 @@ def _play_in_parallel(
     message = "stopped by a signal, after a checkpoint of every active run"
     with (
         stopped_on_sigterm(message),
-        shipped(folders[0].parent, {}) as code,
+        shipped(folders[0].parent, objects={}) as code,  # a file with the user's code, for the workers
         nullcontext(kept) if kept else Pool() as pool,
     ):
         pool.idle += [pool.started(gpus) for _ in range(n_workers - len(pool.idle))]
@@ -159,7 +176,10 @@ class _Dispatcher:
     answers: SimpleQueue[Answer] = field(default_factory=SimpleQueue)
 
     def attempted_runs(self) -> Iterator[Path]:
-        """Keep all workers busy, and yield each run when it has ended or is lost. Locked runs are tried again."""
+        """Keep all workers busy, and yield each run when it has ended or is lost.
+
+        A run that another command has locked (`State.HELD`) is not yielded, but tried again.
+        """
         while self.waiting or self.busy:
             while self.waiting and self.pool.idle:
                 self._assign_run(self.pool.idle.pop())
@@ -167,6 +187,7 @@ class _Dispatcher:
                 worker, state, has_stack = self.answers.get(timeout=1.0)  # Windows handles Ctrl-C only between waits.
             except Empty:
                 continue
+            # A "stack" computes the rounds of similar runs together. Without one, the worker has no claim to those runs.
             if not has_stack:
                 del self.reserved[worker]
             folder = self._take_back_run(worker, state)
@@ -174,12 +195,17 @@ class _Dispatcher:
                 yield folder
 
     def _assign_run(self, worker: Worker) -> None:
-        """Send the next run to an idle worker. A thread puts its answer into the queue."""
+        """Send the next run to an idle worker. A thread puts its answer into the queue.
+
+        The worker also gets the run's family: similar runs that it may compute together, and which are reserved for it.
+        """
         last_family = self.reserved.pop(worker, ())
         folder, family = _next_run(self.waiting, self.families, last_family, self.reserved.values())
         self.busy[worker] = folder
         self.reserved[worker] = family
-        question = [str(folder), self.until, list(map(str, family)), astuple(self.code)]
+        family_folders = list(map(str, family))
+        code_file_and_hash = astuple(self.code)
+        question = [str(folder), self.until, family_folders, code_file_and_hash]  # in the order that `main` unpacks
         threading.Thread(target=_ask, args=(worker, question, self.answers), daemon=True).start()
 
     def _take_back_run(self, worker: Worker, state: State) -> Path:
@@ -188,7 +214,8 @@ class _Dispatcher:
         has_died = worker.returncode is not None
         if has_died:
             _note_death(folder, worker)
-            worker = self.pool.started(self.gpus)
+            worker = self.pool.started(self.gpus)  # a new process
+        # FREE means that no other command has locked the run. If it has neither ended nor failed, its result is lost.
         if state is State.FREE and not is_settled(folder, self.until):
             self.lost.append(folder)
         self.pool.idle.append(worker)
@@ -222,21 +249,25 @@ def _terminate_workers_on_error(busy: Mapping[Worker, Path]) -> Iterator[None]:
 
 
 def main() -> None:
-    """Run a worker: read folders line by line from standard input, simulate their runs, and print each `State`."""
-    # On Windows, libraries cannot be loaded while a thread reads the standard input itself.
+    """Run a worker: read one request per line from standard input, simulate its run, and print the run's `State`.
+
+    A request also names the run's family: similar runs whose rounds can be computed together, in a "stack". The answer
+    says whether this worker has such a stack, so that it can get the rest of the family.
+    """
+    # `questions` is a duplicate of the standard input. Windows cannot load libraries while a thread reads the original.
     questions, answers = pipes_to_parent()
-    shared = dict[str, Any]()
-    family = Family([], shared)
+    cached_objects = dict[str, Any]()
+    family = Family([], cached_objects)
     prepare()
     for line in _lines_of_parent(questions):
-        if len(shared) > KEPT:
-            shared.clear()
-        folder, until, folders, code = json.loads(line)
-        if folders != family.folders:
+        if len(cached_objects) > MOST_CACHED:
+            cached_objects.clear()
+        folder, until, family_folders, code_file_and_hash = json.loads(line)
+        if family_folders != family.folders:
             family.close()
-            family = Family(folders, shared)
+            family = Family(family_folders, cached_objects)
         try:
-            with Shipment(*code).opened():
+            with Shipment(*code_file_and_hash).opened():
                 # JSON has turned the pair `until` into a list.
                 state = family.simulate(folder, until and tuple(until))
         except Stopped:
@@ -246,10 +277,15 @@ def main() -> None:
 
 
 def _lines_of_parent(pipe: IO[bytes]) -> Iterator[bytes]:
-    """Yield the lines of a pipe. If the parent process exits, it closes, and the run ends at a checkpoint."""
+    """Yield the lines that the parent process writes into a pipe.
+
+    The pipe closes if the parent exits. This process then sends itself SIGTERM, upon which an active run saves a
+    checkpoint and stops.
+    """
     lines: SimpleQueue[bytes | None] = SimpleQueue()
 
     def read() -> None:
+        """Queue all lines, and None as the mark of their end. Then stop the active run, which SIGTERM does."""
         for line in pipe:
             lines.put(line)
         lines.put(None)
@@ -301,7 +337,11 @@ def _stop(worker: Worker) -> None:
 
 
 def _ask(worker: Worker, question: list[Any], answers: SimpleQueue[Answer]) -> None:
-    """Let a worker simulate the run of a folder, and put its answer into the queue. A killed worker does not answer."""
+    """Send a worker the request to simulate a run, and put the worker and its answer into the queue.
+
+    The answer is the run's `State`, and whether the worker has a "stack", which computes similar runs together. If the
+    worker has died, a default answer is queued.
+    """
     assert worker.stdin
     assert worker.stdout
     # The worker may have been killed between two runs, or asked to stop.
@@ -312,7 +352,8 @@ def _ask(worker: Worker, question: list[Any], answers: SimpleQueue[Answer]) -> N
     if not answer:
         worker.wait()
     # A worker that has died leaves its run free.
-    state, has_stack = map(int, answer.split() or (State.FREE, False))
+    numbers = answer.split() or (State.FREE, False)
+    state, has_stack = map(int, numbers)
     answers.put((worker, State(state), bool(has_stack)))
 
 

@@ -76,13 +76,13 @@ def one_peer(topology: Topology) -> WeightSequence:
         patterns.append([nodes ^ 2**j for j in range(period)])
     for pattern in patterns:
         if all(_are_edges(topology, peers, nodes) for peers in pattern):
-            return WeightSequence.in_turn([_half_of(peers) for peers in pattern])
+            return WeightSequence.in_turn([_averaging_with_peers(peers) for peers in pattern])
     if topology.one_way:
         raise InputError(
             f"mixing on {topology.name!r}: one_peer on a directed graph needs edges from i + 1, i + "
             "2, i + 4, ... to every node i. Use topology: {kind: exponential, directed: true}"
         )
-    return WeightSequence.in_turn([_paired(topology, part) for part in decomposed(topology)])
+    return WeightSequence.in_turn([_weights_of_used_edges(topology, part) for part in decomposed(topology)])
 
 
 def _are_edges(topology: Topology, senders: Ints, receivers: Ints) -> bool:
@@ -90,7 +90,7 @@ def _are_edges(topology: Topology, senders: Ints, receivers: Ints) -> bool:
     return bool(np.isin(senders * topology.n + receivers, known).all())
 
 
-def _half_of(peers: Ints) -> Weights:
+def _averaging_with_peers(peers: Ints) -> Weights:
     """Return the weights with which every node i averages its value with that of node `peers[i]`."""
     from scipy.sparse import coo_array
 
@@ -98,10 +98,11 @@ def _half_of(peers: Ints) -> Weights:
     nodes = np.arange(len(peers))
     positions = np.concatenate([nodes, nodes]), np.concatenate([nodes, peers])
     matrix = coo_array((np.full(2 * n, 0.5), positions), shape=(n, n)).tocsr()
-    return Weights(matrix, matrix)
+    # The matrix is doubly stochastic, so it serves as both the row- and the column-stochastic one.
+    return Weights(row=matrix, column=matrix)
 
 
-def _paired(topology: Topology, used: NDArray[np.bool_], weight: float = 0.5) -> Weights:
+def _weights_of_used_edges(topology: Topology, used: NDArray[np.bool_], weight: float = 0.5) -> Weights:
     """Return the weights `I - weight Lap`, where Lap is the Laplacian of the used edges."""
     from scipy.sparse import coo_array
 
@@ -122,7 +123,7 @@ def matchings(topology: Topology, draws: Draws) -> WeightSequence:
 
     The edges are visited in a random order, and an edge is used if neither of its nodes has a partner yet.
     """
-    return WeightSequence(lambda k: _paired(topology, drawn_matching(topology, draws(k))), None)
+    return WeightSequence(lambda k: _weights_of_used_edges(topology, drawn_matching(topology, draws(k))), None)
 
 
 def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.bool_]:
@@ -173,15 +174,16 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
     sampling*, 2019.
     """
     parts = decomposed(topology)
+    # A solver's result may differ between machines, so `agree` gives all processes the same one.
     solution = agree(lambda: _chances(topology, parts, budget))
     chances = np.array(solution["chances"])
-    weight = float(solution["weight"])
+    weight = float(solution["weight"])  # the step a
 
     def at(k: int) -> Weights:
         is_active = draws(k).random(len(parts)) < chances
-        return _paired(topology, np.any(np.array(parts)[is_active], axis=0), weight)
+        return _weights_of_used_edges(topology, np.any(np.array(parts)[is_active], axis=0), weight)
 
-    return WeightSequence(at, None)
+    return WeightSequence(at, period=None)
 
 
 def _chances(topology: Topology, parts: list[NDArray[np.bool_]], budget: float) -> dict[str, Any]:

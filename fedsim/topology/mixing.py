@@ -138,7 +138,11 @@ def mixing_matrix(topology: Topology, kind: str = "metropolis", lazy: bool = Fal
 
 
 def _edge_weights(topology: Topology, kind: str, agree: Agree = lambda solve: solve()) -> Vector:
-    """Return the weight of each edge by a rule. For slow rules, `agree` gives all ranks the result of one."""
+    """Return the weight of each edge `[m]`, by the rule `kind`.
+
+    The `SLOW` rules use a solver, whose result may differ between machines. `agree(solve)` therefore gives all
+    processes the result of one call of `solve`, as a dictionary of plain values. The default is for a single process.
+    """
     if topology.is_server:
         raise InputError(
             f"mixing on {topology.name!r}: a server has no edges, and therefore no mixing matrix. Remove the section"
@@ -195,11 +199,12 @@ def _read(file: str, topology: Topology, base: Path) -> list[csr_array]:
 
 
 def _of_text(file: str, table: Sequence[Row], topology: Topology) -> NDArray[np.float64]:
-    """Return the matrix in a text table, over node numbers. Node names in the table can be in any order."""
+    """Return the matrix in a text table. If the table names the nodes, rows and columns are sorted by node number."""
+    # With `always`, even a 2 x 2 table of whole numbers is a matrix, and not a list of edges.
     matrix = matrices.find(file, [cells for _, cells in table], always=True)
     if matrix is None:
         raise InputError("a row and a column of numbers are needed for each node")
-    values = np.nan_to_num(matrix.values, posinf=0.0)
+    values = np.nan_to_num(matrix.values, posinf=0.0)  # Empty cells and infinity mean "no edge".
     names = matrix.names
     if names is None:
         return values
@@ -225,10 +230,14 @@ def _sparse(rows: Sequence[Sequence[float]], topology: Topology) -> csr_array:
 
 
 def _given(given: Sequence[csr_array], name: str, topology: Topology, lazy: bool) -> WeightSequence:
-    """Return the user's matrices after checking them. A matrix with which mixing diverges raises an error."""
+    """Return the user's matrices, after checking that they fit the topology.
+
+    A single doubly stochastic matrix with negative entries is also checked for divergence. It diverges if its spectral
+    gap, which is 1 minus its norm on vectors with sum 0, is negative.
+    """
     sequence = WeightSequence.in_turn([checked(matrix, topology) for matrix in given])
     sequence = sequence.lazy() if lazy else sequence
-    W = sequence.at(0).W
+    W = sequence.at(0).W  # None unless the matrix is doubly stochastic
     is_fixed_and_signed = len(given) == 1 and W is not None and W.data.min() < 0
     if is_fixed_and_signed and mixing_gap(W, topology) < -TOLERANCE:
         raise InputError(

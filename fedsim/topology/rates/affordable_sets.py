@@ -50,9 +50,15 @@ class RateSet:
         return float(((self.cover @ arcs) / self.caps).max())
 
     def split(self, rates: Vector) -> Vector:
-        """Return the arc rates with the sum `rates` and the smallest gauge."""
+        """Split the rate of each edge among its arcs, such that the most loaded node is loaded as little as possible.
+
+        Only `node_rate` has two arcs per edge, one for each end that can start the exchange. `merge` sums arcs to
+        edges, and `cover` gives the load of each node. The "gauge" is the largest ratio of a load to its limit in
+        `caps`.
+        """
         if self.kind != "node_rate":
             return rates
+        # The linear program needs some positive cost, and a moderate size. The message only names the size.
         if not self.costs.any() or len(rates) > 200_000:
             raise InputError(f"set node_rate: the limit is 200,000 edges, got {len(rates)}; use set node_bandwidth")
         from scipy.optimize import linprog
@@ -77,7 +83,8 @@ class RateSet:
     def support(self, values: Vector) -> float:
         """Return an upper bound of `max {values . w : w in the set}`, which is exact up to rounding errors.
 
-        C1 and C2 have a closed form. For C3, the dual linear program is solved, and its solution is made feasible.
+        The kinds `total` and `node_rate` have a closed form. For `node_bandwidth`, the dual linear program is solved,
+        and its solution is made feasible.
         """
         per_cost = values / self.costs
         if self.kind == "total":
@@ -85,14 +92,19 @@ class RateSet:
         if self.kind == "node_rate":
             # Each node spends its whole cap on its best arc. Every edge has two arcs, one for each end.
             best = np.zeros(len(self.caps))
-            ends = self.cover.tocoo().row
+            # `cover` has an entry for each arc (column), in the row of the node that pays for it.
+            paying_nodes = self.cover.tocoo().row
             arc_values = np.concatenate([per_cost, per_cost])
-            np.maximum.at(best, ends, arc_values[self.cover.tocoo().col])
+            np.maximum.at(best, paying_nodes, arc_values[self.cover.tocoo().col])
             return float(self.caps @ best)
         return self._bandwidth_support(per_cost)
 
     def _bandwidth_support(self, per_cost: Vector) -> float:
-        """Return the minimum of `caps . y` subject to `y_i + y_j >= v_ij / c_ij` and `y >= 0`."""
+        """Return the largest total value of rates that respect each node's cap. `per_cost` is each edge's value per cost.
+
+        By duality, this is the minimum of `caps . y` over prices `y >= 0` of the nodes, subject to `y_i + y_j >=
+        per_cost` for each edge (i, j). `cover` is positive where a node is an end of an edge.
+        """
         from scipy.optimize import linprog
 
         incidence = (self.cover > 0).astype(float)
@@ -141,7 +153,11 @@ def _caps(topology: Topology, count: int, given: float | Vector | None) -> Vecto
 
 
 def _matrices(kind: SetKind, topology: Topology, costs: Vector) -> tuple[Sparse, Sparse]:
-    """Return `cover` and `merge` of a constraint set."""
+    """Return the matrices `cover` and `merge` of a constraint set.
+
+    Both multiply the rates of the arcs. `cover` gives the load on each constraint, and `merge` gives the rates of the
+    edges.
+    """
     from scipy.sparse import coo_array, csr_array, eye_array, hstack
 
     identity = eye_array(topology.m, format="csr")
@@ -153,5 +169,8 @@ def _matrices(kind: SetKind, topology: Topology, costs: Vector) -> tuple[Sparse,
     else:
         merge = identity
     # With `node_rate`, an edge has two arcs, and each end pays for its own. Otherwise, both ends pay for one arc.
-    positions = np.concatenate(topology.edges.T), np.arange(2 * topology.m) % merge.shape[1]
-    return coo_array((np.tile(costs, 2), positions), shape=(topology.n, merge.shape[1])).tocsr(), merge
+    n_arcs = merge.shape[1]
+    paying_nodes = np.concatenate(topology.edges.T)  # all first ends, and then all second ends
+    paid_arcs = np.arange(2 * topology.m) % n_arcs  # With one arc per edge, the numbers start again at the second ends.
+    cover = coo_array((np.tile(costs, 2), (paying_nodes, paid_arcs)), shape=(topology.n, n_arcs)).tocsr()
+    return cover, merge

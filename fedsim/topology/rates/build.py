@@ -157,11 +157,13 @@ def gossip_rates(
     Args:
         topology: a connected graph. Each exchange counts with its cost in `topology.costs`.
         kind: `uniform`, `metropolis` (`1/(1 + max degree)`), `degree` (`1/d_i + 1/d_j`), or `sdp` (optimal).
-        set: the constraint: `total` (C1), `node_rate` (C2) or `node_bandwidth` (C3).
+        set: the constraint: `total` (the sum over all edges), `node_rate` (the exchanges that each node starts) or
+            `node_bandwidth` (the exchanges that each node takes part in).
         caps: the total budget, or the bound of each node (default 1).
         solver: solver for `sdp`. `auto` chooses it by the size of the graph, and the result contains its name.
         prune: for `sdp`, remove edges with small rates and solve again, as long as this improves the result.
-        chi_given: `chi1` and `chi2` of the normalised rates, if they should not be computed.
+        chi_given: `chi1` (`1 / lambda_2` of the Laplacian) and `chi2` (half the largest effective resistance) of the
+            normalised rates, if they should not be computed.
 
     Raises:
         InputError: a name is unknown, the topology is a server or a directed graph, or it is too large for the SDP.
@@ -171,14 +173,14 @@ def gossip_rates(
             f"rates of {topology.name!r}: some edges are directed, but exchanges need both "
             "directions. Use an undirected graph"
         )
-    affordable = rate_set(topology, set, caps)
+    constraint_set = rate_set(topology, set, caps)
     if kind != "sdp":
         rule = SCHEMES.get(kind)
         if rule is None:
             raise InputError(f"rates: unknown kind {kind!r}{did_you_mean(kind, KINDS)}; known are {', '.join(KINDS)}")
-        rates = affordable.normalise(rule(topology))
-        return Rates(kind, set, rates, _constants(topology, rates, chi_given), affordable.costs)
-    return _solved(topology, affordable, solver, prune)
+        rates = constraint_set.normalise(rule(topology))
+        return Rates(kind, set, rates, _constants(topology, rates, chi_given), constraint_set.costs)
+    return _solved(topology, constraint_set, solver, prune)
 
 
 def _solved(topology: Topology, affordable: RateSet, solver: Solver, prune: bool) -> Rates:

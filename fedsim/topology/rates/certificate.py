@@ -41,7 +41,10 @@ def weighted_laplacian(weights: Vector, topology: Topology) -> Matrix:
 
 
 def lower_bound(topology: Topology, rates: RateSet, q: Matrix, p: Vector, inverse: Matrix) -> float:
-    """Return the lower bound for a dual candidate.
+    """Return a lower bound of `sqrt(2 chi1 chi2)`, the communication that any rates in a constraint set need.
+
+    The bound follows from a candidate `q`, `p`, `inverse` for the dual problem. It is valid for every candidate, and
+    tight for the optimal one.
 
     Args:
         topology: the graph.
@@ -52,7 +55,9 @@ def lower_bound(topology: Topology, rates: RateSet, q: Matrix, p: Vector, invers
     """
     centred = _centre(_centre(0.5 * (q + q.T)).T)
     centred = _positive_part(centred)
-    # The bound is `2 rho / support(s a + d / s)` for every s > 0. The last line searches for the best s.
+    # All rates w satisfy `lambda_2(w) <= a . w` and, after scaling, `largest resistance(w) >= 2 rho - d . w`.
+    # So the bound is `2 rho / support(s a + d / s)` for every s > 0, where `support(v)` is the largest `v . w` in the
+    # set. The last line searches for the best s.
     # For each edge e, `forms(M)` is `b_e^T M b_e`, where b_e is 1 and -1 at the ends of e.
     a = forms(centred, topology) / np.trace(centred)
     weights = np.maximum(p, 0)

@@ -31,7 +31,11 @@ NODES = 2000  # largest number of nodes for the SDP
 
 
 def check_solver(topology: Topology, solver: str) -> None:
-    """Raise an error if the solver is unknown or the graph is too large for it."""
+    """Raise an error if the solver is unknown or the graph is too large for it.
+
+    No solver takes more than `NODES` nodes. `auto` uses the interior-point method for up to `PAIRS` edges, because of
+    its memory. A user who asks for this method may have twice as many.
+    """
     names = get_args(Solver)
     if solver not in names:
         raise InputError(f"rates: unknown solver {solver!r}{did_you_mean(solver, names)}; known are {', '.join(names)}")
@@ -49,6 +53,10 @@ def check_solver(topology: Topology, solver: str) -> None:
 
 def optimise(topology: Topology, affordable: RateSet, solver: Solver = "auto", prune: bool = False) -> Answer:
     """Return the rates in a constraint set that minimise `sqrt(2 chi1 chi2)`, with their certificate.
+
+    `chi1` is `1 / lambda_2` of the Laplacian, and `chi2` is half the largest effective resistance. `affordable` is the
+    constraint set. `prune` removes edges with small rates as long as this helps. The certificate is a proven lower
+    bound, and the certified gap is the relative distance from it. The surrogate minimises a smoothed objective.
 
     With `auto`, the solver depends on the graph:
 
@@ -70,8 +78,14 @@ def optimise(topology: Topology, affordable: RateSet, solver: Solver = "auto", p
 
 
 def _best(topology: Topology, affordable: RateSet, solver: str) -> Answer:
-    """Return the solver's rates, or those of a simple rule if they are equally good (as on edge-transitive graphs)."""
-    answer = _auto(topology, affordable) if solver == "auto" else _solve_with(solver, topology, affordable)
+    """Return the solver's rates, or those of a simple rule if they are equally good (as on edge-transitive graphs).
+
+    `affordable` is the constraint set, and `SCHEMES` has the simple rules. The cost of rates is the communication that
+    they need, which `required` computes.
+    """
+    answer = (
+        _solve_by_graph_size(topology, affordable) if solver == "auto" else _solve_with(solver, topology, affordable)
+    )
     rates_by_rule = {name: affordable.normalise(rule(topology)) for name, rule in SCHEMES.items()}
     cost_by_rule = {name: required(topology, affordable, rates) for name, rates in rates_by_rule.items()}
     best_rule = min(cost_by_rule, key=cost_by_rule.__getitem__)
@@ -81,8 +95,13 @@ def _best(topology: Topology, affordable: RateSet, solver: str) -> Answer:
     return Answer(rates_by_rule[best_rule], answer.bound, f"{answer.solver}, equal to {best_rule}")
 
 
-def _auto(topology: Topology, affordable: RateSet) -> Answer:
-    """Return the answer of the solvers that suit the size of the graph. `optimise` describes the choice."""
+def _solve_by_graph_size(topology: Topology, affordable: RateSet) -> Answer:
+    """Return the best rates in the constraint set `affordable`, from the solvers that suit the size of the graph.
+
+    Small graphs use cvxpy, and sparse ones the interior-point method, if its matrices fit into memory (`PAIRS` edges).
+    Graphs with more than `SMALL` edges and `DENSE` edges per node use the faster, approximate surrogate. If its result
+    may be 0.5 % or more from the optimum, the interior-point method follows if it fits.
+    """
     if topology.n <= CVXPY_NODES:
         return _solve_small_graph(topology, affordable)
     is_dense = topology.m > max(SMALL, DENSE * topology.n)
@@ -118,15 +137,19 @@ def _improved_by_interior_point(topology: Topology, affordable: RateSet, first: 
 
 
 def _solve_with(solver: str, topology: Topology, affordable: RateSet) -> Answer:
-    """Return the answer of one named solver."""
+    """Return the best rates that the named solver finds in the constraint set `affordable`.
+
+    The third solver, `surrogate`, minimises a smoothed objective. `WORK` limits its number of steps times n^3.
+    """
     if solver == "cvxpy":
         return semidefinite.solve(topology, affordable)
     if solver == "interior_point":
         return interior_point.solve(topology, affordable, _tolerance(topology))
     # The work of a step of the surrogate grows with n^3, so larger graphs get fewer steps.
     steps = max(20, min(300, int(WORK / topology.n**3)))
-    arcs, bound = surrogate.minimise(topology, affordable, steps=steps)
-    return Answer(affordable.normalise(affordable.merge @ arcs), bound, solver)
+    arc_rates, bound = surrogate.minimise(topology, affordable, steps=steps)
+    edge_rates = affordable.merge @ arc_rates  # An edge's rate is the sum of those of its one or two arcs.
+    return Answer(affordable.normalise(edge_rates), bound, solver)
 
 
 def _tolerance(topology: Topology) -> float:

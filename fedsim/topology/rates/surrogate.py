@@ -30,7 +30,10 @@ FULL = (4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0)
 def minimise(
     topology: Topology, rates: RateSet, powers: tuple[float, ...] = FULL, steps: int = 300, certify: bool = True
 ) -> tuple[Vector, float]:
-    """Minimise the approximation for increasing p. Return the final arc rates, and the best certified lower bound.
+    """Minimise a smooth approximation of the communication `sqrt(2 chi1 chi2)`, in which p-norms replace maxima.
+
+    Each stage starts from the result of the one before. Return the final rates of the arcs (one or two per edge),
+    scaled to fit the constraint set, and the best certified lower bound.
 
     Args:
         topology: a connected graph.
@@ -41,38 +44,46 @@ def minimise(
     """
     from scipy.optimize import minimize
 
-    arcs = np.ones(rates.arcs)
+    n_arcs = rates.arcs
+    arc_rates = np.ones(n_arcs)
     bound = 0.0
     for power in powers:
         solution = minimize(
             _value_and_slope,
-            arcs,
+            arc_rates,
             args=(topology, rates, power),
             jac=True,
             method="L-BFGS-B",
-            bounds=[(FLOOR, None)] * rates.arcs,
+            bounds=[(FLOOR, None)] * n_arcs,
             options={"maxiter": steps, "maxcor": 20, "ftol": 1e-11, "gtol": 1e-9},
         )
-        arcs = np.maximum(solution.x / solution.x.mean(), FLOOR)
+        arc_rates = np.maximum(solution.x / solution.x.mean(), FLOOR)
         if certify:
-            bound = max(bound, certified(topology, rates, arcs, power))
-    largest_load = ((rates.cover @ arcs) / rates.caps).max()
-    return arcs / largest_load, bound
+            bound = max(bound, certified(topology, rates, arc_rates, power))
+    loads = rates.cover @ arc_rates  # one for each constraint
+    largest_load = (loads / rates.caps).max()
+    return arc_rates / largest_load, bound
 
 
-def _value_and_slope(arcs: Vector, topology: Topology, rates: RateSet, power: float) -> tuple[float, Vector]:
-    """Return a smooth form of the logarithm of `sqrt(chi1 chi2)` times the largest load, and its gradient `[arcs]`."""
-    eigenvalues, vectors, inverse = decompose(topology, rates.merge @ arcs)
+def _value_and_slope(arc_rates: Vector, topology: Topology, constraints: RateSet, power: float) -> tuple[float, Vector]:
+    """Return a smooth form of `log(sqrt(largest resistance / lambda_2) * largest load)`, and its gradient `[arcs]`.
+
+    chi1 is `1 / lambda_2`. `merge` sums the arc rates for each edge, and `cover` gives the load on each constraint.
+    `forms(M)` is `M_uu + M_vv - 2 M_uv` for each edge (u, v).
+    """
+    eigenvalues, vectors, inverse = decompose(topology, constraints.merge @ arc_rates)
     log_chi1, eigenvalue_weights = _soft_max(-np.log(eigenvalues), power)
     resistances = forms(inverse, topology)
     log_resistance, resistance_weights = _soft_max(np.log(resistances), power)
-    load = (rates.cover @ arcs) / rates.caps
+    load = (constraints.cover @ arc_rates) / constraints.caps
     log_load, load_weights = _soft_max(np.log(load), power)
-    # The gradient has one term each for chi1, the resistances and the load. Only the last is given by arc.
-    edge_gradient = -0.5 * forms((vectors * (eigenvalue_weights / eigenvalues)) @ vectors.T, topology)
+
+    # The first two slopes are by edge, and the last one is by arc.
+    chi1_slope = -forms((vectors * (eigenvalue_weights / eigenvalues)) @ vectors.T, topology)
     laplacian = weighted_laplacian(resistance_weights / resistances, topology)
-    edge_gradient -= 0.5 * forms(inverse @ laplacian @ inverse, topology)
-    gradient = rates.merge.T @ edge_gradient + rates.cover.T @ (load_weights / load / rates.caps)
+    resistance_slope = -forms(inverse @ laplacian @ inverse, topology)
+    load_slope = constraints.cover.T @ (load_weights / load / constraints.caps)
+    gradient = constraints.merge.T @ (0.5 * chi1_slope + 0.5 * resistance_slope) + load_slope
     return 0.5 * log_chi1 + 0.5 * log_resistance + log_load, gradient
 
 
@@ -95,8 +106,14 @@ def _soft_max(logs: Vector, power: float) -> tuple[float, Vector]:
 
 
 def certified(topology: Topology, rates: RateSet, arcs: Vector, power: float) -> float:
-    """Return the certified lower bound of the optimum that follows from the p-norms' weights at these arc rates."""
-    values, vectors, inverse = decompose(topology, rates.merge @ arcs)
+    """Return a proven lower bound of the communication `sqrt(2 chi1 chi2)` of all rates in the constraint set `rates`.
+
+    At the arc rates `arcs`, soft maxima with this `power` give most weight to the smallest eigenvalues and the largest
+    resistances. These weights serve as the dual candidate of `lower_bound`.
+    """
+    edge_rates = rates.merge @ arcs
+    values, vectors, inverse = decompose(topology, edge_rates)
     _, eigenvalue_weights = _soft_max(-np.log(values), power)
-    _, resistance_weights = _soft_max(np.log(forms(inverse, topology)), power)
+    resistances = forms(inverse, topology)
+    _, resistance_weights = _soft_max(np.log(resistances), power)
     return lower_bound(topology, rates, (vectors * eigenvalue_weights) @ vectors.T, resistance_weights, inverse)

@@ -38,10 +38,11 @@ class RatesTable:
 
     @property
     def measure(self) -> str:
-        """Name of the quantity that is compared, `sqrt(2 chi1 chi2)` of the normalised rates.
+        """The label of the quantity by which the schemes are compared. Its meaning depends on the constraint `set`.
 
-        For `total`, it is the number of communications, or their cost if the edges have costs. For constraints on each
-        node, it is the load: the share of the caps that the theory's rates need. If it is above 1, it is the slowdown.
+        If each node has a limit, the quantity is the load: the share of this limit that the theory's rates need. A load
+        above 1 is a slowdown. With one `total` budget, the quantity is the cost if the edges have costs, and otherwise
+        the number of communications.
         """
         if self.set != "total":
             return "load sqrt(2 chi1 chi2)"
@@ -56,7 +57,11 @@ class RatesTable:
         return self.best_other() if last in SCHEMES else last
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the object that `fedsim rates --json` prints."""
+        """Return the object that `fedsim rates --json` prints.
+
+        `best_other` is the best simple rule, as opposed to the optimised rates. `saved` has the shares of the
+        communication that the best scheme saves.
+        """
         return {
             "topology": self.topology.name,
             "n": self.topology.n,
@@ -98,17 +103,20 @@ class RatesTable:
         return 1 - needed.chi.communications / wanted.chi.communications
 
     def summary(self) -> str:
-        """Return a sentence on the savings of the best scheme."""
+        """Return a sentence on how much the best scheme saves against uniform rates, and against the best simple rule.
+
+        `measure` names what is saved, such as "communications" or "cost".
+        """
         best = self.best
-        other = self.best_other()
+        best_simple_rule = self.best_other()
         if best == "uniform":
             return f"uniform needs the least {self.measure} of these"
         saving = f"{best} saves {percent(self.saved('uniform'))} of the {self.measure} against uniform"
-        if best == other:
+        if best == best_simple_rule:
             return saving
-        if other == "uniform":
+        if best_simple_rule == "uniform":
             return f"{saving}, which is the best scheme that is not the SDP"
-        return f"{saving} and {percent(self.saved(other))} against {other}, the best scheme that is not the SDP"
+        return f"{saving} and {percent(self.saved(best_simple_rule))} against {best_simple_rule}, the best scheme that is not the SDP"
 
     def notes(self) -> list[str]:
         """Return remarks on the numbers: solver, certificate, inexact values and removed edges."""
