@@ -144,7 +144,7 @@ def _spans(gossip, until: float, unit: float) -> Iterator[Span]:
     # The start of each open activity, by its node and first event. Times are in units of `unit` seconds.
     start_times: dict[tuple[int, int], float] = {}
     while True:
-        # Each call gives the next batch of events, as columns: node, kind, time, and one that is not needed here.
+        # Each call gives the next batch of events, as columns: node, kind, time and edge.
         entries = gossip.until(until)
         if not len(entries.time):
             break

@@ -31,7 +31,7 @@ from fedsim.system.processes import GROUP, pipes_to_parent
 LONG = 20.0
 """Seconds of remaining work from which new processes are worth their start, which takes a few seconds each."""
 # Number of problems, topologies and rates that a worker keeps for its next runs.
-MOST_CACHED = 8
+KEPT = 8
 
 Worker = subprocess.Popen[bytes] | Fork
 Ended = Callable[[Path], None]
@@ -187,7 +187,7 @@ class _Dispatcher:
                 worker, state, has_stack = self.answers.get(timeout=1.0)  # Windows handles Ctrl-C only between waits.
             except Empty:
                 continue
-            # A "stack" computes the rounds of similar runs together. Without one, the worker has no claim to those runs.
+            # A "stack" computes the rounds of similar runs together. Without one, other workers may take them.
             if not has_stack:
                 del self.reserved[worker]
             folder = self._take_back_run(worker, state)
@@ -260,8 +260,8 @@ def main() -> None:
     family = Family([], cached_objects)
     prepare()
     for line in _lines_of_parent(questions):
-        if len(cached_objects) > MOST_CACHED:
-            cached_objects.clear()
+        if len(cached_objects) > KEPT:
+            cached_objects.clear()  # The worker keeps only a few problems, topologies and rates for its next runs.
         folder, until, family_folders, code_file_and_hash = json.loads(line)
         if family_folders != family.folders:
             family.close()

@@ -78,22 +78,25 @@ class Weights:
     def only(self, used: Callable[[Ints, Ints], Mask]) -> Weights:
         """Return the weights without the unused edges.
 
-        Their weights are added to the diagonal: to the receiver's own weight in `row`, and to the sender's own weight
-        in `column`. The mean is preserved if the matrix is symmetric and edges are removed in both directions.
+        Their weights are added to the diagonal: to the receiver's own weight in the row-stochastic matrix `row`, and to
+        the sender's own weight in the column-stochastic matrix `column`. `W` exists if one matrix is both. The mean is
+        preserved if the matrix is symmetric and edges are removed in both directions.
 
         Args:
             used: function that gets the receivers and senders of all edges, and returns which edges are used.
         """
-        row = None if self.row is None else without(self.row, used, side=0)
+        at_receiver, at_sender = 0, 1
+        row = None if self.row is None else without(self.row, used, side=at_receiver)
         if self.W is not None and row is not None:
             # If the matrix is still doubly stochastic, it serves as both.
             reduced = Weights.of(row)
-            if reduced.column is not None:
+            is_column_stochastic = reduced.column is not None
+            if is_column_stochastic:
                 return reduced
-        return Weights(row, None if self.column is None else without(self.column, used, side=1))
+        return Weights(row, None if self.column is None else without(self.column, used, side=at_sender))
 
     def lazy(self) -> Weights:
-        """Return the lazy weights `(I + W) / 2`."""
+        """Return the lazy weights: `(I + M) / 2` for the row-stochastic and for the column-stochastic matrix M."""
         from scipy.sparse import csr_array, eye_array
 
         def half(matrix: Any) -> Any:
@@ -102,11 +105,19 @@ class Weights:
             return csr_array((matrix + eye_array(matrix.shape[0])) * 0.5)
 
         row = half(self.row)
-        return Weights(row, row if self.W is not None else half(self.column))
+        is_doubly_stochastic = self.W is not None  # Then both matrices are one object, and must stay so.
+        return Weights(row=row, column=row if is_doubly_stochastic else half(self.column))
 
 
 def without(matrix: Any, used: Callable[[Ints, Ints], Mask], side: int) -> csr_array:
-    """Return a matrix with unused entries moved to the diagonal, at the receiver (side 0) or the sender (side 1)."""
+    """Return a mixing matrix without its unused edges, whose weights are added to the diagonal.
+
+    Args:
+        matrix: sparse matrix whose rows are the receivers, and whose columns are the senders.
+        used: function that gets the receivers and senders of all entries, and returns which of them are used.
+        side: who gets the weight: 0 for the receiver, which keeps the row sums, or 1 for the sender, which keeps the
+            column sums.
+    """
     from scipy.sparse import coo_array
 
     entries = matrix.tocoo()
@@ -194,20 +205,30 @@ class WeightSequence:
         estimated if the weights do not repeat or there are more than 500 nodes.
         """
         n = _matrix(self.at(0)).shape[0]
-        is_exact = self.period is not None and n <= EXACT
-        period = self.period or 1
-        if is_exact:
-            start, n_warm_up, n_counted = np.eye(n), 0, period
-        else:
-            # Power iteration on four random vectors. It only counts whole periods after a warm-up.
-            start = np.random.default_rng(0).standard_normal((n, 4))
-            n_warm_up, n_counted = 50, period * max(1, 50 // period)
-        x, log_factor = self._mix_disagreement(start, n_warm_up, n_counted)
+        if self.period is not None and n <= EXACT:
+            return self._exact_contraction(n, self.period)
+        return self._estimated_contraction(n, self.period or 1)
+
+    def _exact_contraction(self, n: int, period: int) -> float:
+        """Return the contraction per round, from the spectral radius of the product of the matrices of one period."""
+        # Without the mean, this product is `exp(log_norm) * normalised_product`.
+        normalised_product, log_norm = self._mix_disagreement(np.eye(n), n_warm_up=0, n_counted=period)
+        if log_norm == -np.inf:
+            return 0.0
+        radius = float(np.abs(np.linalg.eigvals(normalised_product)).max())
+        return float(np.exp(log_norm / period)) * radius ** (1 / period)
+
+    def _estimated_contraction(self, n: int, period: int) -> float:
+        """Estimate the contraction per round by power iteration on four random vectors.
+
+        After a warm-up of 50 rounds, it counts as many whole periods as fit into 50 rounds, and at least one.
+        """
+        vectors = np.random.default_rng(0).standard_normal((n, 4))
+        n_counted = period * max(1, 50 // period)
+        _, log_factor = self._mix_disagreement(vectors, n_warm_up=50, n_counted=n_counted)
         if log_factor == -np.inf:
             return 0.0
-        # In the exact case, the product of a period is `exp(log_factor) x`, so the radius of x counts, too.
-        radius = float(np.abs(np.linalg.eigvals(x)).max()) if is_exact else 1.0
-        return float(np.exp(log_factor / n_counted)) * radius ** (1 / n_counted)
+        return float(np.exp(log_factor / n_counted))
 
     def _mix_disagreement(
         self, x: NDArray[np.float64], n_warm_up: int, n_counted: int
@@ -232,7 +253,11 @@ class WeightSequence:
 
     @cached_property
     def exact_after(self) -> int | None:
-        """Number of rounds after which all nodes have the exact average, up to rounding errors (None: never)."""
+        """Number of rounds after which all nodes have the exact average, up to rounding errors.
+
+        It is None if this does not happen within two periods, which is as far as the search goes. It is also None if
+        the weights do not repeat, or if there are more than `EXACT` nodes, which are too many for dense products.
+        """
         n = _matrix(self.at(0)).shape[0]
         if self.period is None or n > EXACT or self.contraction > 0:
             return None

@@ -41,7 +41,8 @@ class Groups:
     """
 
     def __init__(self, algorithm: Algorithm, model: LoopModel) -> None:
-        algorithm, key = _with_followed_step(algorithm)
+        """Find the method's step size and weight decay, which become the defaults of the parameter groups."""
+        algorithm, key = _with_followed_step(algorithm)  # `key` names the step size that `lr` can replace.
         self._algorithm = algorithm
         self._places = {id(p): place for p, place in zip(model.layout.trained, model.places, strict=True)}
         optimiser = getattr(algorithm, "optimiser", None)
@@ -50,10 +51,10 @@ class Groups:
         self.step_key = key if isinstance(step, int | float) else None
         self.lr = float(step) if self.step_key else 1.0
         self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
-        self.kept: float | None = None
-        self._was_read = False
-        # These are class attributes that a subclass does not inherit, since it may use the step size differently.
-        self._reads_in_every_step = vars(type(algorithm)).get("step_may_vary_in_round", False)
+        self.kept: float | None = None  # the step size that the current round has read
+        self._was_read = False  # whether the method has ever read its step size
+        # Only the class itself can allow this, and no parent, since a subclass may use the step size differently.
+        self._step_may_vary_in_round = vars(type(algorithm)).get("step_may_vary_in_round", False)
         self._decays: Decays | None = None
 
     def read(self, groups: Sequence[dict[str, Any]]) -> None:
@@ -88,7 +89,10 @@ class Groups:
         """Return begin, end and weight decay of the tensors, or None if all have the weight decay of the method."""
         if all(group["weight_decay"] == self.defaults["weight_decay"] for group in groups):
             return None
-        if self._optimiser and (self._algorithm._changing or not getattr(self._optimiser, "decay_biases", True)):
+        # Decays by group cannot be combined with schedules inside the algorithm, or with `decay_biases: false`.
+        has_schedules = bool(self._algorithm._changing)
+        exempts_biases = not getattr(self._optimiser, "decay_biases", True)
+        if self._optimiser and (has_schedules or exempts_biases):
             raise InputError(
                 "weight_decay: groups with their own value exclude decay_biases: false, and schedules in the algorithm."
                 " Remove that key, or use a scheduler of torch"
@@ -113,43 +117,56 @@ class Groups:
             )
 
     def add_decay(self, gradient: Gradient, point: torch.Tensor) -> None:
-        """Add the weight decay to a gradient, as SGD does, if the method has no optimiser that applies it."""
-        if self._optimiser is None:
-            for begin, end, factor in self._decays or ():
-                if (begin, end) not in gradient.missing:
-                    gradient.values[begin:end].add_(point[begin:end].to(gradient.values), alpha=factor)
+        """Add the weight decay of the groups to a gradient, in place, as SGD does."""
+        if self._optimiser is not None:
+            return  # The method's own optimiser applies the decay.
+        for begin, end, factor in self._decays or ():
+            # As in torch, a tensor that has got no gradient does not decay.
+            if (begin, end) not in gradient.missing:
+                gradient.values[begin:end].add_(point[begin:end].to(gradient.values), alpha=factor)
 
     def following(self) -> Algorithm:
-        """Return a copy of the method that follows the groups. Each process trains its own node in it."""
+        """Return a copy of the method that uses the current `lr` and `weight_decay` of torch's parameter groups.
+
+        The copy belongs to a subclass in which the step size is a property, and so may its optimiser.
+        """
         algorithm = self._algorithm
-        # With a known amount of work, ranks would share the clients evenly, and separate them from their data.
-        members: dict[str, Any] = {"work": lambda _self, _records: None}
-        optimiser_members: dict[str, Any] = {}
+        # Each process must train its own node. If `work` gave an amount, ranks would share the clients evenly instead,
+        # and separate them from their data.
+        method_overrides: dict[str, Any] = {"work": lambda _self, _records: None}
+        optimiser_overrides: dict[str, Any] = {}
         if self.step_key == "optimiser.step":
-            optimiser_members["step"] = self._step_property()
+            optimiser_overrides["step"] = self._step_property()
         elif self.step_key:
-            members[self.step_key] = self._step_property()
-        if self._optimiser and not algorithm._changing:
-            optimiser_members["_step"] = self._decaying_step(type(self._optimiser)._step)
-        if optimiser_members:
-            algorithm = algorithm.derived(optimiser=_with_members(_value_at(algorithm, "optimiser"), optimiser_members))
-        return _with_members(algorithm, members)
+            method_overrides[self.step_key] = self._step_property()
+
+        has_schedules = bool(algorithm._changing)
+        if self._optimiser and not has_schedules:
+            # `_step` is the optimiser's update rule. Its replacement applies the weight decay of each group.
+            optimiser_overrides["_step"] = self._decaying_step(type(self._optimiser)._step)
+        if optimiser_overrides:
+            optimiser = _with_class_attributes(_value_at(algorithm, "optimiser"), optimiser_overrides)
+            algorithm = algorithm.derived(optimiser=optimiser)
+        return _with_class_attributes(algorithm, method_overrides)
 
     def _step_property(self) -> property:
-        """Return the property that replaces the step size of the method, and follows `lr`."""
+        """Return a property for the step size of the method or its optimiser, which gives the groups' current `lr`."""
 
-        def get(instance: Any) -> float:
-            """Return the step size of a derived copy, or else `lr`. A round usually keeps the first value read."""
-            if "_fixed_step" in vars(instance):
-                return instance._fixed_step
-            self._was_read = True
-            if self.kept is None or self._reads_in_every_step:
+        def get(component: Any) -> float:
+            """Return the step size that `fix` has set on this method or optimiser, or else the `lr` of the groups.
+
+            The first `lr` that a round reads is `kept` for the whole round, unless the method allows it to vary.
+            """
+            if "_fixed_step" in vars(component):
+                return component._fixed_step
+            self._was_read = True  # Otherwise, a change of `lr` is reported as ignored.
+            if self.kept is None or self._step_may_vary_in_round:
                 self.kept = self.lr
             return self.kept
 
-        # A method may derive a copy with another step size.
-        def fix(instance: Any, value: float) -> None:
-            vars(instance)["_fixed_step"] = value
+        def fix(component: Any, value: float) -> None:
+            """Set a constant step size. This happens if a method makes a copy of itself with another step size."""
+            vars(component)["_fixed_step"] = value
 
         return property(get, fix)
 
@@ -157,15 +174,20 @@ class Groups:
         """Return the step of an optimiser with the weight decays of the groups."""
 
         def step_with_decays(optimiser: Any, x: Any, g: Any, moments: Any, k: Any, step: Any, reuse: bool) -> Any:
+            """Apply the weight decay of each group, and then the optimiser's own update without its decay.
+
+            `x` and `g` are the models and gradients, `k` is the number of the update, and `step` is the step size
+            (None: the optimiser's). With `reuse`, `x` may be changed in place.
+            """
             if self._decays is None:
                 return plain_step(optimiser, x, g, moments, k, step, reuse)
             step = optimiser.step if step is None else step
             # AdamW and Muon shrink the weights directly. The others add the decay to the gradient.
             if optimiser.kind in ("adamw", "muon"):
                 x = x if reuse else x.clone()
-                shrinking = warmed_up(step, optimiser.warm_up_steps, k, x)
+                current_step_size = warmed_up(step, optimiser.warm_up_steps, k, like=x)
                 for begin, end, factor in self._decays:
-                    x[:, begin:end] -= shrinking * factor * x[:, begin:end]
+                    x[:, begin:end] -= current_step_size * factor * x[:, begin:end]
             else:
                 g = g.clone()
                 for begin, end, factor in self._decays:
@@ -176,10 +198,14 @@ class Groups:
 
 
 def _with_followed_step(algorithm: Algorithm) -> tuple[Algorithm, str | None]:
-    """Return the algorithm, and the dotted key of the step size that can follow `lr`, or None if none can."""
-    key = None if algorithm._changing else step_key(type(algorithm))
+    """Return the algorithm, and the dotted key of the step size that a scheduler's `lr` can replace, or None.
+
+    If the step size is `eta`, which overrides that of the method's optimiser, the result is a copy without `eta`.
+    """
+    has_own_schedules = bool(algorithm._changing)
+    key = None if has_own_schedules else step_key(type(algorithm))
     if isinstance(algorithm, WithEta) and key == "eta":
-        # With eta, the method replaces its optimiser before a round, when a scheduler still has the old value.
+        # The method would copy eta into its optimiser before a round, when the scheduler has not yet set the new `lr`.
         return algorithm.derived(eta=None), "optimiser.step"
     return algorithm, key
 
@@ -193,15 +219,24 @@ def _value_at(component: Any, key: str | None) -> Any:
     return component
 
 
-def _with_members(component: T, members: dict[str, Any]) -> T:
-    """Return a copy of a frozen component whose class has further members."""
+def _with_class_attributes(component: T, members: dict[str, Any]) -> T:
+    """Return a copy of a frozen component, in a new subclass that has `members` as class attributes.
+
+    Methods and properties only work on a class, and the original class must not change. The subclass keeps the names of
+    the original, so that messages stay the same.
+    """
     cls: Any = type(component)
-    identity = {name: value for name, value in vars(cls).items() if name in ("kind", "__module__", "__qualname__")}
+    names_of_class = {
+        name: value for name, value in vars(cls).items() if name in ("kind", "__module__", "__qualname__")
+    }
     metaclass = type(cls)
-    subclass = metaclass(cls.__name__, (cls,), identity | members)
+    subclass = metaclass(cls.__name__, (cls,), names_of_class | members)
     twin: Any = object.__new__(subclass)
-    values = {field.name: getattr(component, field.name) for field in fields(cls) if hasattr(component, field.name)}
-    for name, value in (getattr(component, "__dict__", {}) | values).items():
+    field_values = {
+        field.name: getattr(component, field.name) for field in fields(cls) if hasattr(component, field.name)
+    }
+    # Fields may be stored outside `__dict__`, which in turn may have attributes that are no fields.
+    for name, value in (getattr(component, "__dict__", {}) | field_values).items():
         if name not in members:
             object.__setattr__(twin, name, value)
     return twin

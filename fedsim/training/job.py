@@ -24,7 +24,11 @@ _job: Job | None = None
 
 
 def joined(timeout: float) -> Job:
-    """Return the job of this process. A process group of the user counts, even without a launcher."""
+    """Connect this process to the other ranks, and return their `Job`. Later calls reuse it.
+
+    If the script has created a process group of torch, its ranks are used, even without a launcher. This also starts a
+    watch that ends the job if the ranks are deadlocked for `timeout` seconds.
+    """
     global _job
     transport = collectives.connected("torch" if has_process_group() else "auto", timeout)
     if _job is None or _job.transport is not transport:
@@ -48,7 +52,9 @@ class Job:
             atexit.register(self._leave)
 
     def meet(self, place: str, value: Any = None) -> list[Any]:
-        """Return the values of all ranks, which must be at the same place.
+        """Wait until all ranks call this, and return the `value` of each rank.
+
+        `place` describes this point of the script, such as "optimizer.eval()". It must be the same on all ranks.
 
         Raises:
             RunError: another rank is at another meeting.
@@ -58,24 +64,29 @@ class Job:
         transport = self.transport
         if transport.size > 1:
             # The ranks first wait for each other without a time limit, since a script may be busy for any time.
-            transport.next_request(place)
-            transport.waiting = True
-            transport.leaves_with_all(math.inf)
+            transport.next_request(place)  # names this wait in errors
+            transport.waiting = True  # lets the watch for deadlocks see that this rank is waiting
+            transport.leaves_with_all(math.inf)  # a barrier, which cannot be confused with a message of the method
             transport.waiting = False
         places, values = zip(*transport.gather_objects((place, value)), strict=True)
         refuse_different_places(places)
         return list(values)
 
     def _leave(self) -> None:
-        """Meet at the end of the script, so that a rank that leaves too early does not let the others wait."""
+        """Wait for the other ranks when the script exits.
+
+        If this rank has ended too early, the ranks then report an error, instead of waiting for ever.
+        """
         if self.transport.kind == "torch" and not has_process_group():
-            # A rank that still waits for this one loses its connection, and reports that.
+            # The script has destroyed its process group, so no message can be sent. A rank that still waits for this
+            # one loses its connection, and reports that.
             collectives.leave_alone()
             return
-        # After an error, `collectives` ends the job.
+        # Python sets `sys.last_value` after an uncaught error. In that case, `collectives` ends the job.
         if getattr(sys, "last_value", None) is not None:
             return
         try:
+            # This text appears in the error if other ranks are elsewhere, so it has advice on the usual cause.
             self.meet(f"the end of the script ({UNEQUAL_LOADERS})")
         except FedsimError as error:
             collectives.end(error)

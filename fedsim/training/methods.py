@@ -89,22 +89,27 @@ class _Alone(RunSetting):
 
 
 def method_of(options: Options, model: LoopModel, records: int | None, job: Job) -> Method:
-    """Return the method of this rank, which has this number of `records`. All ranks call this.
+    """Return this rank's `Method`: the resolved algorithm with its problem, graph and setting. All ranks call this.
+
+    `records` is the number of records of this rank, if the user has given it.
 
     Raises:
         InputError: an argument is wrong, or a training loop cannot serve the method.
     """
     size = job.transport.size
-    record_counts = _counted(job.meet("a new optimiser", records))
+    records_of_all_ranks = job.meet("a new optimiser", records)
+    record_counts = _counted(records_of_all_ranks)
     problem = LoopProblem(model, record_counts, _weighs_samples(options.algorithm), options.L, options.mu)
     topology = _topology(options.topology, size, options.seed)
     scenario = _scenario(options, topology, problem)
     algorithm = scenario.provided.algorithm or scenario.make_algorithm()
     _check_ranks_agree(algorithm, options, topology, job)
     _refuse_method(algorithm, options, has_records=records is not None)
+    # Asynchronous methods only support personal layers on simulated ("virtual") clocks, and a loop runs in real time.
     refuse_local_layers(problem, algorithm, virtual=False)
     rounds = options.rounds or ENDLESS
-    setting = _setting(scenario, algorithm, RunSetting(problem, topology, rounds=rounds, base=scenario.base))
+    plain_setting = RunSetting(problem, topology, rounds=rounds, base=scenario.base)
+    setting = _with_mixing_or_rates(scenario, algorithm, plain_setting)
     resolved = algorithm.scheduled(rounds, setting)
     problem.is_sampled = resolved.declared_batch is not None
     return Method(resolved, problem, setting, Layout(topology, transport=job.transport), options.seed)
@@ -139,8 +144,11 @@ def _scenario(options: Options, topology: Topology, problem: LoopProblem) -> Sce
     return scenario
 
 
-def _setting(scenario: Scenario, algorithm: Algorithm, plain: RunSetting) -> RunSetting:
-    """Return a setting with the mixing matrix or the gossip rates that the method needs."""
+def _with_mixing_or_rates(scenario: Scenario, algorithm: Algorithm, plain: RunSetting) -> RunSetting:
+    """Complete the setting `plain` with the mixing matrix or the gossip rates that the method needs.
+
+    Rates come with their spectral constants `chi1` and `chi2`.
+    """
     topology = plain.topology
     if not isinstance(algorithm, SyncAlgorithm):
         if topology.is_server or topology.one_way:
@@ -148,7 +156,9 @@ def _setting(scenario: Scenario, algorithm: Algorithm, plain: RunSetting) -> Run
         rates = rates_of(scenario, topology)
         return replace(plain, given_rates=rates.rates, given_chi=rates.chi)
     if topology.n == 1:
-        return _Alone(**field_values(replace(plain, mixing=_identity())))
+        # A single process mixes only with itself. `_Alone` is a setting whose spectral constants need no edges.
+        with_identity = replace(plain, mixing=_identity())
+        return _Alone(**field_values(with_identity))
     if not topology.is_server:
         return replace(plain, mixing=mixing_of(scenario, topology), has_mixing_section=scenario.mixing is not None)
     if scenario.mixing is not None:
@@ -211,12 +221,16 @@ def _refuse_method(algorithm: Algorithm, options: Options, has_records: bool) ->
 
 
 def _refuse_needs_beyond_gradients(algorithm: Algorithm) -> None:
-    """Raise an error if a method needs more than the gradient of one batch after another on every node."""
+    """Raise an error if a method needs more than the gradient of one batch after another on every node.
+
+    `REJECTED` says what certain built-in methods need. `cannot_give(needs, method)` builds the error.
+    """
     name = algorithm.called
     if needs := REJECTED.get(_built_in_kind(algorithm)):
         raise cannot_give(needs, name)
     if isinstance(algorithm, PrivateAlgorithm):
         raise cannot_give(PRIVACY, name)
+    # Some nodes are idle if one node has all records, or if only some take part. The message names the second case.
     if algorithm.pools_records or getattr(algorithm, "participants", None) is not None:
         raise cannot_give(IDLE_NODES, f"{name} with participants")
     if getattr(algorithm, "safeguard", False):

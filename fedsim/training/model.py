@@ -18,7 +18,7 @@ from fedsim.training.job import Job
 from fedsim.training.wrappers import Wrappers
 
 Place = tuple[int, int]
-COMPILED = 1 << 16  # numbers of a tensor from which on a compiled loop compares it
+COMPILED_FROM_SIZE = 1 << 16  # numbers of a tensor from which on a compiled loop compares it
 
 
 class Gradient(NamedTuple):
@@ -61,14 +61,15 @@ class LoopModel:
         self.layout = ModelLayout(module, statistics, local)
         self.dtype = torch.promote_types(self.layout.initial.dtype, torch.float32)
         self.device = self.layout.initial.device
-        # The layout only needs the type of this copy of the model.
+        # `layout.initial` is a copy of all parameters, of which only the type is needed. An empty tensor frees it.
         self.layout.initial = torch.empty(0, dtype=self.dtype, device=self.device)
-        self.places = list(pairwise(accumulate(self.layout.sizes, initial=0)))
+        self._no_point = self.layout.initial
+        self.places = list(pairwise(accumulate(self.layout.sizes, initial=0)))  # begin and end of each tensor in x
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
-        self._point = self.layout.initial
-        # While the module has the trained model, these are the running statistics with which the training continues.
-        self._set_aside: torch.Tensor | None = None
-        self.recycler = Recycler()
+        self._point = self._no_point  # the point that is loaded, against which changes of the parameters are detected
+        # An evaluation overwrites the module's running statistics. Meanwhile, those of the training are kept here.
+        self._training_statistics: torch.Tensor | None = None
+        self.recycler = Recycler()  # reuses the memory of gradients
         self._wrappers = Wrappers(self.layout.trained)
         weakref.finalize(self, self._wrappers.close).atexit = False
 
@@ -100,27 +101,31 @@ class LoopModel:
 
     def statistics(self) -> torch.Tensor:
         """Return the running statistics with which the training continues, `[buffers]`."""
-        return self.layout.read_buffers() if self._set_aside is None else self._set_aside
+        return self.layout.read_buffers() if self._training_statistics is None else self._training_statistics
 
     @property
     def is_evaluating(self) -> bool:
         """Whether the module has the model of `show`, and not a point of the method."""
-        return self._set_aside is not None
+        return self._training_statistics is not None
 
     def show(self, row: torch.Tensor) -> None:
         """Load a whole model `[dim + buffers]` for an evaluation, until the next call of `write`."""
         statistics = self.statistics()
         self.write(row[: self.layout.dim], row[self.layout.dim :])
-        self._point = self.layout.initial
-        self._set_aside = statistics
+        # This model is no point of the method. The running statistics of the training are kept until it continues.
+        self._point = self._no_point
+        self._training_statistics = statistics
 
     @torch.no_grad()
     def write(self, point: torch.Tensor, statistics: torch.Tensor | None) -> None:
-        """Load a point `[dim]`, which must not change until the next call, and statistics `[buffers]` unless None."""
+        """Copy a point `[dim]` into the module's parameters, and statistics `[buffers]` unless None.
+
+        The point must not change until the next call, because `gradient` compares the parameters with it.
+        """
         for parameter, (begin, end) in zip(self.layout.trained, self.places, strict=True):
             parameter.copy_(point[begin:end].view(parameter.shape))
         self._point = point
-        self._set_aside = None
+        self._training_statistics = None  # This ends an evaluation.
         if statistics is not None and len(statistics) > 0:
             self._write_statistics(statistics)
 
@@ -132,7 +137,7 @@ class LoopModel:
             tensor.copy_(rounded.view(tensor.shape))
 
     def gradient(self, scale: torch.Tensor | None, is_skipped: bool) -> Gradient:
-        """Return the gradient at the loaded point, which the method may then forget.
+        """Return the gradient that the backward pass has left in the module, and release the loaded point.
 
         Args:
             scale: the factor by which a GradScaler has multiplied the loss, or None.
@@ -141,11 +146,11 @@ class LoopModel:
         Raises:
             InputError: the script has changed the model, so that its gradient belongs to another point.
         """
-        self._wrappers.silence()
+        self._wrappers.silence()  # DistributedDataParallel must not average the gradients of the ranks.
         self._refuse_other_parameters()
         self._refuse_changed_values()
         # Dropping the reference to the point lets the method free its memory.
-        self._point = self.layout.initial
+        self._point = self._no_point
         values = self.recycler.empty((self.layout.dim,), self.dtype, self.device)
         missing = []
         for parameter, (begin, end) in zip(self.layout.trained, self.places, strict=True):
@@ -200,9 +205,16 @@ def _copy_from_first_rank(tensor: torch.Tensor, job: Job) -> None:
 
 
 def _differ(parameter: torch.Tensor, loaded: torch.Tensor) -> torch.Tensor:
-    """Return whether two vectors have different numbers, as a tensor. The method itself reports a point with nan."""
+    """Return whether a parameter differs from the values that were loaded into it, as a tensor.
+
+    Loaded entries that are nan are ignored, since they mean that the method has diverged, which it reports itself.
+    """
     loaded = loaded.to(parameter)
-    if parameter.is_cpu and parameter.numel() >= COMPILED and parameter.dtype in (torch.float32, torch.float64):
+    if (
+        parameter.is_cpu
+        and parameter.numel() >= COMPILED_FROM_SIZE
+        and parameter.dtype in (torch.float32, torch.float64)
+    ):
         return torch.tensor(_count_differences(parameter.numpy(), loaded.contiguous().numpy()) > 0)
     # `loaded == loaded` is false for nan, so these entries never count as changed.
     return ((parameter != loaded) & (loaded == loaded)).any()
@@ -210,7 +222,10 @@ def _differ(parameter: torch.Tensor, loaded: torch.Tensor) -> torch.Tensor:
 
 @njit(cache=True)
 def _count_differences(parameter, loaded):  # pragma: no cover - compiled
-    """Return the number of different entries in a single pass, which `torch.equal` does not vectorise."""
+    """Return the number of different entries, apart from those where `loaded` is nan (and so differs from itself).
+
+    This takes a single pass, which `torch.equal` does not vectorise.
+    """
     count = 0
     for k in range(len(parameter)):
         count += (parameter[k] != loaded[k]) & (loaded[k] == loaded[k])

@@ -77,18 +77,19 @@ class LoopProblem(Problem):
         self.n = len(records)
         self.records = records
         self.dim = model.layout.dim
-        self.buffers = model.layout.buffers
+        self.buffers = model.layout.buffers  # number of running statistics
         self.local_dim = model.layout.local_dim
         self.local_buffers = model.layout.local_buffers
+        # With `trains`, each call of `gradient` gets a `Training`, which carries the running statistics.
         self.trains = bool(self.buffers)
         self.initial_buffers = model.statistics() if self.buffers else None
         if is_weighted:
             self.scale = self.n * records / records.sum()
         self.L = None if L is None else np.full(self.n, float(L))
         self.mu = None if mu is None else np.full(self.n, float(mu))
-        self.is_sampled = False
+        self.is_sampled = False  # It is set later, if the method has a `batch`.
         self.batches = 0
-        self._last = Pass()
+        self._last_pass = Pass()  # which tensors got no gradient in the last backward pass
 
     @property
     def dtype(self) -> torch.dtype:
@@ -116,24 +117,26 @@ class LoopProblem(Problem):
     def gradient(
         self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None, training: Training | None = None
     ) -> torch.Tensor:
+        """Return the gradient `[1, dim]` at the single row of x. `ask` waits until the user's loop has computed it."""
         if batch is None and self.is_sampled:
             raise cannot_give(SINGLE_RECORDS)
         statistics = None if training is None else training.buffers[0]
-        # A minibatch only carries the number of one of the loop's batches.
+        # Here, a minibatch has no indices of records. Its only entry is the number of one of the loop's batches.
         batch_number = None if batch is None else int(batch.indices[0, 0])
         gradient = self.ask(Question(x[0].detach(), statistics, batch_number))
         if training is not None:
             training.buffers = gradient.statistics[None]
-        # The only row, 0, lacks the gradients of these tensors.
-        self._last = Pass(None, dict.fromkeys(gradient.missing, (0,)), nodes)
+        # For each tensor without a gradient, a `Pass` lists the rows that lack it. The only row is 0.
+        rows_without_gradient = dict.fromkeys(gradient.missing, (0,))
+        self._last_pass = Pass(change=None, missing=rows_without_gradient, nodes=nodes)
         scale = float(self.scale[nodes[0]])
         if scale != 1:
             gradient.values.mul_(scale)
         return gradient.values[None]
 
     def take_pass(self) -> Pass:
-        last = self._last
-        self._last = Pass()
+        last = self._last_pass
+        self._last_pass = Pass()
         return last
 
     def loss(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> NoReturn:

@@ -88,20 +88,22 @@ class Optimizer(torch.optim.Optimizer):
         timeout: float = 120.0,
     ) -> None:
         module = self._create_groups(model, groups)
-        self._job = joined(timeout)
+        self._job = joined(timeout)  # connects to the other ranks
         self.rank = self._job.transport.rank
         self.world_size = self._job.transport.size
         self._model = LoopModel(module, [local] if isinstance(local, str) else local)
         options = Options(algorithm, topology, mixing, rates, seed, rounds, L, mu)
         self._model.take_weights_of_first_rank(self._job)
         self._method = method_of(options, self._model, records, self._job)
+        # `_groups` passes `lr` and `weight_decay` from torch's `param_groups` to the method.
         self._groups = Groups(self._method.algorithm, self._model)
-        self._complete_groups()
+        self._fill_in_group_defaults()
         self.steps = 0
         self._skipped = 0
         self._driver = self._driver_of(self._method)
+        # Close the driver when this optimiser is garbage-collected, but not when Python exits.
         weakref.finalize(self, self._driver.close).atexit = False
-        self._load_question()
+        self._load_next_point()
 
     def _create_groups(self, model: Any, groups: Iterable[dict[str, Any]] | None) -> torch.nn.Module:
         """Create the groups of parameters, and return a module that has them."""
@@ -117,11 +119,13 @@ class Optimizer(torch.optim.Optimizer):
             raise InputError("groups: they differ from the trained parameters of the model. List each, or freeze it")
         return module
 
-    def _complete_groups(self) -> None:
+    def _fill_in_group_defaults(self) -> None:
         """Give the groups of parameters the method's `lr` and `weight_decay`, unless they have their own."""
         self.defaults.update(self._groups.defaults)
         for group in self.param_groups:
-            group.update(self.defaults | group)
+            for key, default in self.defaults.items():
+                group.setdefault(key, default)
+        # Check the completed values of torch's groups, and pass them to the method.
         self._groups.read(self.param_groups)
 
     def _driver_of(self, method: Method) -> Driver:
@@ -183,13 +187,19 @@ class Optimizer(torch.optim.Optimizer):
             return closure and closure()
 
     def _pass_gradient(self, is_skipped: bool) -> None:
+        """Give the method the gradient that it has asked for, and load the point at which it needs the next one.
+
+        The driver's `question` is the method's current request. With `is_skipped`, the gradient has overflowed, and
+        counts as missing.
+        """
         # The method takes the gradient out of this list, so that it can free its memory.
         gradient = [self._model.gradient(getattr(self, "grad_scale", None), is_skipped)]
         self._groups.add_decay(gradient[0], self._driver.question.point)
         self._driver.answer(gradient)
-        self._load_question()
+        self._load_next_point()
 
-    def _load_question(self) -> None:
+    def _load_next_point(self) -> None:
+        """Load the point at which the method needs its next gradient into the model, with its running statistics."""
         question = self._driver.question
         self._model.write(question.point, question.statistics)
 
@@ -208,13 +218,15 @@ class Optimizer(torch.optim.Optimizer):
             own: load the model of this node, instead of the mean of all nodes or the server's model. Personal layers
                 are always those of this node.
         """
+        # Wait for all ranks. If one is elsewhere, the error quotes this text, with advice on the usual cause.
         self._job.meet(f"optimizer.eval({'own=True' if own else ''}) ({UNEQUAL_LOADERS})")
         row = None if own else self._driver.server()
-        if row is None:
+        if row is None:  # The node's own model is wanted, or there is no model of a server.
             row = self._driver.output()
         if not own:
+            # This skips the parts that all ranks already share, such as the parameters of a server's model.
             row = averaged(row, self._method)
-        self._model.show(row)
+        self._model.show(row)  # loads the row into the user's module
 
     def train(self) -> None:
         """Undo `eval`. Without an earlier `eval`, it does nothing."""
@@ -265,7 +277,7 @@ class Optimizer(torch.optim.Optimizer):
         self.steps = state["steps"]
         self._skipped = state["skipped"]
         self._driver.wire_bytes = state["wire_bytes"]
-        self._load_question()
+        self._load_next_point()
 
     def _check_states_of_all_ranks(self, state: dict[str, Any] | None) -> None:
         """Raise the same error on all ranks if one cannot load its state, or if the states are of different rounds."""

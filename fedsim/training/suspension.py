@@ -75,23 +75,31 @@ class Suspended:
         return question
 
     def cancel(self) -> None:
-        """End the function at its current or next question."""
+        """End the suspended function: its current or next wait for an answer raises `_Cancelled`.
+
+        This waits for the function's thread, unless the caller is that thread (`is_inside`), or an earlier `resume` has
+        failed or was interrupted, so that the thread may still be busy.
+        """
         self._answers.put(_Cancelled())
         if self._is_usable and not self.is_inside:
             self._thread.join()
         self._is_usable = False
 
     def _wait(self) -> Any:
-        """Wait for the next answer, and take it out of its list. Raise `_Cancelled` after `cancel`."""
+        """Wait for the next answer of the other thread, and return it. Raise `_Cancelled` after `cancel`.
+
+        The answer arrives in a list and is removed from it, so that the sender keeps no reference and its memory can be
+        freed.
+        """
         answer = self._answers.get()
         if isinstance(answer, _Cancelled):
             raise answer
         return answer.pop()
 
     def _run(self, function: Callable[[], None]) -> None:
-        """Run the function on the second thread. An error goes to the user's thread in place of a question."""
+        """Run the function on the second thread. An error is sent to the user's thread, where `resume` raises it."""
         try:
-            self._wait()
+            self._wait()  # The first call of `resume` only gives the signal to start, so its value is not used.
             with self._on_device():
                 function()
         except _Cancelled:

@@ -21,21 +21,25 @@ class Wrappers:
     """Switches off the averaging in every DistributedDataParallel around some parameters, until `close` is called."""
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
-        self._parameters = {id(parameter) for parameter in parameters}
+        """Find every DistributedDataParallel around these parameters, and stop it from averaging their gradients.
+
+        A global hook of torch reports the wrappers that are created later.
+        """
+        self._parameter_ids = {id(parameter) for parameter in parameters}
         self._wrappers = weakref.WeakSet[DistributedDataParallel]()
-        self._hooks = [torch.nn.modules.module.register_module_module_registration_hook(self._adopt)]
+        self._hooks = [torch.nn.modules.module.register_module_module_registration_hook(self._watch_if_wrapper)]
         for wrapper in _instances(DistributedDataParallel):
-            self._adopt(wrapper, "module", wrapper._modules.get("module"))
+            self._watch_if_wrapper(wrapper, "module", wrapper._modules.get("module"))
         self.silence()
 
-    def _adopt(self, wrapper: torch.nn.Module, _name: str, module: torch.nn.Module | None) -> None:
+    def _watch_if_wrapper(self, wrapper: torch.nn.Module, _name: str, module: torch.nn.Module | None) -> None:
         """Watch a wrapper if its module has one of the parameters. torch calls this for every new submodule."""
         if not isinstance(wrapper, DistributedDataParallel) or module is None:
             return
-        if not self._parameters.isdisjoint(map(id, module.parameters())):
+        if not self._parameter_ids.isdisjoint(map(id, module.parameters())):
             self._wrappers.add(wrapper)
             # Trainers switch the averaging on again, for example after they have accumulated gradients.
-            self._hooks.append(wrapper.register_forward_pre_hook(_silence))
+            self._hooks.append(wrapper.register_forward_pre_hook(_switch_off_averaging))
 
     def silence(self) -> None:
         """Switch the averaging off now. The hooks do not run if a script calls `forward` directly.
@@ -44,10 +48,10 @@ class Wrappers:
             InputError: a wrapper averages in any case.
         """
         for wrapper in self._wrappers:
-            _silence(wrapper)
+            _switch_off_averaging(wrapper)
 
     def close(self) -> None:
-        """Give the wrappers their usual behaviour again."""
+        """Remove all hooks, and let each DistributedDataParallel average the gradients of the ranks again."""
         for hook in self._hooks:
             hook.remove()
         for wrapper in self._wrappers:
@@ -61,7 +65,11 @@ def _instances(cls: type) -> Iterator[Any]:
         yield from _instances(subclass)
 
 
-def _silence(wrapper: Any, _inputs: Any = None) -> None:
+def _switch_off_averaging(wrapper: Any, _inputs: Any = None) -> None:
+    """Stop a DistributedDataParallel from averaging gradients over the ranks, or raise an error if it always does.
+
+    This also serves as a forward pre-hook, to which torch passes the `_inputs`.
+    """
     if wrapper.static_graph or wrapper._delay_all_reduce_params or not hasattr(wrapper, "require_backward_grad_sync"):
         raise InputError(
             "model: this DistributedDataParallel always averages gradients, but the method needs those of each node."

@@ -100,10 +100,11 @@ class RateSet:
         return self._bandwidth_support(per_cost)
 
     def _bandwidth_support(self, per_cost: Vector) -> float:
-        """Return the largest total value of rates that respect each node's cap. `per_cost` is each edge's value per cost.
+        """Return the largest total value of rates that respect each node's cap.
 
-        By duality, this is the minimum of `caps . y` over prices `y >= 0` of the nodes, subject to `y_i + y_j >=
-        per_cost` for each edge (i, j). `cover` is positive where a node is an end of an edge.
+        `per_cost` is each edge's value per cost. By duality, the result is the minimum of `caps . y` over prices `y >=
+        0` of the nodes, subject to `y_i + y_j >= per_cost` for each edge (i, j). `cover` is positive where a node is an
+        end of an edge.
         """
         from scipy.optimize import linprog
 

@@ -50,7 +50,7 @@ def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
     try:
         point = _start(topology, rates)
     except KeyboardInterrupt:
-        # Return equal rates, with a bound that shows their accuracy. A moderate power of the p-norms gives a useful one.
+        # Return equal rates, with a bound that shows their accuracy. The bound needs p-norms of a moderate power.
         equal_arc_rates = np.ones(rates.arcs)
         edge_rates = rates.normalise(arcs_to_edges @ equal_arc_rates)
         return Answer(edge_rates, certified(topology, rates, equal_arc_rates, power=16.0), solver=STOPPED)

@@ -103,20 +103,21 @@ class RatesTable:
         return 1 - needed.chi.communications / wanted.chi.communications
 
     def summary(self) -> str:
-        """Return a sentence on how much the best scheme saves against uniform rates, and against the best simple rule.
+        """Return a sentence on how much the best scheme saves against uniform rates and the best simple rule.
 
         `measure` names what is saved, such as "communications" or "cost".
         """
         best = self.best
-        best_simple_rule = self.best_other()
+        best_rule = self.best_other()
         if best == "uniform":
             return f"uniform needs the least {self.measure} of these"
         saving = f"{best} saves {percent(self.saved('uniform'))} of the {self.measure} against uniform"
-        if best == best_simple_rule:
+        if best == best_rule:
             return saving
-        if best_simple_rule == "uniform":
+        if best_rule == "uniform":
             return f"{saving}, which is the best scheme that is not the SDP"
-        return f"{saving} and {percent(self.saved(best_simple_rule))} against {best_simple_rule}, the best scheme that is not the SDP"
+        against_rule = percent(self.saved(best_rule))
+        return f"{saving} and {against_rule} against {best_rule}, the best scheme that is not the SDP"
 
     def notes(self) -> list[str]:
         """Return remarks on the numbers: solver, certificate, inexact values and removed edges."""

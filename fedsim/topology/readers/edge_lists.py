@@ -52,9 +52,14 @@ class _Header:
 
 
 def of_bytes(file: str, data: bytes, header: bool | None = None, matrix: bool | None = None) -> ListedGraph:
-    """Read a text table, as `edge_list` does. Large lists of whole numbers are read with a faster method."""
+    """Read a text table, as `edge_list` does. Large lists of whole numbers are read with a faster method.
+
+    `header` and `matrix` say whether the table has a header, and whether it is a matrix (None: detect it).
+    """
+    # Files of the KONECT collection start with a comment such as "% bip", for a bipartite graph. The fast reader cannot
+    # tell the two sides of such a graph apart.
     may_be_numbers = not matrix and not BIPARTITE.match(data[:20].decode("latin-1"))
-    table = read(data) if may_be_numbers else None
+    table = read(data) if may_be_numbers else None  # None unless the file is a large table of whole numbers
     if table:
         graph = _of_numbers(file, table, header, konect=data.startswith(b"%"))
         if graph:
@@ -91,44 +96,61 @@ def of_table(
     konect: bool = False,
     bipartite: bool = False,
 ) -> ListedGraph:
-    """Return the graph in the rows of a table, which may end in empty cells. For the forms, see `edge_list`."""
-    table = without_empty_ends(full)
-    if not table:
+    """Return the graph in the rows of a table. For the forms, see `edge_list`.
+
+    Args:
+        file: name of the file in messages.
+        full: all rows with their line numbers, including empty rows and cells.
+        header: whether the first line is a header (None: detect it).
+        matrix: whether the table is an adjacency matrix (None: detect it).
+        konect: whether the file is from the KONECT collection, whose further columns are no costs.
+        bipartite: whether the two columns number two separate sets of nodes.
+    """
+    trimmed = without_empty_ends(full)
+    if not trimmed:
         raise InputError(f"topology {file!r}: at least 2 nodes are needed, and the file is empty")
     # Try the meanings in this order: a matrix, lists of neighbours, and a list of edges.
     if matrix is not False:
-        square = _matrix(file, [cells for _, cells in full], table, header, matrix)
+        square = _matrix(file, [cells for _, cells in full], trimmed, header, matrix)
         if square:
             return matrices.of_text(file, square)
-    table = _with_corner(table)
-    head = _header(file, table, header)
-    notes = () if header else _header_note(file, [fields for _, fields in table[: head.rows]])
-    body = table[head.rows :]
-    graph = None if head.columns else _neighbours(file, body)
+    trimmed = _with_name_above_row_labels(trimmed)
+    found_header = _header(file, trimmed, header)
+    notes = () if header else _header_note(file, [fields for _, fields in trimmed[: found_header.rows]])
+    body = trimmed[found_header.rows :]
+    graph = None if found_header.columns else _neighbours(file, body)
     if graph is None:
-        graph = _of_edge_rows(file, body, head, header, konect=konect, bipartite=bipartite)
+        graph = _of_edge_rows(file, body, found_header, header, konect=konect, bipartite=bipartite)
     return replace(graph, notes=notes)
 
 
 def _of_edge_rows(
-    file: str, body: list[Row], head: _Header, header: bool | None, *, konect: bool, bipartite: bool
+    file: str, body: list[Row], found_header: _Header, header_key: bool | None, *, konect: bool, bipartite: bool
 ) -> ListedGraph:
-    """Return the graph of the rows below a header, each of which is one edge. `header` is the user's key."""
-    _refuse_other_tables(file, body, head, konect)
-    source, target = _ends(file, [name.lower() for name in head.columns], body, header)
-    if head.columns:
-        _refuse_uneven_rows(file, body, head.columns, last_end=max(source, target))
+    """Return the graph of the rows below a header, each of which is one edge.
+
+    `header_key` is the user's setting `header`. `konect` marks a file of the KONECT collection, whose further columns
+    are no costs.
+    """
+    columns = found_header.columns
+    _refuse_other_tables(file, body, found_header, konect)
+    source, target = _ends(file, [name.lower() for name in columns], body, header_key)
+    if columns:
+        _refuse_uneven_rows(file, body, columns, last_end=max(source, target))
+
     ends = _named_ends(file, body, source, target)
     if bipartite:
         # Both sides are numbered from 1, so the nodes of one side need other names.
         ends = [(left, f"right {right}") for left, right in ends]
-    # In a bare list with three columns, the third one can only be meant as the cost.
-    is_bare = not head.columns and not konect and all(len(fields) <= 3 for _, fields in body)
-    attributes = _attributes(file, body, head.columns, (source, target))
-    usual_cost = "weight" if is_bare and "cost" not in attributes else "cost"
+
+    # In a bare list, a third column can only be meant as the cost. `_attributes` calls this unnamed column "weight".
+    is_bare = not columns and not konect and all(len(fields) <= 3 for _, fields in body)
+    attributes = _attributes(file, body, columns, (source, target))
+    cost_attribute = "weight" if is_bare and "cost" not in attributes else "cost"
     lines = [number for number, _ in body]
-    form = _form(head.columns, source, target)
-    return of_names(file, ends, head.nodes, attributes=attributes, usual_cost=usual_cost, lines=lines, form=form)
+    form = _form(columns, source, target)
+    n_nodes = found_header.nodes
+    return of_names(file, ends, n_nodes, attributes=attributes, usual_cost=cost_attribute, lines=lines, form=form)
 
 
 def _refuse_uneven_rows(file: str, table: Sequence[Row], columns: Sequence[str], last_end: int) -> None:
@@ -140,16 +162,20 @@ def _refuse_uneven_rows(file: str, table: Sequence[Row], columns: Sequence[str],
 
 
 def _named_ends(file: str, table: Sequence[Row], source: int, target: int) -> list[tuple[str, str]]:
-    """Return the names of the two nodes of each edge, given their columns."""
-    names = whole_names(name for _, fields in table for name in (fields[source], fields[target]))
-    placeholders = {name for name in names if NO_NODE.fullmatch(name)}
+    """Return the names of the two nodes of each edge, given their columns. A name such as 1.0 may become 1.
+
+    Raises:
+        InputError: a cell cannot be a node, because it is empty, an arrow or `NaN`, for example.
+    """
+    label_of_cell = whole_names(name for _, fields in table for name in (fields[source], fields[target]))
+    invalid_cells = {name for name in label_of_cell if NO_NODE.fullmatch(name)}
     ends = []
     for number, fields in table:
         u, v = fields[source], fields[target]
-        if u in placeholders or v in placeholders:
-            name = u if u in placeholders else v
+        if u in invalid_cells or v in invalid_cells:
+            name = u if u in invalid_cells else v
             raise InputError(f"{file}:{number}: two nodes are needed, and one is {name!r}; complete the edge")
-        ends.append((names[u], names[v]))
+        ends.append((label_of_cell[u], label_of_cell[v]))
     return ends
 
 
@@ -160,7 +186,7 @@ def without_empty_ends(table: Iterable[Row]) -> list[Row]:
     return [(number, cells[:used]) for number, cells in filled]
 
 
-def _with_corner(table: list[Row]) -> list[Row]:
+def _with_name_above_row_labels(table: list[Row]) -> list[Row]:
     """Return the table with an empty name for the column of row labels. Files from R do not contain this cell."""
     first_row, *other_rows = (cells for _, cells in table)
     labels = [cells[0] for cells in other_rows]
@@ -173,52 +199,70 @@ def _with_corner(table: list[Row]) -> list[Row]:
 
 
 def _matrix(
-    file: str, cells: matrices.Cells, table: list[Row], header: bool | None, wanted: bool | None
+    file: str, all_cells: matrices.Cells, trimmed_rows: list[Row], header: bool | None, matrix_key: bool | None
 ) -> matrices.TextMatrix | None:
     """Return the adjacency matrix in a table, or None if the table is a list of edges.
+
+    `all_cells` is the whole table, and `trimmed_rows` lacks its empty rows and last columns. `header` and `matrix_key`
+    are the user's settings (None: detect it).
 
     Raises:
         InputError: the table could be either, or the user sets `matrix: true` and the table is not a matrix.
     """
-    square = matrices.find(file, cells, header, always=bool(wanted))
-    if wanted and square is None:
-        widths = " or ".join(map(str, sorted({len(fields) for _, fields in table})))
+    is_demanded = bool(matrix_key)
+    square = matrices.find(file, all_cells, header, always=is_demanded)
+    if square is None:
+        if not is_demanded:
+            return None
+        widths = " or ".join(map(str, sorted({len(fields) for _, fields in trimmed_rows})))
         raise InputError(
-            f"topology {file!r}: matrix: true given, but {len(table)} rows of {widths} cells are no square matrix of"
-            " numbers. Remove the key, or save one row and one column for each node"
+            f"topology {file!r}: matrix: true given, but {len(trimmed_rows)} rows of {widths} cells are no square"
+            " matrix of numbers. Remove the key, or save one row and one column for each node"
         )
-    if wanted or square is None or square.certain:
+
+    # A matrix is certain if its rows and columns have the same names.
+    if is_demanded or square.certain:
         return square
-    if _has_columns_of_edges(square, table) or not _is_rather_matrix(file, square, table, header):
+    # Otherwise, a list of edges may be square by chance. The column names decide, and then the numbers.
+    if _has_columns_of_edges(square, trimmed_rows):
         return None
-    return square
+    return square if _is_rather_matrix(file, square, trimmed_rows, header) else None
 
 
 def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool:
-    """Return whether the first row of a square table names the two ends of edges."""
-    # The columns of a matrix can have such names, too: V1, V2, V3 (as in R), or the letters from a to z.
-    is_adjacency = matrices.is_adjacency(square.values)
-    if is_adjacency and len(square.values) > matrices.SMALL:
+    """Return whether the first row of a square table names the two ends of edges.
+
+    The columns of a matrix can have similar names: V1, V2, V3 (as in R), or the letters from a to z.
+    """
+    looks_like_matrix = matrices.is_adjacency(square.values)
+    is_too_wide_for_edges = len(square.values) > matrices.SMALL
+    if looks_like_matrix and is_too_wide_for_edges:
         return False
+
     _, headings = table[0]
-    # Above a typical matrix, names such as `a` and `b` are no evidence, so only the usual names of ends count.
-    return _known_ends([name.lower() for name in headings], twins=not is_adjacency) is not None
+    # "Twins" are names such as `a` and `b`. Above numbers that look like a matrix, only usual names such as `source`
+    # and `target` count.
+    return _known_ends([name.lower() for name in headings], twins=not looks_like_matrix) is not None
 
 
 def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], header: bool | None) -> bool:
     """Return whether the numbers of a square table are a matrix, and not a list of edges.
+
+    `header` is the user's setting, and `header: false` chooses the list if both are possible. A "typical" matrix is
+    symmetric, triangular or stochastic, or has a constant diagonal, or only zeros and ones. Lists of edges usually have
+    up to three columns, and never more than `matrices.SMALL`.
 
     Raises:
         InputError: they could be either.
     """
     values = square.values
     n = len(values)
-    has_header = len(table) > n
-    body = table[1:] if square.names and has_header else table
+    has_row_above_numbers = len(table) > n
+    body = table[1:] if square.names and has_row_above_numbers else table
     _, first_cells = table[0]
-    has_row_labels = has_header and len(first_cells) > n
+    has_row_labels = has_row_above_numbers and len(first_cells) > n
     first_column = 1 if has_row_labels else 0
-    # A table that cannot be a list is a matrix, unless it is tiny and does not look like one either.
+    # If the first two columns form no valid graph, the table is a matrix. A tiny table must also look like one.
     if not _may_be_list([fields for _, fields in body], (first_column, first_column + 1)):
         return n > 3 or matrices.is_typical(values)
     # If the first two columns have no fractions, those in other columns are attributes of edges.
@@ -260,23 +304,27 @@ def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
 
     Every node must have a separate row. If all rows have the same length, the neighbours must list each other.
     """
-    rows = [fields for _, fields in table]
-    has_colons = all(fields[0].endswith(":") for fields in rows)
-    if has_colons:
-        rows = [[node.removesuffix(":"), *others] for node, *others in rows]
-    rows = [[cell for cell in fields if cell] for fields in rows]
+    raw_rows = [fields for _, fields in table]
+    has_colons = all(fields[0].endswith(":") for fields in raw_rows)
+    without_colons = [[node.removesuffix(":"), *others] for node, *others in raw_rows] if has_colons else raw_rows
+    rows = [[cell for cell in fields if cell] for fields in without_colons]
     neighbours = _neighbours_by_node(rows)
     if neighbours is None:
         return None
+
     is_mutual = _list_each_other(neighbours)
-    if not has_colons and _has_lengths_of_edges({*map(len, rows)}, is_mutual):
+    # Without colons, the rows may also be edges. Their lengths decide.
+    row_lengths = {len(fields) for fields in rows}
+    if not has_colons and _has_lengths_of_edges(row_lengths, is_mutual):
         return None
+
     ends = [(node, other) for node, *others in rows for other in others]
     if is_mutual:
         ends = _first_listings(ends)
     # A loop keeps a node without neighbours in the graph.
     ends += [(node, node) for node, others in neighbours.items() if not others]
-    return of_names(file, ends, directed=False if is_mutual else None, form="lists of neighbours")
+    directed = False if is_mutual else None  # None: the file does not say whether edges are directed.
+    return of_names(file, ends, directed=directed, form="lists of neighbours")
 
 
 def _list_each_other(neighbours: dict[str, set[str]]) -> bool:
@@ -292,7 +340,11 @@ def _first_listings(ends: list[tuple[str, str]]) -> list[tuple[str, str]]:
 
 
 def _neighbours_by_node(lists: Sequence[Sequence[str]]) -> dict[str, set[str]] | None:
-    """Return the other cells of each row by its first one. None: a node has no row or several, or repeats in a row."""
+    """Read each row as a node followed by its neighbours, and return the neighbours of each node.
+
+    Return None if this reading fails: there are fewer than three nodes, a node does not have exactly one row, or a row
+    contains a name twice.
+    """
     neighbours = {fields[0]: {*fields[1:]} for fields in lists if fields}
     all_have_a_row = neighbours.keys() >= {*chain.from_iterable(neighbours.values())}
     if len(neighbours) < len(lists) or len(neighbours) < 3 or not all_have_a_row:
@@ -310,6 +362,10 @@ def _has_lengths_of_edges(lengths: set[int], mutual: bool) -> bool:
 
 def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect: bool) -> None:
     """Raise an error if the rows are not a list of edges.
+
+    Rows of any width are accepted if the columns have names, or if a row ends in a dictionary `{...}` of attributes, as
+    networkx writes it. With more than three unnamed columns, the first two must look like nodes, unless the file is
+    from the KONECT collection (`konect`), where such columns are usual.
 
     Raises:
         InputError: the message explains what the table may contain, and how to correct it.
@@ -334,19 +390,21 @@ def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect:
 
 
 def _refuse_several_widths(file: str, table: Sequence[Row]) -> None:
-    """Raise an error for rows of unequal length, unless they are edges of which only some have a weight."""
+    """Raise an error for a table whose rows are known to differ in length, unless only some edges have a weight."""
     rows = [fields for _, fields in table]
     widths = Counter(map(len, rows))
     # If all cells were nodes, the table could be a list of neighbours.
-    has_only_nodes = {*chain.from_iterable(rows)} <= {fields[0] for fields in rows}
+    first_cells = {fields[0] for fields in rows}
+    has_only_nodes = first_cells.issuperset(chain.from_iterable(rows))
     weights = [fields[2] for fields in rows if len(fields) > 2]
     if widths.keys() == {2, 3} and not has_only_nodes and _are_numbers(weights):
         return
     usual_width = widths.most_common(1)[0][0]
     number, fields = next((number, fields) for number, fields in table if len(fields) != usual_width)
     advice = "Write two nodes on each line, and put double quotes around names with blanks"
-    as_neighbours = [(node, other) for node, *others in rows for other in set(others) if other]
-    if _may_be_list(as_neighbours):
+    # If each row were a node with its neighbours, these would be the edges. Do they form a simple, connected graph?
+    edges_to_neighbours = [(node, other) for node, *others in rows for other in set(others) if other]
+    if _may_be_list(edges_to_neighbours):
         advice = "If each line lists a node and its neighbours, rename the file to end in .adjlist"
     raise InputError(
         f"{file}:{number}: this line has {len(fields)} cells, and most lines have {usual_width}, so this is no list of"
@@ -369,21 +427,27 @@ def _known_ends(columns: Sequence[str], twins: bool = True) -> tuple[int, int] |
     ends = _usual_ends(columns) or _usual_ends(stems)
     if ends:
         return ends
+    # A table of a tree lists each node with its parent.
     if "id" in columns and "parent" in stems:
         return columns.index("id"), stems.index("parent")
     if not twins or any(map(_is_number, columns)):
         return None
-    # Do not accept coordinates `x` and `y`, or later columns.
+    # Twins must be among the first three columns, and differ in one character, such as 1 and 2 ("12" in `TWINS`).
+    # The names `x` and `y` are coordinates.
     for place, (name, twin) in enumerate(pairwise(columns[:3])):
-        differing = [a + b for a, b in zip(name, twin, strict=False) if a != b]
-        differs_in_one_letter = len(name) == len(twin) and len(differing) == 1
-        if differs_in_one_letter and differing[0] in TWINS and (name, twin) != ("x", "y"):
+        differing_characters = [a + b for a, b in zip(name, twin, strict=False) if a != b]
+        differs_in_one_letter = len(name) == len(twin) and len(differing_characters) == 1
+        if differs_in_one_letter and differing_characters[0] in TWINS and (name, twin) != ("x", "y"):
             return place, place + 1
     return None
 
 
 def _usual_ends(names: Sequence[str]) -> tuple[int, int] | None:
-    """Return the indices of a source and a target that are named as in `PAIRS`."""
+    """Return the indices of the source and the target column, if they have usual names.
+
+    `PAIRS` has texts such as "source target" and "from to". A complete pair is preferred. Otherwise, the name of a
+    source and the name of a target may come from different pairs.
+    """
     # Earlier pairs have priority: if a table also has `source` and `target`, its `from` and `to` can be dates.
     for source, target in map(str.split, PAIRS):
         if source in names and target in names:
@@ -438,8 +502,9 @@ def _numbers_its_edges(columns: Sequence[str], rows: Sequence[Sequence[str]]) ->
 
 def _refuse_doubtful_ends(file: str, columns: Sequence[str], pairs: Sequence[Sequence[str]]) -> None:
     """Raise an error if two columns cannot be nodes, and unknown column names or fractions confirm the doubt."""
-    has_contrary_signs = bool(columns) or _are_fractional(chain(*pairs))
-    if has_contrary_signs and not _may_be_ends(pairs):
+    has_unknown_names = bool(columns)  # The caller has found no known names of ends among them.
+    is_doubtful = has_unknown_names or _are_fractional(chain(*pairs))
+    if is_doubtful and not _may_be_ends(pairs):
         first_pair = pairs[0]
         raise InputError(
             f"topology {file!r}: {first_pair[0]!r} and {first_pair[1]!r} are no two nodes of one edge, so this is no"
@@ -449,14 +514,18 @@ def _refuse_doubtful_ends(file: str, columns: Sequence[str], pairs: Sequence[Seq
 
 
 def _has_relations_in_middle(lists: Sequence[Sequence[str]]) -> bool:
-    """Return whether the first and third columns contain the nodes, and the second one the type of relation."""
+    """Return whether the rows are like `Ann knows Bob`: a node, the type of the edge, and the other node."""
     first, second, third = ({fields[place] for fields in lists} for place in range(3))
+    # A third column of numbers, or of dictionaries from networkx, has attributes of the edges.
     if all(fields[2].startswith("{") for fields in lists) or _are_numbers(third):
         return False
     if second & first:
         return False
-    # Nodes usually occur at both ends of edges, and there are fewer types of relations than nodes.
-    return bool(third & first) or len(second) < min(len(third), len(lists))
+
+    # Nodes usually occur at both ends of edges, and there are fewer types of edges than nodes and than rows.
+    outer_columns_share_names = bool(third & first)
+    middle_has_few_values = len(second) < len(third) and len(second) < len(lists)
+    return outer_columns_share_names or middle_has_few_values
 
 
 def _attributes(file: str, table: list[Row], columns: Sequence[str], ends: tuple[int, int]) -> dict[str, list[Any]]:
@@ -494,24 +563,46 @@ def _dictionary(where: str, fields: list[str]) -> dict[str, Any]:
 
 
 def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
-    """Return the header, which is empty if the first rows are edges. `wanted` is the user's key `header`."""
+    """Return the header, which is empty if the first rows are edges.
+
+    `wanted` is the user's setting `header`: True if there is one, False if there is none, and None to detect it.
+    """
     if wanted is False or not table:
         return _Header()
+
     # The first line may be the number of nodes, and the next one the number of edges.
     lines = [cells for _, cells in table]
-    count_lines = list(takewhile(lambda cells: len(cells) == 1 and cells[0].isdecimal(), lines[:2]))
+    count_lines = list(takewhile(_is_single_count, lines[:2]))
     if count_lines:
         return _Header(rows=len(count_lines), nodes=int(count_lines[0][0]))
-    # The lines of a title have only one cell that is not empty.
-    n_title_rows = len(list(takewhile(lambda cells: sum(map(bool, cells)) == 1, lines)))
+
+    n_title_rows = len(list(takewhile(_may_be_title, lines)))
     if n_title_rows == 0:
         return _one_line_header(file, lines, wanted)
+
+    # These rows only count as a title if column names follow them.
     below_title = _header(file, table[n_title_rows:], wanted)
-    return replace(below_title, rows=n_title_rows + below_title.rows) if below_title.columns else _Header()
+    if not below_title.columns:
+        return _Header()
+    return replace(below_title, rows=n_title_rows + below_title.rows)
+
+
+def _is_single_count(cells: Sequence[str]) -> bool:
+    """Return whether a row consists of one whole number."""
+    return len(cells) == 1 and cells[0].isdecimal()
+
+
+def _may_be_title(cells: Sequence[str]) -> bool:
+    """Return whether a row has exactly one cell that is not empty."""
+    return sum(map(bool, cells)) == 1
 
 
 def _one_line_header(file: str, lines: list[list[str]], wanted: bool | None) -> _Header:
-    """Return the first line as the counts of nodes and edges, or as column names. An edge gives an empty header."""
+    """Read the first line as the counts of nodes and edges, or as column names. If it is an edge, return no header.
+
+    `wanted` is True if the user says that the line is a header. Whole numbers in it are then counts. With None, the
+    other lines decide.
+    """
     first_row, *other_rows = lines
     has_only_numbers = len(first_row) > 1 and all(field.isdecimal() for field in first_row)
     if has_only_numbers:
@@ -523,21 +614,26 @@ def _one_line_header(file: str, lines: list[list[str]], wanted: bool | None) -> 
 
 
 def _names_columns(first: list[str], rest: list[list[str]]) -> bool:
-    """Return whether a row contains column names.
+    """Return whether the first row contains column names, given the other rows. Any of three signs is enough."""
+    nodes_below = {end for fields in rest for end in fields[:2]}
+    first_ends, first_attributes = first[:2], first[2:]
 
-    Its cells are known column names that are not nodes, or one of them is a word above a column of numbers.
-    """
-    ends = {end for fields in rest for end in fields[:2]}
+    # The row has known names such as `source` and `target`, which do not occur as nodes below.
     names = [name.lower() for name in first]
     has_known_names = _is_node_table(names) or _known_ends(names) is not None
-    if has_known_names and ends.isdisjoint(first[:2]):
+    if has_known_names and nodes_below.isdisjoint(first_ends):
         return True
-    other_columns = zip(*(fields[2:] for fields in rest), strict=False)
-    for name, values in zip(first[2:], other_columns, strict=False):
-        if not NO_NODE.fullmatch(name) and not _is_number(name) and _are_numbers(values):
+
+    # A further column has a word above numbers.
+    attribute_columns = zip(*(fields[2:] for fields in rest), strict=False)
+    for name, values in zip(first_attributes, attribute_columns, strict=False):
+        is_placeholder = bool(NO_NODE.fullmatch(name))  # such as an empty cell or NaN
+        is_word = not (is_placeholder or _is_number(name))
+        if is_word and _are_numbers(values):
             return True
-    # Otherwise, the row is a header if it starts with two words, whereas all nodes below are numbers.
-    return bool(ends) and not any(map(_is_number, first[:2])) and _are_numbers(ends)
+
+    # The row starts with two words, whereas all nodes below are numbers.
+    return bool(nodes_below) and not any(map(_is_number, first_ends)) and _are_numbers(nodes_below)
 
 
 def _are_numbers(cells: Iterable[str]) -> bool:
@@ -550,51 +646,62 @@ def _is_row_of_counts(file: str, first: list[str], rest: list[list[str]]) -> boo
     Raises:
         InputError: both are possible.
     """
-    names = {end for fields in rest for end in fields[:2]}
-    numbers = {int(name) for name in (*names, *first) if name.isdecimal()}
-    return _counts_others(
+    nodes_below = {end for fields in rest for end in fields[:2]}
+    edges_below = {frozenset(fields[:2]) for fields in rest}
+    # These would be the node numbers if the first row were an edge.
+    numbers = {int(name) for name in (*nodes_below, *first) if name.isdecimal()}
+    return _decide_whether_counts(
         file,
         (int(first[0]), int(first[1])),
-        names=len(names),
-        edges=len(rest),
-        repeats=frozenset(first) in {frozenset(fields[:2]) for fields in rest},
-        # If the row were an edge, the node numbers would have a gap.
-        gap=max(numbers) - min(numbers) >= len(numbers),
-        known=names.issuperset(first),
+        n_nodes=len(nodes_below),
+        n_edges=len(rest),
+        pair_occurs_below=frozenset(first) in edges_below,
+        would_leave_gap=max(numbers) - min(numbers) >= len(numbers),
+        both_are_nodes=nodes_below.issuperset(first),
     )
 
 
-def _counts_others(
-    file: str, first: tuple[int, int], names: int, edges: int, repeats: bool, gap: bool, known: bool
+def _decide_whether_counts(
+    file: str,
+    first: tuple[int, int],
+    n_nodes: int,
+    n_edges: int,
+    pair_occurs_below: bool,
+    would_leave_gap: bool,
+    both_are_nodes: bool,
 ) -> bool:
     """Return whether the first row of numbers contains the numbers of nodes and edges in the other rows.
 
     Args:
         file: name of the file in messages.
         first: the two numbers in the first row.
-        names: number of nodes in the other rows.
-        edges: number of other rows.
-        repeats: whether another row contains the same pair.
-        gap: whether the node numbers would have a gap if the first row were an edge.
-        known: whether both numbers also occur as nodes in the other rows.
+        n_nodes: number of nodes in the other rows.
+        n_edges: number of other rows.
+        pair_occurs_below: whether another row contains the same pair.
+        would_leave_gap: whether the node numbers would have a gap if the first row were an edge.
+        both_are_nodes: whether both numbers also occur as nodes in the other rows.
 
     Raises:
         InputError: the first row could also be an edge.
     """
     stated_nodes, stated_edges = first
     # Some files list every edge in both directions.
-    counts_fit = stated_nodes >= names and edges in (stated_edges, 2 * stated_edges)
-    # A pair that repeats is hardly an edge. Otherwise, the counts need more evidence than that they fit.
-    if repeats:
+    counts_fit = stated_nodes >= n_nodes and n_edges in (stated_edges, 2 * stated_edges)
+    if pair_occurs_below:
+        # A file hardly lists an edge twice, so it is enough that the counts fit.
         return counts_fit
-    node_count_is_exact = stated_nodes == names
-    has_further_evidence = gap or (node_count_is_exact and not known)
-    if counts_fit and has_further_evidence:
+
+    # An edge may fit the counts by chance, so the row must also be unlikely as an edge.
+    node_count_is_exact = stated_nodes == n_nodes
+    is_unlikely_edge = would_leave_gap or (node_count_is_exact and not both_are_nodes)
+    if counts_fit and is_unlikely_edge:
         return True
-    if counts_fit or (node_count_is_exact and gap):
+
+    is_ambiguous = counts_fit or (node_count_is_exact and would_leave_gap)
+    if is_ambiguous:
         raise InputError(
-            f"{file}: its first line, {stated_nodes} {stated_edges}, may be an edge, or count nodes and edges ({names}"
-            f" and {edges} follow): say header: false or header: true"
+            f"{file}: its first line, {stated_nodes} {stated_edges}, may be an edge, or count nodes and edges"
+            f" ({n_nodes} and {n_edges} follow): say header: false or header: true"
         )
     return False
 
@@ -602,31 +709,33 @@ def _counts_others(
 def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool) -> ListedGraph | None:
     """Return the graph of a large list of whole numbers, with the same result as `of_table`.
 
-    The result is None in unclear cases, which `of_table` must decide.
+    The result is None in unclear cases, which `of_table` must decide. `header` is the user's setting, and `table.above`
+    has the lines above the numbers. An unnamed third column is called "weight", and is the default cost, except in
+    files of the KONECT collection (`konect`).
     """
-    head = _header_of_numbers(table, header)
-    if head is None or _may_start_with_row_numbers(table, head.columns):
+    found_header = _header_of_numbers(table, header)
+    if found_header is None or _may_start_with_row_numbers(table, found_header.columns):
         return None
-    columns, names = table.columns, head.columns
-    n_nodes, header_lines, first_line = head.nodes, table.above, table.line
+    columns, column_names = table.columns, found_header.columns
+    n_nodes, skipped_lines, first_line = found_header.nodes, table.above, table.line
     if _begins_with_counts(file, table, header):
-        header_lines = [[str(column[0]) for column in columns]]
+        skipped_lines = [[str(column[0]) for column in columns]]
         n_nodes = int(columns[0][0])
         columns = [column[1:] for column in columns]
         first_line += 1
 
-    source, target = _known_ends([name.lower() for name in names]) or (0, 1)
+    source, target = _known_ends([name.lower() for name in column_names]) or (0, 1)
     ids, edges = _ids_and_edges(file, (columns[source], columns[target]), n_nodes)
     attribute_columns = [place for place in range(len(columns)) if place not in (source, target)]
     return ListedGraph(
         file,
         ids,
         edges,
-        attributes={names[place] if names else "weight": columns[place] for place in attribute_columns},
-        usual_cost="cost" if names or konect else "weight",
+        attributes={column_names[place] if column_names else "weight": columns[place] for place in attribute_columns},
+        usual_cost="cost" if column_names or konect else "weight",
         lines=range(first_line, first_line + len(edges)),
-        notes=() if header else _header_note(file, header_lines),
-        form=_form(names, source, target),
+        notes=() if header else _header_note(file, skipped_lines),
+        form=_form(column_names, source, target),
     )
 
 
@@ -634,22 +743,29 @@ def _may_start_with_row_numbers(table: NumberTable, names: Sequence[str]) -> boo
     """Return whether the first of three or more columns may number the edges, instead of containing nodes."""
     if len(table.columns) <= 2:
         return False
+    # Without names such as `source` and `target`, a header leaves open whether the first column has nodes.
     has_unknown_names = bool(names) and _known_ends([name.lower() for name in names]) is None
     first_column = table.columns[0]
-    return has_unknown_names or len(np.unique(first_column)) == len(first_column)
+    never_repeats = len(np.unique(first_column)) == len(first_column)
+    return has_unknown_names or never_repeats
 
 
 def _ids_and_edges(
     file: str, ends: tuple[NDArray[Any], NDArray[Any]], n_nodes: int | None
 ) -> tuple[Sequence[Any], NDArray[Any]]:
-    """Return the ids of the nodes, and the edges as indices in them. `n_nodes` is the header's count, if it has one."""
+    """Return the ids of the nodes, and the edges as pairs of indices into these ids.
+
+    `n_nodes` is the header's count, if it has one. A count that contradicts the edges raises an error. If it is larger
+    than the number of nodes in `ends`, `with_others` adds unused numbers for the nodes without an edge.
+    """
     numbers = distinct(ends)
     refuse_count(file, n_nodes, len(numbers))
     if n_nodes is not None:
         numbers = with_others(numbers, n_nodes)
     are_consecutive_from_zero = numbers[0] == 0 and numbers[-1] == len(numbers) - 1
     ids = range(len(numbers)) if are_consecutive_from_zero else list(map(str, numbers.tolist()))
-    return ids, places(numbers, ends)
+    edges_by_index = places(numbers, ends)
+    return ids, edges_by_index
 
 
 def _header_of_numbers(table: NumberTable, header: bool | None) -> _Header | None:
@@ -670,36 +786,43 @@ def _header_of_numbers(table: NumberTable, header: bool | None) -> _Header | Non
 
 
 def _begins_with_counts(file: str, table: NumberTable, header: bool | None) -> bool:
-    """Return whether the first row of numbers contains the numbers of nodes and edges."""
+    """Return whether the first row of numbers contains the numbers of nodes and edges, instead of an edge.
+
+    It does not if there is already a header above the numbers (`table.above`). Otherwise, the user's setting `header`
+    decides, and if that is None, the other rows do.
+    """
     if table.above or header is False:
         return False
     if header:
         return True
     first = (int(table.columns[0][0]), int(table.columns[1][0]))
-    return len(table.columns) == 2 and _first_counts(file, first, [column[1:] for column in table.columns])
+    return len(table.columns) == 2 and _is_pair_of_counts(file, first, [column[1:] for column in table.columns])
 
 
 def _is_number(cell: str) -> bool:
     return not isnan(as_number(cell))
 
 
-def _first_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray[np.int64]]) -> bool:
+def _is_pair_of_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray[np.int64]]) -> bool:
     """Return whether the first row has the numbers of nodes and edges, given the two columns of the other rows."""
     a, b = first
     sources, targets = rest
-    names = distinct(rest)
-    n_new_names = len({a, b}) - int(np.isin(names, first).sum())
+    nodes_below = distinct(rest)  # in ascending order
     is_same = (sources == a) & (targets == b)
     is_reversed = (sources == b) & (targets == a)
-    span = max(a, b, int(names[-1])) - min(a, b, int(names[0]))
-    return _counts_others(
+
+    # If the first row were an edge, it would add these nodes, and the node numbers would cover this range.
+    n_new_nodes = len({a, b}) - int(np.isin(nodes_below, first).sum())
+    lowest = min(a, b, int(nodes_below[0]))
+    highest = max(a, b, int(nodes_below[-1]))
+    return _decide_whether_counts(
         file,
         first,
-        names=len(names),
-        edges=len(sources),
-        repeats=bool((is_same | is_reversed).any()),
-        gap=span >= len(names) + n_new_names,
-        known=n_new_names == 0,
+        n_nodes=len(nodes_below),
+        n_edges=len(sources),
+        pair_occurs_below=bool((is_same | is_reversed).any()),
+        would_leave_gap=highest - lowest >= len(nodes_below) + n_new_nodes,
+        both_are_nodes=n_new_nodes == 0,
     )
 
 

@@ -136,9 +136,10 @@ def _conversion_advice(ending: str) -> str:
 def load_yaml(place: Path) -> dict[str, Any]:
     """Read a YAML file that contains one mapping."""
     content, lines = read_yaml(place)
-    if lines.again:
-        path, line = lines.again[0]
-        raise InputError(f"{place}:{line}: {'.'.join(path)}: is given twice; keep one")
+    duplicate_keys = lines.again
+    if duplicate_keys:
+        nested_keys, line = duplicate_keys[0]
+        raise InputError(f"{place}:{line}: {'.'.join(nested_keys)}: is given twice; keep one")
     return content
 
 
@@ -231,13 +232,20 @@ def _text_or_table(reader: Callable[[str, str], ListedGraph | None]) -> Reader:
 
 
 def _text(reader: Callable[[str, str], ListedGraph]) -> Reader:
-    return _bytes(lambda file, data: reader(file, decoded(data, file)))
+    return _reader_without_options(lambda file, data: reader(file, decoded(data, file)))
 
 
-def _bytes(reader: Callable[[str, bytes], ListedGraph], as_utf8: bool = True) -> Reader:
-    """Return a reader for a format that has no options, and which rejects those of text tables."""
+def _reader_without_options(reader: Callable[[str, bytes], ListedGraph], as_utf8: bool = True) -> Reader:
+    """Turn a function of a file's name and bytes into a `Reader`, for a format that has no options.
+
+    The reader rejects the options `header` and `matrix: false`, which only apply to text tables.
+    """
 
     def read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
+        """Read the file, unless an option for text tables is set.
+
+        `matrix: true` is accepted, because some of these formats do contain a matrix.
+        """
         if options.header is not None or options.matrix is False:
             key = "header" if options.header is not None else "matrix"
             raise InputError(f"topology {file!r}: {key} is for lists of edges and matrices as text")
@@ -255,11 +263,11 @@ def _cells(reader: Callable[[str, bytes], list[Row]]) -> Reader:
     return read
 
 
-_xml = _bytes(markup.xml, as_utf8=False)  # XML files specify their encoding
-_matrix = _bytes(formats.matrix, as_utf8=False)
+_xml = _reader_without_options(markup.xml, as_utf8=False)  # XML files specify their encoding
+_matrix = _reader_without_options(formats.matrix, as_utf8=False)
 _pajek = _text(text_formats.pajek)
-_gml = _bytes(formats.gml)
-_json = _bytes(formats.json_graph)
+_gml = _reader_without_options(formats.gml)
+_json = _reader_without_options(formats.json_graph)
 _dimacs, _gdf, _vna, _dl = map(_text, (text_formats.dimacs, text_formats.gdf, text_formats.vna, text_formats.dl))
 TABLES = (_table, _metis := _text_or_table(text_formats.metis), _sif := _text_or_table(text_formats.sif))
 READERS: dict[str, Reader] = {
@@ -269,7 +277,7 @@ READERS: dict[str, Reader] = {
     **dict.fromkeys((".graphml", ".xml", ".gexf", ".xgmml"), _xml),
     **dict.fromkeys((".npy", ".npz", ".mtx", ".mat"), _matrix),
     ".gml": _gml,
-    ".adjlist": _bytes(formats.adjlist),
+    ".adjlist": _reader_without_options(formats.adjlist),
     ".json": _json,
     ".sif": _sif,
     ".gdf": _gdf,
@@ -279,7 +287,7 @@ READERS: dict[str, Reader] = {
     ".lgl": _text(text_formats.lgl),
     ".xlsx": _cells(formats.spreadsheet),
     ".parquet": _cells(formats.parquet),
-    **{ending: _bytes(formats.by_networkx(reader)) for ending, reader in formats.NETWORKX.items()},
+    **{ending: _reader_without_options(formats.by_networkx(reader)) for ending, reader in formats.NETWORKX.items()},
 }
 
 SIGNS: list[tuple[re.Pattern[bytes], Reader]] = [

@@ -298,17 +298,21 @@ def _flat(item: dict[str, Any]) -> dict[str, Any]:
     return flat
 
 
-def _end(file: str, link: Any, *names: str) -> Any:
-    """Return the node at one end of a link. After drawing, D3 replaces the identifier by the node itself."""
+def _end(file: str, link: Any, key: str, other_key: str) -> Any:
+    """Return the node at one end of a link. `key` is "source" or "target", and `other_key` is its synonym.
+
+    A link is a list `[source, target, ...]`, or a dictionary with one of these keys.
+    """
     if isinstance(link, list) and len(link) > 1:
-        return hashable(link[0 if names[0] == "source" else 1])
-    if isinstance(link, dict):
-        end = next((link[name] for name in names if name in link), None)
-    else:
-        end = None
+        return hashable(link[0 if key == "source" else 1])
+
+    end = link.get(key, link.get(other_key)) if isinstance(link, dict) else None
     if end is None:
-        raise InputError(f"topology {file!r}: the link {json.dumps(link)[:80]} has no {names[0]!r}. Complete it")
-    return hashable(end.get("id", end.get("index")) if isinstance(end, dict) else end)
+        raise InputError(f"topology {file!r}: the link {json.dumps(link)[:80]} has no {key!r}. Complete it")
+    if isinstance(end, dict):
+        # After drawing, D3 replaces the identifier by the node itself, which has an `id` or at least an `index`.
+        return hashable(end.get("id", end.get("index")))
+    return hashable(end)
 
 
 def hashable(name: Any) -> Hashable:
@@ -381,7 +385,9 @@ def _of_archive(file: str, data: bytes) -> Any:
     is_sparse_matrix = "format" in archive.files or "data" in archive.files
     if is_sparse_matrix:
         return load_npz(io.BytesIO(data))
-    if len(archive.files) != 1 or file.lower().endswith(".npy"):
+    # A file that ends in .npy should be a plain array. An archive with this ending is refused, even with one array.
+    has_wrong_ending = file.lower().endswith(".npy")
+    if len(archive.files) != 1 or has_wrong_ending:
         raise ValueError(f"it holds the arrays {', '.join(archive.files)}; save one")
     return archive[archive.files[0]]
 

@@ -73,17 +73,23 @@ def _trimmed(cells: Cells) -> Cells:
         rows.pop()
     width = max(map(len, rows), default=0)
     filled_width = max((place + 1 for row in rows for place, cell in enumerate(row) if cell), default=0)
-    # If only half of the matrix is filled, its last column can also be empty. Keep it if it makes the table square.
-    if width <= len(rows):
+    # A triangular matrix can have an empty last column. So no column is removed that a square table would have.
+    square_width = len(rows)
+    if width <= square_width:
         return rows
-    return [row[: max(filled_width, len(rows))] for row in rows]
+    kept_width = max(filled_width, square_width)
+    return [row[:kept_width] for row in rows]
 
 
 def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> TextMatrix | None:
-    """Return the matrix in a table without empty ends, by its shape: with names on both sides, on none, or on one."""
+    """Return the matrix in a table, or None. Try names on both sides, then no names, and then names on one side.
+
+    The table has no empty rows or columns at its end. `header` says whether its first row has names (None: unknown).
+    With `always`, even a 2 x 2 table of whole numbers is a matrix.
+    """
     first = cells[0]
     width = len(cells[-1])
-    if len(first) == width - 1 > 1:
+    if width > 2 and len(first) == width - 1:
         # In files from R, the first row has no cell above the row names.
         cells = [["", *first], *cells[1:]]
     if any(len(row) != width for row in cells):
@@ -104,18 +110,28 @@ def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> Tex
 
 
 def _named_on_one_side(cells: Cells, header: bool | None) -> TextMatrix | None:
-    """Return a matrix in which only the columns, or only the rows, have names."""
-    n = len(cells)
+    """Return a matrix of at least three nodes in which only the columns, or only the rows, have names, or None.
+
+    `header` says whether the first row has names (None: unknown).
+    """
+    n_rows = len(cells)
     width = len(cells[0])
-    row_names = [row[0] for row in cells]
-    # The number of rows and of columns shows on which side the names can be. A matrix needs at least three nodes.
-    if n == width + 1 > 3 and header is not False and _are_names(cells[0]):
+    first_column = [row[0] for row in cells]
+    may_have_header = header is not False
+    may_lack_header = header is not True
+
+    has_extra_row = n_rows == width + 1 and width >= 3
+    if has_extra_row and may_have_header and _are_names(cells[0]):
         return _with_names(cells[1:], cells[0])
-    if n + 1 == width > 3 and header is not True and _are_names(row_names):
-        return _with_names([row[1:] for row in cells], row_names)
-    # If only the columns have names, R and pandas write row numbers into the first column.
-    if n == width > 3 and header is not False and _are_consecutive(row_names[1:]) and _are_names(cells[0][1:]):
-        matrix = _with_names([row[1:] for row in cells[1:]], row_names[1:])
+    has_extra_column = width == n_rows + 1 and n_rows >= 3
+    if has_extra_column and may_lack_header and _are_names(first_column):
+        return _with_names([row[1:] for row in cells], first_column)
+
+    # R and pandas write row numbers into the first column, below column names. The nodes then get these numbers.
+    may_have_both = n_rows == width and n_rows > 3
+    row_numbers = first_column[1:]
+    if may_have_both and may_have_header and _are_consecutive(row_numbers) and _are_names(cells[0][1:]):
+        matrix = _with_names([row[1:] for row in cells[1:]], row_numbers)
         if matrix and is_adjacency(matrix.values):
             return matrix
     return None
@@ -132,7 +148,14 @@ def _are_consecutive(names: list[str]) -> bool:
 
 
 def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
-    """Return a matrix whose rows and columns have the same names, in any order."""
+    """Return a matrix whose rows and columns have the same names, in any order, or None if the table is none.
+
+    Matching names make it `certain` that the table is a matrix. `header` is None unless the user has said whether the
+    first row has names. Without this setting, names may be mistaken for weights.
+
+    Raises:
+        InputError: the table is meant as such a matrix, but it is faulty or ambiguous.
+    """
     names = _names_of_both_sides(cells)
     if names is None:
         return None
@@ -140,7 +163,8 @@ def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMa
     body = [row[1:] for row in cells[1:]]
     values = _values(body)
     texts = _texts(body) if values is None else []
-    if 2 * len(texts) > len(columns) * len(rows):
+    is_mostly_text = 2 * len(texts) > len(columns) * len(rows)
+    if is_mostly_text:
         # The table is a list of edges between names that occur in the first row and column.
         return None
     # With only two columns, different names are too little evidence of a faulty matrix to raise an error.
@@ -168,25 +192,37 @@ def _refuse_names_like_weights(file: str, corner: str, names: list[str], values:
 
 
 def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:
-    """Return the names of the rows and of the columns, if most of them are the same."""
+    """Return the names in the first column and in the first row, or None unless at least half of them agree."""
     corner, *columns = cells[0]
     rows = [row[0] for row in cells[1:]]
-    if columns == rows and columns.count("") == 1 and len(columns) > 2 and not _are_numbers([*filter(None, columns)]):
-        # One node may have no name.
+    if columns == rows and _lack_one_name(columns):
         columns = rows = [name or "(no name)" for name in columns]
     if not (_are_names(columns) and _are_names(rows)):
         return None
-    # A corner with a number that could be a weight means that the first row belongs to the matrix.
-    if _number(corner) is not None and corner.lower() not in NO_LINK:
-        return None
+
+    # Cells such as "nan" and "inf" can be read as numbers, but they mean "no link", like an empty corner.
+    corner_is_weight = _number(corner) is not None and corner.lower() not in NO_LINK
+    if corner_is_weight:
+        return None  # The first row belongs to the matrix.
+
     # If the names of the columns differ from those of the rows only in case, the rows decide.
     spellings = {name.lower(): name for name in rows}
     if {*columns} != {*rows} and {name.lower() for name in columns} == spellings.keys():
         columns = [spellings[name.lower()] for name in columns]
+
     n_common = len({*columns} & {*rows})
     if n_common < 2 or 2 * n_common < len(rows):
         return None
     return rows, columns
+
+
+def _lack_one_name(cells: list[str]) -> bool:
+    """Return whether the cells name at least three nodes, of which exactly one has an empty name.
+
+    If all others are numbers, the cells may be weights instead.
+    """
+    filled = [cell for cell in cells if cell]
+    return len(cells) > 2 and len(filled) == len(cells) - 1 and not _are_numbers(filled)
 
 
 def _texts(body: Cells) -> list[str]:
@@ -222,13 +258,17 @@ def _refuse_totals(file: str, matrix: TextMatrix) -> None:
 
 
 def _are_names(cells: Sequence[str]) -> bool:
-    """Return whether cells can be node names: all are different, and they are words or ascending whole numbers."""
+    """Return whether cells can be node names.
+
+    They must differ and not be empty. If all of them are numbers, these must be whole and ascending.
+    """
     if len({*cells}) < len(cells) or not all(cells):
         return False
-    numbers = [_number(cell) for cell in cells]
-    if any(number is None for number in numbers):
+    if not _are_numbers(cells):
         return True
-    return all(float(number or 0).is_integer() for number in numbers) and numbers == sorted(map(float, cells))
+
+    numbers = [float(cell) for cell in cells]
+    return all(number.is_integer() for number in numbers) and numbers == sorted(numbers)
 
 
 def _are_numbers(cells: Sequence[str]) -> bool:

@@ -53,10 +53,11 @@ LATENCY = Quantity("latency", LATENCIES)
 
 
 def read(keys: NetworkFiles, base: Path, at: str) -> Network:
-    """Read a network. `at` is the key of its section.
+    """Read a network. `at` is the key of its section, for messages.
 
-    A link takes a value from the file, else from a matrix, else from a number. In each of them, a direction without a
-    value copies the other one. The sites have the order that the same file has as a topology.
+    The speed or latency of a link comes from the first source that has it: a column of `file`, a matrix, or the default
+    that the section gives as a number. In each source, a direction without a value copies the opposite one. Sites are
+    numbered like the nodes of a topology that is read from the same file.
 
     Raises:
         InputError: a file is wrong, a link has no speed or no latency, or the sites are not connected.
@@ -89,8 +90,8 @@ class _Sources:
 
     def __init__(self, keys: NetworkFiles, base: Path, at: str) -> None:
         """Read the file and the matrices. The key of a quantity contains either a file name or a number."""
-        self._keys = keys
-        self._at = at
+        self._section = keys
+        self._section_key = at
         self.notes: list[str] = []
         self._graph = None
         self._ends: list[Pair] = []
@@ -101,14 +102,14 @@ class _Sources:
             self._ends = [(names[first], names[second]) for first, second in self._graph.edges]
             self._note_unknown_columns(self._graph)
         self._matrices: dict[str, matrices.TextMatrix] = {}
-        self._numbers: dict[str, float] = {}
+        self._default_numbers: dict[str, float] = {}
         for key in ("mbit", *LATENCIES):
             value = field_values(keys)[key]
             if isinstance(value, str):
                 with _reading(f"{at}.{key}"):
                     self._matrices[key] = _matrix(_existing(value, base))
             elif value is not None:
-                self._numbers[key] = value
+                self._default_numbers[key] = value
 
     def sites(self) -> list[str]:
         """Return the names of the sites, in order."""
@@ -125,7 +126,10 @@ class _Sources:
         return links | {(receiver, sender) for sender, receiver in links}
 
     def values(self, quantity: Quantity, pairs: list[Pair]) -> list[float]:
-        """Return the value of each link, in bit/s or seconds."""
+        """Return the speed or latency of each link, in bit/s or seconds. Add a note for each setting without an effect.
+
+        Columns of the file have priority over matrices, and these over the section's default.
+        """
         tables = [*self._columns(quantity), *self._measured(quantity)]
         values = []
         needs_default = False
@@ -138,14 +142,17 @@ class _Sources:
             else:
                 values.append(self._default(quantity, pair))
                 needs_default = True
-        unused_keys = self._hidden_matrices(quantity, pairs)
+        unused_keys = self._overridden_matrices(quantity, pairs)
         if not needs_default:
-            unused_keys += self._default_keys(quantity)[:1]
+            unused_keys += self._default_keys(quantity)[:1]  # Only the first default would ever apply.
         self.notes += [f"{key} has no effect, because every link has its own {quantity.name}" for key in unused_keys]
         return values
 
-    def _hidden_matrices(self, quantity: Quantity, pairs: list[Pair]) -> list[str]:
-        """Return the keys of the matrices of a quantity, if the file's own columns cover all these links."""
+    def _overridden_matrices(self, quantity: Quantity, pairs: list[Pair]) -> list[str]:
+        """Return the settings whose matrices have no effect, because the file's columns give all links this quantity.
+
+        `quantity.units` has the names of the settings for the quantity, such as `latency_ms` and `rtt_ms`.
+        """
         covered_links = {link for table in self._columns(quantity) for link in table}
         covered_links |= {(receiver, sender) for sender, receiver in covered_links}
         if not covered_links.issuperset(pairs):
@@ -153,9 +160,12 @@ class _Sources:
         return [key for key in self._matrices if key in quantity.units]
 
     def _default_keys(self, quantity: Quantity) -> list[str]:
-        """Return the keys that give a value to links without their own one."""
-        keys = [key for key in self._numbers if key in quantity.units]
-        if quantity is LATENCY and self._keys.ms_per_km:
+        """Return the settings that give a default speed or latency, for links that have no value in a file.
+
+        `quantity.units` has the names of the settings for the quantity, such as `latency_ms` and `rtt_ms`.
+        """
+        keys = [key for key in self._default_numbers if key in quantity.units]
+        if quantity is LATENCY and self._section.ms_per_km:
             keys.append("ms_per_km")
         return keys
 
@@ -176,7 +186,7 @@ class _Sources:
             if pair[0] == pair[1] or str(cell).lower() in NOT_MEASURED:
                 continue
             line = "" if graph.lines is None else f":{graph.lines[place]}"
-            where = f"{self._at}.file: {graph.file}{line}: {column} from {pair[0]} to {pair[1]}"
+            where = f"{self._section_key}.file: {graph.file}{line}: {column} from {pair[0]} to {pair[1]}"
             value = quantity.checked(cell, where)
             # Repeated undirected edges are parallel links. Other repeated pairs are measurements of the same link.
             if graph.directed is False or (graph.two_way is not None and graph.two_way[place]):
@@ -197,21 +207,24 @@ class _Sources:
                 self.notes.append(f"the matrix of {key} has sites that the file does not have: {few(unknown)}")
             values = {}
             for pair, cell in _entries(matrix):
-                where = f"{self._at}.{key}: the value from {pair[0]} to {pair[1]}"
+                where = f"{self._section_key}.{key}: the value from {pair[0]} to {pair[1]}"
                 values[pair] = quantity.checked(cell, where) * quantity.units[key]
             yield values
 
     def _default(self, quantity: Quantity, pair: Pair) -> float:
-        """Return the value of a link that no file contains."""
-        for key, number in self._numbers.items():
+        """Return the speed or latency of a link that has no value in a file, in bit/s or seconds.
+
+        `quantity.units` maps each setting for the quantity, such as `rtt_ms`, to the factor that converts its unit.
+        """
+        for key, number in self._default_numbers.items():
             if key in quantity.units:
                 return number * quantity.units[key]
-        if quantity is LATENCY and self._keys.ms_per_km:
-            return self._kilometres(pair) * self._keys.ms_per_km / 1e3
+        if quantity is LATENCY and self._section.ms_per_km:
+            return self._kilometres(pair) * self._section.ms_per_km / 1e3
         key = next(iter(quantity.units))
         raise InputError(
-            f"{self._at}.{key}: the link from {pair[0]} to {pair[1]} has no {quantity.name}. Add it to the file"
-            f" ({' or '.join(quantity.units)}), or give a number for such links"
+            f"{self._section_key}.{key}: the link from {pair[0]} to {pair[1]} has no {quantity.name}. Add it to the"
+            f" file ({' or '.join(quantity.units)}), or give a number for such links"
         )
 
     def _kilometres(self, pair: Pair) -> float:
@@ -231,7 +244,7 @@ class _Sources:
             if abs(latitude) <= 90:
                 return np.radians((longitude, latitude))
         raise InputError(
-            f"{self._at}.ms_per_km: site {site} has no valid coordinates. Give its node the attributes"
+            f"{self._section_key}.ms_per_km: site {site} has no valid coordinates. Give its node the attributes"
             " Longitude and Latitude in degrees, or its links a latency_ms"
         )
 
@@ -262,16 +275,20 @@ def _existing(name: str, base: Path) -> Path:
 
 def _matrix(place: Path) -> matrices.TextMatrix:
     """Read a table with the senders in the first column and the receivers in the first row."""
-    file, data = decompressed(place.name, place.read_bytes(), place.name)
+    name_in_errors = place.name
+    file, data = decompressed(place.name, place.read_bytes(), name_in_errors)
     if file.lower().endswith(".xlsx"):
         table = formats.spreadsheet(file, data)
     else:
         table = rows(file, decoded(data, file), keep_empty=True)
     cells = [row for _, row in table if any(row)]
+    # The first reading only finds the names. With `always`, even a tiny table is never taken for a list of edges.
     matrix = matrices.find(file, cells, header=True, always=True)
     if matrix is not None and matrix.names is not None:
         # In an adjacency matrix, words such as "x" mean 1. Here, they mark pairs without a measurement.
-        marks = matrices.WORDS.keys() - {name.lower() for name in matrix.names}
+        # So they are emptied, unless they name a site, and the table is read again.
+        site_names = {name.lower() for name in matrix.names}
+        marks = matrices.WORDS.keys() - site_names
         cells = [["" if cell.lower() in marks else cell for cell in row] for row in cells]
         matrix = matrices.find(file, cells, header=True, always=True)
     if matrix is None or matrix.names is None:

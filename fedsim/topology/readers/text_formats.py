@@ -150,7 +150,7 @@ class _Pajek:
         self.weights = list[str | None]()
         self.two_way = list[bool]()
         self._is_network = True  # Partitions and vectors have a section of vertices, too.
-        self._first_mode = 0  # number of nodes of the first type in a two-mode network
+        self._n_nodes_of_first_type = 0  # number of nodes of the first type in a two-mode network
         self._matrix_row = 0
 
     def begin_section(self, fields: list[str]) -> None:
@@ -164,7 +164,7 @@ class _Pajek:
             self.networks += 1
             sizes = [int(field) for field in fields[1:] if field.isdecimal()]
             # The header may give the number of nodes, and then the size of the first mode. Both are 0 by default.
-            self.nodes, self._first_mode = [*sizes, 0, 0][:2]
+            self.nodes, self._n_nodes_of_first_type = [*sizes, 0, 0][:2]
         elif self.section == "*matrix":
             self._matrix_row = 0
 
@@ -198,7 +198,7 @@ class _Pajek:
     def _read_matrix_row(self, weights: list[str]) -> None:
         """Read the next row of a matrix. In a two-mode network, the columns are the nodes of the second type."""
         self._matrix_row += 1
-        for column, weight in enumerate(weights, start=self._first_mode + 1):
+        for column, weight in enumerate(weights, start=self._n_nodes_of_first_type + 1):
             if float(weight) != 0:
                 self._add(str(self._matrix_row), str(column), weight)
 
@@ -381,19 +381,23 @@ def _dl_matrix(file: str, lines: list[list[str]], n: int, names: list[str]) -> L
     return replace(listed, titles=names or None, form="UCINET DL")
 
 
-def _dl_list(file: str, lines: list[list[str]], n: int, names: list[str], has_weights: bool) -> ListedGraph:
-    """Return the graph of lines with a node and its neighbours, or with `has_weights` one neighbour and a weight."""
+def _dl_list(file: str, lines: list[list[str]], n: int, labels: list[str], has_weights: bool) -> ListedGraph:
+    """Return the graph of a DL file whose data are lists. `labels` are the node names in its head, if any.
+
+    With `has_weights`, each line has two nodes and an optional weight. Otherwise, it has a node and all its neighbours.
+    """
     if has_weights:
         weights = [cells[2] if len(cells) > 2 else None for cells in lines]
         lines = [cells[:2] for cells in lines]
     else:
         weights = []
     ends = [(cells[0], other) for cells in lines for other in cells[1:]]
-    titles = {str(place): name for place, name in enumerate(names, start=1)}
+
     # The lines refer to nodes by their numbers, or by their labels.
-    if not {end for pair in ends for end in pair} <= titles.keys():
-        titles = {name: name for name in names}
-    return of_names(file, ends, n or None, titles=titles or None, attributes=_weighted(weights), form="UCINET DL")
+    by_number = {str(number): label for number, label in enumerate(labels, start=1)}
+    uses_numbers = all(end in by_number for pair in ends for end in pair)
+    label_of = by_number if uses_numbers else {label: label for label in labels}
+    return of_names(file, ends, n or None, titles=label_of or None, attributes=_weighted(weights), form="UCINET DL")
 
 
 def lgl(file: str, text: str) -> ListedGraph:

@@ -19,8 +19,8 @@ SHORTEST = 1 << 18
 A matrix with two or three columns is always smaller.
 """
 
-ABOVE = re.compile(rb"(?:[ \t]*(?:[#%][^\n]*)?\r?\n)*")  # comments and empty lines
-FIRST = re.compile(rb"[^\n]*\n")
+COMMENT_LINES = re.compile(rb"(?:[ \t]*(?:[#%][^\n]*)?\r?\n)*")  # comments and empty lines
+ONE_LINE = re.compile(rb"[^\n]*\n")
 
 
 @dataclass(frozen=True)
@@ -67,21 +67,23 @@ class _Head(NamedTuple):
 
 def _read_head(data: bytes) -> _Head | None:
     """Find the first row of whole numbers, below at most two lines of text. Return None if there is no such row."""
-    start = 0
-    above = list[list[str]]()
-    while len(above) <= 2:
-        if comments := ABOVE.match(data, start):
-            start = comments.end()
-        line = FIRST.match(data, start)
+    line_start = 0
+    header_lines = list[list[str]]()
+    while len(header_lines) <= 2:
+        if comments := COMMENT_LINES.match(data, line_start):
+            line_start = comments.end()
+        line = ONE_LINE.match(data, line_start)
+        # Quotes, and comments within a line, need the general reader.
         if line is None or b'"' in line[0] or b"#" in line[0]:
             return None
         text = line[0].decode("ascii", "replace").strip()
         separator = next((mark for mark in ";\t,|" if mark in text), None)
         cells = split_row("", text, separator)
         if len(cells) > 1 and all(map(str.isdecimal, cells)):
-            return _Head(above, end=start, separator=separator or " ", width=len(cells))
-        above.append(cells)
-        start = line.end()
+            # The head ends where this first row of numbers starts.
+            return _Head(header_lines, end=line_start, separator=separator or " ", width=len(cells))
+        header_lines.append(cells)
+        line_start = line.end()
     return None
 
 
@@ -172,13 +174,21 @@ def with_others(ids: NDArray[np.int64], nodes: int) -> NDArray[np.int64]:
 
 
 def places(ids: NDArray[np.int64], ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
-    """Return the edges `[m, 2]` as indices into `ids`. The columns of the result are contiguous in memory."""
+    """Return the edges `[m, 2]` as indices into `ids`. The columns of the result are contiguous in memory.
+
+    `ids` are the distinct node numbers in ascending order. `ends` are the two columns with the numbers of each edge.
+    """
     highest = int(ids[-1])
-    if ids[0] == 0 and highest == len(ids) - 1:
+    ids_are_indices = ids[0] == 0 and highest == len(ids) - 1
+    if ids_are_indices:
         return np.stack(ends).T
-    # A table over all numbers is faster than searching, unless the numbers are sparse.
-    if highest > 8 * len(ends[0]) + 1000:
+
+    # A table over all numbers up to the highest is faster than searching, unless it is far longer than the edge list.
+    n_edges = len(ends[0])
+    is_table_too_long = highest > 8 * n_edges + 1000
+    if is_table_too_long:
         return np.stack([np.searchsorted(ids, end) for end in ends]).T
+
     index_of_id = np.zeros(highest + 1, dtype=np.int64)
     index_of_id[ids] = np.arange(len(ids))
     return np.stack([index_of_id[end] for end in ends]).T
