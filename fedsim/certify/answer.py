@@ -46,14 +46,20 @@ class Answer:
     advice: tuple[str, ...] = ()
 
     def text(self, file: Path | None = None) -> str:
-        """Return the result as text for the terminal. `file` is the file with the instance."""
+        """Return the result as text for the terminal. `file` is the file with the slowest instance.
+
+        The text ends with the `advice`: similar settings that do have a certificate.
+        """
         where = self._where(file)
-        if self.speed is None and self.found is not None and self.found > 1:
-            lines = [f"Diverges {self.about('some')}: grows by {_short(self.found)} a round{where}"]
+        has_proof = self.speed is not None
+        worst_growth = self.found  # factor by which a round changes the distance on the slowest instance
+        if not has_proof and worst_growth is not None and worst_growth > 1:
+            for_some_problem = self.about("some")
+            lines = [f"Diverges {for_some_problem}: grows by {_short(worst_growth)} a round{where}"]
         else:
             lines = [self._verdict_on_proof()]
-            if self.found is not None:
-                lines.append(f"Worst case found: {_short(self.found)}{where}")
+            if worst_growth is not None:
+                lines.append(f"Worst case found: {_short(worst_growth)}{where}")
         lines += [f"Certified: {text}" for text in self.advice]
         return "\n".join(lines)
 
@@ -65,14 +71,18 @@ class Answer:
         return f" on {self.instance['topology']['n']} nodes{written}"
 
     def _verdict_on_proof(self) -> str:
-        """Return a sentence with the proved rate, or one that says that there is no certificate."""
+        """Return a sentence that says how fast the method provably converges, or that there is no certificate.
+
+        `speed` is None if no proof was found, even for `SLOWEST`, the smallest speed that the search tries.
+        """
+        for_every_problem = self.about("every")
         if self.speed is None:
             return (
-                f"No certificate {self.about('every')}: no quadratic measure of the distance was found to shrink by"
+                f"No certificate {for_every_problem}: no quadratic measure of the distance was found to shrink by"
                 f" {float(SLOWEST):g}. The method may converge all the same"
             )
-        proved = self.case.contraction(self.speed)
-        return f"{proved[0].upper()}{proved[1:]}, {self.about('every')} (proved in exact arithmetic)"
+        speed_in_words = self.case.contraction(self.speed)
+        return f"{speed_in_words[0].upper()}{speed_in_words[1:]}, {for_every_problem} (proved in exact arithmetic)"
 
     def about(self, which: str) -> str:
         """Return a description of the problems, networks and starting points: `for every ...` or `for some ...`."""
@@ -87,7 +97,12 @@ class Answer:
         return f"for {which} {self.case.problems}{networks}, from {start}"
 
     def as_dict(self, file: Path | None = None) -> dict[str, Any]:
-        """Return the result as plain data for programs."""
+        """Return the result as plain data for programs.
+
+        `proved` is the proved speed in words. `exact` says whether the minimiser is a fixed point of the method.
+        `found` is the factor by which a round changes the distance on the slowest instance, and `nodes` is the size of
+        that instance.
+        """
         case = self.case
         return {
             "problems": case.problems,
@@ -97,52 +112,66 @@ class Answer:
             "speed": self.speed,
             "found": self.found,
             "advice": self.advice,
-            "nodes": self.instance and self.instance["topology"]["n"],
+            "nodes": None if self.instance is None else self.instance["topology"]["n"],
             "file": file,
         }
 
 
 def certify(case: Case) -> Answer:
-    """Search for a proof and for the slowest instance."""
-    speed = case.speed()
-    slowest_rate = None
-    instance = None
+    """Search for a proof of convergence, and for the problem and network on which the method is slowest.
+
+    The second search needs a synchronous method without a Laplacian and a compressor (`case.free`). It takes the
+    allowed problems and networks (`claim`), and the recursions of the nodes' mean and of their disagreement (`rest`).
+    """
+    proved_speed = case.speed()
+    worst_growth = None  # factor by which a round changes the distance on the slowest instance
+    worst_scenario = None
     if isinstance(case, RoundCase) and case.free:
-        slowest_rate, instances = worst(case.claim, case.mean, case.rest)
-        instance = _scenario(case, slowest_rate, instances.curvature[0], instances.mixing[0])
-    if speed is None:
-        return Answer(case, None, slowest_rate, instance, tuple(_certified_instead(case)))
-    return Answer(case, float(speed), slowest_rate, instance, ())
+        worst_growth, batch_of_one = worst(case.claim, case.mean, case.rest)
+        worst_scenario = _scenario(case, worst_growth, batch_of_one.curvature[0], batch_of_one.mixing[0])
+    if proved_speed is None:
+        advice = tuple(_certified_instead(case))
+        return Answer(case, speed=None, found=worst_growth, instance=worst_scenario, advice=advice)
+    return Answer(case, speed=float(proved_speed), found=worst_growth, instance=worst_scenario)
 
 
 def at_once(p: Prepared) -> Answer | None:
-    """Return the certificate of a run's method, without a search for instances.
+    """Try quickly to prove the convergence of a run's method, without a search for its slowest problem.
 
-    The result is None if the method has no certificate, or if the search would take more than two seconds.
+    Return None if the question stays open: certificates do not support the method, or the search would take more than
+    two seconds. If a complete search finds no proof, return an answer whose `speed` is None.
     """
     try:
         case = read(p)
     except InputError:
         return None
-    if isinstance(case, RoundCase) and case.rest.next.shape[1] > QUICK:
-        return None
+    if isinstance(case, RoundCase):
+        n_states_and_inputs = case.rest.next.shape[1]
+        if n_states_and_inputs > QUICK:
+            return None
     digits = DIGITS if isinstance(case, RoundCase) else 2  # proofs for asynchronous methods take ten times as long
     try:
-        speed = fastest(case.needed(), digits=digits)
+        inequalities = case.needed()
+        speed = fastest(inequalities, digits=digits)
     except OverflowError:  # for example, if L is 1e300
         return None
-    # Only the first memory was tried, so a failure does not show that there is no certificate.
+    # `memories` lists how many past rounds a proof may use. Only the first number was tried, so another may succeed.
     if speed is None and isinstance(case, RoundCase) and len(case.memories) > 1:
         return None
     return Answer(case, None if speed is None else float(speed))
 
 
 def slope(p: Prepared) -> Guarantee | None:
-    """Return the proved rate of a run's distance to the minimiser, for its figure. The prefactor is unknown."""
+    """Return the proved slope of a run's distance to the minimiser in a log plot, as a `Guarantee`.
+
+    The prefactor is unknown. Return None if there is no quick proof, or if the minimiser is no fixed point of the
+    method (`case.rests` is False). The squared distance decreases as `exp(-rate t)`.
+    """
     answer = at_once(p)
     if answer is None or answer.speed is None or not answer.case.rests:
         return None
     if isinstance(answer.case, RoundCase):
+        # A round multiplies the distance by 1 - speed. The factor 2 is for its square.
         rate = -2 * math.log(1 - answer.speed)
     else:
         rate = answer.speed

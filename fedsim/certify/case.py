@@ -98,7 +98,9 @@ class Case(ABC):
         return fastest(self.needed(), above, digits)
 
     def having(self, key: str, value: float) -> Self:
-        """Return the same case with another value of a parameter.
+        """Return a copy of this case in which the method's parameter `key` has another value.
+
+        The copy keeps the problems and networks, which `playing` carries over to the changed run.
 
         Raises:
             InputError: the value is outside the range of the parameter.
@@ -112,7 +114,9 @@ class Case(ABC):
                 "algorithm": build("algorithm", sections["algorithm"], p.scenario.base),
             }
             scenario = replace(p.scenario, sections=sections, components=components)
-            algorithm = scenario.make_algorithm().scheduled(1, p.setting)
+            # The run needs a copy with a number for each `auto`. Step sizes are constant, so one round is enough.
+            n_rounds = 1
+            algorithm = scenario.make_algorithm().scheduled(n_rounds, p.setting)
         except ValueError as error:
             raise InputError(f"certify: {key} = {value:g}: {error}") from None
         return self.playing(replace(p, scenario=scenario, algorithm=algorithm))
@@ -134,23 +138,28 @@ class RoundCase(Case):
     def of(cls, p: Prepared, changing: bool = False) -> RoundCase:
         """Return the case of a run. With `changing`, the mixing matrix may change in every round.
 
+        The rounds are written as linear recursions, and split into one for the nodes' mean and one for their
+        disagreement. An operator of the kind "error" stands for the error of a compressor.
+
         Raises:
             Unsupported: the method has no certificate.
         """
-        first, later, intervals = _recursions_and_intervals(p)
-        mean, disagreement = split(first, later, intervals)
-        # If the matrix changes, its earlier products say nothing about the current one.
+        first_rounds, later_round, eigenvalue_ranges = _recursions_and_intervals(p)
+        mean, disagreement = split(first_rounds, later_round, eigenvalue_ranges)
+        # `remembered` has pairs of states of which one is the matrix times the other. A changing matrix breaks them.
         if changing:
             disagreement = replace(disagreement, remembered=())
-        stays_at_optimum = rests_at_optimum(mean, disagreement, intervals, changing)
-        compresses = any(operator.kind == "error" for operator in later.operators)
+        stays_at_optimum = rests_at_optimum(mean, disagreement, eigenvalue_ranges, changing)
+        compresses = any(operator.kind == "error" for operator in later_round.operators)
         if compresses and not stays_at_optimum:
             raise Unsupported(
                 f"certify: {p.algorithm.called} does not converge to the minimiser, so the error of a "
                 "compressor is unbounded. Use compress: identity"
             )
         L, mu = _curvature(p)
-        return cls(p, Claim(L, mu, spectrum=intervals, changing=changing, rests=stays_at_optimum), mean, disagreement)
+        return cls(
+            p, Claim(L, mu, spectrum=eigenvalue_ranges, changing=changing, rests=stays_at_optimum), mean, disagreement
+        )
 
     def needed(self) -> RoundInequalities:
         """Return the inequalities of the fastest proof."""
@@ -161,22 +170,30 @@ class RoundCase(Case):
 
     @property
     def memories(self) -> tuple[int, ...]:
-        """Numbers of past rounds in `V`, in the order of the attempts. Past rounds give stronger but slower proofs."""
-        inputs = self.rest.next.shape[1] - self.rest.size
-        if inputs <= MANY:
+        """The numbers of past rounds that a proof may use, in the order in which they are tried.
+
+        Past rounds give stronger proofs, but take longer the more inputs (gradients, messages) a round has.
+        """
+        n_states = self.rest.size
+        n_inputs = self.rest.next.shape[1] - n_states  # the recursion has a column for each state and each input
+        if n_inputs <= MANY:  # A past round is cheap.
             return (1,)
-        return (0, 1) if inputs <= MOST else (0,)
+        if n_inputs <= MOST:  # A past round is slow, so it is the second attempt.
+            return (0, 1)
+        return (0,)
 
     def speed(self, above: Fraction = SLOWEST, digits: int = DIGITS) -> Fraction | None:
         found = (fastest(self._with_memory(rounds), above, digits) for rounds in self.memories)
         return next((speed for speed in found if speed is not None), None)
 
     def contraction(self, speed: float) -> str:
-        if self.rests:
-            aim = ""
+        """Return a speed in words: the factor by which a round reduces the distance to the fixed point."""
+        minimiser_is_fixed_point = self.rests
+        if minimiser_is_fixed_point:
+            caveat = ""
         else:
-            aim = " to a neighbourhood of the minimiser (if the nodes have different data)"
-        return f"contracts by {1 - speed:.10g} a round{aim}"
+            caveat = " to a neighbourhood of the minimiser (if the nodes have different data)"
+        return f"contracts by {1 - speed:.10g} a round{caveat}"
 
     @property
     def rests(self) -> bool:
@@ -189,16 +206,25 @@ class RoundCase(Case):
 
     @property
     def problems(self) -> str:
+        """A description of the problems, and of the compressors, for which the certificate holds.
+
+        An operator of the kind "error" is a compressor. Its squared error is at most `1 - delta` times the squared
+        message.
+        """
         deltas = {o.delta for o in self.mean.operators if o.kind == "error"}
         if deltas:
-            sent = f", messages that keep delta = {float(min(deltas)):.4g} in the mean square"
+            compression = f", messages that keep delta = {float(min(deltas)):.4g} in the mean square"
         else:
-            sent = ""
-        return f"{_problem(self.claim.L, self.claim.mu)}{sent}"
+            compression = ""
+        return f"{_problem(self.claim.L, self.claim.mu)}{compression}"
 
     @property
     def networks(self) -> str:
-        """The networks for which the certificate holds, as text. Empty for a server."""
+        """A description of the networks for which the certificate holds. Empty for a server.
+
+        `spectrum` has the range of eigenvalues of W, and then that of the Laplacian, as far as the run uses them. The
+        last entry is described, so the Laplacian has priority.
+        """
         if not self.claim.spectrum:
             return ""
         kind, (low, high) = list(self.claim.spectrum.items())[-1]
@@ -254,10 +280,16 @@ class EventCase(Case):
 
     @property
     def networks(self) -> str:
-        known = self.inequalities.network
+        """A description of the networks for which the certificate holds.
+
+        chi1 is `1 / lambda_2` of the rates' Laplacian, and chi2 is half the largest effective resistance of an edge.
+        """
+        network = self.inequalities.network
+        n_nodes = 1 / network.share  # `share` is 1 / n
+        busiest_rate = float(network.largest) / 2  # this bound of the eigenvalues is twice the busiest node's rate
         return (
-            f"network of {1 / known.share} nodes with chi1 <= {float(known.chi1):.6g}, chi2 <= {float(known.chi2):.6g}"
-            f" and at most {float(known.largest) / 2:.6g} exchanges of a node per unit of time"
+            f"network of {n_nodes} nodes with chi1 <= {float(network.chi1):.6g}, chi2 <= {float(network.chi2):.6g}"
+            f" and at most {busiest_rate:.6g} exchanges of a node per unit of time"
         )
 
     def contraction(self, speed: float) -> str:
@@ -346,11 +378,11 @@ def _problem(L: Fraction, mu: Fraction) -> str:
 
 
 def _bound(eigenvalue: float, side: int) -> Fraction:
-    """Return a bound of an eigenvalue as a fraction.
+    """Return a lower (`side=-1`) or an upper (`side=1`) bound of an eigenvalue, as a fraction.
 
     Simple fractions such as 1/3 are exact. Other values are moved outwards by 1e-9, to include rounding errors.
     """
-    meant = simple(eigenvalue)
-    if meant is not None:
-        return meant
+    simple_fraction = simple(eigenvalue)
+    if simple_fraction is not None:
+        return simple_fraction
     return Fraction(round(eigenvalue * 10**9) + side, 10**9)

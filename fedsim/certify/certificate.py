@@ -55,7 +55,11 @@ def fastest(inequalities: Inequalities, above: Fraction = SLOWEST, digits: int =
 def _solutions_by_bisection(
     inequalities: Inequalities, above: Fraction, digits: int
 ) -> list[tuple[Fraction, NDArray[np.float64]]]:
-    """Bisect the logarithm of the speed. Return the speeds that the solver met, with their multipliers, in order."""
+    """Search for the largest speed of convergence at which the inequalities have a solution in floats.
+
+    The search bisects the logarithm of the speed, from the lower end `above` to `inequalities.limit`. Return each speed
+    that had a solution, with that solution `theta`, slowest first.
+    """
     rounded = inequalities.rounded()
     solver = Solver()
     theta = _multipliers_for(above, rounded, solver)
@@ -93,9 +97,11 @@ def _rounded_down(speed: float, digits: int) -> Fraction:
 
 
 def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64]]:
-    """Return the coefficients `[k, m, m]` of each matrix that must be positive definite.
+    """Return the input of the solver: one array `[k, m, m]` for each matrix that must be positive definite.
 
-    The k coefficients belong to the bases of all multipliers, one after the other.
+    Such a matrix is `sum_k theta_k block[k]`, with k unknown numbers theta. Each multiplier is an unknown matrix, and
+    owns one theta for each element of its basis. `multiplier.forms` gives its term in each inequality for this speed of
+    convergence. Further blocks constrain the multipliers themselves.
     """
     multipliers = list(inequalities.multipliers(speed))
     ends = np.cumsum([0, *(len(multiplier.basis) for multiplier in multipliers)])
@@ -104,28 +110,37 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
     cone_blocks = []
     for multiplier, begin, end in zip(multipliers, ends, ends[1:], strict=False):
         basis = multiplier.basis.astype(float)
-        for place, form in multiplier.forms.items():
-            inequality_blocks[place][begin:end] = form(basis)
-        for own_block in _cone_constraints(multiplier.cone, basis):
-            block = np.zeros((n_coefficients, *own_block.shape[1:]))
-            block[begin:end] = own_block
+        for inequality, form in multiplier.forms.items():
+            inequality_blocks[inequality][begin:end] = form(basis)
+        for constraint in _cone_constraints(multiplier.cone, basis):
+            block = np.zeros((n_coefficients, *constraint.shape[1:]))
+            block[begin:end] = constraint
             cone_blocks.append(block)
     return [*inequality_blocks, *cone_blocks]
 
 
 def _cone_constraints(cone: str, basis: NDArray[np.float64]) -> list[NDArray[np.float64]]:
-    """Return the coefficients `[k, m, m]` of the matrices that are positive definite if a multiplier is in its cone."""
+    """Return the constraints on a multiplier `sum_k theta_k basis[k]`, as blocks for the solver.
+
+    A block `[k, m, m]` demands that the m x m matrix `sum_k theta_k block[k]` is positive definite. The cone is
+    "definite" (the multiplier is positive definite), "positive" (its entries are positive) or "free" (no constraint).
+    """
     if cone == "definite":
         return [basis]
     if cone == "positive":
         # Each entry that can differ from 0 is a matrix of size 1.
-        entries = basis[:, basis.any(axis=0)].T
-        return list(entries[:, :, None, None])
+        can_be_nonzero = basis.any(axis=0)
+        coefficients_by_entry = basis[:, can_be_nonzero].T
+        return [coefficients[:, None, None] for coefficients in coefficients_by_entry]
     return []
 
 
 def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float64]) -> bool:
-    """Return whether the multipliers `theta` prove the speed, in exact arithmetic."""
+    """Check in exact arithmetic that the solver's solution `theta` proves this speed of convergence.
+
+    Each multiplier must be in its cone: positive definite ("definite"), or without negative entries ("positive"). Its
+    `forms` give its terms in the matrices of the inequalities, which must all be positive definite.
+    """
     inequality_matrices = [zeros(size, size) for size in inequalities.sizes]
     for multiplier in inequalities.multipliers(speed):
         # `theta` has the coefficients of all multipliers, one after the other.
@@ -137,7 +152,8 @@ def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float6
         if multiplier.cone == "definite" and not positive_definite(matrix):
             return False
         if multiplier.cone == "positive":
-            entries = matrix[(multiplier.basis != 0).any(axis=0)]
+            can_be_nonzero = (multiplier.basis != 0).any(axis=0)
+            entries = matrix[can_be_nonzero]
             if not (entries >= 0).all():
                 return False
     return all(map(positive_definite, inequality_matrices))

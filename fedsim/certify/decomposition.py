@@ -63,25 +63,26 @@ class Direction:
 
 
 def split(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> tuple[Direction, Direction]:
-    """Return the recursions of the mean and of the disagreement.
+    """Return the recursion of the nodes' mean, and that of their disagreement (the deviation from the mean).
 
     Args:
         first: the recursion of the first rounds.
         later: the recursion of every later round.
         spectrum: the interval of the eigenvalues of `W` and `laplacian`, without that of the mean.
     """
-    # These operators multiply a direction by a known number.
+    # These operators multiply the mean, or the disagreement, by a known number.
     mean_factors = {"W": 1, "mean": 1, "laplacian": 0}
-    rest_factors = {"mean": 0} | {kind: low for kind, (low, high) in spectrum.items() if low == high}
-    # States that all nodes share have no disagreement. In the mean, no state is absent.
-    none_absent = np.zeros_like(later.shared)
+    disagreement_factors = {"mean": 0} | {kind: low for kind, (low, high) in spectrum.items() if low == high}
+    # States that all nodes share are 0 in the disagreement. In the mean, no state is known to be 0.
+    no_states = np.zeros_like(later.shared)
+    no_initial_states = no_states[:1]  # The first rounds start from the single state x0.
     mean = _minimal_recursion(
-        _substituted(first, mean_factors, none_absent[:1], none_absent),
-        _substituted(later, mean_factors, none_absent, none_absent),
+        _substituted(first, mean_factors, zero_before=no_initial_states, zero_after=no_states),
+        _substituted(later, mean_factors, zero_before=no_states, zero_after=no_states),
     )
     disagreement = _minimal_recursion(
-        _substituted(first, rest_factors, first.shared, later.shared),
-        _substituted(later, rest_factors, later.shared, later.shared),
+        _substituted(first, disagreement_factors, zero_before=first.shared, zero_after=later.shared),
+        _substituted(later, disagreement_factors, zero_before=later.shared, zero_after=later.shared),
     )
     return mean, disagreement
 
@@ -89,25 +90,27 @@ def split(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> 
 def _substituted(
     recursion: Recursion,
     known: Mapping[str, Fraction | int],
-    absent_before: NDArray[np.bool_],
-    absent: NDArray[np.bool_],
+    zero_before: NDArray[np.bool_],
+    zero_after: NDArray[np.bool_],
 ) -> Direction:
-    """Return the recursion of one direction.
+    """Return a recursion in exact fractions, without the operators that only multiply by a known number.
 
-    If the result of an operator is a known multiple of its argument, it is substituted. Absent states are 0.
+    `known` gives that number by the operator's kind. The masks mark the states that are 0 before and after the rounds.
     """
-    # All rows become fractions together, so that they have one level of noise.
-    operator_rows = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
-    rows, noise = fractions(np.vstack([recursion.next, recursion.output, *operator_rows]))
+    # All rows become fractions together, so that they share `noise`, the magnitude below which numbers count as 0.
+    float_rows = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
+    rows, noise = fractions(np.vstack([recursion.next, recursion.output, *float_rows]))
     following, (output,), operator_rows = np.split(rows, [len(recursion.next), len(recursion.next) + 1])
-    following[absent] = 0
+    following[zero_after] = 0
     arguments, values = operator_rows[0::2], operator_rows[1::2]
     unknown_operators = tuple(
-        Operator(operator.kind, argument, value, meant(operator.delta))
+        Operator(operator.kind, argument, value, delta=meant(operator.delta))  # `meant` turns a float into a fraction
         for operator, argument, value in zip(recursion.operators, arguments, values, strict=True)
         if operator.kind not in known
     )
-    substitution = _substitution(recursion, arguments, known, absent_before)
+
+    # Change to coordinates without the known results.
+    substitution = _substitution(recursion, arguments, known, zero_before)
     return Direction(following, output, unknown_operators, noise).over(substitution, following @ substitution)
 
 
@@ -116,9 +119,10 @@ def _substitution(
 ) -> Exact:
     """Return the matrix that maps (states, unknown results) to (states, results of all operators).
 
-    The result of an operator whose kind is `known` is this multiple of its argument. Absent states are 0.
+    `known` maps a kind of operator to the number by which it multiplies its argument. `is_absent` marks states that are
+    0. An argument depends only on states and earlier results, so the rows can be filled in order.
     """
-    n_states = len(recursion.shared)
+    n_states = len(recursion.shared)  # one flag for each state
     unknown = [place for place, operator in enumerate(recursion.operators) if operator.kind not in known]
     matrix = zeros(n_states + len(recursion.operators), n_states + len(unknown))
     matrix[:n_states, :n_states] = identity(n_states)
@@ -131,52 +135,73 @@ def _substitution(
 
 
 def _minimal_recursion(first: Direction, later: Direction) -> Direction:
-    """Remove states that are not reachable, and then states that influence neither an operator nor the output."""
-    noise = max(first.noise, later.noise)
-    # An input is awake if it can differ from 0. `used` marks x0 and the awake inputs of the first rounds.
-    used = np.concatenate([[True], _awake(first, identity(1))])
-    space, awake = _reachable(later, first.next[:, used], noise)
-    old_from_new = _block_diagonal(space, identity(len(awake))[:, awake])
-    later = later.over(old_from_new, _solved(space, later.next @ old_from_new, noise))
+    """Return the recursion of the `later` rounds with as few states and inputs as possible.
 
-    observed = _observable(later, noise)
-    old_from_new = _block_diagonal(_solved(observed, identity(len(observed)), noise), identity(int(awake.sum())))
-    later = later.over(old_from_new, observed @ later.next @ old_from_new)
-    first = first.over(identity(len(used))[:, used], observed @ _solved(space, first.next[:, used], noise))
-    return replace(later, remembered=tuple(_remembered(first, later)))
+    `first` leads from x0 to the state where `later` begins. `over(old_from_new, matrix)` changes the coordinates of a
+    recursion, and `_solved(A, B)` is the X with `A X = B`. Numbers below `noise` count as 0.
+    """
+    noise = max(first.noise, later.noise)
+
+    # Keep the states that can be reached from x0, and the inputs that can differ from 0.
+    first_columns = np.concatenate([[True], _nonzero_inputs(first, identity(1))])
+    space, is_nonzero = _reachable(later, first.next[:, first_columns], noise)
+    from_reachable = _block_diagonal(space, identity(len(is_nonzero))[:, is_nonzero])
+    reachable = later.over(from_reachable, _solved(space, later.next @ from_reachable, noise))
+
+    # Of these states, keep those that influence an operator or the output.
+    observed = _observable(reachable, noise)
+    right_inverse = _solved(observed, identity(len(observed)), noise)
+    from_observed = _block_diagonal(right_inverse, identity(int(is_nonzero.sum())))
+    minimal = reachable.over(from_observed, observed @ reachable.next @ from_observed)
+
+    # Express the first rounds in the new states, to find the pairs of states that mixing ties together.
+    first_next = observed @ _solved(space, first.next[:, first_columns], noise)
+    minimal_first = first.over(identity(len(first_columns))[:, first_columns], first_next)
+    return replace(minimal, remembered=tuple(_remembered(minimal_first, minimal)))
 
 
 def _reachable(direction: Direction, starts: Exact, noise: Fraction) -> tuple[Exact, NDArray[np.bool_]]:
-    """Return a basis of the states that rounds reach from the columns `starts`, and which inputs can differ from 0."""
+    """Return a basis of the states that rounds reach from the columns `starts`, and which inputs can be nonzero.
+
+    `direction.next` maps the states and the inputs of a round to the next states. Numbers below `noise` count as 0.
+    """
     from_states, from_inputs = np.hsplit(direction.next, [direction.size])
     space = invariant_space(from_states, starts, noise)
-    awake = np.zeros(0, bool)
-    # Awake inputs enlarge the space, and a larger space can wake further inputs.
+    is_nonzero = np.zeros(0, bool)
+    # Nonzero inputs enlarge the space, and a larger space can make further inputs nonzero.
     while True:
-        now_awake = _awake(direction, space)
-        if np.array_equal(awake, now_awake):
-            return space, awake
-        awake = now_awake
-        space = invariant_space(from_states, np.hstack([space, from_inputs[:, awake]]), noise)
+        now_nonzero = _nonzero_inputs(direction, space)
+        if np.array_equal(is_nonzero, now_nonzero):
+            return space, is_nonzero
+        is_nonzero = now_nonzero
+        space = invariant_space(from_states, np.hstack([space, from_inputs[:, is_nonzero]]), noise)
 
 
 def _observable(direction: Direction, noise: Fraction) -> Exact:
-    """Return rows that span the states that an operator or the output can see, now or in a later round."""
+    """Return rows that span the states that an operator or the output can see, now or in a later round.
+
+    Numbers below `noise` are rounding errors, and count as 0.
+    """
     operator_rows = [row for operator in direction.operators for row in (operator.argument, operator.value)]
     seen = np.stack([direction.output, *operator_rows])
-    size = direction.size
-    return invariant_space(direction.next[:, :size].T, seen[:, :size].T, noise).T
+    # The columns of the states come before those of the inputs.
+    transition = direction.next[:, : direction.size]
+    seen_states = seen[:, : direction.size]
+    # `invariant_space` works with columns, so the rows are transposed and back.
+    columns = invariant_space(transition.T, seen_states.T, noise)
+    return columns.T
 
 
 def _remembered(first: Direction, later: Direction) -> Iterator[Operator]:
-    """Yield pairs of states for which one is always the mixing matrix times the other.
+    """Find pairs of states of which one is always the mixing matrix times the other. Yield each as an `Operator`.
 
     LEAD has such a pair: one state is the sum of all vectors before mixing, and the other is the sum of the results.
+    The relation must hold after the `first` rounds, and each `later` round must keep it.
     """
     size, width = later.next.shape
     states = identity(width)[:size]
     # The change of each state in a round, next to its value at the start.
-    gains = np.hstack([later.next - states, first.next])
+    changes = np.hstack([later.next - states, first.next])
     for kind in ("W", "laplacian"):
         later_arguments, later_values = _rows_of_operators(later, kind)
         if len(later_arguments) == 0:
@@ -184,8 +209,9 @@ def _remembered(first: Direction, later: Direction) -> Iterator[Operator]:
         first_arguments, first_values = _rows_of_operators(first, kind)
         arguments = _block_diagonal(later_arguments, first_arguments)
         values = _block_diagonal(later_values, first_values)
-        # A pair gains the same combination of the arguments and of the values in every round.
-        equations = np.vstack([_block_diagonal(gains, gains), -np.hstack([arguments, values])])
+        # The unknowns are two combinations a and b of the states, and one combination c of the operators.
+        # They must satisfy `a @ changes = c @ arguments` and `b @ changes = c @ values`, up to rounding noise.
+        equations = np.vstack([_block_diagonal(changes, changes), -np.hstack([arguments, values])])
         for solution in null_space(equations.T, later.noise).T:
             yield Operator(kind, argument=solution[:size] @ states, value=solution[size : 2 * size] @ states)
 
@@ -196,20 +222,24 @@ def _rows_of_operators(direction: Direction, kind: str) -> tuple[Exact, Exact]:
     return np.array([operator.argument for operator in operators]), np.array([operator.value for operator in operators])
 
 
-def _awake(direction: Direction, space: Exact) -> NDArray[np.bool_]:
-    """Return which inputs can differ from 0 if the state is in the given space.
+def _nonzero_inputs(direction: Direction, space: Exact) -> NDArray[np.bool_]:
+    """Return which inputs (results of the operators) can differ from 0 if the state is in the given space.
 
     Gradients and compression errors can always differ between nodes. The result of mixing is 0 if its argument is 0,
     and subgradients are equal if all nodes apply the prox to the same point.
     """
     count = len(direction.operators)
     state_columns = np.ones(space.shape[1], bool)
-    known = _block_diagonal(space, identity(count))
-    awake = np.zeros(count, bool)
+    basis = _block_diagonal(space, identity(count))
+    is_nonzero = np.zeros(count, bool)
     for place, operator in enumerate(direction.operators):
-        argument_coefficients = (operator.argument @ known)[np.concatenate([state_columns, awake])]
-        awake[place] = operator.kind in ("gradient", "error") or (abs(argument_coefficients) > direction.noise).any()
-    return awake
+        # An argument depends only on the state and on earlier inputs, which are already decided.
+        nonzero_columns = np.concatenate([state_columns, is_nonzero])
+        argument_coefficients = (operator.argument @ basis)[nonzero_columns]
+        is_nonzero[place] = (
+            operator.kind in ("gradient", "error") or (abs(argument_coefficients) > direction.noise).any()
+        )
+    return is_nonzero
 
 
 def _solved(matrix: Exact, right: Exact, noise: Fraction) -> Exact:
@@ -230,22 +260,30 @@ def _block_diagonal(state: Exact, inputs: Exact) -> Exact:
 def rests_at_optimum(mean: Direction, rest: Direction, spectrum: dict[str, Interval], changing: bool) -> bool:
     """Return whether the minimiser is a fixed point for all possible gradients of the nodes at this point.
 
-    With `changing` matrices, there must be one fixed point for all matrices. If the matrix is constant, the fixed point
-    may depend on its eigenvalues. It is a quotient of polynomials in the eigenvalues, whose degree is at most the
-    number of mixing steps. Therefore, it suffices to check a finite number of eigenvalues.
+    `mean` and `rest` are the recursions of the nodes' mean and of their disagreement. With `changing` matrices, there
+    must be one fixed point for all matrices. For a constant matrix, the fixed point may depend on the eigenvalues. It
+    is a quotient of polynomials in them, whose degree is at most the number of mixing steps. So a few samples suffice.
     """
-    composite = any(o.kind == "subgradient" for o in mean.operators)
-    # An optimum is (point, gradient, subgradient). All others are linear combinations of these.
-    optima = [(1, 0, 0), (0, -1, 1)] if composite else [(1, 0, 0)]
-    if not all(_has_fixed_point(mean, *optimum, {}) for optimum in optima):
+    # Every optimum of the mean is a linear combination of two cases: any point with a zero gradient, and
+    # (with a composite term) a gradient that cancels the subgradient. The mean depends on no eigenvalue.
+    if not _has_fixed_point(mean, point=1, gradient=0, subgradient=0, eigenvalues={}):
         return False
-    # The disagreement must also rest if the nodes' gradients differ.
-    samples = _sample_eigenvalues(rest, {} if changing else spectrum)
+    has_composite = any(o.kind == "subgradient" for o in mean.operators)
+    if has_composite and not _has_fixed_point(mean, point=0, gradient=-1, subgradient=1, eigenvalues={}):
+        return False
+
+    # The nodes must also be able to agree on the point if their gradients differ.
+    constant_spectrum = {} if changing else spectrum
+    samples = _sample_eigenvalues(rest, constant_spectrum)
     return all(_has_fixed_point(rest, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples)
 
 
 def _sample_eigenvalues(direction: Direction, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
-    """Yield a sufficient number of eigenvalues in the intervals of the matrices that the method uses."""
+    """Yield a grid of eigenvalues at which to check a recursion's fixed point, each as `{matrix: eigenvalue}`.
+
+    The condition is a polynomial in the eigenvalues. Each operator, and each `remembered` relation between two states,
+    adds at most 1 to its degree. So one sample more than their number decides it for the whole interval.
+    """
     kinds = {operator.kind for operator in direction.operators}
     used = [kind for kind in spectrum if kind in kinds]
     count = len(direction.operators) + len(direction.remembered) + 1
@@ -260,9 +298,11 @@ def _sample_eigenvalues(direction: Direction, spectrum: dict[str, Interval]) -> 
 def _has_fixed_point(
     direction: Direction, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]
 ) -> bool:
-    """Return whether there is a fixed point where the model and all gradient points equal `point`.
+    """Return whether a recursion has a fixed point where the model and all gradient points equal `point`.
 
-    `gradient` and `subgradient` are the values at this point.
+    `gradient` and `subgradient` are the values there. The recursion is linear, so 0, 1 and -1 stand for any vectors. A
+    matrix that is a key of `eigenvalues` multiplies by that number, also in the `remembered` relations between states.
+    Other operators must map 0 to 0. Residuals below `direction.noise` count as 0.
     """
     size = direction.size
     # The linear system first asks that a round changes no state. `ask` adds the equation `row @ unknowns = value`.

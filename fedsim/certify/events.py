@@ -75,7 +75,7 @@ class Table:
 
 
 def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
-    """Return the tables of the mean and of the disagreement, reduced to their minimal size.
+    """Split a method's coefficients into minimal exact tables for the nodes' mean and for their disagreement.
 
     Raises:
         Unsupported: the table has features without a known inequality, or the minimiser is not a fixed point.
@@ -84,12 +84,15 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
         raise Unsupported("its jumps change from event to event or have a momentum. Certificates need constant jumps")
     if table.dual or not table.node_clocks:
         raise Unsupported("its nodes have no gradient clocks, which certificates need")
-    whole, (x0, own, mean), noise = _in_fractions(table)
+    # Numbers below `noise` count as 0. The start is a combination of x0 and two other vectors, with these coefficients.
+    whole, start_columns, noise = _in_fractions(table)
+    x0, own, mean = start_columns
     readings = [whole.point, whole.residual, whole.output]
     starts = [own] if common_start else [x0, own]
     mean_table = _minimal_table(whole, [whole.gradient, x0, own + mean], readings, noise)
     rest_table = _minimal_table(whole, [whole.gradient, whole.gossip, *starts], [*readings, whole.message], noise)
     # At the optimum, the mean has any point and the gradient 0. The disagreement has the point 0 and any gradient.
+    # The tables are linear, so 1 stands for any value. `silent` lists the rows that must be 0 at the fixed point.
     mean_stays = _has_fixed_point(mean_table, point=1, gradient=0, silent=[], noise=noise)
     disagreement_stays = _has_fixed_point(rest_table, point=0, gradient=1, silent=[rest_table.message], noise=noise)
     if not (mean_stays and disagreement_stays):
@@ -99,20 +102,33 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
 
 
 def _in_fractions(table: Dynamics) -> tuple[Table, list[Exact], Fraction]:
-    """Return a table and the three columns of its start in fractions, and their common level of noise."""
-    columns = np.stack([table.gradient_jump, table.gossip_jump, *table.start.T])
-    rows = np.stack([table.point, table.residual, table.message, table.output])
-    exact_rows, noise = fractions(np.vstack([table.flow, columns, rows]))
+    """Convert a method's coefficients to fractions.
+
+    Returns:
+        The table, the columns of `table.start`, and the magnitude below which numbers count as 0 after rounding.
+    """
+    # All vectors have one entry for each of the k variables. They are converted together, below the flow `[k, k]`.
+    jumps_and_starts = np.stack([table.gradient_jump, table.gossip_jump, *table.start.T])
+    readings = np.stack([table.point, table.residual, table.message, table.output])
+    exact_rows, noise = fractions(np.vstack([table.flow, jumps_and_starts, readings]))
+    flow = exact_rows[: table.k]
     gradient, gossip, *starts, point, residual, message, output = exact_rows[table.k :]
-    return Table(exact_rows[: table.k], gradient, gossip, point, residual, message, output), starts, noise
+    return Table(flow, gradient, gossip, point, residual, message, output), starts, noise
 
 
 def _minimal_table(table: Table, columns: list[Exact], rows: list[Exact], noise: Fraction) -> Table:
-    """Remove variables that the columns do not reach, and variables that do not influence any of the rows."""
+    """Return a method's table of coefficients with as few variables as possible.
+
+    `columns` are the vectors that can enter the state (starts and jumps), and `rows` read from the state. Only what the
+    flow reaches from the columns, and what then influences a row, is kept. Numbers below `noise` count as 0.
+    """
     space = invariant_space(table.flow, np.stack(columns).T, noise)
     left_inverse = solve(space.T @ space, space.T, noise)
     assert left_inverse is not None, "a basis is independent"
-    observed = invariant_space((left_inverse @ table.flow @ space).T, (np.stack(rows) @ space).T, noise).T
+    reachable_flow = left_inverse @ table.flow @ space
+    reachable_rows = np.stack(rows) @ space
+    # `invariant_space` works with columns, so the rows are transposed and back.
+    observed = invariant_space(reachable_flow.T, reachable_rows.T, noise).T
     right_inverse = solve(observed, identity(len(observed)), noise)
     assert right_inverse is not None, "its rows are independent"
     return table.over(observed @ left_inverse, space @ right_inverse)
@@ -187,9 +203,18 @@ class EventInequalities:
         return replace(self, network=self.network.rounded(), mean=self.mean.rounded(), rest=self.rest.rounded())
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
-        """Yield the multipliers for a given speed, with their terms in the six matrices."""
-        tables = (self.mean, self.rest, self.mean, self.rest)
-        sides = _Sides(*(_Side.of(table, size) for table, size in zip(tables, self.sizes, strict=False)))
+        """Yield the unknown matrices of a proof that the Lyapunov function V decreases as `exp(-speed t)`.
+
+        Each comes with its terms in the six inequalities. Four of them are the decrease and the lower bound of V, for
+        the nodes' mean and for their disagreement (`rest`). The other two are scalars.
+        """
+        sizes = self.sizes
+        sides = _Sides(
+            mean_decrease=_Side.of(self.mean, sizes[_MEAN_DECREASE]),
+            rest_decrease=_Side.of(self.rest, sizes[_REST_DECREASE]),
+            mean_bound=_Side.of(self.mean, sizes[_MEAN_BOUND]),
+            rest_bound=_Side.of(self.rest, sizes[_REST_BOUND]),
+        )
         yield self._weight_of_mean(speed, sides)
         yield self._weight_of_disagreement(speed, sides)
         yield self._weight_over_laplacian(speed, sides)
@@ -198,40 +223,58 @@ class EventInequalities:
         yield from self._of_laplacian(sides)
 
     def _weight_of_mean(self, speed: Any, sides: _Sides) -> Multiplier:
-        """Return P1, the weight of the mean in `V`. The squared jump of a node counts there with the factor 1/n."""
+        """Return the unconstrained matrix P of the term `v' P v` of the Lyapunov function, for the mean state v.
+
+        `forms` gives its term in each inequality, and `even` makes a matrix symmetric. A gradient event adds `jump * e`
+        to a node's state, where e is the gradient plus a residual. The square of that change counts with the factor
+        1/n.
+        """
         mean, rest, mean_bound, _ = sides
         jump = self.mean.gradient
         share = self.network.share
         forms = {
             _MEAN_DECREASE: lambda P: (
-                -mean.drift(P, mean.v, speed) - share * _times(_squared_jump(P, jump), mean.e, mean.e)
+                -mean.drift(P, mean.v, speed) - share * _scaled_product(_squared_jump(P, jump), mean.e, mean.e)
             ),
-            _REST_DECREASE: lambda P: -share * _times(_squared_jump(P, jump), rest.e, rest.e),
+            _REST_DECREASE: lambda P: -share * _scaled_product(_squared_jump(P, jump), rest.e, rest.e),
             _MEAN_BOUND: lambda P: even(mean_bound.v.T @ P @ mean_bound.v),
         }
         return Multiplier(symmetric(len(jump)), "free", forms)
 
     def _weight_of_disagreement(self, speed: Any, sides: _Sides) -> Multiplier:
-        """Return P2, the weight of the disagreement in `V`. It gets the share 1 - 1/n of a squared gradient jump."""
+        """Return the unconstrained matrix P of the term `v' P v` of the Lyapunov function, for the disagreement v.
+
+        `self.rest` has the coefficients of the disagreement, and `rest` its variables: e multiplies the jump of a
+        gradient event, m is the message, and `sent` is the Laplacian times m. A squared gradient jump counts with the
+        factor 1 - 1/n. `forms` gives the term of P in each inequality, and `even` makes a matrix symmetric.
+        """
         mean, rest, _, rest_bound = sides
         jump = self.rest.gradient
-        share = 1 - self.network.share
+        weight = 1 - self.network.share
 
         def decrease(P: Array) -> Array:
-            without_exchanges = rest.drift(P, rest.v, speed) + share * _times(_squared_jump(P, jump), rest.e, rest.e)
-            squared_exchanges = 2 * _times(_squared_jump(P, self.rest.gossip), rest.sent, rest.m)
+            without_exchanges = rest.drift(P, rest.v, speed) + weight * _scaled_product(
+                _squared_jump(P, jump), rest.e, rest.e
+            )
+            squared_exchanges = 2 * _scaled_product(_squared_jump(P, self.rest.gossip), rest.sent, rest.m)
             return -(without_exchanges + rest.exchange(P, rest.sent) + squared_exchanges)
 
         forms = {
-            _MEAN_DECREASE: lambda P: -share * _times(_squared_jump(P, jump), mean.e, mean.e),
+            _MEAN_DECREASE: lambda P: -weight * _scaled_product(_squared_jump(P, jump), mean.e, mean.e),
             _REST_DECREASE: decrease,
             _REST_BOUND: lambda P: even(rest_bound.v.T @ P @ rest_bound.v),
         }
         return Multiplier(symmetric(len(jump)), "free", forms)
 
     def _weight_over_laplacian(self, speed: Any, sides: _Sides) -> Multiplier:
-        """Return P3, the weight of `v / Lam` in `V`. The two scalar inequalities bound its increase at the jumps."""
-        _, rest, _, rest_bound = sides
+        """Return the unconstrained matrix P of the term `v' P v / Lam` of the Lyapunov function.
+
+        v is the nodes' disagreement, and Lam the Laplacian of the rates. `self.rest` has the coefficients of the
+        disagreement, and `rest` its variables: `over` is v / Lam, and m is the message. Two scalar inequalities bound
+        the increase of the term at the jumps. `even` makes a matrix symmetric.
+        """
+        rest = sides.rest_decrease
+        rest_bound = sides.rest_bound
         forms = {
             _REST_DECREASE: lambda P: -rest.drift(P, rest.over, speed) - rest.exchange(P, rest.m),
             _REST_BOUND: lambda P: even(rest_bound.over.T @ P @ rest_bound.v),
@@ -241,7 +284,12 @@ class EventInequalities:
         return Multiplier(symmetric(len(self.rest.gradient)), "free", forms)
 
     def _bounds_of_jumps(self, sides: _Sides) -> Iterator[Multiplier]:
-        """Yield the numbers that bound the squared jumps in P3: with chi1 for gradients, and 2 chi2 for exchanges."""
+        """Yield two positive unknowns s that bound how much events raise the Laplacian term of the Lyapunov function.
+
+        Each dictionary gives the term of s in the inequalities. A gradient event costs `chi1 s e^2`, where e is the
+        gradient plus a residual. An exchange costs `2 chi2 s sent m`, where m is the message and `sent` is the
+        Laplacian times m.
+        """
         mean, rest, _, _ = sides
         chi1, chi2 = self.network.chi1, self.network.chi2
         gradient_forms = {
@@ -251,13 +299,17 @@ class EventInequalities:
         }
         yield Multiplier(ONE, "positive", gradient_forms)
         exchange_forms = {
-            _REST_DECREASE: lambda s: -2 * chi2 * _times(s, rest.sent, rest.m),
+            _REST_DECREASE: lambda s: -2 * chi2 * _scaled_product(s, rest.sent, rest.m),
             _EXCHANGE_JUMP: lambda s: s,
         }
         yield Multiplier(ONE, "positive", exchange_forms)
 
     def _of_laplacian(self, sides: _Sides) -> Iterator[Multiplier]:
-        """Yield the multipliers that tie `v / Lam` to v, and m to `Lam m`, by the extreme eigenvalues of Lam."""
+        """Yield the multipliers for the fact that the eigenvalues of the Laplacian Lam lie between `low` and `high`.
+
+        The proof treats a vector and Lam times that vector as separate variables, and `between` states the fact for
+        such a pair. One pair is `over` with the state `v = Lam over`. The other is the message m with `sent = Lam m`.
+        """
         _, rest, _, rest_bound = sides
         low, high = 1 / self.network.chi1, self.network.largest
         # Each row of `products` is Lam times that of `arguments`. Only the decrease of `V` involves the messages.
@@ -270,31 +322,38 @@ class EventInequalities:
             )
 
     def _of_functions(self, speed: Any, sides: tuple[_Side, ...]) -> Multiplier:
-        """Return the multiplier for the inequalities of the functions, and for the weight of their values in `V`.
+        """Return the multiplier for smoothness and convexity, and for the term `a f` of the Lyapunov function V.
 
-        It consists of a flow between the current point and the optimum for the decrease of `V`, another flow for its
-        lower bound, and the weight a of the function values. Because of this weight, the flows do not cancel the
-        function values f completely: `speed f` is missing in the first inequality, and f remains in the second one.
-        (The inequalities in `functions` contain f times a constant.)
+        The multiplier has two blocks of size 2, called flows. They weight the inequalities between the current point
+        and the optimum, in both directions. The first flow is for the decrease of V, and the second for its lower
+        bound. The inequalities contain the function values f times `constants[0]`. Because of the term `a f`, these
+        must not cancel completely: `speed f` is missing in the decrease, and f remains in the lower bound.
         """
         L = self.network.L
         constants = smooth(self.network.L, self.network.mu)
         # Rows and columns 0 and 1 have the first flow, 2 and 3 the second one, and 4 has the weight a.
         basis = np.zeros((3, 5, 5), object)
-        basis[0, 0, 1] = basis[0, 1, 0] = basis[1, 2, 3] = basis[1, 3, 2] = basis[2, 4, 4] = 1
+        basis[0, 0, 1] = basis[0, 1, 0] = 1  # equal weights in both directions of the first flow, so f cancels
+        basis[1, 2, 3] = basis[1, 3, 2] = 1  # the same for the second flow
+        basis[2, 4, 4] = 1  # the weight a, with the two imbalances that it needs
         basis[2, 1, 0] = speed / constants[0]
         basis[2, 2, 3] = 1 / constants[0]
 
-        def fact(place: int) -> Form:
+        def term_in(place: int) -> Form:
+            """Return the term of the 5 x 5 multiplier `flow` in the inequality with the number `place`.
+
+            Its diagonal block 0:2 weights the convexity inequalities in a decrease of the Lyapunov function, and 2:4
+            in a lower bound. Entry (4, 4) weights the function values. `side` has the variables of the inequality.
+            """
             side = sides[place]
             is_lower_bound = place in (_MEAN_BOUND, _REST_BOUND)
             part = slice(2, 4) if is_lower_bound else slice(0, 2)
-            known = functions(side.point[None], side.u[None], constants)
+            convexity_terms = functions(side.point[None], side.u[None], constants)
             if is_lower_bound:
-                return lambda flow: known(flow[..., part, part])
-            return lambda flow: known(flow[..., part, part]) - flow[..., 4:, 4:] * side.values_change(L)
+                return lambda flow: convexity_terms(flow[..., part, part])
+            return lambda flow: convexity_terms(flow[..., part, part]) - flow[..., 4:, 4:] * side.values_change(L)
 
-        return Multiplier(basis, "positive", {place: fact(place) for place in range(4)})
+        return Multiplier(basis, "positive", {place: term_in(place) for place in range(4)})
 
 
 @dataclass(frozen=True, eq=False)
@@ -347,13 +406,17 @@ class _Side:
         return 2 * even(self.v.T @ P @ np.outer(self.table.gossip, weight))
 
     def values_change(self, L: Any) -> Array:
-        """Return an upper bound on the change of the function values, exact for the flow and with L for jumps."""
-        t = self.table
-        by_gradient = t.point @ t.gradient
-        by_gossip = t.point @ t.gossip
-        straight = np.outer(self.u, t.point @ t.flow @ self.v + by_gradient * self.e)
-        by_own = even(straight) + L / 2 * by_gradient**2 * np.outer(self.e, self.e)
-        return by_own + by_gossip * even(np.outer(self.sent, self.u + L * by_gossip * self.m))
+        """Return an upper bound on the change of the function values, as a quadratic form.
+
+        The bound is exact for the flow, and uses the smoothness L for jumps. v is the state, u the gradient, e the
+        factor of a gradient jump, m the message, and `sent` the Laplacian times m. `even` makes a matrix symmetric.
+        """
+        table = self.table
+        point_jump = table.point @ table.gradient
+        point_gossip = table.point @ table.gossip
+        first_order = np.outer(self.u, table.point @ table.flow @ self.v + point_jump * self.e)
+        without_exchanges = even(first_order) + L / 2 * point_jump**2 * np.outer(self.e, self.e)
+        return without_exchanges + point_gossip * even(np.outer(self.sent, self.u + L * point_gossip * self.m))
 
 
 def _squared_jump(P: Array, jump: Array) -> Array:
@@ -361,6 +424,6 @@ def _squared_jump(P: Array, jump: Array) -> Array:
     return jump[None] @ P @ jump[:, None]
 
 
-def _times(number: Array, a: Array, b: Array) -> Array:
+def _scaled_product(number: Array, a: Array, b: Array) -> Array:
     """Return a number `[..., 1, 1]` times the quadratic form `a b`."""
     return number * even(np.outer(a, b))

@@ -17,13 +17,17 @@ ROUNDED = 1e-14  # relative accuracy of eigenvalues
 
 
 def simple(value: float) -> Fraction | None:
-    """Return the simple fraction or short decimal that a float represents, or None if there is none."""
+    """Return the simple fraction or short decimal that a float represents, or None if there is none.
+
+    A simple fraction, such as 1/3, has a denominator of at most `SIMPLE`. A short decimal has `DIGITS` digits.
+    """
     if value == round(value):
         return Fraction(value)
     short_fraction = Fraction(value).limit_denominator(SIMPLE)
     short_decimal = Fraction(f"{value:.{DIGITS}g}")
     for candidate in (short_fraction, short_decimal):
-        # The tolerance is relative, except for small values near a simple fraction, such as the remainder of 1 - c.
+        # A small value may be a difference such as 1 - 0.999, with the rounding error of a number near 1.
+        # So the tolerance for a simple fraction is at least 1e-15. Otherwise it is relative.
         scale = max(1.0, abs(value)) if candidate.denominator <= SIMPLE else abs(value)
         if abs(float(candidate) - value) <= 1e-15 * scale:
             return candidate
@@ -37,10 +41,11 @@ def meant(value: float) -> Fraction:
 
 
 def fractions(values: Any) -> tuple[Exact, Fraction]:
-    """Return an array of floats as fractions, and the magnitude below which their sums count as 0.
+    """Convert an array of floats to fractions. Also return the tolerance for later comparisons with 0.
 
-    If all floats represent simple fractions, this magnitude is 0. Other floats are rounded to 12 decimal places. Then
-    the sum of c and 1 - c is still exactly 1, but products are inexact.
+    A float that stands for a fraction such as 1/3 becomes that fraction. If all floats do, the tolerance is 0. Other
+    floats are rounded to 12 decimal places. That keeps sums such as `c + (1 - c) = 1` exact, but not products, so the
+    tolerance is then `NOISE`.
     """
     entries = []
     noise = Fraction(0)
@@ -115,15 +120,19 @@ def positive_definite(matrix: Exact) -> bool:
     if M is.
     """
     assert all(isinstance(entry, int | Fraction) for entry in matrix.ravel()), "a float would prove nothing"
-    for _ in range(TURNS):
+    for _attempt in range(TURNS):
+        # Each diagonal entry must exceed the rest of its row. The sum includes that entry, hence the factor 2.
         is_dominant = all(2 * row[i] > sum(abs(row)) for i, row in enumerate(matrix))
         if is_dominant:
             return True
         values, axes = np.linalg.eigh(matrix.astype(float))
         if not values[-1] > 0:
             return False
-        turn = exactly((axes / np.sqrt(np.maximum(values, ROUNDED * values[-1]))).T)
-        matrix = turn @ matrix @ turn.T
+        # Bring the matrix close to the identity for the next attempt.
+        smallest_reliable = ROUNDED * values[-1]  # Smaller eigenvalues are lost in rounding errors.
+        scaled_axes = axes / np.sqrt(np.maximum(values, smallest_reliable))
+        U = exactly(scaled_axes.T)
+        matrix = U @ matrix @ U.T
     return False
 
 

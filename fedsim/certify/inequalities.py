@@ -45,23 +45,35 @@ ONE = np.ones((1, 1, 1), object)  # the basis of a number
 
 
 def functions(points: Array, gradients: Array, constants: tuple[Any, ...]) -> Form:
-    """Return the weighted sum of the inequalities `f_a >= f_b + <u_b, y_a - y_b> + ...`, without the function values f.
+    """Return the quadratic form that sums the convexity inequalities of a function between pairs of points.
 
-    The multiplier is a flow between the points and the optimum: its entry (a, b) is the weight of the inequality for
-    these two points. For smooth strongly convex functions, with `m = mu/L`, `y = y_a - y_b`, `u = u_a - u_b`, the
-    inequality times `2 (1 - m) / L` is
-    `2 (1-m)/L (f_a - f_b - <u_b, y>) >= |u|^2 / L^2 + m |y|^2 - 2 (m/L) <u, y>`.
+    The inequalities are `f_a >= f_b + <u_b, y_a - y_b> + ...`, for points y and gradients u. The function values f are
+    left out. The multiplier is a flow between the points and the optimum: its entry (a, b) is the weight of the
+    inequality for these two points. For smooth strongly convex functions, with `m = mu/L`, `y = y_a - y_b`, `u = u_a -
+    u_b`, the inequality times `2 (1 - m) / L` is `2 (1-m)/L (f_a - f_b - <u_b, y>) >= |u|^2 / L^2 + m |y|^2 - 2 (m/L)
+    <u, y>`.
+
+    `constants` are the factors of `<u_b, y>`, `|u|^2`, `|y|^2` and `-2 <u, y>`, in this order.
     """
     slope, square_u, square_y, product = constants
 
     def form(flow: Array) -> Array:
+        """Return the symmetric matrix of the sum over all pairs of points (a, b), with the weights `flow[a, b]`.
+
+        Each term is `slope <u_b, y> + square_u |u|^2 + square_y |y|^2 - 2 product <u, y>`, where y and u are the
+        differences of the points and of their gradients. `even` makes a matrix symmetric.
+        """
         # The last row and column of a flow belong to the optimum.
         between_points = flow[..., :-1, :-1]
         outflow, inflow = (_diagonal(flow.sum(axis=axis)[..., :-1]) for axis in (-1, -2))
-        apart = outflow + inflow - between_points - _turned(between_points)  # sum of flow_ab (x_a - x_b)(z_a - z_b)
-        mixed = slope * (_turned(between_points) - inflow) - 2 * product * apart
-        total = square_u * (gradients.T @ apart @ gradients) + square_y * (points.T @ apart @ points)
-        return total + even(gradients.T @ mixed @ points)
+        pair_differences = (
+            outflow + inflow - between_points - _transposed(between_points)
+        )  # sums products of differences
+        cross_terms = slope * (_transposed(between_points) - inflow) - 2 * product * pair_differences
+        total = square_u * (gradients.T @ pair_differences @ gradients) + square_y * (
+            points.T @ pair_differences @ points
+        )
+        return total + even(gradients.T @ cross_terms @ points)
 
     return form
 
@@ -83,10 +95,10 @@ def symmetry(argument: Array, value: Array) -> Form:
 
 def even(form: Array) -> Array:
     """Return the symmetric matrix of a quadratic form."""
-    return (form + _turned(form)) * (Fraction(1, 2) if form.dtype == object else 0.5)
+    return (form + _transposed(form)) * (Fraction(1, 2) if form.dtype == object else 0.5)
 
 
-def _turned(matrix: Array) -> Array:
+def _transposed(matrix: Array) -> Array:
     return np.swapaxes(matrix, -1, -2)
 
 

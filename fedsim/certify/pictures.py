@@ -22,17 +22,17 @@ def draw(cases: Sequence[Case], key: str, out: Path) -> list[Path]:
     The first panel shows it over the parameter `key`, and the second one over the spectral gap, with the best parameter
     for each gap.
     """
-    has_gap_panel = any(_mixes(case) for case in cases)
+    has_gap_panel = any(_has_mixing_matrix(case) for case in cases)
     columns = 2 if has_gap_panel else 1
     with panels(1, columns, (3.5 * columns, 3.0), sharey=True) as (figure, axes):
         for index, case in enumerate(cases):
             best, _ = tuned(case, key)
             colour = COLOURS[index % len(COLOURS)]
             marker = MARKERS[index % len(MARKERS)]
-            steps = best.value(key) * STEPS
-            proved_rounds = [_time(best.having(key, step)) for step in steps]
-            axes[0, 0].plot(steps, proved_rounds, color=colour, marker=marker, markersize=4, label=case.name)
-            if isinstance(best, RoundCase) and _mixes(best):
+            step_sizes = best.value(key) * STEPS  # a range of multiples of the best value
+            proved_rounds = [_rounds_to_a_tenth(best.having(key, step_size)) for step_size in step_sizes]
+            axes[0, 0].plot(step_sizes, proved_rounds, color=colour, marker=marker, markersize=4, label=case.name)
+            if isinstance(best, RoundCase) and _has_mixing_matrix(best):
                 axes[0, 1].plot(GAPS, list(_over_gaps(best, key)), color=colour, marker=marker, markersize=4)
         axes[0, 0].set(xscale="log", yscale="log", xlabel=key, ylabel="rounds for a tenth of the distance (proved)")
         if has_gap_panel:
@@ -41,20 +41,24 @@ def draw(cases: Sequence[Case], key: str, out: Path) -> list[Path]:
         return save(figure, out)
 
 
-def _mixes(case: Case) -> bool:
+def _has_mixing_matrix(case: Case) -> bool:
     return isinstance(case, RoundCase) and "W" in case.claim.spectrum
 
 
 def _over_gaps(case: RoundCase, key: str) -> Iterator[float]:
-    """Yield the number of rounds for each gap. Each search for the best parameter starts from the previous result."""
+    """Yield, for each spectral gap of W, the proved rounds that reduce the distance to a tenth.
+
+    The parameter `key` is tuned for each gap. Each search starts from the previous result.
+    """
     value = case.value(key)
     for gap in GAPS:
-        best, _ = tuned(with_gap(case, gap).having(key, value), key)
+        start = with_gap(case, gap).having(key, value)
+        best, _ = tuned(start, key)
         value = best.value(key)
-        yield _time(best)
+        yield _rounds_to_a_tenth(best)
 
 
-def _time(case: Case) -> float:
+def _rounds_to_a_tenth(case: Case) -> float:
     """Return the proved number of rounds, or units of time, that reduce the distance to a tenth (NaN: no proof)."""
     speed = case.speed()
     if speed is None:

@@ -80,6 +80,9 @@ def extract(
 ) -> tuple[Recursion, Recursion]:
     """Return the recursion from x0 to the end of the first rounds, and the recursion of every later round.
 
+    One node is simulated with a separate unit vector for each unknown: a part of the state, a gradient or a message.
+    The entries of every computed vector are then its coefficients. `width` is the length of these vectors.
+
     Args:
         algorithm: the algorithm, with all parameters resolved.
         problem: the problem. It determines the number of nodes and records, and whether there is a composite term. This
@@ -91,8 +94,8 @@ def extract(
         Unsupported: the rounds are not a linear recursion, or use an operation without a known inequality. The message
             names it.
     """
-    algorithm = _with_probes(algorithm)
-    # Each new vector takes one unit vector, so the width doubles until there are enough of them.
+    algorithm = _with_probes(algorithm)  # Its compressors now only record their errors.
+    # The width doubles until there is a coordinate for each unknown.
     width = 32
     while True:
         try:
@@ -108,6 +111,7 @@ def extract(
             if isinstance(error, Unsupported):
                 where = ""
             else:
+                # The algorithm's own code failed on the simulated node.
                 where = f"one row of unit vectors gives {type(error).__name__}: "
             name = algorithm.called
             raise Unsupported(f"certify: {name}: {where}{error}") from error
@@ -116,7 +120,12 @@ def extract(
 def _extract(
     algorithm: SyncAlgorithm, problem: Problem, others: Sequence[int], common_start: bool, width: int
 ) -> tuple[Recursion, Recursion]:
-    """Extract the recursions with vectors of this width, and check that later rounds and other nodes follow them."""
+    """Return the recursion of the first `SETTLED` rounds together, and that of each later round.
+
+    A tape stands in for the oracle and the network, and records their use on vectors of length `width`. `tape.play`
+    runs a coroutine. The later recursion is then checked on random vectors: in the rounds that `TRIED` lists, and on
+    the nodes `others`.
+    """
     tape: Any = _Tape(width, problem)
     state = tape.play(algorithm.start(tape.fresh(1), tape, tape.draws))
     for k in range(SETTLED):
@@ -143,17 +152,21 @@ def _extract(
 
 
 def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recursion:
-    """Simulate one round from a state of new vectors."""
+    """Simulate round k from a state of fresh unknowns, and return what the tape has recorded.
+
+    `tape.fresh` makes the unknowns, which are vectors of length `tape.width`. `tape.play` runs a coroutine of the
+    algorithm.
+    """
     if algorithm.plays_in_cohorts and tape.play(algorithm.cohort(k, tape.n, tape.draws)) is not None:
         raise Unsupported("only some nodes take part in a round. Certificates need all nodes")
     # Replace each tensor of the state by new vectors, and note which of them all nodes share.
     before = {}
     shared = []
-    for name, value, is_rows in parts_of(state):
+    for name, value, is_per_node in parts_of(state):
         if isinstance(value, torch.Tensor) and value.numel():
-            parts = value.numel() // tape.width
-            before[name] = tape.fresh(parts).reshape(value.shape)
-            shared += [not is_rows] * parts
+            n_vectors = value.numel() // tape.width
+            before[name] = tape.fresh(n_vectors).reshape(value.shape)
+            shared += [not is_per_node] * n_vectors
     after = tape.play(algorithm.round(dataclasses.replace(state, **before), k, tape, tape.draws))
     # Fields that are no tensors are coefficients of the recursion, so a round must not change them.
     for (name, value, _), (_, new, _) in zip(parts_of(state), parts_of(after), strict=True):
@@ -163,12 +176,16 @@ def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recur
 
 
 def _agree(recursion: Recursion, found: Recursion, given: Matrix) -> bool:
-    """Return whether a round that was simulated with the vectors `given` `[d + r, width]` agrees with the recursion."""
+    """Return whether the coefficients of `recursion` predict the results of a round on random vectors.
+
+    `given` has these vectors as rows: one for each part of the state and each result of an operator. `found` has the
+    layout of a recursion, but holds the vectors that the round computed.
+    """
 
     def is_close(coefficients: Matrix, values: Matrix) -> bool:
         tolerance = TOLERANCE * np.abs(given).max()
-        has_same_width = coefficients.shape[-1] == len(given)
-        return has_same_width and np.allclose(coefficients @ given, values, rtol=0, atol=tolerance)
+        has_one_per_vector = coefficients.shape[-1] == len(given)
+        return has_one_per_vector and np.allclose(coefficients @ given, values, rtol=0, atol=tolerance)
 
     if [operator.kind for operator in recursion.operators] != [operator.kind for operator in found.operators]:
         return False
@@ -206,6 +223,12 @@ class _Tape:
     """
 
     def __init__(self, width: int, problem: Problem, size: float | None = None, node: int = 0) -> None:
+        """Set up the stand-in for the oracle and the network of one node, with vectors of length `width`.
+
+        Without `size`, the tape hands out unit vectors, to find the coefficients. With `size`, it hands out random
+        vectors of that standard deviation, to check them. Algorithms read the public attributes as those of a plain
+        oracle.
+        """
         self.width = width
         self.n = problem.n
         self.has_composite = problem.has_composite
@@ -216,24 +239,29 @@ class _Tape:
         self.draws = _NoDraws(self)
         self.dim = width
         self.may_overwrite = self.has_custom_problem = False
+        # With unequal shares, `weights` stays unset, so `__getattr__` rejects a method that reads it.
         if np.ptp(problem.shares) < 1e-12:
             self.weights = None
         # If a round depends on the number of records, the two simulations differ, and the method is rejected.
         self.records = np.array([problem.records.min() if size is None else problem.records.max()])
         self.given: list[torch.Tensor] = []
         # Without a size, new vectors are unit vectors. Otherwise they are random, with this standard deviation.
-        self._size = size
+        self._random_scale = size
         self._rng = np.random.default_rng(0)
+        # The kind, argument, value and delta of each recorded `Operator`.
         self._operators: list[tuple[Any, torch.Tensor, torch.Tensor, float]] = []
 
     def __getattr__(self, name: str) -> Any:
         raise Unsupported(f"it uses {name} of its oracle, which has no known inequality")
 
     def fresh(self, parts: int) -> torch.Tensor:
-        """Return new vectors side by side, `[1, parts * width]`."""
+        """Return `parts` new vectors side by side, `[1, parts * width]`, and add them to the list `given`.
+
+        The vectors are random if the tape has a `_random_scale`. Otherwise they are the next unused unit vectors.
+        """
         for _ in range(parts):
-            if self._size is not None:
-                self.given.append(torch.from_numpy(self._size * self._rng.standard_normal((1, self.width))))
+            if self._random_scale is not None:
+                self.given.append(torch.from_numpy(self._random_scale * self._rng.standard_normal((1, self.width))))
             elif len(self.given) < self.width:
                 self.given.append(torch.from_numpy(np.eye(1, self.width, len(self.given))))
             else:
@@ -246,8 +274,13 @@ class _Tape:
         self._operators += [(kind, a.clone(), v.clone(), delta) for a, v in pairs]
 
     def recursion(self, algorithm: SyncAlgorithm, state: Any, shared: NDArray[np.bool_]) -> Recursion:
-        """Return the simulated rounds. With unit vectors, the numbers are the coefficients of the recursion."""
-        columns = len(self.given) if self._size is None else self.width
+        """Return the final state, the model and the recorded operators of the simulation, as a `Recursion`.
+
+        With unit vectors, entry j is the coefficient of the j-th vector that the tape has `given` out, and unused
+        entries are cut off. Random vectors keep all `width` entries. `shared` marks the parts of the initial state that
+        are equal on all nodes. The tape stands in for the oracle.
+        """
+        columns = len(self.given) if self._random_scale is None else self.width
         tensors = [v for _, v, _ in parts_of(state) if isinstance(v, torch.Tensor)]
         rows = torch.cat([v.reshape(-1, self.width) for v in tensors if v.numel()])
         output = algorithm.local_model(state, self)  # type: ignore[arg-type]
@@ -260,7 +293,7 @@ class _Tape:
     # The following methods replace those that algorithms call.
 
     def gradient(self, x: torch.Tensor, batch: Sampling | None = None, rng: Any = None, rows: Any = None) -> Any:
-        """Return a new vector as the gradient."""
+        """Return a fresh unknown vector in place of the gradient, and record that it is the gradient at x."""
         if batch is not None:
             raise Unsupported("its gradients use random batches. Remove batch")
         g = self.fresh(1)
@@ -283,7 +316,10 @@ class _Tape:
         return v - step * g
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
-        """Return `v - step g`, where g is a subgradient at this point."""
+        """Return the prox of v as `v - step g`, with a fresh unknown vector g.
+
+        Nothing is solved. The tape only records that g is a subgradient at the returned point.
+        """
         if not self.has_composite:
             return v
         g = self.fresh(1)
@@ -326,14 +362,18 @@ class _Tape:
             return end.value
 
     def answer(self, request: Any) -> Any:
-        """Return new vectors as the result of a communication request."""
+        """Answer a communication request with fresh unknown vectors, and record what they stand for.
+
+        `request.v` is the message. It must consist of whole vectors of length `width`. A sum is recorded as a mean, so
+        its result is multiplied by n.
+        """
         message: Any = getattr(request, "v", None)
         if isinstance(request, Mix | Sum | Mean) and isinstance(message, tuple):
             return tuple(self.answer(dataclasses.replace(request, v=part)) for part in message)
         kind, sent = _operator_of(request)
         if sent.numel() % self.width:
             raise Unsupported("it sends single numbers in addition to vectors, which certificates do not support")
-        # Each vector of the result is a new unknown, which the noted operator ties to the message.
+        # Each vector of the result is a new unknown, and `note` records the message from which it arises.
         result = self.fresh(sent.numel() // self.width).reshape(sent.shape)
         self.note(kind, sent, result)
         return self.n * result if isinstance(request, Sum) else result
@@ -370,7 +410,11 @@ class _Compressor(Compressor):
         return self._real.quality(sizes)
 
     def compress(self, v: torch.Tensor, rng: Any, purpose: str, sizes: Sequence[int]) -> Body:
-        """Return v plus an error of which only a bound on the size is known."""
+        """Return v plus an unknown error, and record the bound `|error|^2 <= (1 - delta) |v|^2`.
+
+        omega is the relative variance of an unbiased compressor. `rng` is a stand-in that gives access to the recording
+        tape. A packet holds the vector that arrives (`dense`), and the numbers that count as sent (`values`).
+        """
         delta, omega = self.quality(sizes)
         if delta is None and omega is not None:
             delta = 1.0 - omega

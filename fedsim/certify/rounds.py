@@ -82,26 +82,31 @@ class Unrolled:
 
     @classmethod
     def of(cls, direction: Direction, rounds: int) -> Unrolled:
-        """Return a number of rounds. `V` includes the results of all but the last one."""
-        states = direction.size
-        results = direction.next.shape[1] - states  # of the operators in one round
+        """Apply a recursion `rounds` times, and express every vector as a row over the unknowns.
+
+        `before` and `after` are the arguments of the Lyapunov function before and after the last round: a state and the
+        results of `rounds - 1` rounds. The known relations between states (`remembered`) count as operators of the
+        first round.
+        """
+        n_states = direction.size
+        n_results = direction.next.shape[1] - n_states  # of the operators in one round
         # The unknowns are the first state, followed by the results of each round.
-        unknowns = identity(states + rounds * results)
-        state = unknowns[:states]
+        unknowns = identity(n_states + rounds * n_results)
+        state = unknowns[:n_states]
         second_state = unknowns[:0]
-        played = []
+        operators_by_round = []
         for number in range(rounds):
-            begin = states + number * results
-            inputs = np.vstack([state, unknowns[begin : begin + results]])
+            begin = n_states + number * n_results
+            inputs = np.vstack([state, unknowns[begin : begin + n_results]])
             operators = direction.operators
             state = direction.next @ inputs
             if number == 0:
                 operators = (*operators, *direction.remembered)
                 second_state = state
-            played.append(tuple(operator.over(inputs) for operator in operators))
-        before = unknowns[: len(unknowns) - results]
-        after = np.vstack([second_state, unknowns[states + results :]])
-        return cls(before, after, tuple(played))
+            operators_by_round.append(tuple(operator.over(inputs) for operator in operators))
+        before = unknowns[: len(unknowns) - n_results]
+        after = np.vstack([second_state, unknowns[n_states + n_results :]])
+        return cls(before, after, tuple(operators_by_round))
 
     def operators(self, kind: str, rounds: slice = slice(None)) -> list[Operator]:
         """Return the operators of one kind in some of the rounds."""
@@ -152,14 +157,21 @@ class RoundInequalities:
         return RoundInequalities(self.claim.rounded(), tuple(play.rounded() for play in self.plays))
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
-        """Yield the multipliers for a given speed, with their terms in the four matrices."""
-        square = (1 - speed) ** 2
+        """Yield the unknown matrices of a proof that a Lyapunov function V shrinks by `(1 - speed)^2` in a round.
+
+        Each comes with its terms in four inequalities: the decrease and the lower bound of V, for the nodes' mean and
+        for their disagreement. `plays` has the unrolled rounds of each inequality, and `now` the arguments of V. A
+        "free" matrix has no constraint.
+        """
+        rho_squared = (1 - speed) ** 2
         # The mean and the disagreement each have their own matrix P of `V`.
         for decrease, bound in ((_MEAN_DECREASE, _MEAN_BOUND), (_REST_DECREASE, _REST_BOUND)):
             play = self.plays[decrease]
-            yield Multiplier(symmetric(len(play.now)), "free", {decrease: _decrease(play, square), bound: lambda P: P})
-        yield from self._of_functions("gradient", smooth(self.claim.L, self.claim.mu), square)
-        yield from self._of_functions("subgradient", CONVEX, square)
+            yield Multiplier(
+                symmetric(len(play.now)), "free", {decrease: _decrease(play, rho_squared), bound: lambda P: P}
+            )
+        yield from self._of_functions("gradient", smooth(self.claim.L, self.claim.mu), rho_squared)
+        yield from self._of_functions("subgradient", CONVEX, rho_squared)
         yield from self._of_compression(_MEAN_DECREASE, _REST_DECREASE)
         yield from self._of_compression(_MEAN_BOUND, _REST_BOUND)
         # Only the disagreement depends on the eigenvalues of the network.
@@ -168,27 +180,45 @@ class RoundInequalities:
                 yield from self._of_network(place, kind, interval)
 
     def _of_compression(self, mean_place: int, rest_place: int) -> Iterator[Multiplier]:
-        """Yield one multiplier for each compression error, which the mean's and the disagreement's inequality share."""
+        """Yield a positive weight for the bound on each compression error.
+
+        The bound holds for the sum over the nodes. So the same weight enters the inequality of the mean (number
+        `mean_place`) and that of the disagreement (number `rest_place`). `plays` has the unrolled rounds of each
+        inequality.
+        """
         mean_errors = self.plays[mean_place].operators("error")
         rest_errors = self.plays[rest_place].operators("error")
         for of_mean, of_rest in zip(mean_errors, rest_errors, strict=True):
             yield Multiplier(ONE, "positive", {mean_place: error(of_mean), rest_place: error(of_rest)})
 
     def _of_functions(self, kind: str, constants: tuple[Any, ...], square: Any) -> Iterator[Multiplier]:
-        """Yield the multipliers for the inequalities of the nodes' functions, or of the composite term."""
+        """Yield the multipliers for the convexity inequalities of the nodes' functions, or of the composite term.
+
+        A multiplier is a flow: a matrix with a weight for each pair of points. `plays` has the unrolled rounds of each
+        inequality, and `square` is the squared rate. The Lyapunov function can contain function values only if the
+        minimiser is a fixed point (`claim.rests`).
+        """
         forms = [functions(*play.rows(kind), constants) for play in self.plays]
-        points, _, past, _ = (len(play.rows(kind)[0]) for play in self.plays)
+        n_points = len(self.plays[_MEAN_DECREASE].operators(kind))
+        n_past_points = len(self.plays[_MEAN_BOUND].operators(kind))
         # The two decreases use the first block of a flow, and the two lower bounds use the second one.
-        parts = [slice(0, points + 1)] * 2 + [slice(points + 1, None)] * 2
+        decrease_block = slice(0, n_points + 1)
+        bound_block = slice(n_points + 1, None)
+        parts = [decrease_block, decrease_block, bound_block, bound_block]
         block_forms = {k: _of_part(form, part) for k, (form, part) in enumerate(zip(forms, parts, strict=True))}
-        yield Multiplier(flows(points, past, square if self.claim.rests else None), "positive", block_forms)
+        yield Multiplier(flows(n_points, n_past_points, square if self.claim.rests else None), "positive", block_forms)
         # All nodes have the same composite term. Its inequalities also hold for the disagreement alone.
         if kind == "subgradient" and self.claim.rests:
             rest_forms = {place: block_forms[place] for place in (_REST_DECREASE, _REST_BOUND)}
-            yield Multiplier(flows(points, past, square=None), "positive", rest_forms)
+            yield Multiplier(flows(n_points, n_past_points, square=None), "positive", rest_forms)
 
     def _of_network(self, place: int, kind: str, interval: tuple[Any, Any]) -> Iterator[Multiplier]:
-        """Yield the multipliers for a symmetric matrix with these eigenvalues, which may change in every round."""
+        """Yield the multipliers that add two facts about a network's matrix to the inequality number `place`.
+
+        The eigenvalues lie in `interval` (`between`), which needs a positive definite multiplier. The matrix is
+        symmetric (`symmetry`), which allows any skew-symmetric one. If the matrix may change, the facts hold only
+        within each of the unrolled rounds in `play`.
+        """
         play = self.plays[place]
         if self.claim.changing:
             rounds_of_each_matrix = [slice(k, k + 1) for k in range(len(play.rounds))]
@@ -210,15 +240,14 @@ def _of_part(form: Form, part: slice) -> Form:
 
 
 def flows(points: int, past: int, square: Any) -> Array:
-    """Return a basis of the flows between points and the optimum, which are the multipliers of `functions`.
+    """Return a basis of the flows, the matrices that weight the convexity inequality of each pair of points.
 
-    The matrices `[k, points + 1 + past + 1, ...]` are block diagonal. The first block is for the decrease of `V`, and
-    the second one for its lower bound. The last point of each block is the optimum.
+    A flow has two diagonal blocks. The first is for the decrease of the Lyapunov function V, and has `points` points.
+    The second is for its lower bound, and has `past` points. Each block has the optimum as one more, last point.
 
-    The inflow of each point equals its outflow, so that the function values cancel. Each basis element is a cycle from
-    a point to the optimum and back, possibly through another point. The values do not cancel if they occur in `V`: if
-    `V` contains f at a past point, `rho^2 f` remains at this point, and f is missing at the next one. If `square`
-    (rho^2) is None, `V` contains no function values, and points are compared only with the optimum.
+    Most basis elements are cycles from the optimum through one or two points, in which the function values cancel.
+    `square` is the squared rate rho^2. If it is None, V contains no function values, and the cycles have only one
+    point. Otherwise each past point has one more element, for its function value f in V.
     """
     size = points + past + 2
     basis = []
@@ -231,9 +260,12 @@ def flows(points: int, past: int, square: Any) -> Array:
     if square is not None:
         for a in range(past):
             flow = np.zeros((size, size), object)
-            flow[a, points] = square
-            flow[points, a + points - past] = 1
-            flow[points + 1 + a, -1] = 1
+            optimum = points  # of the first block
+            one_round_later = a + points - past
+            in_second_block = points + 1 + a
+            flow[a, optimum] = square  # `rho^2 f` remains at this point
+            flow[optimum, one_round_later] = 1  # f is missing at the next one
+            flow[in_second_block, -1] = 1  # f remains in the lower bound
             basis.append(flow)
     return np.array(basis).reshape(-1, size, size)
 

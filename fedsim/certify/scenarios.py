@@ -48,10 +48,10 @@ def cases(
 
     Args:
         what: a scenario file and overrides, or names of methods and their common parameters (`key=value`).
-        numbers: the constants, if there is no scenario.
+        numbers: the constants L, mu and eigenvalues from the options, if there is no scenario.
         changing: whether the mixing matrix may change in every round.
         short: whether to use the short version of the scenario.
-        free: name of a step size that will be optimised, and needs no value.
+        free: name of a step size that will be optimised, and needs no value. A scenario has its own, and ignores this.
 
     Raises:
         InputError: the arguments are incomplete, or a method has no certificate.
@@ -60,7 +60,8 @@ def cases(
     settings = [word for word in what if "=" in word]
     is_scenario = len(names) == 1 and names[0].endswith((".yaml", ".yml"))
     if is_scenario:
-        if numbers != Numbers():
+        has_given_constants = numbers != Numbers()  # The defaults mean that no option was given.
+        if has_given_constants:
             raise InputError("certify: a scenario contains L, mu and eigenvalues. Remove these options")
         return _of_scenario(names[0], settings, changing=changing, short=short)
     if not names or numbers.L is None or numbers.mu is None:
@@ -79,7 +80,11 @@ def _of_scenario(file: str, overrides: list[str], *, changing: bool, short: bool
 
 
 def _of_method(name: str, keys: Sequence[str], numbers: Numbers, changing: bool, free: str) -> Case:
-    """Return the case of a method without a scenario; see `cases`."""
+    """Return the case of a named method, on a small made-up problem with the constants in `numbers`.
+
+    `settings` are the method's parameters as `key=value`. `free` names a step size that will be optimised. Unless it is
+    given, its search starts at 0.5 / L. With `changing`, the mixing matrix may change in every round.
+    """
     assert numbers.L is not None
     cls = registry.find("algorithm", name, Path())
     if not issubclass(cls, SyncAlgorithm):

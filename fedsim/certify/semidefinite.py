@@ -22,7 +22,7 @@ class Solver:
     """
 
     def __init__(self) -> None:
-        self._units: list[Array] = []
+        self._scalings: list[Array] = []
 
     def solve(self, blocks: list[Array]) -> Array | None:
         """Return `theta [k]` such that every `sum_k theta_k block_k` is positive definite, or None without success.
@@ -31,23 +31,24 @@ class Solver:
             blocks: symmetric matrices `[k, m, m]` for each constraint. Numbers that must be positive have `[k, 1, 1]`.
         """
         blocks = [block for block in blocks if block.shape[1]]
-        # A unit is a change of basis for one block. Those of the last success make a single attempt enough.
-        has_succeeded = bool(self._units)
-        units = self._units if has_succeeded else [np.eye(block.shape[1]) for block in blocks]
+        # Each block is rescaled by a change of basis. If an earlier call succeeded, reuse its scalings and try once.
+        has_succeeded = bool(self._scalings)
+        scalings = self._scalings if has_succeeded else [np.eye(block.shape[1]) for block in blocks]
         for _ in range(1 if has_succeeded else TRIES):
-            scaled = [unit @ block @ unit.T for unit, block in zip(units, blocks, strict=True)]
-            theta = _widest_with_balanced_coefficients(scaled)
+            scaled = [scaling @ block @ scaling.T for scaling, block in zip(scalings, blocks, strict=True)]
+            theta = _widest_with_balanced_coefficients(scaled)  # maximises the smallest eigenvalue of all blocks
             spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in scaled]
             largest = max(float(values[-1]) for values, _ in spectra)
             if not largest > 0:
                 return None
             # Rescale each block so that this solution becomes the identity. The next attempt is better conditioned.
-            units = [
-                _whitening(values, axes, largest) @ unit for (values, axes), unit in zip(spectra, units, strict=True)
+            scalings = [
+                _whitening(values, axes, largest) @ scaling
+                for (values, axes), scaling in zip(spectra, scalings, strict=True)
             ]
             smallest = min(float(values[0]) for values, _ in spectra)
             if smallest > MARGIN:
-                self._units = units
+                self._scalings = scalings
                 return theta
         return None
 

@@ -54,7 +54,11 @@ def tuned(case: Case, key: str) -> tuple[Case, Fraction | None]:
 def _first_faster(
     case: Case, key: str, values: tuple[float, ...], speed: Fraction
 ) -> tuple[float, Case, Fraction] | None:
-    """Return the first of these values of `key` that clearly beats `speed`, with its case and its speed, or None."""
+    """Return the first of these values of `key` that converges clearly faster, with its case and its speed.
+
+    The proved speed must be at least `speed` times `BETTER`, a factor just above 1. `Case.speed` returns None if it has
+    no proof of that. Return None if no value is faster.
+    """
     for value in values:
         try:
             other = case.having(key, value)

@@ -48,16 +48,17 @@ class Instances:
 
 
 def worst(claim: Claim, mean: Direction, rest: Direction, seed: int = 0) -> tuple[float, Instances]:
-    """Return the slowest rate of the search, and its instance.
+    """Search for the problem and network on which a method is slowest. Return its rate and that instance.
 
-    The rate is the factor by which a round changes the distance to the fixed point. If it is above 1, the method
-    diverges. The search starts from random instances and makes the slowest ones slower by local changes. There may be
-    even slower instances.
+    `claim` bounds the curvatures and eigenvalues. `mean` and `rest` are the method's recursions for the nodes' mean and
+    for their disagreement. The rate is the factor by which a round changes the distance to the fixed point. If it is
+    above 1, the method diverges. The search is random and local, so there may be even slower instances.
     """
     claim = claim.rounded()
     rng = np.random.default_rng(seed)
-    (best_rate, best), *with_more_nodes = [_slowest_with(n, claim, mean, rest, rng) for n in NODES]
-    for rate, instance in with_more_nodes:
+    results = [_slowest_with(n, claim, mean, rest, rng) for n in NODES]
+    best_rate, best = results[0]
+    for rate, instance in results[1:]:
         # Prefer the instance with fewer nodes if the rates are equal.
         if rate > best_rate * (1 + 1e-6):
             best_rate, best = rate, instance
@@ -67,34 +68,44 @@ def worst(claim: Claim, mean: Direction, rest: Direction, seed: int = 0) -> tupl
 def _slowest_with(
     n: int, claim: Claim, mean: Direction, rest: Direction, rng: np.random.Generator
 ) -> tuple[float, Instances]:
-    """Search among n nodes by ever smaller changes of the slowest instances. Return the slowest, after its rate."""
+    """Search for the slowest problem and network with n nodes. Return `(rate, instance)`.
+
+    `mean` and `rest` are the method's recursions for the nodes' mean and for their disagreement. Each step keeps the
+    `KEPT` slowest instances, and tries equally many random neighbours of each.
+    """
     instances = _drawn(claim, n, rng)
     rates = growth(mean, rest, instances)
     for climb in range(CLIMBS):
         slowest = np.argsort(-rates)[:KEPT]
-        neighbours = _near(claim, instances[np.repeat(slowest, KEPT)], 0.7**climb, rng)
-        instances = instances[slowest] + neighbours
+        radius = 0.7**climb  # The changes become ever smaller.
+        neighbours = _near(claim, instances[np.repeat(slowest, KEPT)], radius, rng)
+        instances = instances[slowest] + neighbours  # concatenates
         rates = np.concatenate([rates[slowest], growth(mean, rest, neighbours)])
     top = int(rates.argmax())
     return float(rates[top]), instances[top : top + 1]
 
 
 def growth(mean: Direction, rest: Direction, instances: Instances) -> Array:
-    """Return the spectral radius `[count]` of a round for each instance."""
+    """Return the spectral radius `[count]` of a round for each instance (a quadratic problem with a network).
+
+    In the eigenvectors of W, the first component follows the recursion `mean`, and all others follow `rest`. The
+    selectors pick each component's variables from the vector of all states and inputs.
+    """
     n = instances.curvature.shape[1]
-    sides = [mean] + [rest] * (n - 1)  # one for each eigenvector of W
-    selectors = _selectors(sides)
-    n_states = sum(side.size for side in sides)
+    recursions = [mean] + [rest] * (n - 1)  # one for each eigenvector of W
+    selectors = _selectors(recursions)
+    n_states = sum(recursion.size for recursion in recursions)
 
     # The equations give the inputs as a function of the states, which turns a round into one matrix.
-    state_coefficients, input_coefficients = np.split(_equations(sides, selectors, instances), [n_states], axis=2)
+    state_coefficients, input_coefficients = np.split(_equations(recursions, selectors, instances), [n_states], axis=2)
     negative_inputs = np.linalg.solve(input_coefficients, state_coefficients)
     following = np.concatenate(
-        [side.next.astype(float) @ selector for side, selector in zip(sides, selectors, strict=True)]
+        [recursion.next.astype(float) @ selector for recursion, selector in zip(recursions, selectors, strict=True)]
     )
     step = following[:, :n_states] - following[:, n_states:] @ negative_inputs
 
-    # Remove states that violate a remembered relation, because the method never reaches them.
+    # A `remembered` operator says that one state is always W times another. The method never reaches other states.
+    # A round keeps each violation (eigenvalue 1), so subtracting the projector onto the violations removes it.
     for operator in rest.remembered:
         argument, value = _operator_rows([operator] * (n - 1), selectors[1:])
         violations = (value - instances.eigenvalues[:, :, None] * argument)[..., :n_states]
@@ -102,13 +113,16 @@ def growth(mean: Direction, rest: Direction, instances: Instances) -> Array:
     return np.abs(np.linalg.eigvals(step)).max(axis=1)
 
 
-def _selectors(sides: list[Direction]) -> list[Array]:
-    """Return the rows that select each direction's states and inputs from a vector of all states, then all inputs."""
-    state_ends = np.cumsum([0, *(side.size for side in sides)])
-    input_ends = state_ends[-1] + np.cumsum([0, *(side.next.shape[1] - side.size for side in sides)])
+def _selectors(recursions: list[Direction]) -> list[Array]:
+    """Return the rows that select each recursion's states and inputs from a vector of all states, then all inputs."""
+    state_counts = [recursion.size for recursion in recursions]
+    # `next` has a column for each state and each input.
+    input_counts = [recursion.next.shape[1] - recursion.size for recursion in recursions]
+    state_ends = np.cumsum([0, *state_counts])
+    input_ends = state_ends[-1] + np.cumsum([0, *input_counts])
     unit_rows = np.eye(input_ends[-1])
     selectors = []
-    for k in range(len(sides)):
+    for k in range(len(recursions)):
         state_rows = unit_rows[state_ends[k] : state_ends[k + 1]]
         input_rows = unit_rows[input_ends[k] : input_ends[k + 1]]
         selectors.append(np.vstack([state_rows, input_rows]))
@@ -116,7 +130,11 @@ def _selectors(sides: list[Direction]) -> list[Array]:
 
 
 def _equations(sides: list[Direction], selectors: list[Array], instances: Instances) -> Array:
-    """Return the rows of `value - multiple @ argument = 0` for all operators, `[instances, equations, unknowns]`."""
+    """Return the linear equations that all operators satisfy, `[instances, equations, unknowns]`.
+
+    On a quadratic problem, each operator is a matrix: `value - matrix @ argument = 0`. There is one recursion for each
+    eigenvector (direction) of W, and its selector picks its variables from all unknowns.
+    """
     curvature_matrix = np.swapaxes(instances.basis, 1, 2) @ (instances.curvature[:, :, None] * instances.basis)
     eigenvalue_matrix = instances.eigenvalues[:, :, None] * np.eye(len(sides) - 1)
     multiples = {"gradient": curvature_matrix, "subgradient": 0 * curvature_matrix, "W": eigenvalue_matrix}
@@ -125,6 +143,7 @@ def _equations(sides: list[Direction], selectors: list[Array], instances: Instan
         # W leaves the mean unchanged, which is the first direction.
         directions = slice(1, None) if kind == "W" else slice(None)
         of_kind = [[operator for operator in side.operators if operator.kind == kind] for side in sides[directions]]
+        # Take the first operator of all recursions together, then the second, and so on.
         for operators in zip(*of_kind, strict=True):
             argument, value = _operator_rows(operators, selectors[directions])
             is_active = argument.any(axis=1) | value.any(axis=1)  # The input of the others is always 0.
@@ -133,7 +152,10 @@ def _equations(sides: list[Direction], selectors: list[Array], instances: Instan
 
 
 def _operator_rows(operators: Sequence[Operator], selectors: list[Array]) -> tuple[Array, Array]:
-    """Return the arguments and the values of one operator in each direction, as rows over all unknowns."""
+    """Stack the arguments of some operators, and their values, as rows over all states and inputs.
+
+    There is one operator for each eigenvector of W. Its selector picks that eigenvector's variables from all of them.
+    """
     pairs = list(zip(operators, selectors, strict=True))
     arguments = np.stack([operator.argument.astype(float) @ selector for operator, selector in pairs])
     values = np.stack([operator.value.astype(float) @ selector for operator, selector in pairs])
@@ -141,14 +163,20 @@ def _operator_rows(operators: Sequence[Operator], selectors: list[Array]) -> tup
 
 
 def _drawn(claim: Claim, n: int, rng: np.random.Generator) -> Instances:
-    """Return random instances. Half of all numbers are at one end of their interval."""
+    """Return a batch of `DRAWN` random quadratic problems on n nodes, each with a mixing matrix W.
+
+    Half of all curvatures and eigenvalues are at one end of their interval in `claim`. A method with a server has no W,
+    so its eigenvalues are just 0.
+    """
 
     def between(low: float, high: float, count: int) -> Array:
         values = rng.choice([low, high], (DRAWN, count))
         return np.where(rng.random((DRAWN, count)) < 0.5, values, rng.uniform(low, high, (DRAWN, count)))
 
     eigenvalues = between(*claim.spectrum.get("W", (0.0, 0.0)), n - 1)
-    return Instances(between(claim.mu, claim.L, n), eigenvalues, _orthonormal(rng.standard_normal((DRAWN, n, n))))
+    curvature = between(claim.mu, claim.L, n)
+    eigenvectors = _orthonormal(rng.standard_normal((DRAWN, n, n)))
+    return Instances(curvature, eigenvalues, basis=eigenvectors)
 
 
 def _near(claim: Claim, at: Instances, size: float, rng: np.random.Generator) -> Instances:
