@@ -84,7 +84,7 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
         raise Unsupported("its jumps change from event to event or have a momentum. Certificates need constant jumps")
     if table.dual or not table.node_clocks:
         raise Unsupported("its nodes have no gradient clocks, which certificates need")
-    # Numbers below `noise` count as 0. The start is a combination of x0 and two other vectors, with these coefficients.
+    # Numbers below `noise` count as 0. A node's start combines x0, its own gradient, and the mean of all gradients.
     whole, start_columns, noise = _in_fractions(table)
     x0, own, mean = start_columns
     readings = [whole.point, whole.residual, whole.output]

@@ -79,7 +79,7 @@ def _of_scenario(file: str, overrides: list[str], *, changing: bool, short: bool
     return [read(prepare(run, shared=shared), changing) for run in first_runs.values()]
 
 
-def _of_method(name: str, keys: Sequence[str], numbers: Numbers, changing: bool, free: str) -> Case:
+def _of_method(name: str, settings: Sequence[str], numbers: Numbers, changing: bool, free: str) -> Case:
     """Return the case of a named method, on a small made-up problem with the constants in `numbers`.
 
     `settings` are the method's parameters as `key=value`. `free` names a step size that will be optimised. Unless it is
@@ -91,9 +91,9 @@ def _of_method(name: str, keys: Sequence[str], numbers: Numbers, changing: bool,
         raise InputError(f"certify: {name} is asynchronous and needs communication rates. Give a scenario")
     if "laplacian" in cls.needs:
         raise InputError(f"certify: {name} uses the Laplacian of a graph. Give a scenario")
-    if free and not any(key.startswith(f"{free}=") for key in keys):
-        keys = [f"{free}={0.5 / numbers.L:g}", *keys]
-    study = load_study(from_numbers({"kind": name}, numbers), overrides=[f"algorithm.{key}" for key in keys])
+    if free and not any(key.startswith(f"{free}=") for key in settings):
+        settings = [f"{free}={0.5 / numbers.L:g}", *settings]
+    study = load_study(from_numbers({"kind": name}, numbers), overrides=[f"algorithm.{key}" for key in settings])
     try:
         prepared = prepare(study.runs[0])
     except InputError as error:

@@ -129,25 +129,28 @@ def _selectors(recursions: list[Direction]) -> list[Array]:
     return selectors
 
 
-def _equations(sides: list[Direction], selectors: list[Array], instances: Instances) -> Array:
+def _equations(recursions: list[Direction], selectors: list[Array], instances: Instances) -> Array:
     """Return the linear equations that all operators satisfy, `[instances, equations, unknowns]`.
 
     On a quadratic problem, each operator is a matrix: `value - matrix @ argument = 0`. There is one recursion for each
     eigenvector (direction) of W, and its selector picks its variables from all unknowns.
     """
     curvature_matrix = np.swapaxes(instances.basis, 1, 2) @ (instances.curvature[:, :, None] * instances.basis)
-    eigenvalue_matrix = instances.eigenvalues[:, :, None] * np.eye(len(sides) - 1)
-    multiples = {"gradient": curvature_matrix, "subgradient": 0 * curvature_matrix, "W": eigenvalue_matrix}
+    eigenvalue_matrix = instances.eigenvalues[:, :, None] * np.eye(len(recursions) - 1)
+    matrix_by_kind = {"gradient": curvature_matrix, "subgradient": 0 * curvature_matrix, "W": eigenvalue_matrix}
     equations = []
-    for kind, multiple in multiples.items():
-        # W leaves the mean unchanged, which is the first direction.
+    for kind, matrix in matrix_by_kind.items():
+        # W leaves the mean unchanged, which has the first recursion.
         directions = slice(1, None) if kind == "W" else slice(None)
-        of_kind = [[operator for operator in side.operators if operator.kind == kind] for side in sides[directions]]
+        of_kind = [
+            [operator for operator in recursion.operators if operator.kind == kind]
+            for recursion in recursions[directions]
+        ]
         # Take the first operator of all recursions together, then the second, and so on.
         for operators in zip(*of_kind, strict=True):
             argument, value = _operator_rows(operators, selectors[directions])
             is_active = argument.any(axis=1) | value.any(axis=1)  # The input of the others is always 0.
-            equations.append((value - multiple @ argument)[:, is_active])
+            equations.append((value - matrix @ argument)[:, is_active])
     return np.concatenate(equations, axis=1)
 
 

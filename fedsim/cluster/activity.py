@@ -70,22 +70,24 @@ class Activity:
         """Add messages between nodes. `ends` contains the senders and the receivers `[messages]`, `sizes` the bytes.
 
         `sizes` has the shape `[messages]`, or `[1]` if all are equal. If the same ends occur again, pass the same
-        object.
+        object. With `extends`, the bytes only lengthen the messages of the last exchange, so `ends` is not used.
         """
         if extends:
             self._extend_last_messages(EXCHANGE, sizes)
             return
-        if ends is not self._ends:
-            self._ends = ends
-            self._edges = (self._store(ends[0]), self._store(ends[1]))
-        self._append_step(EXCHANGE, *self._edges, self._store_compactly(sizes))
+        if ends is not self._last_ends:
+            self._last_ends = ends
+            self._indices_of_ends = (self._store(ends[0]), self._store(ends[1]))
+        self._append_step(EXCHANGE, *self._indices_of_ends, self._store_compactly(sizes))
 
     def summed(
         self, up: Ints, sizes: Ints, down: Ints, size: int, extends: bool = False, behind: int = 0, is_sum: bool = True
     ) -> None:
-        """Add a sum over a server: nodes `up` send to it, then nodes `down` receive the result.
+        """Add a sum over a server: nodes `up` send `sizes` bytes, then nodes `down` receive `size` bytes each.
 
-        They compute `behind` gradients before they wait for it.
+        They compute `behind` gradients before they wait for the result. With `extends`, the bytes only lengthen the
+        messages of the last sum. `is_sum` is False if the server needs the separate messages, so that no all-reduce can
+        replace it.
         """
         if extends:
             self._extend_last_messages(UP, sizes)
@@ -93,18 +95,22 @@ class Activity:
             return
         # The steps of a sum carry `behind` in the place of their counts.
         count = self._store(np.array([behind]) if behind else NOTHING)
-        mark = 0 if is_sum else NO_SUM
+        mark = 0 if is_sum else NO_SUM  # The flag is stored as an offset of the step's kind.
         self._append_step(UP + mark, self._store(up), count, self._store_compactly(sizes))
         self._append_step(DOWN + mark, self._store(down), count, self._store(np.array([size])))
 
     def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
-        """Add messages of separate lengths to and from a server. The length 0 means that there is no message."""
+        """Add messages between `nodes` and a server, with a separate size for each node.
+
+        `up` and `down` are the bytes that each node sends and receives. The size 0, or None for all, means no message.
+        """
         for kind, sizes in ((UP, up), (DOWN, down)):
             if sizes is not None:
                 marked = np.where(sizes > 0, sizes, NO_MESSAGE)
-                self._append_step(
-                    kind + NO_SUM, self._store(nodes), self._store(NOTHING), self._store_compactly(marked)
-                )
+                marked_kind = kind + NO_SUM  # The offset says that the messages cannot be added up on their way.
+                who = self._store(nodes)
+                no_count = self._store(NOTHING)
+                self._append_step(marked_kind, who, no_count, self._store_compactly(marked))
 
     def sent_up(self, nodes: Ints, sizes: Ints) -> None:
         """Add messages of some nodes to a server."""
@@ -123,29 +129,32 @@ class Activity:
             self._steps.pop()
 
     def take(self) -> Ints:
-        """Return the data since the last call, as one array for `Reader`.
+        """Return the steps since the last call, packed into one array for `Reader`.
 
-        It has a header of three numbers, four numbers for each step, the lengths of the new arrays, and their values.
+        It has a header, four numbers for each step, the lengths of the new arrays, and their values. Steps refer to
+        arrays by index, and each array is sent only once. `has_restarted` tells the reader to drop its earlier arrays.
+        That happens after the stored arrays have exceeded `MOST` numbers.
         """
         self._record_computations()
-        has_restarted = self._handed_over == 0
-        new_arrays = self._arrays[self._handed_over :]
-        self._handed_over = len(self._arrays)
-        steps = np.array(self._steps, np.int64).reshape(-1)
+        has_restarted = self._n_taken_arrays == 0
+        new_arrays = self._arrays[self._n_taken_arrays :]
+        self._n_taken_arrays = len(self._arrays)
+        step_numbers = np.array(self._steps, np.int64).reshape(-1)
         self._steps = []
         lengths = np.array([len(array) for array in new_arrays], np.int64)
         if sum(map(len, self._arrays)) > MOST:
             self._forget_arrays()
-        header = np.array([len(steps), len(new_arrays), has_restarted], np.int64)
-        return np.concatenate([header, steps, lengths, *new_arrays])
+        header = np.array([len(step_numbers), len(new_arrays), has_restarted], np.int64)
+        return np.concatenate([header, step_numbers, lengths, *new_arrays])
 
     def _forget_arrays(self) -> None:
+        """Empty the store of arrays, to which the steps refer by index."""
         self._arrays: list[Ints] = []
-        self._places: dict[bytes, int] = {}
-        self._ends: tuple[Ints, Ints] | None = None
-        # Index of the two arrays with the ends of edges.
-        self._edges = 0, 0
-        self._handed_over = 0
+        self._index_by_content: dict[bytes, int] = {}
+        self._last_ends: tuple[Ints, Ints] | None = None
+        # Where the senders and the receivers of the last exchange are in `_arrays`.
+        self._indices_of_ends = 0, 0
+        self._n_taken_arrays = 0
 
     @property
     def is_long(self) -> bool:
@@ -157,11 +166,16 @@ class Activity:
         self._steps.append((kind, who, count, size))
 
     def _extend_last_messages(self, kind: int, sizes: Ints) -> None:
-        """Add `sizes` bytes to the lengths of the last messages of a kind."""
+        """Add `sizes` bytes to the lengths of the last messages of a kind.
+
+        A stored step is its kind, possibly with the offset `NO_SUM` as a flag, and three indices into `_arrays`.
+        """
         last = max(index for index, (marked_kind, *_) in enumerate(self._steps) if marked_kind % NO_SUM == kind)
-        marked_kind, who, count, size = self._steps[last]
-        longer = self._arrays[size] + self._arrays[self._store_compactly(sizes)]
-        self._steps[last] = (marked_kind, who, count, self._store_compactly(longer))
+        marked_kind, who_index, count_index, size_index = self._steps[last]
+        # Storing reduces equal sizes to one number, which broadcasts to any number of messages.
+        added_sizes = self._arrays[self._store_compactly(sizes)]
+        longer = self._arrays[size_index] + added_sizes
+        self._steps[last] = (marked_kind, who_index, count_index, self._store_compactly(longer))
 
     def _record_computations(self) -> None:
         """Record the computations since the last request. Every rank does this, even without any computation."""
@@ -181,10 +195,10 @@ class Activity:
     def _store(self, array: Ints) -> int:
         """Return the index of an array among the stored ones. Steps repeat, so equal arrays are stored once."""
         key = np.asarray(array, np.int64).tobytes()
-        if key not in self._places:
-            self._places[key] = len(self._arrays)
+        if key not in self._index_by_content:
+            self._index_by_content[key] = len(self._arrays)
             self._arrays.append(np.frombuffer(key, np.int64))
-        return self._places[key]
+        return self._index_by_content[key]
 
 
 class Reader:
@@ -203,16 +217,20 @@ class Reader:
             yield self._joined(step_of_ranks)
 
     def _joined(self, step_of_ranks: Sequence[list[int]]) -> Step:
-        """Return one step of all nodes. Each rank gives its kind, and the indices of three of its arrays."""
+        """Join the parts that all ranks have recorded of one step.
+
+        Each rank gives the kind, and three indices into its own arrays. `NOTHING` is the empty array, for steps without
+        counts or sizes.
+        """
         nodes = []
         counts = []
         sizes = []
-        for arrays, (_, who, count, size) in zip(self._arrays, step_of_ranks, strict=True):
-            length = len(arrays[who])
-            nodes.append(arrays[who])
+        for arrays, (_, who_index, count_index, size_index) in zip(self._arrays, step_of_ranks, strict=True):
+            length = len(arrays[who_index])
+            nodes.append(arrays[who_index])
             # Counts and sizes may be one number for all nodes.
-            counts.append(np.broadcast_to(arrays[count], length) if len(arrays[count]) else NOTHING)
-            sizes.append(np.broadcast_to(arrays[size], length) if len(arrays[size]) else NOTHING)
+            counts.append(np.broadcast_to(arrays[count_index], length) if len(arrays[count_index]) else NOTHING)
+            sizes.append(np.broadcast_to(arrays[size_index], length) if len(arrays[size_index]) else NOTHING)
         marked_kind, *_ = step_of_ranks[0]  # `NO_SUM` is added to the kind of a step that is no part of a sum.
         kind = marked_kind % NO_SUM
         return Step(

@@ -61,26 +61,41 @@ class Presence(NamedTuple):
 
 
 def presence(churn: Churn | Spells | None, n: int, seed: int, unit: float = 1.0) -> Presence:
-    """Return the availability at time 0. Its times have a unit of `unit` seconds."""
-    no_spells = np.zeros(n + 1, np.int64), np.zeros(0), math.inf
-    away = np.zeros(n, np.bool_)
-    until = np.full(n, math.inf)
-    changes = np.zeros(n, np.int64)
-    if isinstance(churn, Spells):
-        # With a trace, every node is away until its first period begins.
-        times = churn.times / unit
-        until = times[churn.first[:-1]]
-        return Presence(np.uint64(seed), math.inf, 0.0, churn.first, times, churn.period / unit, ~away, until, changes)
+    """Return the availability of n nodes at time 0. Its times have a unit of `unit` seconds.
+
+    `churn` gives mean durations (`Churn`), or a table of times (`Spells`). With None, no node ever leaves.
+    """
+    always_available = Presence(
+        seed=np.uint64(seed),
+        up=math.inf,
+        down=0.0,
+        first=np.zeros(n + 1, np.int64),
+        times=np.zeros(0),
+        period=math.inf,
+        away=np.zeros(n, np.bool_),
+        until=np.full(n, math.inf),
+        changes=np.zeros(n, np.int64),
+    )
     if churn is None:
-        return Presence(np.uint64(seed), math.inf, 0.0, *no_spells, away, until, changes)
+        return always_available
+    if isinstance(churn, Spells):
+        # Every node is away until its first time in the table. `first` has the index of that time.
+        times = churn.times / unit
+        return always_available._replace(
+            first=churn.first,
+            times=times,
+            period=churn.period / unit,
+            away=np.ones(n, np.bool_),
+            until=times[churn.first[:-1]],
+        )
+
     assert churn.up
     assert churn.down
-    state = Presence(np.uint64(seed), churn.up / unit, churn.down / unit, *no_spells, away, until, changes)
+    state = always_available._replace(up=churn.up / unit, down=churn.down / unit)
     _sample_first_state(state)
-    # Some nodes never leave.
     permanent_nodes = _permanent_nodes(churn, n)
-    away[permanent_nodes] = False
-    until[permanent_nodes] = math.inf
+    state.away[permanent_nodes] = False
+    state.until[permanent_nodes] = math.inf
     return state
 
 
@@ -107,7 +122,11 @@ def _sample_stay(p, node):  # pragma: no cover - compiled
 
 @lean
 def back(p, node, t):  # pragma: no cover - compiled
-    """Return t if the node is available at that time, and otherwise the time of its return."""
+    """Return the first time from t on at which a node is available, and advance its state in `p` to t.
+
+    `p` is a `Presence`: `until` is the time of a node's next change, and `changes` counts its changes so far. With a
+    trace, the node's times are `times[first[node]:first[node + 1]]`.
+    """
     while p.until[node] <= t:
         p.changes[node] += 1
         p.away[node] = not p.away[node]
@@ -124,7 +143,10 @@ def back(p, node, t):  # pragma: no cover - compiled
 
 @njit(cache=True)
 def returns(p, t):  # pragma: no cover - compiled
-    """Return the result of `back` for every node, `[n]`."""
+    """Return the first time from t on at which each node is available, `[n]`.
+
+    `p` is the nodes' `Presence`. It is advanced to the time t.
+    """
     times = np.empty(len(p.away))
     for node in range(len(times)):
         times[node] = back(p, node, t)
@@ -134,9 +156,11 @@ def returns(p, t):  # pragma: no cover - compiled
 def availability(churn: Churn | Spells | None, n: int) -> Reals:
     """Return the fraction of time for which each node is available, `[n]`."""
     if isinstance(churn, Spells):
-        # The times of a node alternate between the start and the end of a period, so `first // 2` is its first period.
+        # `times` alternates between the start and the end of a spell of availability. It repeats after `period`.
         durations = churn.times[1::2] - churn.times[::2]
-        return np.add.reduceat(durations, churn.first[:-1] // 2) / churn.period
+        first_spell_of_node = churn.first[:-1] // 2  # `first` indexes the times, and a spell has two of them.
+        available_seconds = np.add.reduceat(durations, first_spell_of_node)
+        return available_seconds / churn.period
     if churn is None:
         return np.ones(n)
     assert churn.up
@@ -147,18 +171,20 @@ def availability(churn: Churn | Spells | None, n: int) -> Reals:
 
 
 def spells(file: Path, topology: Topology) -> Spells:
-    """Read the availability of nodes from a table.
+    """Read from a table when each node is available. A spell is one such interval, with a start and an end.
+
+    The times of node i are `times[first[i]:first[i + 1]]`. The whole table repeats after the last end of any node.
 
     Raises:
         InputError: the file cannot be read, a node is missing, or a period is not valid.
     """
     where = f"cluster.churn.trace: {file}"
-    periods = _periods_by_node(file, where)
-    missing = [name for name in topology.names if name not in periods]
+    intervals = _periods_by_node(file, where)
+    missing = [name for name in topology.names if name not in intervals]
     if missing:
         raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
     # Sorting starts and ends separately gives alternating times, unless periods overlap.
-    times = [np.sort(np.array(periods[name]), axis=0).ravel() for name in topology.names]
+    times = [np.sort(np.array(intervals[name]), axis=0).ravel() for name in topology.names]
     for name, of_node in zip(topology.names, times, strict=True):
         if (np.diff(of_node) < 0).any():
             raise InputError(f"{where}: the periods of node {name!r} overlap. Merge them")
@@ -171,14 +197,17 @@ def _periods_by_node(file: Path, where: str) -> dict[str, list[tuple[float, floa
     """Read the start and the end of each period of availability, by the node's name. Errors begin with `where`."""
     needed = ("node", "start", "end")
     rows = table(file, "cluster.churn.trace", needed)
-    _, first_row = rows[0] if rows else (0, {})
-    if not set(needed) <= first_row.keys():
+    columns: set[str] = set()
+    if rows:
+        _, first_row = rows[0]
+        columns = set(first_row)
+    if not set(needed) <= columns:
         raise InputError(
             f"{where}: the columns node, start and end are missing. Write one line for each period of availability, "
             "in seconds"
         )
     periods: dict[str, list[tuple[float, float]]] = {}
-    labels = whole_names(row["node"] for _, row in rows)
+    labels = whole_names(row["node"] for _, row in rows)  # maps "1.0" to "1" if all names are whole numbers
     for line, row in rows:
         start = as_number(row["start"])
         end = as_number(row["end"])

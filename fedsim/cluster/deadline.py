@@ -32,40 +32,48 @@ class Deadline(Feature):
 
     def __init__(self, clock: ClusterClock) -> None:
         self._clock = clock
-        self._is_waiting = False
+        self._is_deadline_pending = False
 
     def join(self, run: Run) -> None:
         self._run = run
 
     @contextmanager
     def playing(self, step: int) -> Iterator[None]:
-        # There is no deadline at the start, nor for requests that only observe the models between two rounds.
-        self._is_waiting = self._run.round >= 0
+        """Return the context of a round, in which the deadline is pending until the clients' first upload.
+
+        The hook's parameter `step` is not needed.
+        """
+        # The method's start has a negative round, and no deadline. Observations run outside this context.
+        self._is_deadline_pending = self._run.round >= 0
         try:
             yield
         finally:
-            self._is_waiting = False
+            self._is_deadline_pending = False
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
+        """Note the clients of this round (the cohort), and the oracles through which they compute."""
         self._oracles = oracles
         self._members = cohort.members
-        if self._is_waiting:
-            # Any client may be late, so the oracles get a cohort even if all clients take part.
+        if self._is_deadline_pending:
+            # `answer` removes late clients from each oracle's cohort, so it is set even if all clients take part.
             for oracle in oracles:
                 oracle.cohort = cohort.members
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
-        """Find the clients that are late, when clients first send something to the server.
+        """Pass the requests on and return their answers. At a round's first upload, first drop the late clients.
+
+        Their unfinished work is cancelled. They are removed from the oracles' cohort and from `network.here`, the mask
+        of nodes that take part. `network.nodes` are this rank's nodes, and `_members` all clients of the round.
 
         Raises:
             TooFewClients: the algorithm needs more clients than the remaining ones.
         """
-        if self._is_waiting and isinstance(requests[0], ToServer) and not self._only_downloads(requests):
-            self._is_waiting = False
+        if self._is_deadline_pending and isinstance(requests[0], ToServer) and not self._only_downloads(requests):
+            self._is_deadline_pending = False
             network = self._run.network
-            in_time, unfinished = self._clock.in_time(network.nodes, lengths(requests))
-            if unfinished.any():
-                self._break_off(unfinished)
+            in_time, unfinished_gradients = self._clock.in_time(network.nodes, lengths(requests))
+            if unfinished_gradients.any():
+                self._break_off(unfinished_gradients)
             members = self._members[in_time[self._members]]
             if len(members) < self._run.algorithm.min_clients:
                 raise TooFewClients
@@ -75,20 +83,29 @@ class Deadline(Feature):
         return pass_on(requests)
 
     def _only_downloads(self, requests: list[Any]) -> bool:
-        """Return whether no client has computed yet, and none sends anything. The deadline is then for a later sum."""
+        """Return whether a request only fetches the server's value, so that the deadline is left for a later one.
+
+        That is so if no client has computed yet, and none sends anything. A client with the weight 0 sends nothing.
+        Without weights, all clients send.
+        """
         if requests[0].weight is None:
             return False
         costs = self._run.costs
         has_computed = costs.has_computed("gradients") or costs.has_computed("queries")
         is_active = has_computed or any(bool(request.weight.any()) for request in requests)
-        return not self._run.total(np.array([int(is_active)]))[0]
+        n_active_ranks = self._run.total(np.array([int(is_active)]))[0]
+        return not n_active_ranks
 
     def _break_off(self, unfinished: NDArray[np.int64]) -> None:
-        """Leave out the last `unfinished [n]` passes of the late nodes, and forget the function values among them."""
+        """Cancel the last `unfinished[i]` computations of each node i, which the deadline has cut off.
+
+        A computation is a gradient, or a query of a function value. Its costs are taken back. Cancelled queries are
+        also removed from each oracle's log of function values.
+        """
         cancelled = self._run.costs.cut_off(unfinished)
-        # A rank knows the passes of its own nodes, but keeps count of the function values of all nodes.
-        queries = self._run.total(cancelled.get("queries", np.zeros_like(unfinished)))
-        values = self._run.features.get("function_values")
-        if values is not None:
+        # A rank knows the computations of its own nodes, but counts the queries of all nodes.
+        cancelled_queries = self._run.total(cancelled.get("queries", np.zeros_like(unfinished)))
+        value_logs = self._run.features.get("function_values")
+        if value_logs is not None:
             for oracle in self._oracles:
-                values.of(oracle).forget(queries, oracle.nodes)
+                value_logs.of(oracle).forget(cancelled_queries, oracle.nodes)

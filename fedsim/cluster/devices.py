@@ -36,8 +36,9 @@ def devices(file: Path, topology: Topology, streams: Streams) -> dict[str, NDArr
     if "node" in columns:
         chosen = _rows_of_nodes(file, rows, topology)
     else:
-        # Every node draws one integer below the number of lines, at step 0.
-        chosen = streams.integers("device", np.arange(topology.n), 0, 1, len(rows))[:, 0].tolist()
+        # Every node draws one random line, once for the whole run.
+        drawn = streams.integers("device", np.arange(topology.n), step=0, count=1, high=len(rows))
+        chosen = drawn[:, 0].tolist()
     return {name: _column(file, name, rows, chosen) if name in columns else None for name in COLUMNS}
 
 

@@ -59,6 +59,7 @@ class ClusterEvents(Events):
     """
 
     def __init__(self, *arguments: Any, time: GossipTime, **named: Any) -> None:
+        """Set up the runner. `time` has the speeds and rates that determine when the nodes compute and exchange."""
         super().__init__(*arguments, **named)
         if self._table is None or self._is_dual:
             raise Unsupported(
@@ -66,55 +67,67 @@ class ClusterEvents(Events):
                 "gradients"
             )
         self._time = time
-        self._bound = (named.get("stop") or {}).get("cluster_seconds", math.inf)
+        self._limit_seconds = (named.get("stop") or {}).get("cluster_seconds", math.inf)
 
     def start(self) -> None:
+        """Initialise the algorithm, the schedule of the gossip, and the buffers for messages."""
         super().start()
-        self._begin = self._start_seconds()
+        self._setup_seconds = self._seconds_of_setup()
         layout = self._layout
         self._gossip = self._time.gossip(self._node_clocks)
         hosts = self._gossip.hosts
         edges = np.arange(len(hosts.start))
         # `start` says which end of each edge offers the exchanges. The other end answers.
-        self._starts = hosts.ends[edges, hosts.start]
-        self._others = hosts.ends[edges, 1 - hosts.start]
+        self._starter_of_edge = hosts.ends[edges, hosts.start]
+        self._answerer_of_edge = hosts.ends[edges, 1 - hosts.start]
         self._owner = layout.owner(layout.topology.position)
         self._reserve_messages()
-        self._nodes = self._arrays()
+        self._nodes = self._arrays()  # the state and the coefficients, in the form that compiled code needs
 
     def _reserve_messages(self) -> None:
-        """Create the places of the messages under way."""
+        """Allocate the buffers for messages under way. `_place` maps a node to its row in them, or to -1.
+
+        An exchange uses the row of the node that starts it. So this rank needs a row for each of its own nodes, and for
+        each remote node that can start an exchange with one of them.
+        """
         layout = self._layout
         dim = self._problem.dim
         dtype = self.state.v.dtype
-        answers_here = self._owner[self._others] == layout.rank
-        starts_here = self._owner[self._starts] == layout.rank
-        remote_starters = np.unique(self._starts[answers_here & ~starts_here])
-        # Messages under way have a place for each of this rank's nodes, and for each remote node that offers to one.
+        is_answered_here = self._owner[self._answerer_of_edge] == layout.rank
+        is_started_here = self._owner[self._starter_of_edge] == layout.rank
+        remote_starters = np.unique(self._starter_of_edge[is_answered_here & ~is_started_here])
+
         self._place = np.full(layout.n, -1)
         self._place[np.concatenate([layout.nodes, remote_starters])] = np.arange(layout.rows + len(remote_starters))
         self._underway = Underway.empty(layout.rows, layout.rows + len(remote_starters), dim, dtype)
 
-    def _start_seconds(self) -> float:
-        """Return the duration of the gradients, and of their averaging over a server, that the start needs."""
-        needed_gradients = self._start_takes()
+    def _seconds_of_setup(self) -> float:
+        """Return the seconds for the initial state, which may need a full gradient, and its mean over a server."""
+        needed_names = self._start_takes()  # "gradient", "mean_gradient", both or neither
         nodes = np.arange(self._layout.n)
         clocks = NodeClocks(self._time.platform, self._seed)
-        size = np.full(len(nodes), self._time.size)
-        if needed_gradients:
-            clocks.play(Step(COMPUTE, nodes, np.ones_like(nodes), self._problem.records))
-        if "mean_gradient" in needed_gradients:
-            clocks.play(Step(UP, nodes, NOTHING, size))
-            clocks.play(Step(DOWN, nodes, NOTHING, size))
+        message_bytes = np.full(len(nodes), self._time.size)
+        if needed_names:
+            one_gradient_each = np.ones_like(nodes)
+            clocks.play(Step(COMPUTE, who=nodes, count=one_gradient_each, size=self._problem.records))
+        if "mean_gradient" in needed_names:
+            # An empty `count` means that the nodes compute nothing while they wait.
+            clocks.play(Step(UP, who=nodes, count=NOTHING, size=message_bytes))
+            clocks.play(Step(DOWN, who=nodes, count=NOTHING, size=message_bytes))
         return clocks.latest
 
     def _make_player(self) -> Any:
         return None  # entries are played here
 
     def advance(self, until: float) -> None:
+        """Simulate the scheduled events (entries) up to the time `until`, unless a limit ends the run earlier.
+
+        One limit is in seconds. `_budget` limits counts, such as gradients. `spent` gets the name of the limit that is
+        reached.
+        """
         # Times are in the unit of the events, and begin after the start of the algorithm.
-        end_of_budget = (self._bound - self._begin) / self._time.unit
-        end = min(until, end_of_budget)
+        time_limit = (self._limit_seconds - self._setup_seconds) / self._time.unit
+        end = min(until, time_limit)
         while self._now < end and not self.spent:
             entries = self._gossip.until(end)
             if not len(entries.time):
@@ -122,11 +135,12 @@ class ClusterEvents(Events):
                 break
             reached = float(entries.time[-1])
             if self._budget:
-                _, reached = self._within_budget(self._as_batch(entries), reached)
-                entries = entries.part(slice(int(np.searchsorted(entries.time, reached, side="right"))))
+                _allowed_work, reached = self._within_budget(self._as_batch(entries), reached)
+                n_allowed = int(np.searchsorted(entries.time, reached, side="right"))
+                entries = entries.part(slice(n_allowed))
             self._play_entries(entries)
             self._now = max(self._now, reached)
-        if end == end_of_budget and not self.spent:
+        if end == time_limit and not self.spent:
             self.spent = "cluster_seconds"
 
     def _as_batch(self, entries: Entries) -> Batch:
@@ -136,33 +150,50 @@ class ClusterEvents(Events):
         return Batch(counted.time, self._row[counted.node], other, counted.edge)
 
     def _play_entries(self, entries: Entries) -> None:
-        """Simulate the entries of this rank's nodes, and count those up to the first one that diverges."""
+        """Simulate the scheduled events (entries) of this rank's nodes, and count their costs.
+
+        If an event gives a value that is not finite, count only up to that event, and raise `Diverged`.
+        """
         is_local = self._owner[entries.node] == self._layout.rank
         if self._layout.size == 1:
-            bad = self._play_moves(self._moves(entries))
+            first_diverged = self._play_moves(self._moves(entries))
             played = entries
         else:
-            # Entries that need a message of another rank belong to a later pass. Each rank plays its own, pass by pass.
-            level = passes(
-                entries.node, entries.kind, entries.edge, self._starts, self._others, self._owner,
-                np.zeros(self._layout.n, np.int64), np.zeros(len(self._starts), np.int64),
+            # The ranks work in passes, and trade messages in between. An event that needs one waits for a later pass.
+            scratch_by_node = np.zeros(self._layout.n, np.int64)
+            scratch_by_edge = np.zeros(len(self._starter_of_edge), np.int64)
+            pass_of_entry = passes(
+                entries.node, entries.kind, entries.edge, self._starter_of_edge, self._answerer_of_edge, self._owner,
+                scratch_by_node, scratch_by_edge,
             )  # fmt: skip
-            order = np.flatnonzero(is_local)[np.argsort(level[is_local], kind="stable")]
+            order = np.flatnonzero(is_local)[np.argsort(pass_of_entry[is_local], kind="stable")]
             played = entries.part(order)
-            bad = self._play_passes(entries, order, level)
-        self._charge(played if bad < 0 else played.part(slice(bad + 1)))
+            first_diverged = self._play_passes(entries, order, pass_of_entry)
+
+        has_diverged = first_diverged >= 0
+        self._charge(played.part(slice(first_diverged + 1)) if has_diverged else played)
+        # The batch only serves to name the time and the node in the error, so the row also stands in for the peer.
         rows = self._row[played.node]
-        self._refuse_divergence(Batch(played.time, rows, rows, played.edge), bad)
+        self._refuse_divergence(Batch(played.time, rows, rows, played.edge), first_diverged)
 
     def _moves(self, entries: Entries) -> MoveTable:
-        """Return the entries as the table that compiled code plays. Entries without an edge get edge 0."""
+        """Convert scheduled events (entries) to the table that the compiled simulation reads, one move for each.
+
+        Events without an edge get edge 0. `place` is the row of an exchange in the buffers for messages, which belongs
+        to the node that starts it.
+        """
         edge = np.maximum(entries.edge, 0)
-        place = self._place[self._starts[edge]]
+        place = self._place[self._starter_of_edge[edge]]
         is_first_end = self._ends[edge, 0] == entries.node
         return MoveTable(entries.time, entries.kind, self._row[entries.node], edge, place, is_first_end)
 
     def _play_moves(self, moves: MoveTable) -> int:
-        """Simulate moves in order. Return the first one with a value that is not finite, or -1."""
+        """Simulate a table of events in order. Return the index of the first with a non-finite value, or -1.
+
+        With a compiled gradient, the kernel `play` does all of it. Otherwise, `play_on` runs from the index `place`
+        until it needs a gradient. Both get the nodes' arrays (`_nodes`), and the unfinished gradients and messages
+        (`_underway`).
+        """
         if self._compiled is not None:
             gradient, data = self._compiled_gradient()
             return kernel.with_gradient(play, gradient, *self._nodes, data, self._underway, moves)
@@ -177,42 +208,51 @@ class ClusterEvents(Events):
         return -1
 
     def _take_gradients(self) -> None:
-        """Compute all gradients whose points are known. Nodes compute them at the same time, so they form one batch."""
+        """Compute all pending gradients in one batch, since their nodes work at the same time.
+
+        While a row is not `known`, `_underway.gradients` holds the point of its gradient. The gradient replaces that
+        point.
+        """
         rows = np.flatnonzero(~self._underway.known)
-        points = self._underway.gradients.reshape(-1, self._problem.dim)
-        draws = self.state.gradients[rows]
+        buffer = self._underway.gradients.reshape(-1, self._problem.dim)
+        draws = self.state.gradients[rows]  # each node's count of gradients, which selects its random batch
         # Gradients are counted when they are applied.
-        points[rows] = self._gradients.uncounted().primal(rows, torch.from_numpy(points[rows]), draws).numpy()
+        buffer[rows] = self._gradients.uncounted().primal(rows, torch.from_numpy(buffer[rows]), draws).numpy()
         self._underway.records[rows] = self._gradients.samples(rows, draws)
         self._underway.known[rows] = True
 
-    def _play_passes(self, entries: Entries, order: Ints, level: Ints) -> int:
-        """Simulate this rank's entries, and exchange messages after each pass. Return the first bad entry, or -1.
+    def _play_passes(self, entries: Entries, order: Ints, pass_of_entry: Ints) -> int:
+        """Simulate this rank's events (entries) pass by pass, and trade messages with other ranks after each pass.
 
-        `level` is the pass of each entry, and `order` has the indices of this rank's entries, sorted by their passes.
+        `order` has the indices of this rank's entries, sorted by pass. Return the position in `order` of the first
+        entry that gives a value that is not finite, or -1.
         """
-        messages, level_of_messages = self._messages_between_ranks(entries, level)
-        moves = self._moves(entries.part(order))
-        level_in_order = level[order]
+        messages, pass_of_message = self._messages_between_ranks(entries, pass_of_entry)
+        moves = self._moves(entries.part(order))  # the same events, as a table for compiled code
+        sorted_passes = pass_of_entry[order]
         first_bad = -1
-        for number in range(int(level.max(initial=0)) + 1):
-            begin, end = np.searchsorted(level_in_order, [number, number + 1])
+        for number in range(int(pass_of_entry.max(initial=0)) + 1):
+            begin, end = np.searchsorted(sorted_passes, [number, number + 1])
             bad_in_pass = self._play_moves(MoveTable(*(column[begin:end] for column in moves)))  # pyright: ignore
             if first_bad < 0 and bad_in_pass >= 0:
                 first_bad = begin + bad_in_pass
-            self._trade(messages.part(level_of_messages == number))
+            self._trade(messages.part(pass_of_message == number))
         return int(first_bad)
 
-    def _messages_between_ranks(self, entries: Entries, level: Ints) -> tuple[_Messages, Ints]:
-        """Return the offers and answers that travel between ranks, and the pass after which each is sent."""
+    def _messages_between_ranks(self, entries: Entries, pass_of_entry: Ints) -> tuple[_Messages, Ints]:
+        """Return the offers and answers that travel between ranks, and the pass after which each is sent.
+
+        Both messages of an exchange are identified by the node that has started it.
+        """
         sends = np.flatnonzero((entries.kind == OFFER) | (entries.kind == ACCEPT))
         edge = entries.edge[sends]
+        starter = self._starter_of_edge[edge]
         is_answer = entries.kind[sends] == ACCEPT
         sender = self._owner[entries.node[sends]]
-        receiver = self._owner[np.where(is_answer, self._starts[edge], self._others[edge])]
+        receiver = self._owner[np.where(is_answer, starter, self._answerer_of_edge[edge])]
         crosses_ranks = sender != receiver
-        messages = _Messages(self._starts[edge], is_answer, sender, receiver)
-        return messages.part(crosses_ranks), level[sends[crosses_ranks]]
+        messages = _Messages(starter, is_answer, sender, receiver)
+        return messages.part(crosses_ranks), pass_of_entry[sends[crosses_ranks]]
 
     def _trade(self, messages: _Messages) -> None:
         """Send and receive this rank's part of some messages. Every rank knows all of them from the schedule."""
@@ -234,7 +274,11 @@ class ClusterEvents(Events):
             self._unpack(body, incoming[peer])
 
     def _pieces_of(self, messages: _Messages) -> list[tuple[NDArray, Ints]]:
-        """Return the arrays and their rows that make up some messages, in their order within a transfer."""
+        """Return the pairs `(buffer, rows)` that hold some messages, in their order within a transfer.
+
+        `offers` and `answers` have the vectors. `offered` and `answered` have one integer for each, the sender's depth
+        (its number of exchanges in sequence). An exchange uses the row `_place` of the node that has started it.
+        """
         underway = self._underway
         dim = self._problem.dim
         offer_rows = self._place[messages.starter[~messages.is_answer]]
@@ -254,18 +298,22 @@ class ClusterEvents(Events):
             body = body[n_bytes:]
 
     def _charge(self, entries: Entries) -> None:
-        """Count the completed exchanges and the applied gradients among these entries, with their records."""
+        """Count the exchanges and the applied gradients among these events, and the records of the gradients.
+
+        An exchange counts once, when its offer is accepted.
+        """
         edges = entries.edge[entries.kind == ACCEPT]
         steps = int(np.count_nonzero(entries.kind == APPLY))
         self._count_exchanges(edges)
         self.counts.gradients += steps
+        # The compiled code adds up the records of all applied gradients in this one-element array.
         self.counts.samples += int(self._underway.spent[0])
         self._underway.spent[0] = 0
         self._events += steps + len(edges)
 
     def state_metrics(self) -> dict[str, float]:
         """Return the time that has passed on the cluster."""
-        return {"cluster_seconds": self._begin + self._now * self._time.unit}
+        return {"cluster_seconds": self._setup_seconds + self._now * self._time.unit}
 
     def facts(self) -> dict[str, Any]:
         """Return the unit of time, and the numbers of planned and completed exchanges."""
@@ -277,13 +325,17 @@ class ClusterEvents(Events):
 
     def save(self) -> dict[str, np.ndarray]:
         """Return the state, unfinished gradients and exchanges, and all clocks. All ranks call this."""
-        underway = {name: getattr(self._underway, name) for name in BY_ROW}
-        underway |= {name: underway[name].reshape(-1, self._problem.dim) for name in ("gradients", "offers", "answers")}
-        return {
-            **self._saved_state(),
-            **{f"underway.{name}": np.array(array[: self._layout.rows]) for name, array in underway.items()},
-            **{f"clock.{name}": np.array(array) for name, array in self._gossip.save().items()},
-        }
+        saved = dict(self._saved_state())
+        # `BY_ROW` names the buffers of unfinished work. Each has a row for every node of this rank.
+        for name in BY_ROW:
+            buffer = getattr(self._underway, name)
+            if name in ("gradients", "offers", "answers"):  # These buffers hold vectors, and are stored flat.
+                buffer = buffer.reshape(-1, self._problem.dim)
+            # Further rows belong to the nodes of other ranks.
+            saved[f"underway.{name}"] = np.array(buffer[: self._layout.rows])
+        for name, array in self._gossip.save().items():
+            saved[f"clock.{name}"] = np.array(array)
+        return saved
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
         self._load_state(saved)
@@ -296,10 +348,13 @@ class ClusterEvents(Events):
 
     def _resend_offers(self) -> None:
         """Send each node's last offer again to every other rank that may have to answer it."""
-        starter, receiver = np.unique(np.stack([self._starts, self._owner[self._others]]), axis=1)
-        sender = self._owner[starter]
-        offers = _Messages(starter, is_answer=np.zeros(len(starter), np.bool_), sender=sender, receiver=receiver)
-        self._trade(offers.part(sender != receiver))
+        # Each edge gives a pair of the node that makes its offers and the rank that answers. Keep the distinct pairs.
+        pairs = np.stack([self._starter_of_edge, self._owner[self._answerer_of_edge]])
+        nodes, receiving_ranks = np.unique(pairs, axis=1)
+        sending_ranks = self._owner[nodes]
+        is_answer = np.zeros(len(nodes), np.bool_)
+        offers = _Messages(starter=nodes, is_answer=is_answer, sender=sending_ranks, receiver=receiving_ranks)
+        self._trade(offers.part(sending_ranks != receiving_ranks))
 
 
 @dataclass(frozen=True, eq=False)
@@ -329,36 +384,53 @@ class GossipTime:
         return self.given or self.platform.unit(self.records)
 
     def gossip(self, gradients: bool = True) -> Gossip:
-        """Return a new simulation of the protocol, at its start."""
+        """Return a new simulation of the protocol, at its start. Without `gradients`, nodes only exchange messages."""
         ends = self.layout.topology.edges
         if gradients:
-            seconds = self.platform.gradients(self.records)
+            seconds_per_gradient = self.platform.gradients(self.records)
         else:
-            seconds = None
-        side = starts(self.layout, ends)
-        return Gossip(self.platform, self.unit, seconds, self.size, ends, side, self.rates, self.seed)
+            seconds_per_gradient = None
+        starting_end = starts(self.layout, ends)  # 0 or 1 for each edge
+        return Gossip(
+            self.platform,
+            unit=self.unit,  # seconds of one unit of time
+            gradients=seconds_per_gradient,
+            size=self.size,  # bytes of a message
+            ends=ends,
+            start=starting_end,
+            rates=self.rates,
+            seed=self.seed,
+        )
 
     @cached_property
     def tried(self) -> Gossip:
-        """Result of a trial in which all nodes are available and exchange messages for a while."""
+        """A finished trial simulation, in which all nodes are available and only exchange messages.
+
+        Its counts show how many of the planned exchanges the links allow.
+        """
         everybody = replace(self, platform=replace(self.platform, churn=None))
         gossip = everybody.gossip(gradients=False)
-        end = max(LONG, TRIED / self.rates.sum())
+        end = max(MIN_TRIAL_TIME, TRIAL_EXCHANGES / self.rates.sum())
+        # Each call advances the simulation by a chunk of events, and returns none at the end.
         while len(gossip.until(end).time):
             pass
         return gossip
 
     @cached_property
     def possible(self) -> Reals:
-        """float64 `[m]`, planned rates times the fraction that links and absences allow."""
-        ticks = self.tried.progress.ticks
-        done = self.tried.progress.done
-        mean_fraction = max(int(done.sum()), 1) / max(int(ticks.sum()), 1)
-        # An edge with few ticks gets the mean fraction of all edges.
-        fraction = np.where(ticks >= OFTEN, (done + 1) / np.maximum(ticks, 1), mean_fraction)
+        """The rates of exchanges that the cluster can achieve, float64 `[m]`.
+
+        They are the planned rates, times the fraction that a trial simulation (`tried`) completes, times the fraction
+        of time for which both ends are available. Adding 1 to the completed exchanges keeps a rate above 0.
+        """
+        planned = self.tried.progress.ticks
+        completed = self.tried.progress.done
+        mean_fraction = max(int(completed.sum()), 1) / max(int(planned.sum()), 1)
+        # An edge with few planned exchanges gets the mean fraction of all edges.
+        fraction = np.where(planned >= MIN_EXCHANGES, (completed + 1) / np.maximum(planned, 1), mean_fraction)
         both_available = availability(self.platform.churn, self.layout.n)[self.layout.topology.edges].prod(axis=1)
-        # A fraction above `KEPT` counts as the full rate.
-        return self.rates * np.where(fraction > KEPT, 1.0, fraction) * both_available
+        # A fraction near 1 counts as the full rate, because the other exchanges may just be running still.
+        return self.rates * np.where(fraction > FULL_RATE_SHARE, 1.0, fraction) * both_available
 
     @property
     def keeps_up(self) -> bool:
@@ -367,19 +439,22 @@ class GossipTime:
 
 
 # Exchanges in the trial that determines the possible rates.
-TRIED = 200_000
+TRIAL_EXCHANGES = 200_000
 # Minimal duration of the trial in units of time. It takes a while until the first exchanges are completed.
-LONG = 50.0
+MIN_TRIAL_TIME = 50.0
 # An edge needs this number of exchanges for a meaningful rate.
-OFTEN = 20
+MIN_EXCHANGES = 20
 # If a larger fraction of the planned exchanges is completed, the others are assumed to be still running.
-KEPT = 0.95
+FULL_RATE_SHARE = 0.95
 
 
 def exchanges(gossip: Gossip) -> dict[str, Any]:
-    """Return the numbers of planned and completed exchanges, and the completed fraction of the worst edge."""
-    ticks = gossip.progress.ticks
-    done = gossip.progress.done
-    often = ticks >= OFTEN
-    worst = float((done[often] / ticks[often]).min(initial=1.0))
-    return {"wanted": int(ticks.sum()), "made": int(done.sum()), "worst_edge": worst}
+    """Return the numbers of planned and completed exchanges, and the completed fraction of the worst edge.
+
+    Edges with few planned exchanges cannot be the worst, because their fraction means little.
+    """
+    planned = gossip.progress.ticks
+    completed = gossip.progress.done
+    has_enough = planned >= MIN_EXCHANGES
+    worst = float((completed[has_enough] / planned[has_enough]).min(initial=1.0))
+    return {"wanted": int(planned.sum()), "made": int(completed.sum()), "worst_edge": worst}

@@ -35,24 +35,36 @@ class Outages:
     """
 
     def __init__(self, what: str, count: int, given: float | Bursts, seed: int) -> None:
-        self._what = what
-        self._things = np.arange(count)
-        self._given = given
+        """Set up the failures of `count` edges or nodes, drawn from the random stream with the name `what`.
+
+        `given` is the probability of a failure, or a Markov chain with a good and a bad state (`Bursts`).
+        """
+        self._stream_name = what
+        self._indices = np.arange(count)
+        self._failure_model = given
         self._streams = Streams(seed)
         self._round = -1
-        self._bad = np.zeros(count, bool)
+        self._is_in_bad_state = np.zeros(count, bool)
 
     def at(self, k: int) -> Mask:
-        """Return the edges or nodes that fail in round k, bool `[count]`."""
-        if isinstance(self._given, Bursts):
-            self._advance_chains(self._given, k)
-            probability = np.where(self._bad, self._given.bad, self._given.good)
+        """Return the edges or nodes that fail in round k, bool `[count]`.
+
+        The failure model is a plain probability, or `Bursts`, with one probability for the `good` state and one for the
+        `bad` state. Each edge or node draws two uniform numbers in a round, and the first decides on its failure.
+        """
+        if isinstance(self._failure_model, Bursts):
+            self._advance_chains(self._failure_model, k)
+            probability = np.where(self._is_in_bad_state, self._failure_model.bad, self._failure_model.good)
         else:
-            probability = self._given
+            probability = self._failure_model
         return self._drawn(k)[:, 0] < probability
 
     def _advance_chains(self, bursts: Bursts, k: int) -> None:
-        """Bring the good or bad state of each edge or node to round k. For an earlier round, start again."""
+        """Bring the good or bad state of each edge or node to round k. For an earlier round, start again.
+
+        `bursts.p` is the probability of a change from good to bad, and `bursts.r` that of a recovery. Each edge or node
+        draws two uniform numbers in a round, and the second decides on its state.
+        """
         if k < self._round:
             self._round = -1
         while self._round < k:
@@ -61,17 +73,18 @@ class Outages:
             if self._round == 0:
                 chance_of_bad = bursts.p / (bursts.p + bursts.r)
             else:
-                chance_of_bad = np.where(self._bad, 1.0 - bursts.r, bursts.p)
-            self._bad = self._drawn(self._round)[:, 1] < chance_of_bad
+                chance_of_bad = np.where(self._is_in_bad_state, 1.0 - bursts.r, bursts.p)
+            self._is_in_bad_state = self._drawn(self._round)[:, 1] < chance_of_bad
 
     def _drawn(self, k: int) -> NDArray[np.float64]:
-        return self._streams.uniform(self._what, self._things, k, 2)
+        return self._streams.uniform(self._stream_name, self._indices, k, 2)
 
 
 def with_faults(mixing: WeightSequence, cluster: Cluster, topology: Topology, seed: int) -> WeightSequence:
-    """Return the weights of every round without the failed exchanges and the nodes that miss the round.
+    """Return mixing weights from which each round's failed exchanges and offline nodes are removed.
 
-    Nodes that are unavailable because of `churn` depend on the time. They are removed when the round is simulated.
+    Absences from `churn` depend on the time, so they are removed later, when the round is simulated. Churn alone still
+    gives a new sequence, because its weights change from round to round.
     """
     if not (cluster.loss or cluster.offline or cluster.churn):
         return mixing
@@ -79,14 +92,19 @@ def with_faults(mixing: WeightSequence, cluster: Cluster, topology: Topology, se
     offline = Outages("offline", topology.n, cluster.offline or 0.0, seed)
 
     def at(k: int):
-        failed, away = lost.at(k), offline.at(k)
+        """Return the weights of round k, without the edges that fail or that have an offline end."""
+        is_lost = lost.at(k)
+        is_offline = offline.at(k)
 
         def used(receivers: NDArray[np.int64], senders: NDArray[np.int64]) -> Mask:
-            edge = edge_numbers(topology.edges, topology.n, receivers, senders)  # -1: a node's own weight
-            return ~(failed[edge] | away[receivers] | away[senders])
+            # A node's own weight has the number -1, and reads the last edge's flag. That is harmless, because
+            # `only` never removes a weight from the diagonal.
+            edge = edge_numbers(topology.edges, topology.n, receivers, senders)
+            return ~(is_lost[edge] | is_offline[receivers] | is_offline[senders])
 
         return mixing.at(k).only(used)
 
     # Failures can change the mean of the models if the weights without any failure are not symmetric.
     intact = (mixing.at(k).W for k in range(mixing.period or SAMPLED_ROUNDS))
-    return WeightSequence(at, None, may_lose_mean=any(W is not None and not is_symmetric(W) for W in intact))
+    is_asymmetric = any(W is not None and not is_symmetric(W) for W in intact)
+    return WeightSequence(at, None, may_lose_mean=is_asymmetric)

@@ -44,28 +44,31 @@ class Sites:
 
 
 def sites_of(cluster: Cluster, topology: Topology, base: Path, model_bytes: int) -> Sites | None:
-    """Return the network of a cluster, or None if it has none. Speeds of edges are a network of the topology's shape.
+    """Return the physical network of a cluster with the site of each node, or None if it has no network.
+
+    Without the section `cluster.network`, speeds in `links.edges` make the topology itself the network.
 
     Raises:
         InputError: the network cannot be read, or does not fit the topology or other keys.
     """
     links = cluster.links or Links()
-    keys = cluster.network
-    if keys is None:
+    section = cluster.network
+    if section is None:
         return _of_edges(links, topology, model_bytes)
     from fedsim.topology.readers.networks import read
 
-    _refuse_other_keys(cluster, keys, links)
-    network = read(keys, base, "cluster.network")
-    of_nodes = _placed(keys, network, topology)
+    _refuse_other_keys(cluster, section, links)
+    network = read(section, base, "cluster.network")
+    site_of_node = _placed(section, network, topology)
     is_unlimited = links.upload is None and cluster.devices is None
-    if is_unlimited and len(np.unique(of_nodes)) < len(of_nodes):
+    if is_unlimited and len(np.unique(site_of_node)) < len(site_of_node):
         note = "cluster.network: messages between nodes at one site take no time. Limit them with cluster.links.upload"
         network = replace(network, notes=(*network.notes, note))
     server = None
-    if keys.server is not None:
-        server = int(network.numbers([keys.server], "cluster.network.server")[0])
-    return Sites(network, of_nodes, model_bytes, keys.sum, server)
+    if section.server is not None:
+        server = int(network.numbers([section.server], "cluster.network.server")[0])
+    # `sum` says how sums are computed: by a server, on a ring or on a tree.
+    return Sites(network, site_of_node, model_bytes, sum=section.sum, server=server)
 
 
 def _refuse_other_keys(cluster: Cluster, keys: SiteNetwork, links: Links) -> None:
@@ -114,8 +117,12 @@ def _placed(keys: SiteNetwork, network: Network, topology: Topology) -> Ints:
 
 
 def _of_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | None:
-    """Return the network whose links are the edges of the topology, if `links.edges` gives them speeds."""
-    # The platform applies a number to the connections of a server's clients.
+    """Return the network whose links are the edges of the topology, or None if `links.edges` gives no such links.
+
+    `links.edges` is None, one speed in Mbit/s for all edges, or "graph" for the speeds in the topology's file. With
+    `routes_sums`, the messages of sums are routed over these links. Otherwise, only the slowest speed limits them.
+    """
+    # With a server, one speed for all edges needs no network: it just limits each client's own connection.
     if links.edges is None or (topology.is_server and links.edges != "graph"):
         return None
     latency = np.zeros(topology.m)

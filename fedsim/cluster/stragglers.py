@@ -14,7 +14,11 @@ STRAGGLER = purpose("straggler")
 
 @njit
 def factor(seed, node, count, jitter, probability, multiple):  # pragma: no cover - compiled
-    """Return the factor of a node's gradient number `count`; see `fedsim.cluster.platform.Platform`."""
+    """Return the random factor by which gradient number `count` of a node takes longer than usual.
+
+    With `jitter`, the factor is log-normal, and `jitter` is the standard deviation of its logarithm. Otherwise it is
+    `multiple` with this `probability`, or else 1. The last argument of a draw, 0, selects its first random number.
+    """
     if jitter > 0.0:
         return math.exp(jitter * normal(seed, STRAGGLER, node, count, 0))
     if probability > 0.0 and uniform(seed, STRAGGLER, node, count, 0) < probability:
@@ -24,7 +28,11 @@ def factor(seed, node, count, jitter, probability, multiple):  # pragma: no cove
 
 @njit(cache=True)
 def factors(seed, nodes, before, gradients, jitter, probability, multiple):  # pragma: no cover - compiled
-    """Return the mean factor of the next `gradients` of each node, `[nodes]`; it has taken `before[node]`."""
+    """Return the mean random factor by which the next gradients of some nodes take longer than usual.
+
+    `gradients` has the number of these gradients for each of the `nodes`. `before` counts the earlier gradients of all
+    n nodes. A gradient has log-normal noise (`jitter`), or takes `multiple` times as long with this `probability`.
+    """
     means = np.empty(len(nodes))
     for place in range(len(nodes)):
         node = nodes[place]
@@ -37,7 +45,11 @@ def factors(seed, nodes, before, gradients, jitter, probability, multiple):  # p
 
 @njit(cache=True)
 def finished(time, usual, seed, nodes, before, gradients, jitter, probability, multiple):  # pragma: no cover - compiled
-    """Return the number of its `gradients` that each node finishes within `time [nodes]` s, at `usual` s each."""
+    """Return how many of its `gradients` each of the `nodes` finishes within its `time` in seconds.
+
+    A gradient takes `usual` seconds times a random `factor`: log-normal noise (`jitter`), or `multiple` with this
+    `probability`. `before` counts each node's earlier gradients. All arrays have one entry for each of the `nodes`.
+    """
     done = np.zeros(len(nodes), np.int64)
     for place in range(len(nodes)):
         node = nodes[place]

@@ -81,28 +81,35 @@ class Wiring:
 
     def with_server(self, clients: Ints, site: int | None, is_up: bool) -> Routes:
         """Return the routes of messages to a server, or from it. A server without a site is outside the network."""
-        server = np.full(len(clients), len(self.platform.upload))
+        n = len(self.platform.upload)
+        server = np.full(len(clients), n)  # The server counts as node n.
         source, target = (clients, server) if is_up else (server, clients)
+        # `near` is the latency of the two ends' own connections. `_routes` adds that of the network to `far`.
         near = self.platform.to_server(clients)
         far = np.zeros(len(clients))
         sites = self.platform.sites
         if sites is None or site is None:
-            return self._routes(source, target, near, far, None)
-        return self._routes(source, target, near, far, np.append(sites.of_nodes, site))
+            return self._routes(source, target, near, far, site_of=None)
+        return self._routes(source, target, near, far, site_of=np.append(sites.of_nodes, site))
 
     def _routes(self, source: Ints, target: Ints, near: Reals, far: Reals, site_of: Ints | None) -> Routes:
-        """Return the routes over the sender's upload, the receiver's download, and the links between their sites."""
-        first_download = self.inner_links + len(self.platform.upload) + 1
-        path = np.column_stack([self.inner_links + source, first_download + target])
+        """Return the routes over the sender's upload, the receiver's download, and the links between their sites.
+
+        `near` is each message's latency at the sender, and `far` the rest, to which the latency between the sites is
+        added.
+        """
+        # The links between sites are numbered first. Then come the uploads and the downloads, with 1 for the server.
+        first_upload = self.inner_links
+        first_download = first_upload + len(self.platform.upload) + 1
+        path = np.column_stack([first_upload + source, first_download + target])
         sites = self.platform.sites
         if sites is not None and site_of is not None:
             inner, latency = sites.network.routes(site_of[source], site_of[target])
             path = np.column_stack([path, inner])
             far = far + latency
         path = np.ascontiguousarray(path)
-        return Routes(
-            source.astype(np.int64), target.astype(np.int64), near, far, path, *users_of(path, len(self.speeds))
-        )
+        users, first_user = users_of(path, len(self.speeds))  # the messages of each link
+        return Routes(source.astype(np.int64), target.astype(np.int64), near, far, path, users, first_user)
 
     def send(self, routes: Routes, sizes: Ints | Reals, now: Reals, free: Reals, is_buffered: bool = False) -> Reals:
         """Send the messages of one step, and return when they arrive; see `fedsim.cluster.transfers.exchange`."""

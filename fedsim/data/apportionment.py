@@ -56,14 +56,16 @@ def draw_classes(
 ) -> NDArray[np.int64]:
     """Sample the classes of `size` records, and return the number of records of each class.
 
-    At most `left` records of a class are available. If a sample exceeds this number, the excess is sampled again from
-    the other classes. Therefore, each further pass has one class less.
+    `log_q` has the logarithms of the classes' probabilities. At most `left` records of a class are available. If a
+    sample exceeds this number, the excess is sampled again from the other classes. Therefore, each further pass has one
+    class less.
     """
     counts = np.zeros_like(left)
     while counts.sum() < size:
         available = left - counts
         log_weights = np.where(available > 0, log_q, -np.inf)
         if log_weights.max() == -np.inf:
+            # Only classes of probability 0 have records left, so each of these records is equally likely.
             weights = available / available.sum()
         else:
             weights = np.exp(log_weights - log_weights.max())

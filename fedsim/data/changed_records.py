@@ -42,21 +42,24 @@ class Changes:
 
 
 # Custom problems load their records with their own code, which has no argument for the changes.
-_ASKED: ContextVar[Changes | None] = ContextVar("changes", default=None)
+_CURRENT_CHANGES: ContextVar[Changes | None] = ContextVar("changes", default=None)
 
 
 @contextmanager
 def changing(changes: Changes | None) -> Iterator[None]:
     """Change the records of the problem that is built in this context.
 
+    `changes` has an attack on training records (scenario key `adversary.records`), changed test sets (`record.tests`),
+    or both. The code that loads the records finds them in a context variable.
+
     Raises:
         InputError: the problem has not distributed any records.
     """
-    token = _ASKED.set(changes)
+    token = _CURRENT_CHANGES.set(changes)
     try:
         yield
     finally:
-        _ASKED.reset(token)
+        _CURRENT_CHANGES.reset(token)
     if changes is not None and not changes.are_applied:
         key = "record.tests" if changes.attack is None else "adversary.records"
         raise InputError(f"{key}: the problem does not get its records from fedsim. Use one with data, or remove this")
@@ -64,23 +67,27 @@ def changing(changes: Changes | None) -> Iterator[None]:
 
 def has_changes() -> bool:
     """Return whether `changing` asks for changes of the records."""
-    return _ASKED.get() is not None
+    return _CURRENT_CHANGES.get() is not None
 
 
 def with_changes(data: Data, parts: Parts, seed: int) -> Data:
-    """Return the data with the changes that `changing` asks for. `parts` are the training records of the nodes."""
-    changes = _ASKED.get()
+    """Return the data with the attack and the extra test sets that the enclosing `with changing(...)` asks for.
+
+    `parts` are the training records of the nodes.
+    """
+    changes = _CURRENT_CHANGES.get()
     if changes is None:
         return data
     changes.are_applied = True
     if not isinstance(data.features, np.ndarray):
         key = "record.tests" if changes.attack is None else "adversary.records"
         raise InputError(f"{key}: the inputs of {data.name!r} are no dense array in memory. Give them as one array")
-    further = _further_test_sets(data, changes, seed)
+    extra_test_sets = _further_test_sets(data, changes, seed)
     if changes.attack is None:
-        return replace(data, further=further)
+        return replace(data, further=extra_test_sets)
     features, labels = _attacked_records(data, parts, changes, seed)
-    return replace(data, features=features, labels=labels, room=[], further=further)
+    # `room` holds the array behind the old features, so it does not belong to the new ones.
+    return replace(data, features=features, labels=labels, room=[], further=extra_test_sets)
 
 
 def _further_test_sets(data: Data, changes: Changes, seed: int) -> dict[str, Data]:
@@ -115,10 +122,14 @@ def _test_set(data: Data, name: str, change: RecordChange, base: Path, seed: int
     if not isinstance(table.features, np.ndarray):
         raise InputError(f"{key}: the test inputs are no dense array in memory. Give them as one array")
     if change.kind == "backdoor":
-        places = places[table.labels[places] != change.target] if table.labels.ndim == 1 else places
-        change = change if change.share else replace(change, share=1.0)
+        has_one_label_per_record = table.labels.ndim == 1
+        if has_one_label_per_record:
+            places = places[table.labels[places] != change.target]
+        if not change.share:  # By default, every test record gets the trigger.
+            change = replace(change, share=1.0)
     table = part(table, places)
     features, labels = _changed(data, table, change, base, generator(seed, f"test set {name}"), key)
+    # The further columns, the missing cells (`gaps`) and the array behind the features (`room`) were the old records'.
     return replace(table, features=features, labels=labels, columns={}, gaps=(), room=[])
 
 
@@ -127,7 +138,8 @@ def _changed(
 ) -> Records:
     """Return the features and labels of a subset of `data`, after changing a random share of its records.
 
-    `test_key` is the scenario key of a test set, or None for an attack. Only a test set can get another size.
+    `test_key` is the scenario key of a test set, for error messages. None means that the records are attacked training
+    records. A custom function may return another number of records only if it gets a whole test set.
     """
     is_test_set = test_key is not None
     key = test_key if is_test_set else "adversary.records"
@@ -140,7 +152,7 @@ def _changed(
         may_resize = is_test_set and share == 1
         new_records = _by_function(registry.find(key, change.kind, base), old_records, rng, key, may_resize)
         _check_classes_are_known(data, old_records, new_records, key)
-        if may_resize:
+        if may_resize:  # All records were replaced, so there are no unchanged ones to merge them with.
             return new_records
     else:
         new_records = _by_built_in_change(data, old_records, change, key)

@@ -96,11 +96,13 @@ def _form(inputs: Inputs) -> str:
     return f"the shape {list(inputs.shape)}" if isinstance(inputs, torch.Tensor) else f"the keys {sorted(inputs)}"
 
 
-def _advice(one: Any, first: Any) -> str:
-    """Return the remedy for two inputs whose forms differ."""
-    if isinstance(one, dict) or isinstance(first, dict):
+def _advice(differing: Any, reference: Any) -> str:
+    """Return the remedy for an input whose keys or shape differ from those of the reference input."""
+    if isinstance(differing, dict) or isinstance(reference, dict):
         return "Give all records the same keys"
-    if one.dim() == 3 and one.shape[1:] == first.shape[1:]:
+    # Images have the shape [channels, height, width].
+    only_channels_differ = differing.dim() == 3 and differing.shape[1:] == reference.shape[1:]
+    if only_channels_differ:
         return "Convert all images to the same colours, as with convert('RGB')"
     return "Pad, resize or crop them in the Dataset, or use step and collate"
 
@@ -133,7 +135,11 @@ def _joined_labels(given: Any) -> torch.Tensor | NDArray[Any]:
 
 
 def _check_labels_are_numbers(labels: list[Any]) -> None:
-    """Raise an error that lists the types of the labels, unless all are real numbers."""
+    """Raise an error that lists the types of the labels, unless all are real numbers.
+
+    The caller has already accepted labels that are all text, so the message offers text too. `step` is the user's own
+    function for a batch, which can take any labels.
+    """
     if all(isinstance(label, Real) for label in labels):
         return
     kinds = dict.fromkeys(type(label).__name__ for label in labels)
