@@ -253,9 +253,8 @@ class EventInequalities:
         weight = 1 - self.network.share
 
         def decrease(P: Array) -> Array:
-            without_exchanges = rest.drift(P, rest.v, speed) + weight * _scaled_product(
-                _squared_jump(P, jump), rest.e, rest.e
-            )
+            squared_gradients = _scaled_product(_squared_jump(P, jump), rest.e, rest.e)
+            without_exchanges = rest.drift(P, rest.v, speed) + weight * squared_gradients
             squared_exchanges = 2 * _scaled_product(_squared_jump(P, self.rest.gossip), rest.sent, rest.m)
             return -(without_exchanges + rest.exchange(P, rest.sent) + squared_exchanges)
 
