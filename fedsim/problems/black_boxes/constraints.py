@@ -86,17 +86,16 @@ class Polytope:
     def __call__(self, points: Reals) -> Reals:
         """Return the nearest feasible points, `[count, dim]`. Feasible points do not change.
 
-        A point also stays if the solver finds no feasible point for it. Clipping removes rounding errors that leave the
-        unit cube.
+        Raises:
+            RunError: the solver has failed, although feasible points exist.
         """
         moved = points.copy()
         is_infeasible = (points @ self._matrix.T > self._upper + ROUNDING).any(axis=1)
         for place in np.flatnonzero(is_infeasible):
             nearest = self._nearest(points[place])
             if nearest is None:
-                moved[place] = points[place]
-            else:
-                moved[place] = nearest.clip(0.0, 1.0)
+                raise RunError("problem.constraints: a projection has failed numerically. Loosen the tightest ones")
+            moved[place] = nearest.clip(0.0, 1.0)  # Rounding errors may leave the unit cube.
         return moved
 
     def _nearest(self, point: Reals) -> Reals | None:

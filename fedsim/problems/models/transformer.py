@@ -62,8 +62,10 @@ class Transformer(nn.Module):
     def __init__(self, features: int, outputs: int, width: int = 32, heads: int = 4, layers: int = 2) -> None:
         """Create the layers for texts of `features` characters from an alphabet of `outputs` characters."""
         super().__init__()
-        if min(width, heads, layers) < 1 or width % heads:
-            raise InputError(f"problem.arguments: {heads} heads do not divide a width of {width} ({layers} layers)")
+        if min(width, heads, layers) < 1:
+            raise InputError(f"problem.arguments: got width {width}, heads {heads} and layers {layers}. Use at least 1")
+        if width % heads:
+            raise InputError(f"problem.arguments: {heads} heads do not divide a width of {width}")
         self.character = nn.Embedding(outputs, width)
         self.place = nn.Embedding(features, width)
         for table in (self.character, self.place):
