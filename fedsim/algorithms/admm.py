@@ -236,9 +236,10 @@ class LTADMM(GradientMethod):
 
         own_weight = self.penalty * self._degrees[f.nodes].to(s.x)
         pull = own_weight * s.x - own_sum
-        dual_step = self.step if self.dual_step is None else self.dual_step
         for local_step in range(self.local_steps):
             g, memory = self.estimator(f, x, memory, k * self.local_steps + local_step, self.batch, rng)
+            # A training loop's scheduler may set the step size while the gradient is computed, so read it afterwards.
+            dual_step = self.step if self.dual_step is None else self.dual_step
             x = x - self.step * g - dual_step * pull
 
         # The Laplacian gives `degree x_i - sum_j x_j`, so this is the penalty times the sum of the neighbours' models.
