@@ -210,7 +210,9 @@ def _modes(squaring_table: FlowTable, pattern: NDArray[np.bool_], tolerance: flo
     except np.linalg.LinAlgError:
         return None
 
-    exponents, n_powers_of_t, modes = [], [], []
+    exponents = []
+    n_powers_of_t = []
+    modes = []
     for estimate, (basis, dual_basis, block) in zip(estimated_centres, spaces, strict=True):
         if estimate.imag < 0.0:  # The conjugate eigenvalue stands for both.
             continue

@@ -216,17 +216,7 @@ class DeviceRoutes(Routes):
         return values[torch.from_numpy(order).to(values.device)]
 
     def _across(self, values: torch.Tensor, order: Ints | None, table: Ints) -> tuple[torch.Tensor, Ints, Ints]:
-        """Send items to the devices of their destinations, and receive the items for this rank's nodes.
-
-        Args:
-            values: the items to send, one in each row.
-            order: the indices that sort the items by destination and source; None if they are sorted.
-            table: the number of items to send, `[destinations, own sources]`.
-
-        Returns:
-            The received items, sorted by destination and source; their counts `[own rows, sources]`; and the node
-            numbers of the sources, which are all n nodes.
-        """
+        """Exchange the items as the base class does, but directly between the devices."""
         sources = np.concatenate(self._sources)
         bytes_per_item = values.shape[1:].numel() * values.element_size()
         incoming_counts_by_rank = self._tables(table, bytes_per_item)

@@ -123,7 +123,9 @@ def _resume_all(blocks: Sequence[Block], answers: list[Any]) -> tuple[list[Any],
     Raises:
         Spent: a budget has ended for all blocks.
     """
-    requests, results, budget_ends = [], [], []
+    requests = []
+    results = []
+    budget_ends = []
     for block, answer in zip(blocks, answers, strict=True):
         try:
             requests.append(block.send(answer))

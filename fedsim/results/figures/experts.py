@@ -80,7 +80,10 @@ def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Wid
 
 def _arrangement(n_panels: int, inches: float) -> tuple[int, int, float]:
     """Return the rows, the columns (at most three) and the height of a figure that is `inches` wide."""
-    side_margin, vertical_margin, least_panel_height = 0.4, 0.5, 1.3  # inches
+    # These lengths are in inches.
+    side_margin = 0.4
+    vertical_margin = 0.5
+    least_panel_height = 1.3
     height_per_width = 0.72
     room = inches - side_margin
     columns = max(1, min(3, n_panels, int(room / NARROWEST)))

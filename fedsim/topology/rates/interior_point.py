@@ -323,7 +323,9 @@ class _Direction:
         H[np.diag_indices(len(H))] += 1 / delta
         factor = cho_factor(H, lower=False, overwrite_a=True, check_finite=False)
         solved = cho_solve(factor, np.column_stack([barrier_pull / delta + self.g0, self.h, C.T]), check_finite=False)
-        w_constant, w_per_t, w_per_dual = solved[:, 0], solved[:, 1], solved[:, 2:]
+        w_constant = solved[:, 0]
+        w_per_t = solved[:, 1]
+        w_per_dual = solved[:, 2:]
 
         caps_block = np.diag(at.q / at.y) + caps_with_caps + C @ w_per_dual
         reduced_matrix = self._reduced_matrix(

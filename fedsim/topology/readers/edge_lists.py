@@ -716,8 +716,11 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
     found_header = _header_of_numbers(table, header)
     if found_header is None or _may_start_with_row_numbers(table, found_header.columns):
         return None
-    columns, column_names = table.columns, found_header.columns
-    n_nodes, skipped_lines, first_line = found_header.nodes, table.above, table.line
+    columns = table.columns
+    column_names = found_header.columns
+    n_nodes = found_header.nodes
+    skipped_lines = table.above
+    first_line = table.line
     if _begins_with_counts(file, table, header):
         skipped_lines = [[str(column[0]) for column in columns]]
         n_nodes = int(columns[0][0])
