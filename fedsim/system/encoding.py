@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, deque
+from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,10 +13,43 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from fedsim.errors import InputError
 from fedsim.system.attributes import REMOVED
 
 SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
 MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
+
+
+def saved_value(name: str, value: Any) -> dict[str, NDArray]:
+    """Return the checkpoint entry "python.NAME" for a field of a state, which keeps the value's type.
+
+    A value without an encoding must not end a run that may never be resumed. It gets the entry "unsaved.NAME" with the
+    name of the unknown type, which `restored_value` reports.
+    """
+    try:
+        return {f"python.{name}": as_bytes(value)}
+    except TypeError as error:
+        return {f"unsaved.{name}": as_bytes(str(error))}
+
+
+def has_saved_value(saved: Mapping[str, NDArray], name: str) -> bool:
+    """Return whether a checkpoint has an entry of `saved_value` for this field."""
+    return f"python.{name}" in saved or f"unsaved.{name}" in saved
+
+
+def restored_value(saved: Mapping[str, NDArray], name: str, state_class: type) -> Any:
+    """Return the value that `saved_value` has stored for a field of `state_class`.
+
+    Raises:
+        InputError: the value had no encoding.
+    """
+    if f"unsaved.{name}" in saved:
+        unknown_type = from_bytes(saved[f"unsaved.{name}"])
+        raise InputError(
+            f"{state_class.__name__}.{name}: a checkpoint cannot store a {unknown_type}, so this run"
+            " cannot continue. Use numbers, text, tensors or containers of these, and start the run again"
+        )
+    return from_bytes(saved[f"python.{name}"])
 
 
 def as_bytes(value: Any) -> NDArray[np.uint8]:
@@ -34,23 +68,33 @@ def from_bytes(array: NDArray[np.uint8]) -> Any:
 
 
 def encoded(value: Any, paths: dict[int, str]) -> Any:
-    """Return a value as JSON data. Objects that the model had at the start are given by their `paths`.
+    """Return a value as JSON data: itself if JSON has its type, and otherwise a list that begins with a tag.
+
+    Args:
+        paths: the attribute paths of objects that a network had at the start, by their `id`. The reader has these
+            objects too, so only the path is stored.
 
     Raises:
         TypeError: the value has no encoding.
     """
-    kind = type(value)
-    if value is None or kind in (bool, int, float, str):
+    if value is None or type(value) in (bool, int, float, str):
         return value
-    if value is REMOVED:
+    if value is REMOVED:  # the marker of a deleted attribute
         return ["removed"]
     if id(value) in paths:
         return ["known", paths[id(value)]]
     if isinstance(value, torch.Tensor) and not value.requires_grad and value.layout == torch.strided:
         return _encoded_tensor(value)
-    if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufcU":
-        return ["array", b64encode(value.tobytes()).decode(), value.dtype.str, value.shape, kind is np.ndarray]
+    if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufcU":  # numbers or text
+        return _encoded_array(value)
     return _encoded_container(value, paths)
+
+
+def _encoded_array(value: NDArray | np.generic) -> list[Any]:
+    """Return a NumPy array or scalar as JSON data: a tag, its bytes, its type, its shape and whether it is an array."""
+    text = b64encode(value.tobytes()).decode()
+    is_array = type(value) is np.ndarray
+    return ["array", text, value.dtype.str, value.shape, is_array]
 
 
 def _encoded_tensor(tensor: torch.Tensor) -> list[Any]:

@@ -36,7 +36,7 @@ class Groups:
     Attributes:
         defaults: the `lr` and the `weight_decay` of the method. `lr` is 1 if the method has no single step size.
         lr: the current step size of the groups.
-        kept: the step size that this round has read, or None.
+        pinned_step: the step size that this round has read, or None.
         step_key: dotted key of the method's step size, or None if `lr` cannot change it.
     """
 
@@ -51,7 +51,7 @@ class Groups:
         self.step_key = key if isinstance(step, int | float) else None
         self.lr = float(step) if self.step_key else 1.0
         self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
-        self.kept: float | None = None  # the step size that the current round has read
+        self.pinned_step: float | None = None  # the step size that the current round has read
         self._was_read = False  # whether the method has ever read its step size
         # Only the class itself can allow this, and no parent, since a subclass may use the step size differently.
         self._step_may_vary_in_round = vars(type(algorithm)).get("step_may_vary_in_round", False)
@@ -106,7 +106,7 @@ class Groups:
 
     def begin_round(self) -> None:
         """Let the method read a new step size."""
-        self.kept = None
+        self.pinned_step = None
 
     def refuse_ignored_lr(self) -> None:
         """Raise an error if `lr` has changed, although a whole round has not read the step size."""
@@ -155,14 +155,14 @@ class Groups:
         def get(component: Any) -> float:
             """Return the step size that `fix` has set on this method or optimiser, or else the `lr` of the groups.
 
-            The first `lr` that a round reads is `kept` for the whole round, unless the method allows it to vary.
+            The first `lr` that a round reads is pinned for the whole round, unless the method allows it to vary.
             """
             if "_fixed_step" in vars(component):
                 return component._fixed_step
             self._was_read = True  # Otherwise, a change of `lr` is reported as ignored.
-            if self.kept is None or self._step_may_vary_in_round:
-                self.kept = self.lr
-            return self.kept
+            if self.pinned_step is None or self._step_may_vary_in_round:
+                self.pinned_step = self.lr
+            return self.pinned_step
 
         def fix(component: Any, value: float) -> None:
             """Set a constant step size. This happens if a method makes a copy of itself with another step size."""

@@ -22,7 +22,7 @@ from fedsim.engine.client_rows import Kept
 from fedsim.engine.feature import Bound, Feature, Run
 from fedsim.engine.features.order import ALWAYS_SAVED
 from fedsim.engine.rounds.run import Rounds
-from fedsim.engine.states import saved_python_values
+from fedsim.engine.states import saved_fields
 from fedsim.errors import InputError, Unsupported
 from fedsim.parallel.links import links_between
 from fedsim.runtime.runners import matrices_of
@@ -49,7 +49,7 @@ class _RoundStart(Feature):
         counts: the counts of this node.
         draws: the number of random draws of its oracle.
         statistics: its running statistics, unless the method has a server.
-        gradients: the number of gradients that the method has received since.
+        gradients_since: the number of gradients that the method has received since.
         early_step: the step size that the method has read before the first of them, or None.
     """
 
@@ -65,11 +65,12 @@ class _RoundStart(Feature):
         self._remember_state()
 
     def _remember_state(self) -> None:
+        """Note the costs so far, the number of sampled batches and the running statistics (as of BatchNorm)."""
         (self._oracle,) = self._run.oracles
         self.counts = own_counts(self._run.counts)
         self.draws = self._oracle.draws
         self.statistics = self._oracle.buffers
-        self.gradients = 0
+        self.gradients_since = 0
 
     def begin_round(self, k: int) -> None:
         """Remember the state, and let the new round read the user's step size anew.
@@ -78,7 +79,7 @@ class _RoundStart(Feature):
         """
         self._remember_state()
         self._groups.begin_round()
-        self._groups.kept = self.resumed_step
+        self._groups.pinned_step = self.resumed_step  # None lets the round read the step size itself.
         self.resumed_step = None
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
@@ -138,11 +139,12 @@ class RoundsDriver:
     def _launch(self, x0: torch.Tensor, saved: dict[str, NDArray] | None) -> None:
         """Start the method from x0, or from a checkpoint, and run it until it needs its first gradient."""
         self.close()
+        # This stands in for the model until the method has built its first state. Then it becomes None.
         self._x0_before_start: torch.Tensor | None = x0.to(self._device)
         self._round_start = _RoundStart(self._groups)
         self._runner = self._new_runner(self._x0_before_start)
         self._suspended = Suspended(lambda: self._play(saved), self._device)
-        # The method has not asked for anything yet, so its first answer is empty.
+        # The first `resume` only starts the method. It has asked for no gradient yet, so None takes the place of one.
         self._resume(answer=[None])
 
     def _new_runner(self, x0: torch.Tensor) -> Rounds:
@@ -218,18 +220,18 @@ class RoundsDriver:
         if self._is_loading:
             return _zero_gradient(question)  # The checkpoint replaces whatever the method computes from it.
         assert self._suspended is not None
-        # Outside the rounds, only an output model can ask, and the loop is not there to answer.
+        # A question from the user's own thread comes from `optimizer.eval()`, during which the loop cannot answer.
         if not self._suspended.is_inside:
             raise Unsupported(
                 "optimizer.eval: this model needs further training, such as fine-tuning. Call eval() for the common"
                 " model, and train a copy of it"
             )
         # A step size that the round has read before its first gradient is saved, so that a resumed round uses it too.
-        is_first_gradient = self._round_start.gradients == 0
+        is_first_gradient = self._round_start.gradients_since == 0
         if is_first_gradient:
-            self._round_start.early_step = self._groups.kept
+            self._round_start.early_step = self._groups.pinned_step
         gradient = self._suspended.ask(question)
-        self._round_start.gradients += 1
+        self._round_start.gradients_since += 1
         return gradient._replace(values=gradient.values.to(self._device))
 
     @property
@@ -291,7 +293,8 @@ class RoundsDriver:
 
     def server(self) -> torch.Tensor | None:
         """Return the model `server` after the last complete round, or None if the method has none so far."""
-        if self._x0_before_start is not None or "server" not in self._algorithm.models():
+        has_started = self._x0_before_start is None
+        if not has_started or "server" not in self._algorithm.models():
             return None
         # The current round may have changed the running statistics already.
         with self._round_start.restored():
@@ -303,7 +306,7 @@ class RoundsDriver:
 
     def save(self) -> dict[str, NDArray]:
         """Return the state after the last complete round. Before the method has started, this is the initial model."""
-        unsaved_gradients = self._round_start.gradients
+        unsaved_gradients = self._round_start.gradients_since
         if unsaved_gradients > 0:
             warnings.warn(
                 f"optimizer.state_dict: the state is that after round {self.round}, without the {unsaved_gradients}"
@@ -326,33 +329,23 @@ class RoundsDriver:
         """Return the fields of the method's state, with the running statistics of the round's start."""
         with self._round_start.restored():
             fields = self._runner.fields()
-        saved = saved_python_values(self._runner.first_state)
-        for name, value in fields.items():
-            if f"python.{name}" not in saved:
-                saved |= self._arrays_of_field(name, value)
-        return saved
+        return saved_fields(fields, self._runner.first_state, self._own_clients)
 
-    def _arrays_of_field(self, name: str, value: Any) -> dict[str, NDArray]:
-        """Return a field of the state as arrays of a checkpoint.
-
-        A field of clients (`Kept`) has three: the positions of the clients that have taken part, their rows, and the
-        one row that all other clients still have.
-        """
-        if not isinstance(value, Kept):
-            return {f"state.{name}": value}
-        clients = value.at + self._method.layout.lo
-        return {f"clients.{name}": clients, f"others.{name}": value.others, f"state.{name}": value.rows}
+    def _own_clients(self, field: Kept) -> tuple[NDArray, NDArray]:
+        """Return the position of this rank's client and its row of a field. Both are empty until it has taken part."""
+        return field.at + self._method.layout.lo, field.rows
 
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the result of `save`."""
         problem = self._method.problem
         self._groups.begin_round()
-        had_started = "start" not in saved
-        if had_started:
+        initial_model = saved.get("start")  # only saved if the method had not built a state yet
+        if initial_model is None:
+            # The saved state replaces the model, so any point of the right shape will do.
             self._launch(self.question.point, saved)
             return
         # The initial model consists of its parameters, and then its running statistics.
-        initial = torch.from_numpy(saved["start"])
+        initial = torch.from_numpy(initial_model)
         if problem.initial_buffers is not None:
             problem.initial_buffers = initial[problem.dim :].to(problem.initial_buffers)
         self._launch(initial[: problem.dim], saved=None)

@@ -255,6 +255,20 @@ def test_resume_of_a_custom_server(tmp_path):
     )
 
 
+@dataclass(frozen=True)
+class KeepingAFunction(Counting):
+    def receive(self, s, given, made, staleness, weight, rng):
+        return ServerState(made, s.version + 1, s.counts, s.times, momentum=len)
+
+
+def test_resume_of_a_server_with_a_value_that_cannot_be_saved(tmp_path):
+    """Such a run ends normally, and its resume names the field."""
+    cluster = {"compute": {"gradient_seconds": 0.1}, "links": {"upload": 100}}
+    fedsim.run(algorithm=KeepingAFunction(), **SERVER, cluster=cluster, checkpoint={}, folder=tmp_path)
+    with pytest.raises(fedsim.InputError, match=r"ServerState\.momentum: a checkpoint cannot store a builtin_function"):
+        fedsim.resume(tmp_path, overrides={"schedule.horizon": 4}, algorithm=KeepingAFunction())
+
+
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_mean_of_short_reals(dtype):
     """A mean of 16-bit rows does not overflow, and costs two bytes for each number."""

@@ -2,6 +2,7 @@
 
 import copy
 import random
+from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from torch import nn
 from training.loops import RECORDS, SGD, flat, loss_of, network, step, through_file
 
 import fedsim
+from fedsim import Rows, Shared
 
 BATCHES = [(x[:8], y[:8]) for x, y in RECORDS] * 2
 TWINS = {
@@ -213,6 +215,40 @@ def test_a_state_from_the_middle_of_a_round_warns_and_restarts_the_round():
     optimizer.load_state_dict(state)
     assert optimizer.round == 1
     assert torch.equal(flat(model), after_round)
+
+
+@dataclass
+class History:
+    x: Rows
+    rounds: Shared = ()
+
+
+@dataclass(frozen=True)
+class SlowingDown(fedsim.SyncAlgorithm):
+    step: float = 0.1
+
+    async def start(self, x0, f, rng):
+        return History(x0)
+
+    async def round(self, s, k, f, rng):
+        gradient = f.gradient(s.x, None, rng)
+        divisor = 1 + sum(entry["round"] for entry in s.rounds)
+        return History(s.x - self.step * gradient / divisor, (*s.rounds, {"round": k}))
+
+
+def test_a_state_keeps_python_values():
+    """A method with a tuple of dicts in its state continues as if it had not been interrupted."""
+    model = network()
+    optimizer = fedsim.Optimizer(model, SlowingDown(), "ring")
+    for batch in BATCHES[:3]:
+        step(model, optimizer, batch)
+    resumed_model = network()
+    resumed = fedsim.Optimizer(resumed_model, SlowingDown(), "ring")
+    resumed.load_state_dict(through_file(optimizer.state_dict()))
+    for batch in BATCHES[3:]:
+        step(model, optimizer, batch)
+        step(resumed_model, resumed, batch)
+    assert torch.equal(flat(resumed_model), flat(model))
 
 
 STORED = Path(__file__).parent / "stored"

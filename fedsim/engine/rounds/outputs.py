@@ -28,7 +28,13 @@ if TYPE_CHECKING:
     from fedsim.engine.feature import Run
     from fedsim.engine.streams import Streams
 
-OBSERVATION = 1 << 30  # number of the first batch that fine-tuning samples
+FIRST_OBSERVATION_BATCH = 1 << 30  # number of the first batch that fine-tuning samples
+
+
+def _is_servers_model(x: torch.Tensor, state: Any) -> bool:
+    """Return whether x is a single shared row of the state, possibly expanded to several nodes."""
+    is_one_row = len(x) == 1 or x.stride(0) == 0
+    return states.is_shared(x, state) and is_one_row
 
 
 class Outputs:
@@ -61,23 +67,28 @@ class Outputs:
         If all nodes have the server's model, the result is one row, expanded to all of them. Large models, and those on
         a device, stay in their blocks. `k` is the latest round, whose step sizes apply.
         """
-        algorithm = self._run.algorithm
-        # Some algorithms fine-tune their output models with the largest step size, instead of that of round k.
-        if not algorithm._tunes_with_largest_step:
-            algorithm = algorithm.in_round(k)
-        named_functions = algorithm.models()
-        if not named_functions:
+        algorithm = self._run.algorithm._for_output_models(k)
+        functions_by_name = algorithm.models()
+        if not functions_by_name:
             return self._default_models(blocks, algorithm)
-
-        # A built-in method may name the field of its state that holds the models. They are then read without a copy.
-        field = getattr(algorithm, "_model_field", None) if name is None and self._has_no_custom_code else None
-        if field and are_large(self._run.layout.rows, self._row_bytes):
+        if name is not None:
+            return self._computed_models(blocks, functions_by_name[name])
+        field = self._field_to_read_directly(algorithm)
+        if field:
             return self._models_in_field(getattr(blocks[0], field))
+        return self._computed_models(blocks, algorithm.local_model)
 
-        compute_models = algorithm.local_model if name is None else named_functions[name]
-        if iscoroutinefunction(compute_models):
-            return self._with_buffers_and_layers(self._models_of_coroutine(blocks, compute_models))
-        models = self._trained_models(blocks, compute_models)
+    def _field_to_read_directly(self, algorithm: SyncAlgorithm) -> str | None:
+        """Return the field of the state that holds large models, if a built-in method names one. This saves a copy."""
+        if self._has_no_custom_code and are_large(self._run.layout.rows, self._row_bytes):
+            return getattr(algorithm, "_model_field", None)
+        return None
+
+    def _computed_models(self, blocks: Sequence[Any], compute: Model) -> Models:
+        """Return the models that a function of the algorithm computes from the state. It may communicate, or train."""
+        if iscoroutinefunction(compute):
+            return self._with_buffers_and_layers(self._models_of_coroutine(blocks, compute))
+        models = self._trained_models(blocks, compute)
         # Training may have changed Python attributes of the nodes' networks, but observing must not change the run.
         node_states = self._run.problem.node_states
         if node_states is not None:
@@ -96,31 +107,35 @@ class Outputs:
         parts = []
         for _rows, state, oracle in self._states_by_range(blocks):
             x = algorithm.local_model(state, oracle)
-            # If these clients use the server's model, all do, so the other ranges need not be computed.
-            if algorithm.plays_in_cohorts and states.is_shared(x, blocks[0]):
-                return self._models_of_server(x.detach())
+            uses_servers_model = algorithm.plays_in_cohorts and states.is_shared(x, blocks[0])
+            if uses_servers_model:
+                return self._models_of_server(x.detach())  # All other clients use it too.
             parts.append(x.detach() if x.requires_grad else x)
         return self._with_buffers_and_layers(parts)
 
     def _trained_models(self, blocks: Sequence[Any], model: Model) -> Models:
-        """Return models that may train during the observation, on copies of the nodes' layers and buffers."""
-        problem = self._run.problem
+        """Return the results of the function `model`. It may fine-tune, so it gets copies of layers and buffers."""
         parts = []
-        # Features insert each node's personal layers and buffers into a model. A model of zeros gives just these.
-        zeros = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
-        stored = in_blocks(self._features.complete(zeros))
-        for rows, s, block_oracle in self._states_by_range(blocks):
+        stored = self._stored_layers_and_buffers()
+        for rows, state, block_oracle in self._states_by_range(blocks):
             stored_rows = stored.between(rows.start, rows.stop)
-            f = self._observing_oracle(block_oracle.nodes, stored_rows)
-            x = model(s, f).detach()
+            oracle = self._observing_oracle(block_oracle.nodes, stored_rows)
+            x = model(state, oracle).detach()
             self._check_model_shape(x, stored_rows)
-            # A stride of 0 marks one expanded row. If that is the server's model, all other nodes use it too.
-            is_one_row = len(x) == 1 or x.stride(0) == 0
-            if states.is_shared(x, blocks[0]) and is_one_row:
-                return self._models_of_server(x)
-            lacks_buffers = x.shape[1] == problem.dim  # `f.whole` appends them.
-            parts.append(f.whole(x) if lacks_buffers else x.expand(len(stored_rows), -1))
+            if _is_servers_model(x, blocks[0]):
+                return self._models_of_server(x)  # All other nodes use it too.
+            lacks_buffers = x.shape[1] == self._run.problem.dim
+            if lacks_buffers:
+                parts.append(oracle.whole(x))
+            else:
+                parts.append(x.expand(len(stored_rows), -1))
         return self._as_models(parts)
+
+    def _stored_layers_and_buffers(self) -> RowBlocks:
+        """Return a model for each node that is zero, except for the node's personal layers and buffers."""
+        problem = self._run.problem
+        zeros = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
+        return in_blocks(self._features.complete(zeros))
 
     def _observing_oracle(self, nodes: NDArray[np.int64], whole_models: torch.Tensor) -> BlockOracle:
         """Return an uncounted oracle for these nodes, with the buffers from their `whole_models`.
@@ -132,8 +147,8 @@ class Outputs:
         problem = self._run.problem
         device = self._run.start.device
         oracle = self._oracle_of(nodes)
-        # Its batches are numbered from a fixed, high number: the same in every observation, and unlike in training.
-        oracle.draws = OBSERVATION
+        # A batch is drawn from its number. So every observation gets the same batches, which training never reaches.
+        oracle.draws = FIRST_OBSERVATION_BATCH
         oracle.buffers = whole_models[:, problem.dim :].to(device)
         if problem.local_dim and self._run.algorithm.plays_in_cohorts:
             oracle.layers = whole_models[:, problem.dim - problem.local_dim : problem.dim].to(device)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -468,8 +469,8 @@ class Rounds(Runner):
         They hold the state, the data of the features and of the rule checks (`player`), and the counts of all ranks.
         The entry "round" has two numbers: the round, and the minibatches drawn so far.
         """
-        # Python values are shared by all blocks, so the first block's are enough.
-        saved = states.saved_fields(self.fields(), self._layout) | states.saved_python_values(self._states[0])
+        saved_clients = partial(states.clients_of_all_ranks, layout=self._layout)
+        saved = states.saved_fields(self.fields(), self.first_state, saved_clients)
         saved["round"] = np.array([self._round, self._oracles[0].draws])
         saved |= self._features.save() | self.player.save()
         counts = reduce_counts(self.counts.as_dict(), self._layout)
