@@ -30,11 +30,13 @@ def shortened(case: Case, key: str) -> tuple[Case, Fraction | None]:
 
 
 def tuned(case: Case, key: str) -> tuple[Case, Fraction | None]:
-    """Return the case with the value of `key` that has the fastest proved rate, and its speed.
+    """Search for the value of the parameter `key` with the fastest proved convergence. Return `(case, speed)`.
 
-    The speed is None if no value has a certificate. This is a local search: it starts from the current value, and tries
-    larger and smaller values with decreasing factors. Most values cost only one small semidefinite program, which shows
-    whether they are better than the best one so far.
+    A higher speed means faster convergence: for a method in rounds, the distance shrinks by the factor `1 - speed`. The
+    speed is None if no value has a proof.
+
+    The search is local. It starts from the current value, halved until there is a proof, and tries larger and smaller
+    values with decreasing factors.
 
     Raises:
         InputError: the method has no such numeric parameter.
@@ -43,6 +45,7 @@ def tuned(case: Case, key: str) -> tuple[Case, Fraction | None]:
     value = best.value(key)
     factor = WIDEST
     while speed is not None and factor > FINEST:
+        # This is cheap: one small semidefinite program usually shows whether a value beats the best speed so far.
         improvement = _first_faster(case, key, (value * factor, value / factor), speed)
         if improvement is None:
             factor **= 0.5

@@ -48,21 +48,21 @@ class Instances:
 
 
 def worst(claim: Claim, mean: Direction, rest: Direction, seed: int = 0) -> tuple[float, Instances]:
-    """Search for the problem and network on which a method is slowest. Return its rate and that instance.
+    """Search for the problem and network on which a method is slowest. Return `(factor, instance)`.
 
-    `claim` bounds the curvatures and eigenvalues. `mean` and `rest` are the method's recursions for the nodes' mean and
-    for their disagreement. The rate is the factor by which a round changes the distance to the fixed point. If it is
-    above 1, the method diverges. The search is random and local, so there may be even slower instances.
+    A round multiplies the distance to the fixed point by `factor`, so larger is slower, and above 1 the method
+    diverges. `claim` bounds the curvatures and eigenvalues. `mean` and `rest` are the method's recursions for the
+    nodes' mean and for their disagreement. The search is random and local, so there may be even slower instances.
     """
-    claim = claim.rounded()
+    claim = claim.rounded()  # from exact fractions to floats
     rng = np.random.default_rng(seed)
     results = [_slowest_with(n, claim, mean, rest, rng) for n in NODES]
-    best_rate, best = results[0]
-    for rate, instance in results[1:]:
+    largest_factor, slowest = results[0]
+    for factor, instance in results[1:]:
         # Prefer the instance with fewer nodes if the rates are equal.
-        if rate > best_rate * (1 + 1e-6):
-            best_rate, best = rate, instance
-    return best_rate, best
+        if factor > largest_factor * (1 + 1e-6):
+            largest_factor, slowest = factor, instance
+    return largest_factor, slowest
 
 
 def _slowest_with(
@@ -88,29 +88,47 @@ def _slowest_with(
 def growth(mean: Direction, rest: Direction, instances: Instances) -> Array:
     """Return the spectral radius `[count]` of a round for each instance (a quadratic problem with a network).
 
-    In the eigenvectors of W, the first component follows the recursion `mean`, and all others follow `rest`. The
-    selectors pick each component's variables from the vector of all states and inputs.
+    `mean` and `rest` are the method's linear recursions for the nodes' mean and for their disagreement. The mean lies
+    along the first eigenvector of the mixing matrix W, and the disagreement along the others.
     """
     n = instances.curvature.shape[1]
     recursions = [mean] + [rest] * (n - 1)  # one for each eigenvector of W
     selectors = _selectors(recursions)
-    n_states = sum(recursion.size for recursion in recursions)
+    round_matrix = _round_matrix(recursions, selectors, instances)
+    for relation in rest.remembered:
+        round_matrix = _without_unreachable_states(round_matrix, relation, selectors[1:], instances)
+    return np.abs(np.linalg.eigvals(round_matrix)).max(axis=1)
 
-    # The equations give the inputs as a function of the states, which turns a round into one matrix.
+
+def _round_matrix(recursions: list[Direction], selectors: list[Array], instances: Instances) -> Array:
+    """Return the matrix that maps the states before a round to those after it, `[instances, states, states]`.
+
+    Each recursion gives its next states from its states and inputs (such as gradients). Its selector is the matrix that
+    picks these from the vector of all states, followed by all inputs.
+    """
+    n_states = sum(recursion.size for recursion in recursions)
+    # Solve `state_coefficients @ states + input_coefficients @ inputs = 0` for the inputs.
     state_coefficients, input_coefficients = np.split(_equations(recursions, selectors, instances), [n_states], axis=2)
     negative_inputs = np.linalg.solve(input_coefficients, state_coefficients)
-    following = np.concatenate(
+    next_states = np.concatenate(
         [recursion.next.astype(float) @ selector for recursion, selector in zip(recursions, selectors, strict=True)]
     )
-    step = following[:, :n_states] - following[:, n_states:] @ negative_inputs
+    return next_states[:, :n_states] - next_states[:, n_states:] @ negative_inputs
 
-    # A `remembered` operator says that one state is always W times another. The method never reaches other states.
-    # A round keeps each violation (eigenvalue 1), so subtracting the projector onto the violations removes it.
-    for operator in rest.remembered:
-        argument, value = _operator_rows([operator] * (n - 1), selectors[1:])
-        violations = (value - instances.eigenvalues[:, :, None] * argument)[..., :n_states]
-        step = step - np.linalg.pinv(violations) @ violations
-    return np.abs(np.linalg.eigvals(step)).max(axis=1)
+
+def _without_unreachable_states(
+    round_matrix: Array, relation: Operator, selectors: list[Array], instances: Instances
+) -> Array:
+    """Return the matrix of a round without the states that violate `relation.value = W @ relation.argument`.
+
+    The method never reaches such states. But a round keeps a violation (eigenvalue 1), which would hide convergence.
+    `selectors` pick the variables of each eigenvector of the mixing matrix W, apart from the constant one.
+    """
+    n_states = round_matrix.shape[-1]
+    argument, value = _operator_rows([relation] * len(selectors), selectors)
+    violations = (value - instances.eigenvalues[:, :, None] * argument)[..., :n_states]
+    projector_onto_violations = np.linalg.pinv(violations) @ violations
+    return round_matrix - projector_onto_violations
 
 
 def _selectors(recursions: list[Direction]) -> list[Array]:
@@ -130,34 +148,42 @@ def _selectors(recursions: list[Direction]) -> list[Array]:
 
 
 def _equations(recursions: list[Direction], selectors: list[Array], instances: Instances) -> Array:
-    """Return the linear equations that all operators satisfy, `[instances, equations, unknowns]`.
+    """Return the linear equations that a round's gradients and mixing satisfy, `[instances, equations, unknowns]`.
 
-    On a quadratic problem, each operator is a matrix: `value - matrix @ argument = 0`. There is one recursion for each
-    eigenvector (direction) of W, and its selector picks its variables from all unknowns.
+    On a quadratic problem, each of these operations multiplies by a matrix, here in the eigenvectors of the mixing
+    matrix W. Each eigenvector has a recursion, and a selector that picks its variables from all unknowns.
     """
     curvature_matrix = np.swapaxes(instances.basis, 1, 2) @ (instances.curvature[:, :, None] * instances.basis)
     eigenvalue_matrix = instances.eigenvalues[:, :, None] * np.eye(len(recursions) - 1)
-    matrix_by_kind = {"gradient": curvature_matrix, "subgradient": 0 * curvature_matrix, "W": eigenvalue_matrix}
-    equations = []
-    for kind, matrix in matrix_by_kind.items():
-        # W leaves the mean unchanged, which has the first recursion.
-        directions = slice(1, None) if kind == "W" else slice(None)
-        of_kind = [
-            [operator for operator in recursion.operators if operator.kind == kind]
-            for recursion in recursions[directions]
-        ]
-        # Take the first operator of all recursions together, then the second, and so on.
-        for operators in zip(*of_kind, strict=True):
-            argument, value = _operator_rows(operators, selectors[directions])
-            is_active = argument.any(axis=1) | value.any(axis=1)  # The input of the others is always 0.
-            equations.append((value - matrix @ argument)[:, is_active])
+    equations = [
+        *_equations_of_kind("gradient", curvature_matrix, recursions, selectors),
+        *_equations_of_kind("subgradient", 0 * curvature_matrix, recursions, selectors),
+        # W leaves the nodes' mean unchanged, which has the first recursion.
+        *_equations_of_kind("W", eigenvalue_matrix, recursions[1:], selectors[1:]),
+    ]
     return np.concatenate(equations, axis=1)
 
 
-def _operator_rows(operators: Sequence[Operator], selectors: list[Array]) -> tuple[Array, Array]:
-    """Stack the arguments of some operators, and their values, as rows over all states and inputs.
+def _equations_of_kind(kind: str, matrix: Array, recursions: list[Direction], selectors: list[Array]) -> list[Array]:
+    """Return the equations `value - matrix @ argument = 0` for each operation of one kind, such as "gradient".
 
-    There is one operator for each eigenvector of W. Its selector picks that eigenvector's variables from all of them.
+    `matrix` is `[instances, k, k]` for k recursions, and each result is `[instances, at most k, unknowns]`. Every
+    recursion lists its part of each operation in `operators`, in the same order.
+    """
+    by_recursion = [[part for part in recursion.operators if part.kind == kind] for recursion in recursions]
+    equations = []
+    for parts_of_one_operation in zip(*by_recursion, strict=True):
+        argument, value = _operator_rows(parts_of_one_operation, selectors)
+        is_used = argument.any(axis=1) | value.any(axis=1)  # A part that is always 0 needs no equation.
+        equations.append((value - matrix @ argument)[:, is_used])
+    return equations
+
+
+def _operator_rows(operators: Sequence[Operator], selectors: list[Array]) -> tuple[Array, Array]:
+    """Return the arguments and the values of k operators as linear combinations of all unknowns, each `[k, unknowns]`.
+
+    An operator, such as a gradient, maps its `argument` to its `value`. Both are given as coefficients of a few
+    variables. The operator's selector, `[variables, unknowns]`, picks these variables from all unknowns.
     """
     pairs = list(zip(operators, selectors, strict=True))
     arguments = np.stack([operator.argument.astype(float) @ selector for operator, selector in pairs])

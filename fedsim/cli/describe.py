@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 from textwrap import fill
+from typing import Any
 
 from fedsim.components import registry
 from fedsim.errors import InputError, did_you_mean
@@ -45,27 +46,33 @@ TRAITS = """To choose a method for a network without a server:
 
 
 def names_of() -> dict[str, dict[str, str]]:
-    """Return `{section: {kind: one line about it}}` for all sections. It is read from the schema, without imports.
+    """Return the kinds of all sections of a scenario, as `{section: {kind: one line about it}}`.
 
-    Most sections have one entry for each kind, either among the schema's properties or among its definitions
-    (`registry.MODULES` and `model`). The kinds of a section in `PLAIN` share one class, so the schema only lists their
-    names. The line "..." stands for the topologies that are not listed.
+    They are read from the JSON schema, so that no numerical code is imported.
     """
     schema = json.loads(SCHEMA.read_text(encoding="utf-8"))
     sections = schema["properties"]
-    definitions = schema["$defs"]
-    parts = {"algorithm": sections["algorithm"], "problem": sections["problem"]}
-    parts |= {name: definitions[name] for name in (*registry.MODULES, "model")}
-    parts["topology"] = sections["topology"]
-    kinds = {}
-    for name, part in parts.items():
-        kinds[name] = {choice["title"]: choice["description"] for choice in part["anyOf"] if "title" in choice}
+    kinds = {name: _described_kinds(sections[name]) for name in ("algorithm", "problem")}
+    for name in (*registry.MODULES, "model"):  # The schema has these sections among its definitions.
+        kinds[name] = _described_kinds(schema["$defs"][name])
+    kinds["topology"] = _described_kinds(sections["topology"])
+    # A last line stands for the topologies that are not listed.
     kinds["topology"]["..."] = "any generator of networkx by its name, or `file: ...` instead of a kind"
     for name in PLAIN:
-        kind = sections[name]["properties"]["kind"]
-        choices = kind.get("enum") or kind["anyOf"][0]["enum"]
-        kinds[name] = {choice: SUMMARIES[choice] for choice in choices}
+        kinds[name] = _enumerated_kinds(sections[name])
     return kinds
+
+
+def _described_kinds(section_schema: dict[str, Any]) -> dict[str, str]:
+    """Return `{kind: description}` for a section whose JSON schema has one alternative for each kind."""
+    return {choice["title"]: choice["description"] for choice in section_schema["anyOf"] if "title" in choice}
+
+
+def _enumerated_kinds(section_schema: dict[str, Any]) -> dict[str, str]:
+    """Return `{kind: description}` for a section whose kinds share one class, so that its schema only names them."""
+    kind = section_schema["properties"]["kind"]
+    choices = kind.get("enum") or kind["anyOf"][0]["enum"]
+    return {choice: SUMMARIES[choice] for choice in choices}
 
 
 def traits_of() -> dict[str, dict[str, str]]:

@@ -83,16 +83,13 @@ def certify(
         if tune:
             tuned_case, _speed = tuned(case, tune)
         answer = fedsim.certify.answer.certify(tuned_case)
-        wanted_file = out or Path("worst.yaml")
-        if len(all_cases) != 1:
-            wanted_file = wanted_file.with_stem(f"{wanted_file.stem}-{answer.case.name}")
-        # This writes the worst instance that was found. Only a file that `--out` names may be overwritten.
-        file = write(answer, wanted_file if out else _unused_file(wanted_file))
+        case_name = answer.case.name if len(all_cases) > 1 else None
+        file = write(answer, _worst_instance_file(out, case_name))
         if as_json:
             print(to_json(answer.as_dict(file)))
             continue
-        if len(all_cases) > 1:
-            print(answer.case.name)
+        if case_name is not None:
+            print(case_name)
         print(answer.text(file))
         if tune:
             print(f"Best {tune}: {tuned_case.value(tune):.3g}")
@@ -101,6 +98,17 @@ def certify(
 
         for file in draw(all_cases, varied_key, plot):
             print(f"figure   {file}")
+
+
+def _worst_instance_file(out: Path | None, case_name: str | None) -> Path:
+    """Return the file for the worst instance that was found. `case_name` tells the files of several cases apart.
+
+    Only a file that the user names with `--out` may be overwritten.
+    """
+    file = out or Path("worst.yaml")
+    if case_name is not None:
+        file = file.with_stem(f"{file.stem}-{case_name}")
+    return file if out else _unused_file(file)
 
 
 def _unused_file(file: Path) -> Path:
@@ -177,16 +185,14 @@ def rates(
     from fedsim.topology.rates.table import rates_table
 
     graph = build(topology, Path.cwd())
-    if graph.n > 300 and not as_json:
-        import logging
-
-        logging.basicConfig(format="rates    %(message)s (Ctrl-C takes the best so far)", level=logging.INFO)
+    may_take_long = graph.n > 300
+    if may_take_long and not as_json:
+        _show_solver_progress()
     table = rates_table(graph, set_, prune, caps, solver)  # type: ignore[arg-type]
     if as_json and out is None:
         print(to_json(table.as_dict()))
         return
-    # In YAML, this name needs no quotes.
-    file = out or Path(re.sub(r"[^\w.-]+", "-", graph.name).strip("-") + "-rates.csv")
+    file = out or _default_rates_file(graph.name)
     write_rates(file, graph, table.schemes[table.best].rates)
     if as_json:
         print(to_json({**table.as_dict(), "file": str(file)}))
@@ -196,6 +202,18 @@ def rates(
     print(f"\nrates    {file}   (use it: rates: {{file: {file.name}}})")
     for picture in pictures:
         print(f"figure   {picture}")
+
+
+def _show_solver_progress() -> None:
+    """Print the log messages of the solver that optimises the rates."""
+    import logging
+
+    logging.basicConfig(format="rates    %(message)s (Ctrl-C takes the best so far)", level=logging.INFO)
+
+
+def _default_rates_file(graph_name: str) -> Path:
+    """Return `NAME-rates.csv` without special characters, so that a YAML scenario can name the file without quotes."""
+    return Path(re.sub(r"[^\w.-]+", "-", graph_name).strip("-") + "-rates.csv")
 
 
 def _draw_best_rates(table: RatesTable, out: Path) -> list[Path]:

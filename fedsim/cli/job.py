@@ -39,14 +39,20 @@ def summarised(as_json: bool) -> Iterator[None]:
 
 
 def left_behind(error: BaseException) -> str:
-    """Return the folder of a run that failed or was interrupted, and the command that resumes it."""
+    """Return the lines to append to an error message, which say where the run's results are and what to do next.
+
+    For a diverged run, they have the folder and the command for a report. For another failure or an interruption, they
+    have the folder and the command to resume. The text is empty for bad input, or if no run was written.
+    """
     folder = folder_of(error)
     if isinstance(error, InputError) or folder is None or not Path(folder).exists():
         return ""
     if isinstance(error, Diverged):
         return f"\nresults  {folder}\nreport   fedsim report {shell_word(folder)}"
     resume_hint = continuation(Path(folder))
-    return f"\nresults  {folder}; {resume_hint}" if resume_hint else ""  # Otherwise, nothing was written.
+    if not resume_hint:  # The folder contains no run or study.
+        return ""
+    return f"\nresults  {folder}; {resume_hint}"
 
 
 def leave_job(error: BaseException | None) -> None:

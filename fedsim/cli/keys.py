@@ -119,10 +119,19 @@ def _values_of_generic(origin: Any, arguments: tuple[Any, ...]) -> str:
     if origin is Literal:
         return " | ".join(map(str, arguments))
     if origin in (list, tuple, Sequence):
-        entries = values_of(arguments[0])
-        is_nested = entries.startswith(("list", "nested"))
-        return f"nested {entries.removeprefix('nested ')}" if is_nested else f"list of {entries}"
-    return "section" if origin is dict else "function"
+        return _list_of(values_of(arguments[0]))
+    if origin is dict:
+        return "section"
+    return "function"  # The remaining generic type is `Callable[...]`.
+
+
+def _list_of(entries: str) -> str:
+    """Describe a list, given the description of its entries.
+
+    "number" gives "list of number". Both "list of number" and "nested list of number" give "nested list of number".
+    """
+    is_nested = entries.startswith(("list", "nested"))
+    return f"nested {entries.removeprefix('nested ')}" if is_nested else f"list of {entries}"
 
 
 def _members(type_: Any) -> list[Any]:

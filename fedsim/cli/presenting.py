@@ -15,6 +15,8 @@ from fedsim.errors import InputError
 from fedsim.files import writing
 
 if TYPE_CHECKING:
+    import pandas as pd
+
     from fedsim.results.result import Result
 
 
@@ -186,36 +188,48 @@ def compare(
     from fedsim.results.comparison.tables import as_json as to_json_text
     from fedsim.results.comparison.tables import written
 
-    is_aligned = format is None and not (as_json or out or clients) and sys.stdout.isatty()
+    has_explicit_output = format is not None or bool(as_json or out)
+    is_aligned = not (has_explicit_output or clients) and sys.stdout.isatty()
     format = format or "markdown"
     if format not in ("markdown", "csv", "latex"):
         raise InputError(f"--format: got {format!r}. Use markdown, csv or latex")
     if clients:
-        from fedsim.results import clients as of_clients
-
         if to or at or reference or pivot:
             raise InputError(
                 "compare --clients: it compares final values with local_only. Leave out --to, --at,"
                 " --reference and --pivot."
             )
-        frame = of_clients.compare_clients(folders, columns)
-        if as_json:
-            text = to_json_text(frame)
-        else:
-            text = of_clients.written(frame, format)
+        frame, text = _comparison_of_clients(folders, columns, format, as_json)
     else:
         frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
         text = to_json_text(frame) if as_json else written(frame, format)  # type: ignore[arg-type]
-    if format == "latex" and not as_json and frame.attrs.get("paper"):
-        # The table for a paper has no room for the notes, so they are printed separately.
-        for note in frame.attrs["notes"]:
-            print(f"note     {note}", file=sys.stderr)
+    if format == "latex" and not as_json:
+        _print_notes_of_paper_table(frame)
     if is_aligned:
         from fedsim.cli.terminal import print_comparison
 
         print_comparison(frame)
     else:
         _print_or_write(text, out)
+
+
+def _comparison_of_clients(
+    folders: list[Path], columns: str | None, format: str, as_json: bool
+) -> tuple[pd.DataFrame, str]:
+    """Return the table of each client's benefit from federation, and its text in JSON or else in `format`."""
+    from fedsim.results import clients
+    from fedsim.results.comparison.tables import as_json as to_json_text
+
+    frame = clients.compare_clients(folders, columns)
+    text = to_json_text(frame) if as_json else clients.written(frame, format)
+    return frame, text
+
+
+def _print_notes_of_paper_table(frame: pd.DataFrame) -> None:
+    """Print a table's notes to stderr if the table is meant for a paper, where it has no room for them."""
+    if frame.attrs.get("paper"):
+        for note in frame.attrs["notes"]:
+            print(f"note     {note}", file=sys.stderr)
 
 
 def _print_or_write(text: str, out: Path | None) -> None:

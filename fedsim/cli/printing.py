@@ -66,7 +66,11 @@ def _print_main_files(folder: Path, files: list[Path]) -> None:
 
 
 def _write_files(result: Any) -> list[Path]:
-    """Draw the figures, write the page of a study with baselines and the table of any study, and return the files."""
+    """Write the figures, page and table of a result, as far as it has them, and return the files.
+
+    Only a study with baselines gets a page. The table compares several runs. It is left out if there is no figure or
+    page, which happens when no run has recorded an observation.
+    """
     from fedsim.results.plots import preview  # This imports matplotlib.
 
     files = preview(result)
@@ -164,20 +168,20 @@ def _print_cells(result: Any) -> None:
 
 
 def _choice_line(choice: dict[str, Any], metric: str) -> str:
-    """Return a line with the cell (the point of the grid) that was selected for a variant, its value, and caveats.
-
-    In `choice`, "judged" names the quantity that decided, if that is not `metric`. "tuned" is only present if the step
-    size was reduced after the search. "edges" lists the keys whose value is at an end of the grid, and `UNSETTLED` if
-    the search had not settled.
-    """
+    """Return a line with the point of a sweep's grid that was selected for a variant, its value, and caveats."""
     from fedsim.scenario.grid import UNSETTLED, written
 
-    cell = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())
-    remarks = f"{choice.get('judged', metric)}: {choice['value']:.6g}"
-    if "tuned" in choice:
+    parameters = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())
+    deciding_metric = choice.get("judged", metric)
+    was_step_size_reduced_later = "tuned" in choice
+    keys_at_edge = choice["edges"]
+    is_search_unsettled = keys_at_edge == [UNSETTLED]  # This text stands in the place of the keys.
+
+    remarks = f"{deciding_metric}: {choice['value']:.6g}"
+    if was_step_size_reduced_later:
         remarks += ", before the step size was reduced"
-    if choice["edges"] == [UNSETTLED]:
+    if is_search_unsettled:
         remarks += f"; {UNSETTLED}"
-    elif choice["edges"]:
-        remarks += f"; at the edge of its grid: {', '.join(choice['edges'])}"
-    return f"picked for {choice['variant']}: {cell or 'no keys'} ({remarks})"
+    elif keys_at_edge:
+        remarks += f"; at the edge of its grid: {', '.join(keys_at_edge)}"
+    return f"picked for {choice['variant']}: {parameters or 'no keys'} ({remarks})"

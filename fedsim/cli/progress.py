@@ -76,9 +76,14 @@ def cells_shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]
         wanted: whether to show the progress. Otherwise, None is yielded.
         silent: whether to hide the message that numerical code is being compiled, too.
     """
-    if not (wanted and sys.stderr.isatty()):
-        with shown(wanted=False, silent=silent):  # no bar, only the message about compilation
-            yield _cell_lines() if wanted else None
+    compilation_message_only = shown(wanted=False, silent=silent)
+    if not wanted:
+        with compilation_message_only:
+            yield None
+        return
+    if not sys.stderr.isatty():
+        with compilation_message_only:
+            yield _cell_lines()
         return
     display = _SweepDisplay()
     with display.live, before_debugging(display.live.stop), compilation_explained(write_to_stderr):

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, redirect_stdout
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -144,14 +144,11 @@ def sweep(
     # If the sweep fails, `summarised` still prints its JSON summary. That is not wanted for a single cell.
     with summarised(as_json and cell is None), progress_display as progress:
         from fedsim.runtime.user_hooks import hooks
-        from fedsim.scenario.grid import from_command_line
         from fedsim.scenario.load import load_study
-        from fedsim.scenario.overrides import parsed
         from fedsim.study import sweep as sweeping
         from fedsim.study.executors import slurm_executor
 
-        texts, axes = from_command_line(values or ())
-        overrides = parsed(texts) | {f"sweep.{key}": axis for key, axis in axes.items()}
+        overrides = _sweep_overrides(values or ())
         if only_lists_cells:
             numbered = sweeping.numbered(load_study(scenario, overrides=overrides, short=short))
             print(to_json(numbered) if as_json else _cell_ranges(numbered))
@@ -173,8 +170,25 @@ def sweep(
             )
     if cell is None:
         print_result(result, as_json, pictures=not no_plot)
-    elif leads():  # In a job of several processes, only rank 0 prints.
-        print(to_json(sweeping.cell_facts(result, cell)) if as_json else sweeping.cell_line(result, cell))
+    else:
+        _print_single_cell(result, cell, as_json)
+
+
+def _sweep_overrides(arguments: Sequence[str]) -> dict[str, Any]:
+    """Convert `KEY=VALUE` arguments to overrides of the scenario. An axis, such as `KEY=a,b`, sets `sweep.KEY`."""
+    from fedsim.scenario.grid import from_command_line
+    from fedsim.scenario.overrides import parsed
+
+    single_values, axes = from_command_line(arguments)
+    return parsed(single_values) | {f"sweep.{key}": axis for key, axis in axes.items()}
+
+
+def _print_single_cell(result: Any, cell: int, as_json: bool) -> None:
+    """Print the outcome of one numbered cell of a sweep's grid. In a job of several processes, only rank 0 prints."""
+    from fedsim.study.sweep import cell_facts, cell_line
+
+    if leads():
+        print(to_json(cell_facts(result, cell)) if as_json else cell_line(result, cell))
 
 
 def _check_executor_options(on: str, slurm: list[str] | None, jobs: int | None) -> None:

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 GAP = 3  # characters between two columns
 NAME_WIDTH = 24  # width to which the first column is wrapped if a table is too wide
-ABOVE = 6  # lines of the screen for the number of runs and the files, and for the next prompt
-FEWEST = 3  # variants that the end of a study shows on any screen
+RESERVED_LINES = 6  # lines of the screen for the number of runs and the files, and for the next prompt
+MIN_VARIANTS = 3  # variants that the end of a study shows on any screen
 
 Cell = str | tuple[str, str]  # a text, or a median with its quartiles
 
@@ -74,21 +74,23 @@ def cell_text(cell: Mapping[str, Any]) -> str:
 
 def print_answer(result: Result | StudyResult) -> None:
     """Print one table, its notes, and last the conclusion. The table has as many variants as fit on the screen."""
-    from fedsim.results.answer import ROWS, answer
+    from fedsim.results.answer import ROWS as MAX_VARIANTS
+    from fedsim.results.answer import answer
 
     console = Console(highlight=False)
     outcome = answer(result)
-    for count in range(ROWS, FEWEST - 1, -1):
-        ending = _ending(outcome, count, console.width)
-        if len(console.render_lines(ending)) <= console.height - ABOVE or count == FEWEST:
-            console.print(ending)
+    for n_variants in range(MAX_VARIANTS, MIN_VARIANTS - 1, -1):
+        rendered = _rendered_answer(outcome, n_variants, console.width)
+        fits_screen = len(console.render_lines(rendered)) <= console.height - RESERVED_LINES
+        if fits_screen or n_variants == MIN_VARIANTS:
+            console.print(rendered)
             return
 
 
-def _ending(study_answer: Answer, count: int, width: int) -> Group:
-    """Return the end of a study: a table of the `count` best variants, notes, and the sentences of the conclusion.
+def _rendered_answer(study_answer: Answer, count: int, width: int) -> Group:
+    """Return the answer of a study for the terminal: a table of the `count` best variants, notes, and the conclusion.
 
-    The answer has one view for each value of the reported axis. The `lines` of a view are its variants.
+    An answer has one view, or one for each value of a swept key, such as the number of nodes.
     """
     parts: list[Text | Table] = [Text()]
     sentences = study_answer.sentences
@@ -103,15 +105,23 @@ def _ending(study_answer: Answer, count: int, width: int) -> Group:
         heads, rows = study_answer.table(study_answer.views[0], count)
         parts.append(_with_selection(study_answer, heads, rows, width))
         n_shown = len(rows)
-    note_on_seeds = study_answer.notes[:1]  # If there are variants, the first note counts their seeds.
-    n_variants = max((len(view.lines) for view in study_answer.views), default=0)
-    if n_variants > n_shown:
-        note_on_seeds = [f"{note_on_seeds[0]} {n_shown} of {n_variants} variants; `fedsim compare` shows all."]
-    notes = [*note_on_seeds, *study_answer.caveats]
-    parts += [Text(printable(note), "dim") for note in notes]
+
+    parts += [Text(printable(note), "dim") for note in _notes_below_table(study_answer, n_shown)]
     parts.append(Text())
     parts += [Text(printable(sentence), "bold") for sentence in sentences]
     return Group(*parts)
+
+
+def _notes_below_table(study_answer: Answer, n_shown: int) -> list[str]:
+    """Return the note on the number of seeds, and the caveats. Say so if the table shows only `n_shown` variants."""
+    # Each view of the answer has a line for each variant.
+    n_variants = max((len(view.lines) for view in study_answer.views), default=0)
+    if not study_answer.notes:
+        return list(study_answer.caveats)
+    seed_note = study_answer.notes[0]  # If there are variants, the first note counts their seeds.
+    if n_variants > n_shown:
+        seed_note += f" {n_shown} of {n_variants} variants; `fedsim compare` shows all."
+    return [seed_note, *study_answer.caveats]
 
 
 def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:

@@ -37,10 +37,30 @@ class Step(NamedTuple):
     size: Ints
     is_sum: bool = True
 
+    @property
+    def receivers(self) -> Ints:
+        """The receiver of each message of an `EXCHANGE`, which is stored in `count`."""
+        return self.count
+
+    @property
+    def overlaps_computation(self) -> bool:
+        """Whether these are messages to or from a server, during which the nodes compute `count` gradients."""
+        return self.kind in (UP, DOWN) and len(self.count) > 0
+
 
 NOTHING = np.zeros(0, np.int64)
 NO_MESSAGE = -1  # size for a node that waits for the server, or for which the server waits, without a message
 MOST = 1 << 24  # numbers that a process stores
+
+
+def _encoded_kind(kind: int, is_sum: bool) -> int:
+    """Return the kind of a step and its flag `is_sum` as the one number that the record stores."""
+    return kind if is_sum else kind + NO_SUM
+
+
+def _decoded_kind(code: int) -> tuple[int, bool]:
+    """Return `(kind, is_sum)` of a step from the number that `_encoded_kind` gave."""
+    return code % NO_SUM, code < NO_SUM
 
 
 class Activity:
@@ -67,14 +87,15 @@ class Activity:
         self._records[nodes] += records
 
     def exchanged(self, ends: tuple[Ints, Ints], sizes: Ints, extends: bool = False) -> None:
-        """Add messages between nodes. `ends` contains the senders and the receivers `[messages]`, `sizes` the bytes.
+        """Record messages between nodes. `ends` is `(senders, receivers)`, each `[messages]`.
 
-        `sizes` has the shape `[messages]`, or `[1]` if all are equal. If the same ends occur again, pass the same
-        object. With `extends`, the bytes only lengthen the messages of the last exchange, so `ends` is not used.
+        `sizes` has the bytes, `[messages]`, or `[1]` if all are equal. With `extends`, there are no new messages: the
+        bytes are added to those of the last exchange.
         """
         if extends:
             self._extend_last_messages(EXCHANGE, sizes)
             return
+        # A caller that passes the same object again saves the search for its arrays among the stored ones.
         if ends is not self._last_ends:
             self._last_ends = ends
             self._indices_of_ends = (self._store(ends[0]), self._store(ends[1]))
@@ -93,11 +114,13 @@ class Activity:
             self._extend_last_messages(UP, sizes)
             self._extend_last_messages(DOWN, np.array([size]))
             return
-        # The steps of a sum carry `behind` in the place of their counts.
-        count = self._store(np.array([behind]) if behind else NOTHING)
-        mark = 0 if is_sum else NO_SUM  # The flag is stored as an offset of the step's kind.
-        self._append_step(UP + mark, self._store(up), count, self._store_compactly(sizes))
-        self._append_step(DOWN + mark, self._store(down), count, self._store(np.array([size])))
+        overlapped_gradients = self._store(np.array([behind]) if behind else NOTHING)
+        uploaders = self._store(up)
+        upload_bytes = self._store_compactly(sizes)
+        self._append_step(_encoded_kind(UP, is_sum), uploaders, overlapped_gradients, upload_bytes)
+        downloaders = self._store(down)
+        download_bytes = self._store(np.array([size]))
+        self._append_step(_encoded_kind(DOWN, is_sum), downloaders, overlapped_gradients, download_bytes)
 
     def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
         """Add messages between `nodes` and a server, with a separate size for each node.
@@ -106,11 +129,10 @@ class Activity:
         """
         for kind, sizes in ((UP, up), (DOWN, down)):
             if sizes is not None:
-                marked = np.where(sizes > 0, sizes, NO_MESSAGE)
-                marked_kind = kind + NO_SUM  # The offset says that the messages cannot be added up on their way.
-                who = self._store(nodes)
-                no_count = self._store(NOTHING)
-                self._append_step(marked_kind, who, no_count, self._store_compactly(marked))
+                nodes_index = self._store(nodes)
+                empty_index = self._store(NOTHING)  # No gradients overlap with the messages.
+                sizes_index = self._store_compactly(np.where(sizes > 0, sizes, NO_MESSAGE))
+                self._append_step(_encoded_kind(kind, is_sum=False), nodes_index, empty_index, sizes_index)
 
     def sent_up(self, nodes: Ints, sizes: Ints) -> None:
         """Add messages of some nodes to a server."""
@@ -129,23 +151,26 @@ class Activity:
             self._steps.pop()
 
     def take(self) -> Ints:
-        """Return the steps since the last call, packed into one array for `Reader`.
+        """Remove the recorded steps, and return them packed into one array for `Reader`.
 
-        It has a header, four numbers for each step, the lengths of the new arrays, and their values. Steps refer to
-        arrays by index, and each array is sent only once. `has_restarted` tells the reader to drop its earlier arrays.
-        That happens after the stored arrays have exceeded `MOST` numbers.
+        A step is four numbers: its kind, and the indices of its arrays of nodes, counts and sizes. Each such array is
+        sent only once, so the reader keeps them until the header's flag `starts_afresh` tells it to drop them.
         """
         self._record_computations()
-        has_restarted = self._n_taken_arrays == 0
+        starts_afresh = self._n_taken_arrays == 0
         new_arrays = self._arrays[self._n_taken_arrays :]
-        self._n_taken_arrays = len(self._arrays)
-        step_numbers = np.array(self._steps, np.int64).reshape(-1)
-        self._steps = []
+        flat_steps = np.array(self._steps, np.int64).reshape(-1)
         lengths = np.array([len(array) for array in new_arrays], np.int64)
+        header = np.array([len(flat_steps), len(new_arrays), starts_afresh], np.int64)
+        self._mark_as_taken()
+        return np.concatenate([header, flat_steps, lengths, *new_arrays])
+
+    def _mark_as_taken(self) -> None:
+        """Drop the steps, and note that all stored arrays were sent. Drop those too if they exceed `MOST` numbers."""
+        self._steps = []
+        self._n_taken_arrays = len(self._arrays)
         if sum(map(len, self._arrays)) > MOST:
             self._forget_arrays()
-        header = np.array([len(step_numbers), len(new_arrays), has_restarted], np.int64)
-        return np.concatenate([header, step_numbers, lengths, *new_arrays])
 
     def _forget_arrays(self) -> None:
         """Empty the store of arrays, to which the steps refer by index."""
@@ -166,16 +191,18 @@ class Activity:
         self._steps.append((kind, who, count, size))
 
     def _extend_last_messages(self, kind: int, sizes: Ints) -> None:
-        """Add `sizes` bytes to the lengths of the last messages of a kind.
-
-        A stored step is its kind, possibly with the offset `NO_SUM` as a flag, and three indices into `_arrays`.
-        """
-        last = max(index for index, (marked_kind, *_) in enumerate(self._steps) if marked_kind % NO_SUM == kind)
-        marked_kind, who_index, count_index, size_index = self._steps[last]
+        """Add `sizes` bytes to the messages of the last step of a kind."""
+        last = self._index_of_last_step(kind)
+        code, who_index, count_index, size_index = self._steps[last]
         # Storing reduces equal sizes to one number, which broadcasts to any number of messages.
-        added_sizes = self._arrays[self._store_compactly(sizes)]
-        longer = self._arrays[size_index] + added_sizes
-        self._steps[last] = (marked_kind, who_index, count_index, self._store_compactly(longer))
+        added_index = self._store_compactly(sizes)
+        total_sizes = self._arrays[size_index] + self._arrays[added_index]
+        self._steps[last] = (code, who_index, count_index, self._store_compactly(total_sizes))
+
+    def _index_of_last_step(self, kind: int) -> int:
+        """Return the position of the last recorded step of a kind, whether or not it is part of a sum."""
+        kinds_and_flags = (_decoded_kind(code) for code, *_ in self._steps)
+        return max(index for index, (step_kind, _is_sum) in enumerate(kinds_and_flags) if step_kind == kind)
 
     def _record_computations(self) -> None:
         """Record the computations since the last request. Every rank does this, even without any computation."""
@@ -205,15 +232,19 @@ class Reader:
     """Combines the data of all processes of a job."""
 
     def __init__(self) -> None:
-        self._arrays: list[list[Ints]] = []
+        self._arrays_by_rank: list[list[Ints]] = []
 
     def read(self, parts: Sequence[Ints]) -> Iterator[Step]:
-        """Yield the steps of all nodes. `parts` contains the result of `Activity.take` on every rank."""
-        # A resumed run may have another number of ranks, which start with new arrays.
-        if len(parts) != len(self._arrays):
-            self._arrays = [[] for _ in parts]
-        by_rank = [self._unpacked(arrays, part) for arrays, part in zip(self._arrays, parts, strict=True)]
-        for step_of_ranks in zip(*by_rank, strict=True):
+        """Yield the steps of all nodes. `parts` contains the result of `Activity.take` on every rank.
+
+        A rank sends each array of nodes, counts or sizes once, and later only its index. So `_arrays_by_rank` collects
+        all arrays that have arrived.
+        """
+        # A resumed run may have another number of ranks, which send all their arrays again.
+        if len(parts) != len(self._arrays_by_rank):
+            self._arrays_by_rank = [[] for _ in parts]
+        steps_by_rank = [self._unpacked(arrays, part) for arrays, part in zip(self._arrays_by_rank, parts, strict=True)]
+        for step_of_ranks in zip(*steps_by_rank, strict=True):
             yield self._joined(step_of_ranks)
 
     def _joined(self, step_of_ranks: Sequence[list[int]]) -> Step:
@@ -225,26 +256,27 @@ class Reader:
         nodes = []
         counts = []
         sizes = []
-        for arrays, (_, who_index, count_index, size_index) in zip(self._arrays, step_of_ranks, strict=True):
+        for arrays, (_, who_index, count_index, size_index) in zip(self._arrays_by_rank, step_of_ranks, strict=True):
             length = len(arrays[who_index])
             nodes.append(arrays[who_index])
             # Counts and sizes may be one number for all nodes.
             counts.append(np.broadcast_to(arrays[count_index], length) if len(arrays[count_index]) else NOTHING)
             sizes.append(np.broadcast_to(arrays[size_index], length) if len(arrays[size_index]) else NOTHING)
-        marked_kind, *_ = step_of_ranks[0]  # `NO_SUM` is added to the kind of a step that is no part of a sum.
-        kind = marked_kind % NO_SUM
-        return Step(
-            kind, np.concatenate(nodes), np.concatenate(counts), np.concatenate(sizes), is_sum=marked_kind < NO_SUM
-        )
+        code, *_ = step_of_ranks[0]  # All ranks have the same kind.
+        kind, is_sum = _decoded_kind(code)
+        return Step(kind, np.concatenate(nodes), np.concatenate(counts), np.concatenate(sizes), is_sum=is_sum)
 
     @staticmethod
-    def _unpacked(arrays: list[Ints], part: Ints) -> list[list[int]]:
-        """Store the new arrays of a rank, and return its steps. See `Activity.take` for the layout of `part`."""
-        n_step_numbers, n_new_arrays, has_restarted = part[:3].tolist()
-        if has_restarted:
-            arrays.clear()
-        steps, lengths, values = np.split(part[3:], [n_step_numbers, n_step_numbers + n_new_arrays])
+    def _unpacked(known_arrays: list[Ints], part: Ints) -> list[list[int]]:
+        """Return the steps in one rank's packed report `part`, and append its new arrays to `known_arrays`.
+
+        `part` has a header of three numbers, the flattened steps, the lengths of the new arrays, and their values.
+        """
+        flat_steps_length, n_new_arrays, starts_afresh = part[:3].tolist()
+        if starts_afresh:
+            known_arrays.clear()
+        flat_steps, lengths, values = np.split(part[3:], [flat_steps_length, flat_steps_length + n_new_arrays])
         if n_new_arrays:
-            arrays += np.split(values, np.cumsum(lengths)[:-1])
+            known_arrays.extend(np.split(values, np.cumsum(lengths)[:-1]))
         # A step is its kind, and the indices of three arrays.
-        return steps.reshape(-1, 4).tolist()
+        return flat_steps.reshape(-1, 4).tolist()

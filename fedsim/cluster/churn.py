@@ -65,37 +65,49 @@ def presence(churn: Churn | Spells | None, n: int, seed: int, unit: float = 1.0)
 
     `churn` gives mean durations (`Churn`), or a table of times (`Spells`). With None, no node ever leaves.
     """
-    always_available = Presence(
+    if churn is None:
+        return _always_available(n, seed)
+    if isinstance(churn, Spells):
+        return _following_table(churn, n, seed, unit)
+    return _leaving_at_random(churn, n, seed, unit)
+
+
+def _always_available(n: int, seed: int) -> Presence:
+    """Return the availability of n nodes that never leave."""
+    return Presence(
         seed=np.uint64(seed),
+        # The mean durations of availability and of absence.
         up=math.inf,
         down=0.0,
+        # An empty table of the times at which nodes leave or return.
         first=np.zeros(n + 1, np.int64),
         times=np.zeros(0),
         period=math.inf,
+        # Whether each node is away, the time of its next change, and its number of changes so far.
         away=np.zeros(n, np.bool_),
         until=np.full(n, math.inf),
         changes=np.zeros(n, np.int64),
     )
-    if churn is None:
-        return always_available
-    if isinstance(churn, Spells):
-        # Every node is away until its first time in the table. `first` has the index of that time.
-        times = churn.times / unit
-        return always_available._replace(
-            first=churn.first,
-            times=times,
-            period=churn.period / unit,
-            away=np.ones(n, np.bool_),
-            until=times[churn.first[:-1]],
-        )
 
+
+def _following_table(table: Spells, n: int, seed: int, unit: float) -> Presence:
+    """Return the availability of n nodes that come and go at the times in a table. Each is away at first."""
+    times = table.times / unit
+    first_arrivals = times[table.first[:-1]]  # `first` has the index at which each node's times begin.
+    return _always_available(n, seed)._replace(
+        first=table.first, times=times, period=table.period / unit, away=np.ones(n, np.bool_), until=first_arrivals
+    )
+
+
+def _leaving_at_random(churn: Churn, n: int, seed: int, unit: float) -> Presence:
+    """Return the availability of n nodes that stay for `churn.up` seconds on average, and leave for `churn.down`."""
     assert churn.up
     assert churn.down
-    state = always_available._replace(up=churn.up / unit, down=churn.down / unit)
+    state = _always_available(n, seed)._replace(up=churn.up / unit, down=churn.down / unit)
     _sample_first_state(state)
     permanent_nodes = _permanent_nodes(churn, n)
     state.away[permanent_nodes] = False
-    state.until[permanent_nodes] = math.inf
+    state.until[permanent_nodes] = math.inf  # the time of their next change
     return state
 
 
@@ -111,17 +123,17 @@ def _sample_first_state(p):  # pragma: no cover - compiled
     """Sample which nodes are available at first, and for how long."""
     for node in range(len(p.away)):
         p.away[node] = uniform(p.seed, CHURN, node, 0, 1) < p.down / (p.up + p.down)
-        p.until[node] = _sample_stay(p, node)
+        p.until[node] = _draw_time_to_next_change(p, node)
 
 
 @lean
-def _sample_stay(p, node):  # pragma: no cover - compiled
+def _draw_time_to_next_change(p, node):  # pragma: no cover - compiled
     """Sample how long a node stays available or unavailable."""
     return -math.log(1.0 - uniform(p.seed, CHURN, node, p.changes[node], 0)) * (p.down if p.away[node] else p.up)
 
 
 @lean
-def back(p, node, t):  # pragma: no cover - compiled
+def next_available_time(p, node, t):  # pragma: no cover - compiled
     """Return the first time from t on at which a node is available, and advance its state in `p` to t.
 
     `p` is a `Presence`: `until` is the time of a node's next change, and `changes` counts its changes so far. With a
@@ -137,7 +149,7 @@ def back(p, node, t):  # pragma: no cover - compiled
             repetitions = p.changes[node] // count
             p.until[node] = p.times[begin + p.changes[node] % count] + repetitions * p.period
         else:
-            p.until[node] += _sample_stay(p, node)
+            p.until[node] += _draw_time_to_next_change(p, node)
     return p.until[node] if p.away[node] else t
 
 
@@ -149,7 +161,7 @@ def returns(p, t):  # pragma: no cover - compiled
     """
     times = np.empty(len(p.away))
     for node in range(len(times)):
-        times[node] = back(p, node, t)
+        times[node] = next_available_time(p, node, t)
     return times
 
 

@@ -62,28 +62,33 @@ class Deadline(Feature):
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Pass the requests on and return their answers. At a round's first upload, first drop the late clients.
 
-        Their unfinished work is cancelled. They are removed from the oracles' cohort and from `network.here`, the mask
-        of nodes that take part. `network.nodes` are this rank's nodes, and `_members` all clients of the round.
-
         Raises:
             TooFewClients: the algorithm needs more clients than the remaining ones.
         """
-        if self._is_deadline_pending and isinstance(requests[0], ToServer) and not self._only_downloads(requests):
+        is_first_upload = (
+            self._is_deadline_pending and isinstance(requests[0], ToServer) and not self._only_downloads(requests)
+        )
+        if is_first_upload:
             self._is_deadline_pending = False
-            network = self._run.network
-            in_time, unfinished_gradients = self._clock.in_time(network.nodes, lengths(requests))
-            if unfinished_gradients.any():
-                self._break_off(unfinished_gradients)
-            members = self._members[in_time[self._members]]
-            if len(members) < self._run.algorithm.min_clients:
-                raise TooFewClients
-            for oracle in self._oracles:
-                oracle.cohort = members
-            network.here = in_time
+            self._drop_late_clients(requests)
         return pass_on(requests)
 
+    def _drop_late_clients(self, uploads: list[Any]) -> None:
+        """Leave the clients whose uploads miss the deadline out of the round, and cancel their unfinished work."""
+        network = self._run.network
+        is_in_time, unfinished_gradients = self._clock.in_time(network.nodes, lengths(uploads))
+        if unfinished_gradients.any():
+            self._break_off(unfinished_gradients)
+        is_member_in_time = is_in_time[self._members]
+        remaining_clients = self._members[is_member_in_time]
+        if len(remaining_clients) < self._run.algorithm.min_clients:
+            raise TooFewClients
+        for oracle in self._oracles:
+            oracle.cohort = remaining_clients
+        network.here = is_in_time  # the mask of nodes that take part
+
     def _only_downloads(self, requests: list[Any]) -> bool:
-        """Return whether a request only fetches the server's value, so that the deadline is left for a later one.
+        """Return whether a request only fetches the server's value. The deadline does not apply to such a request.
 
         That is so if no client has computed yet, and none sends anything. A client with the weight 0 sends nothing.
         Without weights, all clients send.
@@ -92,9 +97,12 @@ class Deadline(Feature):
             return False
         costs = self._run.costs
         has_computed = costs.has_computed("gradients") or costs.has_computed("queries")
-        is_active = has_computed or any(bool(request.weight.any()) for request in requests)
-        n_active_ranks = self._run.total(np.array([int(is_active)]))[0]
-        return not n_active_ranks
+        computes_or_sends = has_computed or any(bool(request.weight.any()) for request in requests)
+        return not self._holds_on_any_rank(computes_or_sends)
+
+    def _holds_on_any_rank(self, condition: bool) -> bool:
+        """Return whether a condition is true on at least one rank. All ranks call this."""
+        return bool(self._run.total(np.array([int(condition)]))[0])
 
     def _break_off(self, unfinished: NDArray[np.int64]) -> None:
         """Cancel the last `unfinished[i]` computations of each node i, which the deadline has cut off.
@@ -102,10 +110,10 @@ class Deadline(Feature):
         A computation is a gradient, or a query of a function value. Its costs are taken back. Cancelled queries are
         also removed from each oracle's log of function values.
         """
-        cancelled = self._run.costs.cut_off(unfinished)
-        # A rank knows the computations of its own nodes, but counts the queries of all nodes.
-        cancelled_queries = self._run.total(cancelled.get("queries", np.zeros_like(unfinished)))
+        refunds_by_kind = self._run.costs.cut_off(unfinished)
+        # This rank has refunded only its own nodes. But every rank's log counts the queries of all nodes.
+        queries_of_all_nodes = self._run.total(refunds_by_kind.get("queries", np.zeros_like(unfinished)))
         value_logs = self._run.features.get("function_values")
         if value_logs is not None:
             for oracle in self._oracles:
-                value_logs.of(oracle).forget(cancelled_queries, oracle.nodes)
+                value_logs.of(oracle).forget(queries_of_all_nodes, oracle.nodes)
