@@ -75,17 +75,17 @@ class ClusterEvents(Events):
         self._setup_seconds = self._seconds_of_setup()
         layout = self._layout
         self._gossip = self._time.gossip(self._node_clocks)
-        hosts = self._gossip.hosts
-        edges = np.arange(len(hosts.start))
-        # `start` says which end of each edge offers the exchanges. The other end answers.
-        self._starter_of_edge = hosts.ends[edges, hosts.start]
-        self._answerer_of_edge = hosts.ends[edges, 1 - hosts.start]
+        nodes_of_edges = self._gossip.hosts.ends
+        starting_end = self._gossip.hosts.start  # 0 or 1: the end of each edge that offers exchanges
+        edges = np.arange(len(starting_end))
+        self._starter_of_edge = nodes_of_edges[edges, starting_end]
+        self._answerer_of_edge = nodes_of_edges[edges, 1 - starting_end]
         self._owner = layout.owner(layout.topology.position)
         self._reserve_messages()
-        self._nodes = self._arrays()  # the state and the coefficients, in the form that compiled code needs
+        self._kernel_arrays = self._arrays()  # the state and the coefficients, in the form that compiled code needs
 
     def _reserve_messages(self) -> None:
-        """Allocate the buffers for messages under way. `_place` maps a node to its row in them, or to -1.
+        """Allocate the buffers for messages under way. `_buffer_row_of_node` maps a node to its row in them, or to -1.
 
         An exchange uses the row of the node that starts it. So this rank needs a row for each of its own nodes, and for
         each remote node that can start an exchange with one of them.
@@ -97,8 +97,10 @@ class ClusterEvents(Events):
         is_started_here = self._owner[self._starter_of_edge] == layout.rank
         remote_starters = np.unique(self._starter_of_edge[is_answered_here & ~is_started_here])
 
-        self._place = np.full(layout.n, -1)
-        self._place[np.concatenate([layout.nodes, remote_starters])] = np.arange(layout.rows + len(remote_starters))
+        self._buffer_row_of_node = np.full(layout.n, -1)
+        self._buffer_row_of_node[np.concatenate([layout.nodes, remote_starters])] = np.arange(
+            layout.rows + len(remote_starters)
+        )
         self._underway = Underway.empty(layout.rows, layout.rows + len(remote_starters), dim, dtype)
 
     def _seconds_of_setup(self) -> float:
@@ -120,10 +122,9 @@ class ClusterEvents(Events):
         return None  # entries are played here
 
     def advance(self, until: float) -> None:
-        """Simulate the scheduled events (entries) up to the time `until`, unless a limit ends the run earlier.
+        """Simulate the scheduled events up to the time `until`, unless a limit ends the run earlier.
 
-        One limit is in seconds. `_budget` limits counts, such as gradients. `spent` gets the name of the limit that is
-        reached.
+        The limit may be on seconds or on a count, such as gradients. `self.spent` then gets its name.
         """
         # Times are in the unit of the events, and begin after the start of the algorithm.
         time_limit = (self._limit_seconds - self._setup_seconds) / self._time.unit
@@ -133,15 +134,23 @@ class ClusterEvents(Events):
             if not len(entries.time):
                 self._now = end
                 break
-            reached = float(entries.time[-1])
-            if self._budget:
-                _allowed_work, reached = self._within_budget(self._as_batch(entries), reached)
-                n_allowed = int(np.searchsorted(entries.time, reached, side="right"))
-                entries = entries.part(slice(n_allowed))
+            entries, reached = self._cut_to_budget(entries)
             self._play_entries(entries)
             self._now = max(self._now, reached)
         if end == time_limit and not self.spent:
             self.spent = "cluster_seconds"
+
+    def _cut_to_budget(self, events: Entries) -> tuple[Entries, float]:
+        """Return the first events that the limits on counts allow, and the time up to which the run then gets.
+
+        If a limit is reached, `_within_budget` stores its name in `self.spent`.
+        """
+        last_time = float(events.time[-1])
+        if not self._budget:
+            return events, last_time
+        _allowed_work, allowed_time = self._within_budget(self._as_batch(events), last_time)
+        n_allowed = int(np.searchsorted(events.time, allowed_time, side="right"))
+        return events.part(slice(n_allowed)), allowed_time
 
     def _as_batch(self, entries: Entries) -> Batch:
         """Return the work to count: gradients that end, and exchanges that are accepted."""
@@ -149,58 +158,65 @@ class ClusterEvents(Events):
         other = np.where(counted.kind == APPLY, NO_PEER, REMOTE)
         return Batch(counted.time, self._row[counted.node], other, counted.edge)
 
-    def _play_entries(self, entries: Entries) -> None:
-        """Simulate the scheduled events (entries) of this rank's nodes, and count their costs.
+    def _play_entries(self, events: Entries) -> None:
+        """Simulate the scheduled events of this rank's nodes, and count their costs.
 
         If an event gives a value that is not finite, count only up to that event, and raise `Diverged`.
         """
-        is_local = self._owner[entries.node] == self._layout.rank
         if self._layout.size == 1:
-            first_diverged = self._play_moves(self._moves(entries))
-            played = entries
+            played = events
+            first_diverged = self._play_moves(self._moves(events))
         else:
-            # The ranks work in passes, and trade messages in between. An event that needs one waits for a later pass.
-            scratch_by_node = np.zeros(self._layout.n, np.int64)
-            scratch_by_edge = np.zeros(len(self._starter_of_edge), np.int64)
-            pass_of_entry = passes(
-                entries.node, entries.kind, entries.edge, self._starter_of_edge, self._answerer_of_edge, self._owner,
-                scratch_by_node, scratch_by_edge,
-            )  # fmt: skip
-            order = np.flatnonzero(is_local)[np.argsort(pass_of_entry[is_local], kind="stable")]
-            played = entries.part(order)
-            first_diverged = self._play_passes(entries, order, pass_of_entry)
-
+            pass_of_event = self._assign_passes(events)
+            local_events = np.flatnonzero(self._owner[events.node] == self._layout.rank)
+            order = local_events[np.argsort(pass_of_event[local_events], kind="stable")]
+            played = events.part(order)
+            first_diverged = self._play_passes(events, order, pass_of_event)
         has_diverged = first_diverged >= 0
         self._charge(played.part(slice(first_diverged + 1)) if has_diverged else played)
+        self._raise_if_diverged(played, first_diverged)
+
+    def _assign_passes(self, events: Entries) -> Ints:
+        """Return the number of the pass in which each event can be simulated.
+
+        The ranks work in passes, and trade messages in between. An event that needs a message waits for a later pass.
+        """
+        scratch_by_node = np.zeros(self._layout.n, np.int64)
+        scratch_by_edge = np.zeros(len(self._starter_of_edge), np.int64)
+        return passes(
+            events.node, events.kind, events.edge, self._starter_of_edge, self._answerer_of_edge, self._owner,
+            scratch_by_node, scratch_by_edge,
+        )  # fmt: skip
+
+    def _raise_if_diverged(self, played: Entries, first_diverged: int) -> None:
+        """Raise `Diverged` on all ranks if any has diverged. `first_diverged` is an index into `played`, or -1."""
         # The batch only serves to name the time and the node in the error, so the row also stands in for the peer.
         rows = self._row[played.node]
         self._refuse_divergence(Batch(played.time, rows, rows, played.edge), first_diverged)
 
-    def _moves(self, entries: Entries) -> MoveTable:
-        """Convert scheduled events (entries) to the table that the compiled simulation reads, one move for each.
-
-        Events without an edge get edge 0. `place` is the row of an exchange in the buffers for messages, which belongs
-        to the node that starts it.
-        """
-        edge = np.maximum(entries.edge, 0)
-        place = self._place[self._starter_of_edge[edge]]
-        is_first_end = self._ends[edge, 0] == entries.node
-        return MoveTable(entries.time, entries.kind, self._row[entries.node], edge, place, is_first_end)
+    def _moves(self, events: Entries) -> MoveTable:
+        """Return scheduled events as the table that the compiled simulation reads."""
+        edge = np.maximum(events.edge, 0)  # An event without an edge has -1, and gets edge 0 as a placeholder.
+        # The messages of an exchange lie in the buffer row of the node that starts it.
+        starter = self._starter_of_edge[edge]
+        buffer_row = self._buffer_row_of_node[starter]
+        is_first_end = self._ends[edge, 0] == events.node
+        return MoveTable(events.time, events.kind, self._row[events.node], edge, buffer_row, is_first_end)
 
     def _play_moves(self, moves: MoveTable) -> int:
         """Simulate a table of events in order. Return the index of the first with a non-finite value, or -1.
 
         With a compiled gradient, the kernel `play` does all of it. Otherwise, `play_on` runs from the index `place`
-        until it needs a gradient. Both get the nodes' arrays (`_nodes`), and the unfinished gradients and messages
+        until it needs a gradient. Both get the nodes' arrays (`_kernel_arrays`), and the unfinished gradients and messages
         (`_underway`).
         """
         if self._compiled is not None:
             gradient, data = self._compiled_gradient()
-            return kernel.with_gradient(play, gradient, *self._nodes, data, self._underway, moves)
+            return kernel.with_gradient(play, gradient, *self._kernel_arrays, data, self._underway, moves)
         # Without a compiled gradient, the kernel stops whenever it needs one.
         place = 0
         while place < len(moves.time):
-            place, is_finite = play_on(*self._nodes, self._underway, moves, place)
+            place, is_finite = play_on(*self._kernel_arrays, self._underway, moves, place)
             if not is_finite:
                 return place
             if place < len(moves.time):
@@ -210,84 +226,92 @@ class ClusterEvents(Events):
     def _take_gradients(self) -> None:
         """Compute all pending gradients in one batch, since their nodes work at the same time.
 
-        While a row is not `known`, `_underway.gradients` holds the point of its gradient. The gradient replaces that
-        point.
+        Each node has one row in a buffer. It holds the point of a pending gradient, which the gradient then replaces.
         """
-        rows = np.flatnonzero(~self._underway.known)
+        is_computed = self._underway.known
+        rows = np.flatnonzero(~is_computed)
         buffer = self._underway.gradients.reshape(-1, self._problem.dim)
-        draws = self.state.gradients[rows]  # each node's count of gradients, which selects its random batch
-        # Gradients are counted when they are applied.
-        buffer[rows] = self._gradients.uncounted().primal(rows, torch.from_numpy(buffer[rows]), draws).numpy()
-        self._underway.records[rows] = self._gradients.samples(rows, draws)
-        self._underway.known[rows] = True
+        n_earlier_gradients = self.state.gradients[rows]  # This selects each node's random batch.
+        oracle = self._gradients.uncounted()  # Gradients are counted when they are applied.
+        buffer[rows] = oracle.primal(rows, torch.from_numpy(buffer[rows]), n_earlier_gradients).numpy()
+        self._underway.records[rows] = self._gradients.samples(rows, n_earlier_gradients)
+        is_computed[rows] = True
 
-    def _play_passes(self, entries: Entries, order: Ints, pass_of_entry: Ints) -> int:
-        """Simulate this rank's events (entries) pass by pass, and trade messages with other ranks after each pass.
+    def _play_passes(self, events: Entries, order: Ints, pass_of_event: Ints) -> int:
+        """Simulate this rank's events in passes: groups of events that only need messages from earlier groups.
 
-        `order` has the indices of this rank's entries, sorted by pass. Return the position in `order` of the first
-        entry that gives a value that is not finite, or -1.
+        After each pass, the ranks trade messages. `order` has the indices of this rank's events, sorted by pass. Return
+        the position in `order` of the first event that gives a value that is not finite, or -1.
         """
-        messages, pass_of_message = self._messages_between_ranks(entries, pass_of_entry)
-        moves = self._moves(entries.part(order))  # the same events, as a table for compiled code
-        sorted_passes = pass_of_entry[order]
+        messages, pass_of_message = self._messages_between_ranks(events, pass_of_event)
+        event_table = self._moves(events.part(order))
+        sorted_passes = pass_of_event[order]
         first_bad = -1
-        for number in range(int(pass_of_entry.max(initial=0)) + 1):
+        for number in range(int(pass_of_event.max(initial=0)) + 1):
             begin, end = np.searchsorted(sorted_passes, [number, number + 1])
-            bad_in_pass = self._play_moves(MoveTable(*(column[begin:end] for column in moves)))  # pyright: ignore
+            table_of_pass = MoveTable(*(column[begin:end] for column in event_table))  # pyright: ignore
+            bad_in_pass = self._play_moves(table_of_pass)
             if first_bad < 0 and bad_in_pass >= 0:
                 first_bad = begin + bad_in_pass
             self._trade(messages.part(pass_of_message == number))
         return int(first_bad)
 
-    def _messages_between_ranks(self, entries: Entries, pass_of_entry: Ints) -> tuple[_Messages, Ints]:
+    def _messages_between_ranks(self, events: Entries, pass_of_event: Ints) -> tuple[_Messages, Ints]:
         """Return the offers and answers that travel between ranks, and the pass after which each is sent.
 
-        Both messages of an exchange are identified by the node that has started it.
+        A pass is a group of events that the ranks simulate before they trade messages. In an exchange, one node starts
+        with an offer, and the other accepts by sending an answer. Both messages are identified by the starting node.
         """
-        sends = np.flatnonzero((entries.kind == OFFER) | (entries.kind == ACCEPT))
-        edge = entries.edge[sends]
-        starter = self._starter_of_edge[edge]
-        is_answer = entries.kind[sends] == ACCEPT
-        sender = self._owner[entries.node[sends]]
-        receiver = self._owner[np.where(is_answer, starter, self._answerer_of_edge[edge])]
-        crosses_ranks = sender != receiver
-        messages = _Messages(starter, is_answer, sender, receiver)
-        return messages.part(crosses_ranks), pass_of_entry[sends[crosses_ranks]]
+        sending_events = np.flatnonzero((events.kind == OFFER) | (events.kind == ACCEPT))
+        edge = events.edge[sending_events]
+        starting_node = self._starter_of_edge[edge]
+        is_answer = events.kind[sending_events] == ACCEPT
+        receiving_node = np.where(is_answer, starting_node, self._answerer_of_edge[edge])
+        sender_rank = self._owner[events.node[sending_events]]
+        receiver_rank = self._owner[receiving_node]
+        crosses_ranks = sender_rank != receiver_rank
+        messages = _Messages(starting_node, is_answer, sender_rank, receiver_rank)
+        return messages.part(crosses_ranks), pass_of_event[sending_events[crosses_ranks]]
 
     def _trade(self, messages: _Messages) -> None:
         """Send and receive this rank's part of some messages. Every rank knows all of them from the schedule."""
         rank = self._layout.rank
-        sends = {}
-        for peer in np.unique(messages.receiver[messages.sender == rank]).tolist():
-            pieces = self._pieces_of(messages.between(rank, peer))
-            sends[peer] = np.concatenate([as_bytes(array[places]) for array, places in pieces])
-        # A message is its values and one int64.
-        message_bytes = 8 + self._problem.dim * self._underway.offers.itemsize
-        senders = np.unique(messages.sender[messages.receiver == rank]).tolist()
-        incoming = {peer: messages.between(peer, rank) for peer in senders}
-        receives = {
-            peer: np.empty(len(of_peer.starter) * message_bytes, np.uint8) for peer, of_peer in incoming.items()
-        }
-        if sends or receives:
-            self._layout.transport.exchange(sends, receives)
-        for peer, body in receives.items():
-            self._unpack(body, incoming[peer])
+        target_ranks = np.unique(messages.receiver[messages.sender == rank]).tolist()
+        source_ranks = np.unique(messages.sender[messages.receiver == rank]).tolist()
+        outgoing = {peer: self._packed(messages.between(rank, peer)) for peer in target_ranks}
+        incoming = {peer: self._receive_buffer(messages.between(peer, rank)) for peer in source_ranks}
+        if outgoing or incoming:
+            self._layout.transport.exchange(outgoing, incoming)
+        for peer, body in incoming.items():
+            self._unpack(body, messages.between(peer, rank))
+
+    def _packed(self, messages: _Messages) -> NDArray[np.uint8]:
+        """Return the bytes of some messages, as one transfer."""
+        return np.concatenate([as_bytes(buffer[rows]) for buffer, rows in self._pieces_of(messages)])
+
+    def _receive_buffer(self, messages: _Messages) -> NDArray[np.uint8]:
+        """Return an empty array for the bytes of some messages."""
+        vector_bytes = self._problem.dim * self._underway.offers.itemsize
+        depth_bytes = 8  # an int64 with the sender's number of exchanges in sequence
+        return np.empty(len(messages.starter) * (depth_bytes + vector_bytes), np.uint8)
 
     def _pieces_of(self, messages: _Messages) -> list[tuple[NDArray, Ints]]:
         """Return the pairs `(buffer, rows)` that hold some messages, in their order within a transfer.
 
-        `offers` and `answers` have the vectors. `offered` and `answered` have one integer for each, the sender's depth
-        (its number of exchanges in sequence). An exchange uses the row `_place` of the node that has started it.
+        A message is a vector and the sender's depth, which is its number of exchanges in sequence. Both the offer and
+        the answer of an exchange lie in the row of the node that has started it.
         """
-        underway = self._underway
-        dim = self._problem.dim
-        offer_rows = self._place[messages.starter[~messages.is_answer]]
-        answer_rows = self._place[messages.starter[messages.is_answer]]
+        offer_vectors = self._underway.offers.reshape(-1, self._problem.dim)
+        offer_depths = self._underway.offered
+        answer_vectors = self._underway.answers.reshape(-1, self._problem.dim)
+        answer_depths = self._underway.answered
+        offer_rows = self._buffer_row_of_node[messages.starter[~messages.is_answer]]
+        answer_rows = self._buffer_row_of_node[messages.starter[messages.is_answer]]
         return [
-            (underway.offers.reshape(-1, dim), offer_rows),
-            (underway.offered, offer_rows),
-            (underway.answers.reshape(-1, dim), answer_rows),
-            (underway.answered, answer_rows),
+            (offer_vectors, offer_rows),
+            (offer_depths, offer_rows),
+            (answer_vectors, answer_rows),
+            (answer_depths, answer_rows),
         ]
 
     def _unpack(self, body: NDArray[np.uint8], messages: _Messages) -> None:
@@ -297,19 +321,19 @@ class ClusterEvents(Events):
             array[rows] = body[:n_bytes].view(array.dtype).reshape(len(rows), *array.shape[1:])
             body = body[n_bytes:]
 
-    def _charge(self, entries: Entries) -> None:
-        """Count the exchanges and the applied gradients among these events, and the records of the gradients.
+    def _charge(self, events: Entries) -> None:
+        """Count the exchanges and the applied gradients among these events, and the gradients' training samples.
 
         An exchange counts once, when its offer is accepted.
         """
-        edges = entries.edge[entries.kind == ACCEPT]
-        steps = int(np.count_nonzero(entries.kind == APPLY))
-        self._count_exchanges(edges)
-        self.counts.gradients += steps
-        # The compiled code adds up the records of all applied gradients in this one-element array.
-        self.counts.samples += int(self._underway.spent[0])
-        self._underway.spent[0] = 0
-        self._events += steps + len(edges)
+        exchange_edges = events.edge[events.kind == ACCEPT]
+        n_gradients = int(np.count_nonzero(events.kind == APPLY))
+        self._count_exchanges(exchange_edges)
+        self.counts.gradients += n_gradients
+        sample_counter = self._underway.spent  # a one-element array, to which the compiled code adds
+        self.counts.samples += int(sample_counter[0])
+        sample_counter[0] = 0
+        self._events += n_gradients + len(exchange_edges)
 
     def state_metrics(self) -> dict[str, float]:
         """Return the time that has passed on the cluster."""
@@ -420,17 +444,23 @@ class GossipTime:
     def possible(self) -> Reals:
         """The rates of exchanges that the cluster can achieve, float64 `[m]`.
 
-        They are the planned rates, times the fraction that a trial simulation (`tried`) completes, times the fraction
-        of time for which both ends are available. Adding 1 to the completed exchanges keeps a rate above 0.
+        Slow links and absent nodes both reduce the planned `rates`.
         """
-        planned = self.tried.progress.ticks
-        completed = self.tried.progress.done
-        mean_fraction = max(int(completed.sum()), 1) / max(int(planned.sum()), 1)
-        # An edge with few planned exchanges gets the mean fraction of all edges.
-        fraction = np.where(planned >= MIN_EXCHANGES, (completed + 1) / np.maximum(planned, 1), mean_fraction)
-        both_available = availability(self.platform.churn, self.layout.n)[self.layout.topology.edges].prod(axis=1)
-        # A fraction near 1 counts as the full rate, because the other exchanges may just be running still.
-        return self.rates * np.where(fraction > FULL_RATE_SHARE, 1.0, fraction) * both_available
+        completed_fraction = self._completed_fraction_in_trial()
+        node_availability = availability(self.platform.churn, self.layout.n)
+        both_ends_available = node_availability[self.layout.topology.edges].prod(axis=1)
+        return self.rates * completed_fraction * both_ends_available
+
+    def _completed_fraction_in_trial(self) -> Reals:
+        """Return the fraction of each edge's requested exchanges that a trial simulation completes, `[m]`."""
+        trial = self.tried.progress
+        n_requested = trial.ticks
+        n_completed = trial.done
+        mean_fraction = max(int(n_completed.sum()), 1) / max(int(n_requested.sum()), 1)
+        own_fraction = (n_completed + 1) / np.maximum(n_requested, 1)  # Adding 1 keeps the fraction above 0.
+        fraction = np.where(n_requested >= MIN_EXCHANGES, own_fraction, mean_fraction)
+        # A fraction near 1 counts as 1, because the other exchanges may just be running still.
+        return np.where(fraction > FULL_RATE_SHARE, 1.0, fraction)
 
     @property
     def keeps_up(self) -> bool:

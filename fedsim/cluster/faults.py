@@ -6,6 +6,7 @@ directions, which preserves the mean of the models if the weights are symmetric.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -88,23 +89,35 @@ def with_faults(mixing: WeightSequence, cluster: Cluster, topology: Topology, se
     """
     if not (cluster.loss or cluster.offline or cluster.churn):
         return mixing
-    lost = Outages("lost exchange", topology.m, cluster.loss or 0.0, seed)
-    offline = Outages("offline", topology.n, cluster.offline or 0.0, seed)
+    lost_exchanges = Outages("lost exchange", topology.m, cluster.loss or 0.0, seed)
+    offline_nodes = Outages("offline", topology.n, cluster.offline or 0.0, seed)
 
     def at(k: int):
         """Return the weights of round k, without the edges that fail or that have an offline end."""
-        is_lost = lost.at(k)
-        is_offline = offline.at(k)
+        is_working = partial(_is_working, topology, lost_exchanges.at(k), offline_nodes.at(k))
+        return mixing.at(k).only(is_working)
 
-        def used(receivers: NDArray[np.int64], senders: NDArray[np.int64]) -> Mask:
-            # A node's own weight has the number -1, and reads the last edge's flag. That is harmless, because
-            # `only` never removes a weight from the diagonal.
-            edge = edge_numbers(topology.edges, topology.n, receivers, senders)
-            return ~(is_lost[edge] | is_offline[receivers] | is_offline[senders])
+    no_period = None  # Random failures do not repeat.
+    return WeightSequence(at, no_period, may_lose_mean=_is_asymmetric(mixing))
 
-        return mixing.at(k).only(used)
 
-    # Failures can change the mean of the models if the weights without any failure are not symmetric.
-    intact = (mixing.at(k).W for k in range(mixing.period or SAMPLED_ROUNDS))
-    is_asymmetric = any(W is not None and not is_symmetric(W) for W in intact)
-    return WeightSequence(at, None, may_lose_mean=is_asymmetric)
+def _is_working(
+    topology: Topology,
+    is_edge_lost: Mask,
+    is_node_offline: Mask,
+    receivers: NDArray[np.int64],
+    senders: NDArray[np.int64],
+) -> Mask:
+    """Return for each pair of a receiver and a sender whether their edge works and both are online.
+
+    The result for a node with itself has no meaning, since such a pair has no edge (number -1). That is harmless,
+    because a node's own mixing weight is never removed.
+    """
+    edge = edge_numbers(topology.edges, topology.n, receivers, senders)
+    return ~(is_edge_lost[edge] | is_node_offline[receivers] | is_node_offline[senders])
+
+
+def _is_asymmetric(mixing: WeightSequence) -> bool:
+    """Return whether some round's mixing matrix is not symmetric, so that failures can change the models' mean."""
+    matrices = (mixing.at(k).W for k in range(mixing.period or SAMPLED_ROUNDS))
+    return any(W is not None and not is_symmetric(W) for W in matrices)

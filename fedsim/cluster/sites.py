@@ -119,11 +119,12 @@ def _placed(keys: SiteNetwork, network: Network, topology: Topology) -> Ints:
 def _of_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | None:
     """Return the network whose links are the edges of the topology, or None if `links.edges` gives no such links.
 
-    `links.edges` is None, one speed in Mbit/s for all edges, or "graph" for the speeds in the topology's file. With
-    `routes_sums`, the messages of sums are routed over these links. Otherwise, only the slowest speed limits them.
+    `links.edges` is None, one speed in Mbit/s for all edges, or "graph" for the speeds in the topology's file.
     """
+    if links.edges is None:
+        return None
     # With a server, one speed for all edges needs no network: it just limits each client's own connection.
-    if links.edges is None or (topology.is_server and links.edges != "graph"):
+    if topology.is_server and links.edges != "graph":
         return None
     latency = np.zeros(topology.m)
     if links.edges == "graph":
@@ -138,6 +139,8 @@ def _of_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | Non
         latency = _latencies(topology)
     else:
         speed = np.full(topology.m, float(links.edges)) * MEGABIT
+    # The messages of sums are routed over links with their own speeds, unless there are too many sites to compute
+    # routes. Otherwise, only the slowest speed limits them.
     routes_sums = links.edges == "graph" and topology.n <= MOST_SITES
     network = Network.of_edges(topology, speed, latency)
     return Sites(network, np.arange(topology.n), model_bytes, routes_sums=routes_sums)

@@ -37,9 +37,11 @@ def factors(seed, nodes, before, gradients, jitter, probability, multiple):  # p
     for place in range(len(nodes)):
         node = nodes[place]
         total = 0.0
-        for count in range(before[node], before[node] + gradients[place]):
-            total += factor(seed, node, count, jitter, probability, multiple)
-        means[place] = total / gradients[place]
+        n_done = before[node]  # `before` covers all nodes
+        n_next = gradients[place]  # `gradients` covers only the given ones
+        for gradient_index in range(n_done, n_done + n_next):
+            total += factor(seed, node, gradient_index, jitter, probability, multiple)
+        means[place] = total / n_next
     return means
 
 

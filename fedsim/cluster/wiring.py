@@ -55,11 +55,15 @@ class Wiring:
     """
 
     def __init__(self, platform: Platform) -> None:
+        """Number all links: those between sites (`inner_links` of them), then all uploads, then all downloads.
+
+        The server counts as one more node, after the others.
+        """
         self.platform = platform
-        inner = np.zeros(0) if platform.sites is None else platform.sites.network.speed
-        self.inner_links = len(inner)
+        site_link_speeds = np.zeros(0) if platform.sites is None else platform.sites.network.speed
+        self.inner_links = len(site_link_speeds)
         self.speeds = np.concatenate(
-            [inner, platform.upload, [platform.server_upload], platform.download, [platform.server_download]]
+            [site_link_speeds, platform.upload, [platform.server_upload], platform.download, [platform.server_download]]
         )
         self._cache = deque[Routes](maxlen=CACHED)
 
@@ -84,32 +88,36 @@ class Wiring:
         n = len(self.platform.upload)
         server = np.full(len(clients), n)  # The server counts as node n.
         source, target = (clients, server) if is_up else (server, clients)
-        # `near` is the latency of the two ends' own connections. `_routes` adds that of the network to `far`.
-        near = self.platform.to_server(clients)
-        far = np.zeros(len(clients))
+        access_latency = self.platform.to_server(clients)  # of the two ends' own connections, in either direction
+        no_further_latency = np.zeros(len(clients))
         sites = self.platform.sites
         if sites is None or site is None:
-            return self._routes(source, target, near, far, site_of=None)
-        return self._routes(source, target, near, far, site_of=np.append(sites.of_nodes, site))
+            return self._routes(source, target, access_latency, no_further_latency, site_of=None)
+        return self._routes(source, target, access_latency, no_further_latency, site_of=np.append(sites.of_nodes, site))
 
-    def _routes(self, source: Ints, target: Ints, near: Reals, far: Reals, site_of: Ints | None) -> Routes:
+    def _routes(
+        self, source: Ints, target: Ints, sender_latency: Reals, further_latency: Reals, site_of: Ints | None
+    ) -> Routes:
         """Return the routes over the sender's upload, the receiver's download, and the links between their sites.
 
-        `near` is each message's latency at the sender, and `far` the rest, to which the latency between the sites is
-        added.
+        `site_of` has the site of each node. The latency between the sites is added to `further_latency`.
         """
-        # The links between sites are numbered first. Then come the uploads and the downloads, with 1 for the server.
-        first_upload = self.inner_links
-        first_download = first_upload + len(self.platform.upload) + 1
-        path = np.column_stack([first_upload + source, first_download + target])
+        # The links between sites are numbered first, then the uploads, then the downloads.
+        n_site_links = self.inner_links
+        n_uploads = len(self.platform.upload) + 1  # one extra for the server
+        first_download = n_site_links + n_uploads
+        path = np.column_stack([n_site_links + source, first_download + target])
         sites = self.platform.sites
         if sites is not None and site_of is not None:
-            inner, latency = sites.network.routes(site_of[source], site_of[target])
-            path = np.column_stack([path, inner])
-            far = far + latency
+            site_links, site_latency = sites.network.routes(site_of[source], site_of[target])
+            path = np.column_stack([path, site_links])
+            further_latency = further_latency + site_latency
         path = np.ascontiguousarray(path)
-        users, first_user = users_of(path, len(self.speeds))  # the messages of each link
-        return Routes(source.astype(np.int64), target.astype(np.int64), near, far, path, users, first_user)
+        # The messages on link i are `users[first_user[i] : first_user[i + 1]]`.
+        users, first_user = users_of(path, len(self.speeds))
+        return Routes(
+            source.astype(np.int64), target.astype(np.int64), sender_latency, further_latency, path, users, first_user
+        )
 
     def send(self, routes: Routes, sizes: Ints | Reals, now: Reals, free: Reals, is_buffered: bool = False) -> Reals:
         """Send the messages of one step, and return when they arrive; see `fedsim.cluster.transfers.exchange`."""

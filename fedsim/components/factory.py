@@ -62,13 +62,7 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
     at = at or (section,)
     if is_dataclass(spec) and not isinstance(spec, type):
         return spec
-    # Some sections accept a plain list, as a short form of one kind with this list under one key.
-    if isinstance(spec, list | tuple) and section in registry.LISTS:
-        kind, key = registry.LISTS[section]
-        spec = {"kind": kind, key: spec}
-    if not isinstance(spec, Mapping | str):
-        raise refusal([(at, f"got {quoted(spec)}. Write a section with keys")])
-    values = {"kind": spec} if isinstance(spec, str) else dict(spec)
+    values = _as_keys(section, spec, at)
     kind = as_data(values.pop("kind", None))  # A class or an object is replaced by a name for it.
     # An object that a Python script has already built is only looked up, unless keys are given for it.
     if _names_script_instance(section, kind, base) and not values:
@@ -76,6 +70,21 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
     values |= _keys_of_alias(section, str(kind), values, at)
     component_class = chosen(section, kind, base, at)
     return make(component_class, values, base, at)
+
+
+def _as_keys(section: str, spec: Any, at: Key) -> dict[str, Any]:
+    """Return a component's description as a new dictionary. A text is short for `{kind: text}`.
+
+    Some sections also accept a plain list, as a short form of one kind with this list under one key.
+    """
+    if isinstance(spec, list | tuple) and section in registry.LISTS:
+        kind, key = registry.LISTS[section]
+        return {"kind": kind, key: spec}
+    if isinstance(spec, str):
+        return {"kind": spec}
+    if isinstance(spec, Mapping):
+        return dict(spec)
+    raise refusal([(at, f"got {quoted(spec)}. Write a section with keys")])
 
 
 def _keys_of_alias(section: str, kind: str, given: Collection[str], at: Key) -> dict[str, Any]:
@@ -226,7 +235,9 @@ def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
     if not is_dataclass(made):
         return {}
     values = {argument.name: getattr(made, argument.name, None) for argument in fields(made)}
-    return _rebuilt_nested_components(values, at) | _components_from_plain_data(made, values, at)
+    fields_with_plain_data_inside = _rebuilt_nested_components(values, at)
+    fields_that_were_plain_data = _components_from_plain_data(made, values, at)
+    return fields_with_plain_data_inside | fields_that_were_plain_data
 
 
 def _rebuilt_nested_components(values: Mapping[str, Any], at: Key) -> dict[str, Any]:
@@ -313,7 +324,11 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
 
 
 def _changed_field(component: Any, name: str, key: str, changes: Mapping[str, Any], base: Path, at: Key) -> Any:
-    """Return the field `name` of a component after the changes of its `key`, and of the dotted keys inside it."""
+    """Return the new value of one field of a component, after the `changes` that concern it.
+
+    `name` is the field's name in Python, and `key` its name in scenarios. `changes` may replace the whole field
+    (`key`), or parts of it (`key.inner`). `at` is the component's path in the scenario, for error messages.
+    """
     # A class with only this field lets `make` check and build its value.
     holder = make_dataclass("Keys", [(name, _annotations(type(component))[name])], frozen=True)
 
@@ -476,18 +491,22 @@ def _attempt_of(item: dict[str, Any], given: Any) -> _Attempt | None:
     """
     error_type = item["type"]
     loc = item["loc"][:-1] if error_type == "missing" else item["loc"]
-    # The location lists keys of the input. Its first part that is no such key names the member of a union.
+    # In a location like `(0, "eta", "float")`, the first part that is no key of the input names a union's member.
     n_input_keys, value = _follow(given, loc)
     if n_input_keys == len(loc):
         return None
     is_about_whole_value = len(loc) == n_input_keys + 1
     has_other_type = is_about_whole_value and error_type.endswith(("_type", "literal_error"))
-    mismatch = _SAME_TYPE
-    if has_other_type:
-        expects_collection = error_type in NESTED
-        mismatch = _OTHER_STRUCTURE if expects_collection or isinstance(value, dict | list) else _OTHER_SCALAR_TYPE
+    mismatch = _type_mismatch(error_type, value) if has_other_type else _SAME_TYPE
     is_wrong_key = error_type in ("missing", "unexpected_keyword_argument")
     return _Attempt(union=loc[:n_input_keys], member=loc[n_input_keys], mismatch=mismatch, is_wrong_key=is_wrong_key)
+
+
+def _type_mismatch(error_type: str, value: Any) -> int:
+    """Return how far a value is from the expected type: in structure if either is a collection, else as a scalar."""
+    expects_collection = error_type in NESTED
+    is_collection = isinstance(value, dict | list)
+    return _OTHER_STRUCTURE if expects_collection or is_collection else _OTHER_SCALAR_TYPE
 
 
 def _follow(value: Any, loc: Sequence[str | int]) -> tuple[int, Any]:

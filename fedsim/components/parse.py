@@ -249,7 +249,11 @@ def _error_message(error: yaml.YAMLError) -> str:
 
 
 def _record_lines(node: yaml.Node, path: tuple[str, ...], lines: Lines, name: str, inside: tuple[int, ...]) -> None:
-    """Record the line of every key. `inside` contains the ids of the enclosing nodes."""
+    """Enter the line of every key below a YAML node in `lines.of`, and that of a repeated key in `lines.again`.
+
+    `path` leads to the node, `name` is the file's name, and `inside` has the ids of the enclosing nodes. `lines.values`
+    counts all nodes. Raise an InputError if an alias contains itself, or if there are too many nodes.
+    """
     if id(node) in inside:
         raise InputError(
             f"{name}:{node.start_mark.line + 1}: {'.'.join(path)} contains itself. Remove the alias *{path[-1]}"

@@ -83,11 +83,7 @@ def pinning() -> Iterator[Sources]:
 
 @contextmanager
 def pinned_as(sources: Sources) -> Iterator[None]:
-    """Inside the `with` block, read files of code from `sources`, a snapshot of their texts by another process.
-
-    Afterwards, the texts that this process had kept before apply again. Texts of other files stay until the outermost
-    `pinning` ends and clears them all.
-    """
+    """Inside the `with` block, read files of code from `sources`, a snapshot of their texts by another process."""
     with pinning():
         before = dict(_pinned)
         _pinned.clear()
@@ -95,6 +91,7 @@ def pinned_as(sources: Sources) -> Iterator[None]:
         try:
             yield
         finally:
+            # The earlier texts win again. Files that are new remain on purpose, until the outermost `pinning` ends.
             _pinned.update(before)
 
 
@@ -263,9 +260,6 @@ def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
 def unforeseen(base: Path, own: Collection[str] = ()) -> dict[str, str]:
     """Return the hash, by path, of the user's files that a run may have imported dynamically, as by `import_module`.
 
-    These are the loaded files that no import statement reaches. A dynamic import may also get a module that an earlier
-    run has loaded, which leaves no trace. So if the run's code has dynamic imports, all other loaded files count too.
-
     Args:
         base: the scenario's folder. Paths of files inside it are relative to it.
         own: hashes of the files that the run is already known to need.
@@ -274,8 +268,10 @@ def unforeseen(base: Path, own: Collection[str] = ()) -> dict[str, str]:
     has_dynamic_imports = any(file_hash in _hashes_with_dynamic_imports for file_hash in own)
     hashes = {}
     for file, file_hash in sorted(_loaded_by_fedsim.values()):
+        is_reached_by_no_import_statement = file not in _statically_known_files
+        # A dynamic import may also get a module that an earlier run has loaded, which leaves no trace.
         may_be_reused_from_other_run = has_dynamic_imports and file_hash not in own
-        if file not in _statically_known_files or may_be_reused_from_other_run:
+        if is_reached_by_no_import_statement or may_be_reused_from_other_run:
             path = file.relative_to(base) if file.is_relative_to(base) else file
             hashes[str(path)] = file_hash
     return hashes
@@ -326,7 +322,8 @@ def _locate(name: str, base: Path, known: dict[str, ModuleSpec | None]) -> Modul
     package, _, child = name.rpartition(".")
     if package:
         parent = _spec(package, base, known)
-        # With the full name, a package without `__init__.py` would need its parent in `sys.modules`.
+        # Search the parent's folders for the last part of the name only. Given a dotted name, Python looks up the
+        # parent in `sys.modules` if the child is a package without `__init__.py`, but the parent may not be imported.
         return _found_in(child, list(parent.submodule_search_locations or ())) if parent else None
     if not name.isidentifier():
         return None

@@ -85,10 +85,14 @@ def _largest_in_blocks(blocks: torch.Tensor, k: int) -> torch.Tensor:
 
 
 def support_lengths(places: torch.Tensor, dim: int) -> Ints:
-    """Return the bytes that a `SparsePacket` needs for the places of each row."""
+    """Return the bytes that a `SparsePacket` needs for the ascending indices `places` of each row.
+
+    The packet uses the shorter of two encodings: a bitmap of `dim` bits, or the gaps between the indices as integers of
+    variable length.
+    """
     gaps = places.diff(dim=1, prepend=places.new_full((len(places), 1), -1)) - 1
     # A gap takes one byte, and one more for every further 7 bits.
-    further_bytes = torch.stack([(gaps >= 1 << bits).sum(dim=1) for bits in (7, 14, 21, 28, 35)]).sum(dim=0)
+    further_bytes = torch.stack([(gaps >= 2**bits).sum(dim=1) for bits in (7, 14, 21, 28, 35)]).sum(dim=0)
     gap_bytes = places.shape[1] + further_bytes
     bitmap_bytes = (dim + 7) // 8
     return gap_bytes.clamp(max=bitmap_bytes).cpu().numpy()
@@ -126,13 +130,15 @@ def few_bits_packet(v: torch.Tensor, kept: tuple[tuple[int, int], ...], s: int) 
     """
     places = largest_places(v, kept)
     chosen = v.gather(1, places).double()
-    counts = [k for _, k in kept]
-    # Each group has the shape `[rows, blocks, kept entries]`.
-    maxima = _joined_float32_ceiling([group.abs().amax(dim=2) for group in _equal_size_groups(chosen, counts)])
-    levels = _in_level_units(chosen, maxima, counts, s).round_().int()
-    dense = torch.zeros_like(v).scatter_(1, places, _decoded_levels(levels, maxima, counts, s, factor=1.0).to(v.dtype))
+    counts = [n_kept for _block_size, n_kept in kept]
+    # Consecutive blocks that keep equally many entries are handled as one group, `[rows, blocks, kept entries]`.
+    maxima_by_group = [group.abs().amax(dim=2) for group in _equal_size_groups(chosen, counts)]
+    norms = _joined_float32_ceiling(maxima_by_group)  # rounded up, so that no level exceeds s
+    levels = _in_level_units(chosen, norms, counts, s).round_().int()
+    decoded = _decoded_levels(levels, norms, counts, s, factor=1.0).to(v.dtype)
+    dense = torch.zeros_like(v).scatter_(1, places, decoded)
     make_packet = partial(BlockPacket, s=s, kept=kept)
-    return _device_packet(make_packet, dense, places=places, levels=levels, norms=maxima)
+    return _device_packet(make_packet, dense, places=places, levels=levels, norms=norms)
 
 
 def powers_packet(v: torch.Tensor, drawn: torch.Tensor) -> Body:
@@ -152,18 +158,20 @@ def powers_packet(v: torch.Tensor, drawn: torch.Tensor) -> Body:
 
 
 def _exponent_codes(v: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
-    """Round magnitudes to powers of two with the uniform numbers `drawn`, and return the exponents plus 127.
+    """Round each magnitude at random to a neighbouring power of two, without bias. Return the exponents plus 127.
 
-    Tiny numbers become 0 (code 0) or the smallest power (code 1). Numbers that are not finite get `NO_NUMBER`.
+    `drawn` has uniform random numbers. Tiny numbers become 0 (code 0) or the smallest power (code 1). Numbers that are
+    not finite get `NO_NUMBER`.
     """
     magnitude = v.double().abs()
-    # The mantissa of frexp is in [1/2, 1), so a number is `2^(exponent - 1) (1 + m)` with `m = 2 mantissa - 1`.
-    mantissa, exponent = torch.frexp(magnitude)
-    rounds_up = drawn < 2.0 * mantissa - 1.0
-    codes = (exponent - 1 + rounds_up).clamp_(max=127) + 127
+    largest_exponent = 127
+    code_offset = 127
+    mantissa, upper_exponent = torch.frexp(magnitude)  # The mantissa is in [1/2, 1).
+    rounds_up = drawn < 2.0 * mantissa - 1.0  # The probability grows from 0 at the lower power to 1 at the upper.
+    codes = torch.where(rounds_up, upper_exponent, upper_exponent - 1).clamp_(max=largest_exponent) + code_offset
     smallest_power = 2.0**LEAST_EXPONENT
     tiny_rounds_up = drawn * smallest_power < magnitude
-    codes = torch.where(magnitude < smallest_power, tiny_rounds_up, codes)
+    codes = torch.where(magnitude < smallest_power, tiny_rounds_up.to(codes.dtype), codes)
     return codes.masked_fill_(~v.isfinite(), NO_NUMBER)
 
 

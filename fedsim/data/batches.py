@@ -58,7 +58,10 @@ class Batches(Unloaded):
         return len(self), *self.record_shape
 
     def flat(self) -> Batches:
-        """Return these records with one row of numbers each."""
+        """Return these records with one row of numbers each.
+
+        Records with several named inputs cannot be flattened, and are returned unchanged.
+        """
 
         def read(places: list[int]) -> Any:
             inputs, labels = self.read(places)

@@ -112,7 +112,7 @@ def _attacked_records(data: Data, parts: Parts, changes: Changes, seed: int) -> 
 
 
 def _test_set(data: Data, name: str, change: RecordChange, base: Path, seed: int) -> Data:
-    """Return the changed test records. A backdoor leaves out those that have its target already."""
+    """Return a further test set, made by changing the test records of `data`. `name` is its name in the scenario."""
     key = f"record.tests.{name}"
     if not name.isalnum():
         raise InputError(f"{key}: use a name of letters and digits")
@@ -122,15 +122,31 @@ def _test_set(data: Data, name: str, change: RecordChange, base: Path, seed: int
     if not isinstance(table.features, np.ndarray):
         raise InputError(f"{key}: the test inputs are no dense array in memory. Give them as one array")
     if change.kind == "backdoor":
-        has_one_label_per_record = table.labels.ndim == 1
-        if has_one_label_per_record:
-            places = places[table.labels[places] != change.target]
+        places = _outside_target_class(table.labels, places, change)
         if not change.share:  # By default, every test record gets the trigger.
             change = replace(change, share=1.0)
-    table = part(table, places)
-    features, labels = _changed(data, table, change, base, generator(seed, f"test set {name}"), key)
-    # The further columns, the missing cells (`gaps`) and the array behind the features (`room`) were the old records'.
-    return replace(table, features=features, labels=labels, columns={}, gaps=(), room=[])
+    test_records = part(table, places)
+    rng = generator(seed, f"test set {name}")
+    features, labels = _changed(data, test_records, change, base, rng, test_key=key)
+    return _with_other_records(test_records, features, labels)
+
+
+def _outside_target_class(labels: NDArray[Any], places: NDArray[np.int64], backdoor: RecordChange) -> NDArray[np.int64]:
+    """Return the record numbers among `places` that do not have a backdoor's target label already.
+
+    Records with several labels each are all kept.
+    """
+    if labels.ndim != 1:
+        return places
+    return places[labels[places] != backdoor.target]
+
+
+def _with_other_records(data: Data, features: NDArray[Any], labels: NDArray[Any]) -> Data:
+    """Return data with new features and labels, and without the fields that only fit the old ones.
+
+    Those are the further columns, the list of missing cells (`gaps`), and the features' underlying array (`room`).
+    """
+    return replace(data, features=features, labels=labels, columns={}, gaps=(), room=[])
 
 
 def _changed(
@@ -147,15 +163,15 @@ def _changed(
     count = max(1, round(share * len(subset)))
     chosen = np.sort(rng.permutation(len(subset))[:count])
     old_records = subset.features[chosen], subset.labels[chosen]
-    is_custom_function = ":" in change.kind
+    is_custom_function = ":" in change.kind  # as in `file.py:function`
+    may_resize = is_custom_function and is_test_set and share == 1
     if is_custom_function:
-        may_resize = is_test_set and share == 1
         new_records = _by_function(registry.find(key, change.kind, base), old_records, rng, key, may_resize)
         _check_classes_are_known(data, old_records, new_records, key)
-        if may_resize:  # All records were replaced, so there are no unchanged ones to merge them with.
-            return new_records
     else:
         new_records = _by_built_in_change(data, old_records, change, key)
+    if may_resize:  # All records were replaced, so there are no unchanged ones to merge them with.
+        return new_records
     features = subset.features.copy()
     labels = subset.labels.copy()
     features[chosen], labels[chosen] = new_records

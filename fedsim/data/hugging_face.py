@@ -128,22 +128,22 @@ def _without_unlabelled_records(
 ) -> tuple[dict[Key, Any], list[str]]:
     """Remove the records that have no label. Return the remaining data sets, and notes on the removals.
 
-    A test or validation split without any label is removed entirely. Elsewhere, unlabelled records stay if the loss
-    skips them, which it does if its `ignored` label is `NO_LABEL`.
+    A test or validation split without any label is removed entirely. `ignored` is the label that the loss skips.
     """
     result = dict(parts)
     notes = []
     n_removed = 0
+    loss_skips_unlabelled = ignored == NO_LABEL
     for key, part in parts.items():
         classes = _label_column_and_names(part, label)
         if classes is None:
             continue
         has_label = _category_numbers(part, classes.column) != NO_LABEL
-        is_hidden_split = key in ("test", "validation") and not has_label.any()
-        if is_hidden_split:
+        is_unlabelled_evaluation_split = key in ("test", "validation") and not has_label.any()
+        if is_unlabelled_evaluation_split:
             notes.append(f"no record of the split {key} has a label, so the run leaves it out")
             del result[key]
-        elif ignored != NO_LABEL and not has_label.all():
+        elif not loss_skips_unlabelled and not has_label.all():
             result[key] = part.select(np.flatnonzero(has_label), keep_in_memory=True)
             n_removed += len(part) - len(result[key])
     if n_removed:

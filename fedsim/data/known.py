@@ -56,20 +56,19 @@ class Bundled(KnownSource):
     constant: ClassVar[Constant] = "refuse"
 
     def read(self, around: LoadContext) -> Data:
-        """Return a data set from the files of scikit-learn, without importing this library.
-
-        `self.features` are the names of the features. A partition can use each feature as a column, except in a set
-        that keeps constant features: the pixels of digits.
-        """
+        """Return a data set from the files of scikit-learn, without importing this library."""
         table = self._read_table()
         values = np.ascontiguousarray(table[:, :-1])
         labels = table[:, -1].copy()
-        columns = {} if self.constant == "keep" else dict(zip(self.features, values.T, strict=True))
+        feature_names = self.features
+        are_pixels = self.constant == "keep"  # Only the images of digits keep constant features.
+        # A partition can use any other feature as a column.
+        columns = {} if are_pixels else dict(zip(feature_names, values.T, strict=True))
         task: Task = "regression"
         if self.classes:
             task = "binary" if len(self.classes) == 2 else "multiclass"
             labels = labels.astype(np.int64)
-        data = Data(values, labels, columns, self.kind, task, self.classes, self.features)
+        data = Data(values, labels, columns, self.kind, task, self.classes, feature_names)
         return checked(data, self.constant)
 
     def _read_table(self) -> NDArray[np.float64]:
@@ -245,17 +244,16 @@ class Images(KnownSource):
     def read(self, around: LoadContext) -> Data:
         """Return the training images as rows of pixels, with the official test images as the common test set.
 
-        If the option `self.held_out` is set, the official test images are not read. `load` then splits a test set off
-        the training images.
-
         Raises:
             InputError: the data set is not downloaded. The message contains the command that downloads it.
         """
         paths = {name.removesuffix(".gz"): path for name, path in catalogue.files(self.kind).items()}
         train = checked(self._part(paths, "train"), constant="keep")
-        if self.held_out:
+        share_to_split_off = self.held_out
+        if share_to_split_off:  # `load` then takes the test set from the training images instead.
             return train
-        return replace(train, held_out=self._part(paths, "t10k"))
+        official_test_set = self._part(paths, "t10k")
+        return replace(train, held_out=official_test_set)
 
     def _part(self, paths: dict[str, Path], part: str) -> Data:
         """Return the images of the part `train` or `t10k` (the test set) as rows of normalised pixels."""

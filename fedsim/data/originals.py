@@ -64,17 +64,22 @@ def _has_numbers(column: Any) -> bool:
 def dataset_of(given: Any, which: str) -> Any:
     """Return data as a Dataset. `which` names the split in errors, such as "train".
 
-    A tuple has one array or list for each part of a record, as a `TensorDataset` has. A list usually has the records
-    themselves. It counts as `[inputs, labels]` only if the labels are an array with the length of the inputs; `is_pair`
-    checks the form of the inputs.
+    A tuple has one array or list for each part of a record, as a `TensorDataset` has.
     """
     if type(given) is torch.utils.data.TensorDataset:
         return Rows(given.tensors, which)
-    is_pair_of_arrays = is_pair(given) and hasattr(given[1], "shape")
-    if isinstance(given, tuple) or (is_pair_of_arrays and len(given[0]) == len(given[1])):
+    if isinstance(given, tuple) or _is_inputs_and_labels(given):
         return Rows(given, which)
     refuse_other_than_dataset(given, which)
     return given
+
+
+def _is_inputs_and_labels(given: Any) -> bool:
+    """Return whether data are `[all inputs, array of all labels]`, and not a list of two records."""
+    if not is_pair(given):
+        return False
+    inputs, labels = given
+    return hasattr(labels, "shape") and len(inputs) == len(labels)
 
 
 def table_of(given: Any, which: str, name: str, label: Label) -> Data:

@@ -46,16 +46,19 @@ def _has_axis(labels: Any) -> bool:
 
 
 def refuse_moved_columns(splits: Iterable[Any]) -> None:
-    """Raise an InputError if pairs of frames have a column at different positions. Their names are not used later."""
-    positions: dict[tuple[int, Any], int] = {}
+    """Raise an InputError if splits of the form `(features frame, labels frame)` order their columns differently.
+
+    Such frames become plain arrays, so their columns are later matched by position, and not by name.
+    """
+    place_by_column: dict[tuple[int, Any], int] = {}
     for pair in filter(is_pair, splits):
-        for side, frame in enumerate(pair):
+        for features_or_labels, frame in enumerate(pair):
             own_positions = {name: place for place, name in enumerate(getattr(frame, "columns", ()))}
             for name, place in own_positions.items():
-                first = positions.setdefault((side, name), place)
-                if first != place:
+                first_seen_place = place_by_column.setdefault((features_or_labels, name), place)
+                if first_seen_place != place:
                     raise InputError(
-                        f"data: {name!r} is column {first} of one split or client, and column {place} of another. "
+                        f"data: {name!r} is column {first_seen_place} of one split or client, and column {place} of another. "
                         "Give all the same order, as with test[train.columns]"
                     )
 
@@ -187,24 +190,25 @@ class _RecordReader:
 def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
     """Return the records of a Dataset: in memory if they fit and never change, and else as a reader of batches.
 
-    Three checks of rising cost look for a reason to read in batches: the first record shows signs of change, the
-    records are too large, or reading all of them shows changes. The reason is a text for messages, or None while there
-    is none.
+    Three checks of rising cost look for a reason to read in batches. The reason is a text for messages.
     """
     count = len(dataset)
     reader = _RecordReader(dataset, which, keys)
     # Unless the Dataset is known to be constant, `watch` looks for signs that its records change between readings.
     is_constant = all(map(_is_constant, hugging_face.sources(dataset)))
     watch = None if is_constant else _Watch(dataset)
-    first_input, _ = reader.record(0)
-    first = as_inputs(first_input)
-    notes = _notes_on(first_input)
+    raw_first_input, _ = reader.record(0)
+    first = as_inputs(raw_first_input)
+    notes = _notes_on(raw_first_input)
     read = partial(reader.batch, first=first)
+    # First check: has reading one record shown signs of change?
     reason_for_batches = None if watch is None else watch.reason()
+    # Second check: do all records fit into the memory?
     is_large = _is_too_large(first, count)
     if reason_for_batches is None and is_large:
         reason_for_batches = TOO_LARGE
 
+    # Third check: read all records, and keep them unless that shows changes.
     if reason_for_batches is None:
         inputs, labels = read(list(range(count)))
         if watch is not None:

@@ -106,24 +106,29 @@ def _refuse_numbers(key: str, levels: Sequence[str], codes: NDArray[np.int64], n
     """Raise an error if a text column was meant as numbers: most of its distinct values (`levels`) look like one.
 
     Such a column was read as text because of a few words, or because of a format that the reader cannot parse, such as
-    separators of thousands. The error shows the first word, or else the number with the most such formatting. Columns
-    that mix plain whole numbers with many words contain names, such as 1, 2, 3 and G, and are accepted.
+    separators of thousands. `codes` has each record's index in `levels`, or -1 for a missing cell.
     """
     is_number = np.array([bool(NUMBER.fullmatch(level)) for level in levels], bool)
-    if 2 * is_number.sum() <= len(levels):
+    are_mostly_numbers = is_number.sum() > len(levels) / 2
+    if not are_mostly_numbers:
         return
-    numbers = [level for level, number in zip(levels, is_number, strict=True) if number]
-    # Formatting means characters besides digits and points.
-    most_formatted = max(numbers, key=lambda level: len(re.sub(r"[\d.]", "", level)), default="")
+    most_formatted = _most_formatted([level for level, number in zip(levels, is_number, strict=True) if number])
     word_records = np.flatnonzero((codes >= 0) & ~is_number[codes])
-    has_few_words = 0 < 10 * len(word_records) <= len(codes)
-    if not most_formatted.isdecimal() or has_few_words:
-        if len(word_records):
-            record = int(word_records[0])
-        else:
-            record = int(np.argmax(codes == levels.index(most_formatted)))
-        raise InputError(f"data {name!r}: column {key!r} holds numbers, but {levels[codes[record]]!r} in record"
-                         f" {record} is not a number. Correct it, or drop the column")  # fmt: skip
+    has_few_words = 0 < len(word_records) <= len(codes) / 10
+    # Plain whole numbers among many words are names, such as 1, 2, 3 and G.
+    if most_formatted.isdecimal() and not has_few_words:
+        return
+    # The error shows the first word, or else the number with the most formatting.
+    record = int(word_records[0] if len(word_records) else np.argmax(codes == levels.index(most_formatted)))
+    raise InputError(
+        f"data {name!r}: column {key!r} holds numbers, but {levels[codes[record]]!r} in record {record} is not a"
+        " number. Correct it, or drop the column"
+    )
+
+
+def _most_formatted(numbers: Sequence[str]) -> str:
+    """Return the first of these texts that has the most characters besides digits and points."""
+    return max(numbers, key=lambda number: len(re.sub(r"[\d.]", "", number)), default="")
 
 
 def _refuse_units_and_dates(key: str, levels: Sequence[str], codes: NDArray[np.int64], name: str) -> None:
@@ -143,10 +148,15 @@ def _refuse_units_and_dates(key: str, levels: Sequence[str], codes: NDArray[np.i
 
 def _are_quantities(levels: Sequence[str], n_records: int) -> bool:
     """Return whether the distinct texts of a column are measurements with one common unit, rather than categories."""
+    fewest_measurements = 3
+    most_categories = 12
+    # "1.5 kg" gives (".5", "kg"), and "2 kg" gives (None, "kg").
     decimals_and_units = [match.groups() for level in levels if (match := WITH_UNIT.fullmatch(level))]
     units = {unit.strip() for _, unit in decimals_and_units}
-    if len(levels) < 3 or len(decimals_and_units) < len(levels) or len(units) > 1:
+    all_have_same_unit = len(decimals_and_units) == len(levels) and len(units) == 1
+    if len(levels) < fewest_measurements or not all_have_same_unit:
         return False
-    # A few whole quantities, such as "36 months" and "60 months", are categories.
+    # A few whole quantities that repeat, such as "36 months" and "60 months", are categories.
     has_decimals = any(decimals for decimals, _ in decimals_and_units)
-    return has_decimals or len(levels) > 12 or 2 * len(levels) > n_records
+    rarely_repeat = len(levels) > n_records / 2
+    return has_decimals or len(levels) > most_categories or rarely_repeat

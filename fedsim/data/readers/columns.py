@@ -94,7 +94,15 @@ def _store_batch(
     matrix_columns: dict[int, int],
     pieces_by_place: list[list[Any]],
 ) -> None:
-    """Write the numeric features of a batch to `rows`, and append its other columns to their lists of pieces."""
+    """Write the numeric features of a batch to `rows`, and append its other columns to their lists of pieces.
+
+    `matrix_columns` maps a numeric feature's place in the table to its column in `rows`. Integer features go to both
+    destinations, so that they can keep their type if no cell is missing.
+
+    Raises:
+        ArrowInvalid: missing cells force integers into floats, but some are too large to stay exact. The text imitates
+            pyarrow's "conversion error", upon which the CSV reader reads the file in another way.
+    """
     import pyarrow
     import pyarrow.compute as pc
 
@@ -102,7 +110,6 @@ def _store_batch(
         if place not in matrix_columns:
             pieces_by_place[place].append(column)
             continue
-        # Whole numbers are also kept outside the matrix, so that they can keep their type.
         if pyarrow.types.is_integer(column.type):
             if column.null_count and (pc.max(column).as_py() or 0) > 2**53:  # type: ignore[attr-defined]
                 raise pyarrow.ArrowInvalid("conversion error: whole numbers above 2^53 with missing cells")
@@ -113,14 +120,17 @@ def _store_batch(
 def _joined_columns(
     pieces_by_place: list[list[Any]], matrix: NDArray[np.float64], matrix_columns: dict[int, int]
 ) -> list[Any]:
-    """Return each column of a table, either as a view of the matrix or as one Arrow array of its pieces."""
+    """Return each column of a table, either as a view of the matrix or as one Arrow array of its pieces.
+
+    `matrix_columns` maps a place in the table to a column of the float matrix. Of these columns, only those of integers
+    also have pieces. The pieces preserve the type, and are used unless a cell is missing.
+    """
     import pyarrow
 
     columns = []
     for place, pieces in enumerate(pieces_by_place):
-        # Whole numbers keep their type, unless a cell is missing.
-        are_whole = bool(pieces) and not any(piece.null_count for piece in pieces)
-        if place in matrix_columns and not are_whole:
+        has_complete_pieces = bool(pieces) and not any(piece.null_count for piece in pieces)
+        if place in matrix_columns and not has_complete_pieces:
             columns.append(matrix[:, matrix_columns[place]])
         else:
             columns.append(pyarrow.chunked_array(pieces))

@@ -228,12 +228,22 @@ def _names(
     may_be_record = is_record is not False
     if may_have_header and has_short_header and may_be_record:
         return _padded_names(file, above, [first_row, *below]), top
-    if header is False or (header is None and _is_record_by_label(file, first_row, below, label, is_record)):
+    must_detect = header is None
+    has_no_header = _is_record_by_label(file, first_row, below, label, is_record) if must_detect else not header
+    if has_no_header:
         return tuple(map(str, range(len(first_row)))), top
-    if header is None and len(below) > 1 and _is_second_header(below[0], below[1:]):
-        raise InputError(f"{file}: the table has two header lines ({few(map(repr, first_row), 5)}; then"
-                         f" {few(map(repr, below[0]), 5)}). Keep one line with names of columns.")  # fmt: skip
+    if must_detect:
+        _refuse_second_header(file, first_row, below)
     return tuple(name.removeprefix("# ") for name in first_row), top + 1
+
+
+def _refuse_second_header(file: str, header_row: Sequence[str], below: Sequence[Sequence[str]]) -> None:
+    """Raise an InputError if the first row below the header is a header, too."""
+    if len(below) > 1 and _is_second_header(below[0], below[1:]):
+        raise InputError(
+            f"{file}: the table has two header lines ({few(map(repr, header_row), 5)}; then"
+            f" {few(map(repr, below[0]), 5)}). Keep one line with names of columns."
+        )
 
 
 def _padded_names(file: str, names: Sequence[str], records: Sequence[Sequence[str]]) -> tuple[str, ...]:
@@ -267,14 +277,14 @@ def _is_record_by_label(
     Raises:
         InputError: the row could be either.
     """
-    is_in_first = label in first
-    if is_in_first and not label.isdecimal() and not any(label in row for row in below):
-        # Names can look like a record, such as wavelengths, or letters that are also categories.
+    label_is_number = label.isdecimal()
+    suggests_header = label in first and not label_is_number
+    suggests_record = label_is_number and label not in first
+    # A name that only the first row has overrules the cells, because names can look like values (such as wavelengths).
+    if suggests_header and not any(label in row for row in below):
         return False
     if by_cells is not None:
         return by_cells
-    suggests_header = is_in_first and not label.isdecimal()
-    suggests_record = label.isdecimal() and not is_in_first
     if not (suggests_header or suggests_record):
         raise InputError(
             f"data.header: the first line of {file.removeprefix('data.file: ')}, {few(map(repr, first), 5)}, may"
@@ -293,54 +303,56 @@ def _kind(cells: Sequence[str]) -> re.Pattern[str] | None:
 
 
 def _is_record(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | None:
-    """Return whether the first row of a table is a record (True) or contains the column names (False).
-
-    None means that both are possible. The pattern of a column is the regular expression `NUMBER` or `DATE` that most of
-    its cells match, or None for text.
-    """
-    columns = list(zip(*below, strict=True))
-    patterns = [_kind(column) for column in columns]
-    # A word above a column of numbers or dates is a name.
-    typed_cells = [
-        (cell, pattern) for cell, pattern in zip(first, patterns, strict=False) if pattern and cell not in MISSING
-    ]
-    if not below or any(not pattern.fullmatch(cell) for cell, pattern in typed_cells):
+    """Return whether the first row of a table is a record (True) or has the column names (False). None: either."""
+    if not below:
         return False
-    # A word that occurs again in its column is a value.
-    text_cells = [
-        (cell, column) for cell, column, pattern in zip(first, columns, patterns, strict=False) if not pattern and cell
-    ]
-    n_repeated = sum(cell in column for cell, column in text_cells)
+    typed_cells = []  # first cells above numbers or dates, each with the pattern `NUMBER` or `DATE` of its column
+    recurs = []  # for each first cell above text, whether it occurs again in its column
+    for cell, column in zip(first, zip(*below, strict=True), strict=False):
+        pattern = _kind(column)
+        if pattern and cell not in MISSING:
+            typed_cells.append((cell, pattern))
+        elif not pattern and cell:
+            recurs.append(cell in column)
     if not typed_cells:
-        # In a table of only text, at least half of the words must occur again, and there must be several rows.
-        return bool(n_repeated) and 2 * n_repeated >= len(text_cells) and len(below) > 2
-    # Column names are distinct, and are no dates.
+        return _are_words_values(recurs, n_rows_below=len(below))
+    # A word above a column of numbers or dates is a name.
+    if any(not pattern.fullmatch(cell) for cell, pattern in typed_cells):
+        return False
+    # Column names do not recur, are distinct, and are no dates.
     has_duplicates = len({*first}) < len(first)
     has_date = any(pattern is DATE for _, pattern in typed_cells)
-    if n_repeated or has_duplicates or has_date:
+    if any(recurs) or has_duplicates or has_date:
         return True
     # Only the numbers can still decide, because columns may be named by indices or years.
     return _are_values([cell for cell, _ in typed_cells])
 
 
-def _are_values(numbers: Sequence[str]) -> bool | None:
-    """Return whether the numbers of a first row are values (True) or names of columns (False); None: either.
+def _are_words_values(recurs: Sequence[bool], n_rows_below: int) -> bool:
+    """Return whether a first row of only words is a record. At least half of them must recur in their columns."""
+    return any(recurs) and 2 * sum(recurs) >= len(recurs) and n_rows_below > 2
 
-    Fractions, negative numbers and a descent show values. Ascending years or indices show names. Indices are evenly
-    spaced: at least three numbers, or two that start at 0.
+
+def _are_values(numbers: Sequence[str]) -> bool | None:
+    """Return whether the numbers of a first row are values (True) or names of columns (False). None: either.
+
+    Numbers only serve as names if they are whole, not negative, and ascending.
     """
     if not all(re.fullmatch(r"\d+(\.0)?", cell) for cell in numbers):
         return True
-    # Names of columns are whole numbers in ascending order. A repeated number leaves the question open.
     steps = {int(float(b)) - int(float(a)) for a, b in pairwise(numbers)}
-    if not steps or min(steps) == 0:
-        return None
-    if min(steps) < 0:
+    if any(step < 0 for step in steps):
         return True
+    is_single_or_repeats = not steps or 0 in steps
+    if is_single_or_repeats:
+        return None
     # pandas names columns 0, 1, 2 by default, and many tables use years as column names.
     are_years = all(1800 <= float(number) <= 2100 for number in numbers)
-    are_indices = len(steps) == 1 and (len(numbers) > 2 or float(numbers[0]) == 0)
-    return False if are_years or are_indices else None
+    are_evenly_spaced = len(steps) == 1
+    are_indices = are_evenly_spaced and (len(numbers) > 2 or float(numbers[0]) == 0)
+    if are_years or are_indices:
+        return False
+    return None
 
 
 def _is_second_header(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:

@@ -33,6 +33,10 @@ FIRST = 1 << 16
 BYTES_FOR_TYPES = 1 << 20
 """Number of bytes that determine the column types of larger files, so that they can be read in one pass."""
 
+CACHED_BLOCK_BYTES = 1 << 19
+"""Number of bytes that pyarrow parses at once. Larger blocks would not fit into the processor's cache."""
+LONG_LINE_BLOCK_BYTES = 1 << 26
+"""Size of the blocks after a line has turned out to be longer than a block."""
 NO_NUMBER = {"None", "<NA>", "#NA", "-nan", "-NaN", "n.a.", "-", ".", "--"}
 """Further texts that count as missing in columns of numbers. In text columns, they may be categories."""
 
@@ -167,27 +171,40 @@ def _read(file: BinaryIO, form: Layout, non_features: Collection[str]) -> dict[s
     """
     file.seek(0)
     start = file.read(BYTES_FOR_TYPES)
-    # Larger blocks would not fit into the processor's cache. Each line must fit into one block.
     longest_line = max(map(len, start.split(b"\n")))
-    reader = _ArrowReader(form, _may_have_quotes(file, form.quote.encode()), block_size=max(1 << 19, 4 * longest_line))
+    block_size = max(CACHED_BLOCK_BYTES, 4 * longest_line)  # Each line must fit into one block.
+    reader = _ArrowReader(form, _may_have_quotes(file, form.quote.encode()), block_size=block_size)
     is_large = len(start) == BYTES_FOR_TYPES
-    if is_large:
-        types, expected_records = _types_and_length(file, start, reader)
-        file.seek(0)
-        try:
-            batches = pyarrow.csv.open_csv(_source(file), **reader.options(types))
-            columns, matrix = in_one_pass(batches, form.names, non_features, expected_records)
-            return _cleaned(columns, matrix, form)
-        except pyarrow.ArrowInvalid as error:
-            # A line is longer than a block, or the types at the beginning do not fit the rest of the file.
-            if "straddling" in str(error):
-                reader.block_size = 1 << 26
-            elif "conversion error" not in str(error):
-                raise
-    # A small file, or a large one whose streaming has failed, is read as a whole.
+    if is_large and (columns := _try_streaming(file, start, reader, non_features)) is not None:
+        return columns
     file.seek(0)
-    whole_table = _with_long_numbers(reader.table(_source(file), {}), file, reader.table)
+    whole_table = reader.table(_source(file), {})
+    whole_table = _with_long_numbers(whole_table, file, reader.table)
     return _cleaned(whole_table.columns, None, form)
+
+
+def _try_streaming(
+    file: BinaryIO, start: bytes, reader: _ArrowReader, non_features: Collection[str]
+) -> dict[str, NDArray[Any]] | None:
+    """Read a table in one pass, with the column types of its first bytes `start`. Return its columns.
+
+    Return None if those types do not fit the rest of the file, or if a line is longer than a block. In the second case,
+    the reader's block size is raised for the next attempt.
+    """
+    types, expected_records = _types_and_length(file, start, reader)
+    file.seek(0)
+    try:
+        batches = pyarrow.csv.open_csv(_source(file), **reader.options(types))
+        columns, matrix = in_one_pass(batches, reader.form.names, non_features, expected_records)
+        return _cleaned(columns, matrix, reader.form)
+    except pyarrow.ArrowInvalid as error:
+        is_line_too_long = "straddling" in str(error)
+        is_type_wrong = "conversion error" in str(error)
+        if is_line_too_long:
+            reader.block_size = LONG_LINE_BLOCK_BYTES
+        elif not is_type_wrong:
+            raise
+    return None
 
 
 def _types_and_length(file: BinaryIO, start: bytes, reader: _ArrowReader) -> tuple[dict[str, Any], int]:
@@ -281,23 +298,29 @@ def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]
 def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[str, NDArray[Any]]:
     """Return the columns as arrays by name. Empty rows and unnamed empty columns, as of spreadsheets, are left out.
 
-    Text columns are trimmed, and become numbers if possible; they are replaced in the list `columns`. Columns that are
-    no Arrow arrays need no cleaning: they are views of `matrix`, which has the numeric features of a streamed file.
+    `matrix` has the numeric features of a streamed file. The entries of `columns` are replaced, which frees their text.
     """
     names = [name.strip() for name in form.names]
-    kept_places = list[int]()
     for place, column in enumerate(columns):
-        if isinstance(column, pyarrow.ChunkedArray):
-            is_unnamed = not names[place]
-            if is_unnamed and column.null_count == len(column):
-                continue
-            if pyarrow.types.is_string(column.type) or pyarrow.types.is_dictionary(column.type):
-                columns[place] = _text_or_numbers(column, form.point)
-                if is_unnamed and missing_cells(columns[place]).all():
-                    continue
-        kept_places.append(place)
+        columns[place] = _cleaned_column(column, form.point, has_name=bool(names[place]))
+    kept_places = [place for place, column in enumerate(columns) if column is not None]
     arrays = named_columns([names[place] for place in kept_places], [columns[place] for place in kept_places])
     return _without_empty_rows(arrays, matrix)
+
+
+def _cleaned_column(column: Any, decimal_mark: str, has_name: bool) -> Any:
+    """Return a column with its text trimmed, and converted to numbers if possible. None if it is unnamed and empty."""
+    if not isinstance(column, pyarrow.ChunkedArray):  # This is a NumPy view of numeric features.
+        return column
+    if not has_name and column.null_count == len(column):
+        return None
+    is_text = pyarrow.types.is_string(column.type) or pyarrow.types.is_dictionary(column.type)
+    if not is_text:
+        return column
+    cells = _text_or_numbers(column, decimal_mark)
+    if not has_name and missing_cells(cells).all():  # Trimming may leave only missing cells.
+        return None
+    return cells
 
 
 def _without_empty_rows(arrays: dict[str, NDArray[Any]], matrix: Matrix | None) -> dict[str, NDArray[Any]]:
@@ -318,17 +341,21 @@ def _without_empty_rows(arrays: dict[str, NDArray[Any]], matrix: Matrix | None) 
     return {name: values[~is_empty_row] for name, values in arrays.items()}
 
 
-def _text_or_numbers(column: pyarrow.ChunkedArray, point: str) -> NDArray[Any]:
-    """Return a text column without blanks around its cells. It becomes numeric if all cells are numbers."""
+def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str) -> NDArray[Any]:
+    """Return a text column without blanks around its cells, or as numbers if all cells are numbers.
+
+    The numbers are integers if all are whole and none is missing, and otherwise floats.
+    """
     levels, codes = levels_of_text(column)
     texts = [_trimmed(text) for text in levels]
-    numbers = _as_numbers(texts, point)
+    numbers = _as_numbers(texts, decimal_mark)
     # The code -1 of a missing cell selects the appended last entry.
     if numbers is None:
         cells = [None if text in MISSING else text for text in texts]
         return np.array([*cells, None], dtype=object)[codes]
     values = np.append(numbers, np.nan)[codes]
-    are_whole = all(re.fullmatch(r"[-+−]?\d{1,15}", text) for text in texts if text not in MISSING)
+    exact_integer = r"[-+−]?\d{1,15}"  # A float64 holds 15 digits exactly.
+    are_whole = all(re.fullmatch(exact_integer, text) for text in texts if text not in MISSING)
     return values.astype(np.int64) if are_whole and not np.isnan(values).any() else values
 
 
@@ -349,26 +376,26 @@ def _trimmed(text: str) -> str:
     return unicodedata.normalize("NFC", text).strip()
 
 
-def _number(text: str, point: str) -> float | None:
+def _number(text: str, decimal_mark: str) -> float | None:
     """Return the number in a cell, NaN if it is missing, or None if it is text.
 
-    The number may have a typographic minus sign or single quotes.
+    `decimal_mark` is "." or ",". The number may have a typographic minus sign or single quotes.
     """
     if text in MISSING or text in NO_NUMBER:
         return np.nan
     if len(text) > 15 and text.isdecimal():
         # Large identifiers that differ by 1 would become equal in floating point.
         return None
-    if point == "," and "." in text:
-        # This is a separator of thousands, as in 1.250.
+    if decimal_mark == "," and "." in text:
+        # The point separates thousands, as in 1.250, so the cell must not be read as 1.25.
         return None
-    plain = text.strip("'").replace("\u2212", "-").replace(point, ".")
-    if re.fullmatch(r"[-+]?[1-9]\d{0,2}([\u00a0\u202f\u2009]\d{3})+(\.\d+)?", plain):
-        # Spreadsheets put these spaces between thousands. Codes, such as phone numbers, have ordinary ones.
+    plain = text.strip("'").replace("\u2212", "-").replace(decimal_mark, ".")
+    # Spreadsheets put non-breaking or thin spaces between thousands. Codes, such as phone numbers, have ordinary ones.
+    has_spaced_thousands = re.fullmatch(r"[-+]?[1-9]\d{0,2}([\u00a0\u202f\u2009]\d{3})+(\.\d+)?", plain)
+    if has_spaced_thousands:
         plain = "".join(plain.split())
-    if not re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", plain):
-        return None
-    return float(plain)
+    is_float_literal = re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", plain)
+    return float(plain) if is_float_literal else None
 
 
 def _reason(error: Exception) -> str:
