@@ -207,8 +207,7 @@ class ClusterEvents(Events):
         """Simulate a table of events in order. Return the index of the first with a non-finite value, or -1.
 
         With a compiled gradient, the kernel `play` does all of it. Otherwise, `play_on` runs from the index `place`
-        until it needs a gradient. Both get the nodes' arrays (`_kernel_arrays`), and the unfinished gradients and messages
-        (`_underway`).
+        until it needs a gradient. Both get the nodes' arrays, and the unfinished gradients and messages (`_underway`).
         """
         if self._compiled is not None:
             gradient, data = self._compiled_gradient()

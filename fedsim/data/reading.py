@@ -55,10 +55,10 @@ def refuse_moved_columns(splits: Iterable[Any]) -> None:
         for features_or_labels, frame in enumerate(pair):
             own_positions = {name: place for place, name in enumerate(getattr(frame, "columns", ()))}
             for name, place in own_positions.items():
-                first_seen_place = place_by_column.setdefault((features_or_labels, name), place)
-                if first_seen_place != place:
+                earlier = place_by_column.setdefault((features_or_labels, name), place)
+                if earlier != place:
                     raise InputError(
-                        f"data: {name!r} is column {first_seen_place} of one split or client, and column {place} of another. "
+                        f"data: {name!r} is column {earlier} of one split or client, and column {place} of another. "
                         "Give all the same order, as with test[train.columns]"
                     )
 

@@ -47,7 +47,7 @@ class Keys:
         self.label = label
         self._accepted = accepted
         self._drop = drop
-        self._stored = stored
+        self._columns_before_transform = stored
         self.left_out: tuple[str, ...] = ()  # the keys that were neither dropped nor chosen
         self._label_key = ""  # the chosen key of the label
         self._arguments: dict[str, str] = {}  # for the key of each input, the argument of the model that gets it
@@ -66,7 +66,10 @@ class Keys:
         return only_input, item[self._label_key]
 
     def _choose(self, item: Mapping[str, Any], which: str) -> None:
-        """Find the keys of the label and of the inputs, and the arguments of the model that get them."""
+        """Find the keys of the label and of the inputs in the record `item`, and the model's argument for each input.
+
+        `which` names the split in errors, such as "train".
+        """
         label_keys = LABELS if self.label is None else (self.label,)
         label_key = next((key for key in label_keys if key in item), None)
         usable_keys = [key for key in item if key != label_key and key not in self._drop]
@@ -79,30 +82,28 @@ class Keys:
             )
         input_key = input_candidates[0]
         further_inputs = self._further_inputs(item, usable_keys, input_key)
-        # The main input goes to the argument of its own name. If the model has no such argument, the input goes to the
-        # model's first argument, unless a further input takes that one.
-        if argument_names and input_key not in argument_names and argument_names[0] not in further_inputs:
-            first_argument = argument_names[0]
-        else:
-            first_argument = input_key
+        main_argument = _argument_for(input_key, argument_names, taken=further_inputs)
         self._label_key = label_key
-        self._arguments = {input_key: first_argument, **{key: key for key in further_inputs}}
+        self._arguments = {input_key: main_argument, **{key: key for key in further_inputs}}
         self.left_out = tuple(key for key in usable_keys if key not in self._arguments)
 
     def _further_inputs(self, item: Mapping[str, Any], usable_keys: list[str], input_key: str) -> list[str]:
-        """Return the usable keys that the network gets in addition to its main input, `input_key`.
+        """Return the usable keys of the record `item` that the network gets besides its main input, `input_key`.
 
-        It gets the keys that are named like its arguments, and with `**kwargs` every array. With `input_ids`, it also
-        gets the tokenizer's other outputs, `TOKENS`, if it has `**kwargs` or its arguments are unknown. These outputs
-        come first.
+        A tokenizer's further outputs (`TOKENS`) come first.
         """
-        argument_names, has_kwargs = self._accepted or ((), False)
-        takes_tokens = input_key == "input_ids" and (has_kwargs or not argument_names)
-        wanted = {*argument_names, *(TOKENS if takes_tokens else ())}
+        argument_names = self._accepted.names if self._accepted else ()
+        has_kwargs = self._accepted is not None and self._accepted.is_open
+        may_take_any_name = has_kwargs or not argument_names
+
+        wanted = set(argument_names)
+        if input_key == "input_ids" and may_take_any_name:
+            wanted.update(TOKENS)
         if has_kwargs:
             wanted.update(key for key in usable_keys if _is_array(item[key]))
-        tokens_first = dict.fromkeys((*TOKENS, *usable_keys))
-        return [key for key in tokens_first if key in usable_keys and key != input_key and key in wanted]
+
+        chosen = [key for key in usable_keys if key in wanted and key != input_key]
+        return [key for key in TOKENS if key in chosen] + [key for key in chosen if key not in TOKENS]
 
     def _candidates(
         self, item: Mapping[str, Any], usable_keys: list[str], argument_names: tuple[str, ...]
@@ -114,10 +115,11 @@ class Keys:
         first_argument = argument_names[:1]
 
         def drawbacks(key: str) -> tuple[bool, bool, bool]:
-            """Return what counts against a key, the gravest first. A tokenized data set often still has its texts."""
-            is_text = isinstance(item[key], str)
-            is_not_first_argument = key not in first_argument
-            predates_transform = key in self._stored
+            """Return the signs that a key is not the model's main input, the gravest first, for sorting."""
+            is_text = isinstance(item[key], str)  # A tokenized data set often still has its texts.
+            is_not_first_argument = key not in first_argument  # a tuple with the name of the model's first argument
+            # A key that the data set's transform has added is more likely the input than a stored column.
+            predates_transform = key in self._columns_before_transform
             return is_text, is_not_first_argument, predates_transform
 
         candidates = [key for key in (*first_argument, *INPUTS, *argument_names) if key in usable_keys]
@@ -127,18 +129,33 @@ class Keys:
         return candidates
 
     def notes(self) -> list[str]:
-        """Return a note if a key that the model does not get could have been the input.
+        """Return a note if the model does not get a key that looks like an input, such as `image`.
 
-        The key `text` does not count, because tokenized data often still have it. The note recommends `step`, the
-        user's own training step, which gets whole records.
+        The note recommends `step`, the user's own training step, which gets whole records.
         """
-        # `_stored` has the columns before a transform, so other keys were added by it and are likely inputs.
-        has_transform = bool(self._stored)
-        added = [key for key in self.left_out if has_transform and key not in self._stored]
-        rivals = [key for key in self.left_out if key in (*INPUTS, *added) and key != "text"]
-        if not rivals:
+        unused_inputs = [key for key in self.left_out if self._looks_like_input(key)]
+        if not unused_inputs:
             return []
-        return [f"the model gets {', '.join(self._arguments)}, but not {', '.join(rivals)}. To choose, use step"]
+        return [f"the model gets {', '.join(self._arguments)}, but not {', '.join(unused_inputs)}. To choose, use step"]
+
+    def _looks_like_input(self, key: str) -> bool:
+        """Return whether a key has a usual name of inputs, or was added by the data set's transform."""
+        if key == "text":  # Tokenized data often still have their text.
+            return False
+        has_transform = bool(self._columns_before_transform)
+        return key in INPUTS or (has_transform and key not in self._columns_before_transform)
+
+
+def _argument_for(input_key: str, argument_names: tuple[str, ...], taken: Collection[str]) -> str:
+    """Return the name of the model's argument that gets the main input.
+
+    It is the argument named like the input's key. If there is none, it is the first one, unless another input has
+    `taken` that. In all other cases, the input is passed under its key.
+    """
+    if not argument_names or input_key in argument_names:
+        return input_key
+    first_argument = argument_names[0]
+    return input_key if first_argument in taken else first_argument
 
 
 def _is_array(value: Any) -> bool:

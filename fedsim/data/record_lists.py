@@ -51,13 +51,18 @@ class RecordLists(Sequence[NDArray[np.int64]]):
 
     def ascending(self) -> RecordLists:
         """Return the lists with the records of each node in ascending order."""
-        falls = np.flatnonzero(self.records[1:] < self.records[:-1]) + 1
-        # The lists are already sorted if the numbers only fall where the next node's list begins.
-        boundaries = self.ends  # where one list ends and the next one begins
-        next_boundaries = boundaries[np.searchsorted(boundaries, falls)]  # at or after each fall
-        if (next_boundaries == falls).all():
+        if self._are_sorted():
             return self
-        return RecordLists(self.records[np.lexsort((self.records, self.owners))], self.sizes)
+        by_node_then_record = np.lexsort((self.records, self.owners))
+        return RecordLists(self.records[by_node_then_record], self.sizes)
+
+    def _are_sorted(self) -> bool:
+        """Return whether each node's list ascends: in the joined array, numbers only drop where a new list starts."""
+        descents = np.flatnonzero(self.records[1:] < self.records[:-1]) + 1
+        list_starts = self.ends  # Each list starts where the one before it ends.
+        # This tests whether all descents are among the starts, by a binary search.
+        nearest_starts = list_starts[np.searchsorted(list_starts, descents)]
+        return bool((nearest_starts == descents).all())
 
     def __len__(self) -> int:
         return len(self.ends) - 1

@@ -153,6 +153,7 @@ class SyntheticClassification(Synthetic):
         return self.classes
 
     def draw_all(self, a: Features, seed: int) -> Labels:
+        """Fill `a [n, samples, dim]` with the sampled features, and return the labels `[n, samples]`."""
         shape = (self.classes, self.dim)
         n = len(a)
         # Each node has the deviation of its weights for every class, and then the shift of its features.
@@ -162,8 +163,10 @@ class SyntheticClassification(Synthetic):
             rng.standard_normal(out=node_vectors[node])
             rng.standard_normal(out=a[node])
             noise[node] = rng.gumbel(size=noise.shape[1:])
-        w = self.shared(seed).standard_normal(shape) + self.heterogeneity * node_vectors[:, :-1]
-        a += self.shift * node_vectors[:, -1:]
+        weight_deviations = node_vectors[:, :-1]
+        feature_shifts = node_vectors[:, -1:]
+        w = self.shared(seed).standard_normal(shape) + self.heterogeneity * weight_deviations
+        a += self.shift * feature_shifts
         # The largest sum of a logit and Gumbel noise is a sample from the softmax.
         return np.argmax(a @ w.transpose(0, 2, 1) + noise, axis=2)
 
@@ -294,23 +297,26 @@ class SyntheticLasso(Source):
     def read(self, around: LoadContext) -> Data:
         """Return fixed regression records for `around.n` nodes.
 
-        Sines and cosines replace random numbers, so that other implementations can compute the same data. The division
-        by `sqrt(2)` makes a node's least-squares loss `||A x - b||^2 / 16`.
+        Sines and cosines replace random numbers, so that other implementations can compute the same data.
         """
         if around.n is None:
             raise InputError("data.kind: 'synthetic_lasso' makes records for every node and needs the number of nodes")
-        # Each node has 8 records with 6 features. Only the coefficient of feature 1 differs between nodes.
-        node, record, feature = np.ogrid[: around.n, :8, :6]
+        records_per_node = 8
+        dim = 6
+        node, record, feature = np.ogrid[: around.n, :records_per_node, :dim]  # They broadcast to `[n, records, dim]`.
         a = np.sin(1.0 + 7 * node + 3 * record + 2 * feature * (record + 1))
+        # Only the coefficient of feature 1 differs between nodes.
         common = np.where(feature % 3 == 0, 1.5, 0.0)
         coefficients = np.where(feature == 1, 0.5 * node, common)
-        b = (a * coefficients).sum(axis=2) + 0.1 * np.cos(record + node)[:, :, 0]
+        noise = 0.1 * np.cos(record + node).squeeze(axis=2)  # `[n, records]`
+        b = (a * coefficients).sum(axis=2) + noise
+        # Dividing by sqrt(2) turns the mean squared error of a node's 8 records into `||A x - b||^2 / 16`.
         data = Data(
-            features=a.reshape(-1, 6) / np.sqrt(2.0),
+            features=a.reshape(-1, dim) / np.sqrt(2.0),
             labels=b.ravel() / np.sqrt(2.0),
-            columns={"node": np.repeat(np.arange(around.n, dtype=np.int64), 8)},
+            columns={"node": np.repeat(np.arange(around.n, dtype=np.int64), records_per_node)},
             name=self.kind,
             task="regression",
-            feature_names=tuple(f"a{j}" for j in range(6)),
+            feature_names=tuple(f"a{j}" for j in range(dim)),
         )
         return checked(data, constant="keep")

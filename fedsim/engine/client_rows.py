@@ -96,22 +96,25 @@ class ClientRows:
 
     @staticmethod
     def of(parts: Sequence[torch.Tensor]) -> ClientRows:
-        """Wrap one variable of all clients, given as a tensor `[clients, ...]` for each block of clients.
-
-        If all clients have the same row, broadcast by `expand`, only that row is stored, so the others take no memory.
-        """
-        nodes = sum(map(len, parts))
-        first = parts[0][:1]
+        """Wrap one variable of all clients, given as a tensor `[clients, ...]` for each block of clients."""
+        n_clients = sum(map(len, parts))
+        first_row = parts[0][:1]
         # A stride of 0 means that a tensor is a single row, broadcast by `expand`.
-        is_one_row = all(part.stride(0) == 0 and torch.equal(part[:1], first) for part in parts)
-        # A store without written rows returns its initial row for every node, so this one row is the whole field.
-        if nodes == 1 or is_one_row:
-            return ClientRows(Store(nodes, _frugal_copy(first)), version=0, rows=np.empty(0, np.int64), latest=[])
-        # Otherwise the store starts as zeros, at version 0. The parts are changes of every row, which make version 1.
-        # They are only written to the store when necessary.
-        return ClientRows(
-            Store(nodes, _frugal_copy(torch.zeros_like(first))), version=1, rows=np.arange(nodes), latest=parts
-        )
+        all_share_first_row = all(part.stride(0) == 0 and torch.equal(part[:1], first_row) for part in parts)
+        if n_clients == 1 or all_share_first_row:
+            return ClientRows._uniform(first_row, n_clients)
+        return ClientRows._not_yet_stored(parts, n_clients)
+
+    @staticmethod
+    def _uniform(row: torch.Tensor, n_clients: int) -> ClientRows:
+        """Return the same row for all clients. It is stored once, as the default for rows that were never written."""
+        return ClientRows(Store(n_clients, _frugal_copy(row)), version=0, rows=np.empty(0, np.int64), latest=[])
+
+    @staticmethod
+    def _not_yet_stored(parts: Sequence[torch.Tensor], n_clients: int) -> ClientRows:
+        """Return the rows in `parts` as the first change (version 1) of a store of zeros, to be written on demand."""
+        store_of_zeros = Store(n_clients, _frugal_copy(torch.zeros_like(parts[0][:1])))
+        return ClientRows(store_of_zeros, version=1, rows=np.arange(n_clients), latest=parts)
 
     @staticmethod
     def restored(kept: Kept, nodes: int, device: torch.device) -> ClientRows:
@@ -127,8 +130,8 @@ class ClientRows:
     def after(self, rows: Ints, latest: Sequence[torch.Tensor]) -> ClientRows:
         """Return the clients' rows after a round that set the rows `rows` to `latest` (a tensor per block).
 
-        The new values are not written to the store yet. So this object can still be read, until `after` is called on
-        the result.
+        Successive states share one store, whose version counts the rounds written to it. The new rows are only written
+        when they are needed. Until then, this older state stays readable, so that the round can be undone.
         """
         replaces_all_rows = len(rows) == self._store.nodes
         if replaces_all_rows and self._store.is_in_memory:
@@ -166,12 +169,13 @@ class ClientRows:
 
         The arrays are valid until the next round has ended.
         """
-        # If the last round changed every row, and its results are not in the store yet, they are saved directly.
-        bypasses_store = self._is_pending and len(self._latest_row_numbers) >= self._store.nodes
-        if not bypasses_store:
-            return self._store_with_latest_rows().kept()
-        values = self._pending_rows_in_order()
-        return Kept(at=np.arange(len(values)), rows=values, others=self._store.padded_initial_row(values))
+        last_round_is_unstored = self._is_pending
+        last_round_changed_all_rows = len(self._latest_row_numbers) >= self._store.nodes
+        if last_round_is_unstored and last_round_changed_all_rows:  # Nothing from the store is needed.
+            values = self._pending_rows_in_order()
+            default_row = self._store.padded_initial_row(values)
+            return Kept(at=np.arange(len(values)), rows=values, others=default_row)
+        return self._store_with_latest_rows().kept()
 
     def _pending_rows_in_order(self) -> NDArray:
         """Return the blocks of a round in which all clients took part as one array, sorted by row number."""
@@ -196,10 +200,13 @@ class ClientRows:
         return self._store.version != self._version
 
     def _store_with_latest_rows(self) -> Store:
-        """Return the store, after writing the rows of the last round into it."""
+        """Return the store of all clients' rows, after writing the last round's rows (`latest`) if it lacks them.
+
+        Successive states share the store, and write to it only on demand. A version counts the rounds that it contains.
+        """
         store = self._store
         if self._is_pending:
-            # Pending means that the versions differ. The store must lack exactly this one round.
+            # The store must lack exactly this round. If a later state has written to it, this state's rows are lost.
             assert store.version == self._version - 1, "a state was read after a later one"
             store.write(self._latest_row_numbers, self.latest)
             store.version = self._version  # This makes `_is_pending` false.
@@ -302,8 +309,8 @@ class Store:
         If all rows were written, the result is the store's own memory. Otherwise the written rows are copied.
         """
         if self.nodes == 1 and not self._written[0]:
-            # A store for one node keeps that node's own value as its default row. A checkpoint has just one default
-            # row for all ranks, so this value would be lost unless it is listed as written.
+            # Here the initial row is the single node's own value. A checkpoint keeps just one initial row (`others`)
+            # for all ranks, so this value would be lost unless it is listed as a written row at index 0.
             return Kept(at=np.zeros(1, np.int64), rows=self._initial_row, others=self._initial_row)
         written = np.flatnonzero(self._written)
         rows = self._all_rows if len(written) == self.nodes else self._copy_of_rows(written)
@@ -341,11 +348,10 @@ class Store:
         return tuple(slice(0, size) for size in self._shape)
 
     def _widen(self, dtype: np.dtype) -> None:
-        """Store all rows in a type that also holds numbers of this type, such as floats after integers."""
-        if (
-            np.can_cast(dtype, self._initial_row.dtype, "same_kind")
-            and dtype.itemsize <= self._initial_row.dtype.itemsize
-        ):
+        """Convert the stored rows to `dtype`, unless their current type can hold numbers of `dtype` already."""
+        stored_type = self._initial_row.dtype
+        already_fits = np.can_cast(dtype, stored_type, "same_kind") and dtype.itemsize <= stored_type.itemsize
+        if already_fits:
             return
         before = self._space.array
         self._initial_row = self._initial_row.astype(dtype)
