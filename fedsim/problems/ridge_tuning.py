@@ -20,6 +20,11 @@ class _RidgeFunctions:
     """The inner and outer functions of the logarithms x of the penalties and of the coefficients y."""
 
     def __init__(self, data: Data, parts: Parts, l2: float) -> None:
+        """Prepare the tuning of ridge regression, with features a and labels b. Node i has the records `parts[i]`.
+
+        In the inner problem, the coefficients y minimise the training loss, with the penalty `exp(x_k)` on feature k.
+        In the outer problem, x minimises the validation loss plus `(l2/2) x'x`.
+        """
         self._l2 = l2
         self._a = a = torch.tensor(data.features, dtype=torch.float64)
         self._b = b = torch.tensor(data.labels, dtype=torch.float64)

@@ -6,6 +6,7 @@ import base64
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
@@ -66,20 +67,23 @@ def page_data(answer: Answer, swept: StudyResult | None, select: dict[str, Any])
 
     Args:
         answer: the comparison of the runs that the page shows, with its question and its panels (views).
-        swept: the study of a sweep, if any. Each cell, a combination of swept values, is drawn against these values.
-        select: the selection of the best cells, as in `study.json`.
+        swept: the study of a sweep, if any. The page plots its results against the swept parameters.
+        select: the selection of the best parameters, as in `study.json`.
     """
     runs = observed(answer.result.runs)
     metrics, costs = _menus(answer, runs) if runs else ([], [])
     columns = {name: _column([run for run in runs if run.has(name)], name) for name in (*metrics, *costs)}
     if runs:
-        columns[answer.metric]["higher"] = answer.question.highest
-    content = _Content(answer, metrics, costs, columns, _colour_numbers(answer))
+        # For the main metric, the question overrides the default direction.
+        higher_is_better = answer.question.highest
+        columns[answer.metric]["higher"] = higher_is_better
+    colour_numbers = _colour_numbers(answer)
+    content = _Content(answer, metrics, costs, columns, colour_numbers)
     views = [content.view(view) for view in answer.views]
     data: dict[str, Any] = {"metrics": metrics, "costs": costs, "columns": columns, "views": views}
     if answer.question.budget is not None:
         data["budget"] = {"cost": answer.cost, "amount": answer.question.budget}
-    tuning = _tuning(swept, select, answer.question, content.looks) if swept else None
+    tuning = _tuning(swept, select, answer.question, colour_numbers) if swept else None
     return {**data, "tuning": tuning, "pool": content.pool.lists}
 
 
@@ -173,24 +177,20 @@ def _look_key(name: str, runs: Sequence[Result]) -> str:
 
 
 def _colour_numbers(answer: Answer) -> dict[str, int]:
-    """Return the number of each method's colour. Of many methods, the user's own and the best ones get colours."""
-    # Each view lists its variants with the best one first.
-    ranked = [(_look_key(name, runs), runs[0]) for view in answer.views for name, runs in view.lines.items()]
-    # The user's own methods may take half of the colours.
-    of_user = own_variants(answer.result)[: N_COLOURS // 2]
-    has_few_methods = len({method for method, _ in ranked}) <= N_COLOURS
-    place_in_scenario = {id(run): k for k, run in enumerate(answer.result.runs)}
-
-    def priority(method_and_run: tuple[str, Result]) -> int:
-        """Return the sort key of a method. Methods with equal keys stay in the order of their ranking."""
-        _, run = method_and_run
-        if has_few_methods:
-            # Few methods keep the colours that they have in figures, which follow the order of the scenario.
-            return place_in_scenario[id(run)]
-        return 0 if run.variant in of_user else 1
-
-    methods = dict.fromkeys(method for method, _ in sorted(ranked, key=priority))
-    return {method: number for number, method in enumerate(methods)}
+    """Return a colour number for each method. Methods with a number of `N_COLOURS` or more are drawn in grey."""
+    # There is a pair (method, first run) for each curve. Each panel (view) lists its best curve first.
+    curves = [(_look_key(name, runs), runs[0]) for view in answer.views for name, runs in view.lines.items()]
+    if len({method for method, _ in curves}) <= N_COLOURS:
+        # Few methods keep the colours that they have in figures, which follow the order of the scenario.
+        place_in_scenario = {id(run): k for k, run in enumerate(answer.result.runs)}
+        places_and_methods = [(place_in_scenario[id(run)], method) for method, run in curves]
+        ordered = [method for _, method in sorted(places_and_methods, key=itemgetter(0))]
+    else:
+        # The user's own methods may take half of the colours. The best of the others get the rest.
+        of_user = own_variants(answer.result)[: N_COLOURS // 2]
+        ordered = [method for method, run in curves if run.variant in of_user]
+        ordered += [method for method, run in curves if run.variant not in of_user]
+    return {method: number for number, method in enumerate(dict.fromkeys(ordered))}
 
 
 def _metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
@@ -221,11 +221,15 @@ def _numbers(
     """
 
     def cell(spread: Spread) -> list[Any]:
-        """Return the median as a number (None if it is missing or not finite), and the texts of the cell."""
-        if isinstance(spread, str):  # the reason why there are no quartiles
-            return [None, *texts(spread)]
+        """Return a table cell as `[median, text of the median, text of the quartiles]`.
+
+        `spread` has three quartiles, or the reason why there are none. A missing or non-finite median is None.
+        """
+        median_text, quartiles_text = texts(spread)
+        if isinstance(spread, str):
+            return [None, median_text, quartiles_text]
         _, median, _ = spread
-        return [median if math.isfinite(median) else None, *texts(spread)]
+        return [median if math.isfinite(median) else None, median_text, quartiles_text]
 
     question = answer.question
     cells = {"final": {name: cell(final_value(runs, name)) for name in (*metrics, *costs)}, "toLevel": {}}
@@ -277,32 +281,44 @@ def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
 
 
 def _graph_of_run(run: Result, frames: Frames, cost: str) -> dict[str, Any]:
-    """Return the frames of a run for the page, with the clock and the cost that it shows for each."""
-    arrays = {"places": frames.layout(), "edges": frames.edges, "errors": frames.log_error, "bytes": frames.bytes}
+    """Return the data with which the page animates the network of a run.
+
+    `frames` are snapshots of the nodes' errors and the edges' traffic. Each is labelled with a time and a counted cost,
+    which both depend on the page's main `cost`.
+    """
+    coordinates = frames.layout()
+    arrays = {"places": coordinates, "edges": frames.edges, "errors": frames.log_error, "bytes": frames.bytes}
     packed = {name: base64.b64encode(array.astype("<f4").tobytes()).decode() for name, array in arrays.items()}
+
     # Each frame belongs to a row of the table of metrics. If the table lacks this row, its last one is used.
     metric_rows = np.minimum(frames.rows, run.observations - 1)
-    if cost == "cluster_seconds":
-        # On a cluster, the rounds and the time units of different methods are only comparable in seconds.
-        clock = run.column(cost)[metric_rows]
-        unit = "second"
-    else:
-        clock = frames.clock
-        unit = "round" if run.has("round") else "time"
-    # The clock already shows a time, so the cost next to it must be a count.
-    is_count = cost in COSTS and "seconds" not in cost
-    shown_cost = cost if is_count else "communications"
+    times, time_unit = _frame_times(run, frames, cost, metric_rows)
+    counted_cost = _counted_cost(cost)
     return packed | {
-        "clock": clock.tolist(),
-        "unit": unit,
-        "cost": column_of(shown_cost).label,
-        "spent": run.column(shown_cost)[metric_rows].tolist(),
+        "clock": times.tolist(),
+        "unit": time_unit,
+        "cost": column_of(counted_cost).label,
+        "spent": run.column(counted_cost)[metric_rows].tolist(),
         "names": frames.names.tolist(),
         "byzantine": frames.byzantine.tolist(),
-        "span": [float(end) for end in frames.span()],
+        "span": [float(end) for end in frames.span()],  # the ends of the colour scale
         "label": frames.label,
         "seed": run.seed,
     }
+
+
+def _frame_times(run: Result, frames: Frames, cost: str, metric_rows: np.ndarray) -> tuple[np.ndarray, str]:
+    """Return the time of each snapshot, and its unit. `metric_rows` has their rows in the table of metrics."""
+    if cost == "cluster_seconds":
+        # On a cluster, the rounds and the time units of different methods are only comparable in seconds.
+        return run.column(cost)[metric_rows], "second"
+    return frames.clock, "round" if run.has("round") else "time"
+
+
+def _counted_cost(cost: str) -> str:
+    """Return the cost to show next to a clock: `cost` if it is a count and no time, and otherwise communications."""
+    is_count = cost in COSTS and "seconds" not in cost
+    return cost if is_count else "communications"
 
 
 def _clients(runs: Sequence[Result], pool: _Pool) -> dict[str, Any] | None:
@@ -338,26 +354,36 @@ def _tuning(
     the page's metric.
     """
     criterion = Question.stored(select) if select else Question(page_question.metric, page_question.highest)
-    # If a choice has an entry "tuned", that is the cell as it ran in the tuning.
+    # "cell" has the parameters of the reported runs. If those of the best tuning run differ, "tuned" has them.
     chosen = [(choice["variant"], choice.get("tuned", choice["cell"])) for choice in select.get("choices", ())]
     cells = []
-    for place, (variant, runs_by_cell) in enumerate(cell_runs(swept).items()):
+    for variant_number, (variant, runs_by_cell) in enumerate(cell_runs(swept).items()):
         for trial, runs in enumerate(runs_by_cell, 1):
             cell = runs[0].facts.get("cell")
             if not cell or not all(run.status in ENDED for run in runs):
                 continue
-            panel_title = runs[0].facts.get("reported_as", {}).get("value", "")
-            cells.append({
-                "variant": variant,
-                "method": method_of(runs[0]),
-                "look": colour_numbers.get(method_of(runs[0]), place),
-                "view": panel_title,
-                "values": {key: v if type(v) in (int, float) else text_of(v) for key, v in cell.items()},
-                "trial": trial,
-                "value": cell_value(criterion, runs),
-                "pruned": any(run.status == "pruned" for run in runs),
-                "selected": (variant, cell) in chosen,
-            })  # fmt: skip
+            colour_number = colour_numbers.get(method_of(runs[0]), variant_number)
+            entry = _cell_entry(variant, runs, criterion, colour_number=colour_number, trial=trial)
+            cells.append(entry | {"selected": (variant, cell) in chosen})
     higher_is_better = criterion.sign < 0
     facts = {"label": label_of(criterion), "higher": higher_is_better, "isSearch": bool(select.get("trials"))}
     return {**facts, "cells": cells} if cells else None
+
+
+def _cell_entry(
+    variant: str, runs: list[Result], criterion: Question, colour_number: int, trial: int
+) -> dict[str, Any]:
+    """Describe one combination of swept parameters for the page, given its runs. "value" is its median result."""
+    facts = runs[0].facts
+    panel_title = facts.get("reported_as", {}).get("value", "")
+    parameters = {key: v if type(v) in (int, float) else text_of(v) for key, v in facts["cell"].items()}
+    return {
+        "variant": variant,
+        "method": method_of(runs[0]),
+        "look": colour_number,
+        "view": panel_title,
+        "values": parameters,
+        "trial": trial,
+        "value": cell_value(criterion, runs),
+        "pruned": any(run.status == "pruned" for run in runs),
+    }

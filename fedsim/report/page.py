@@ -23,7 +23,7 @@ from fedsim.report.parts import Table
 from fedsim.results.answer import Answer, answer
 from fedsim.results.comparison.choices import notes_of, overlap_notes
 from fedsim.results.comparison.conclusion import Verdict
-from fedsim.results.comparison.curves import final_value, outcomes
+from fedsim.results.comparison.curves import Spread, final_value, outcomes
 from fedsim.results.comparison.tables import texts
 from fedsim.results.folder import write_whole
 from fedsim.results.ownership import refuse_traps
@@ -103,46 +103,62 @@ def _bokeh() -> str:
 def no_data(folder: Path) -> dict[str, Any]:
     """Return the data of a page which says that the folder has no results yet."""
     fragments: Any = _templates().get_template("answer.html").module
-    # A headline has a title, a main sentence and a second sentence.
-    headline = ("", f"There are no results in {folder} yet.", "")
-    top = fragments.top(name=folder.name, status="waiting", fine=False, headlines=[headline], claim="", standing="")
+    panel_title = second_sentence = ""
+    headline = (panel_title, f"There are no results in {folder} yet.", second_sentence)
+    top_of_page = fragments.top(
+        name=folder.name,
+        status="waiting",
+        fine=False,  # styles the status as still open
+        headlines=[headline],
+        claim="",
+        standing="",  # no sentence on the progress of the runs
+    )
     # The script expects all of these keys. "pool" is the list of the arrays of all curves.
     nothing = {"metrics": [], "costs": [], "columns": {}, "views": [], "tuning": None, "pool": []}
-    return {**nothing, "name": folder.name, "hasEnded": False, "html": {"top": str(top)}}
+    return {**nothing, "name": folder.name, "hasEnded": False, "html": {"top": str(top_of_page)}}
 
 
 def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
-    """Return the parts of the page that change while a study runs: its numbers, and fragments of HTML.
+    """Return the parts of the page that change while a study runs: its numbers, and sections of HTML.
 
     `details` is the HTML of the sections that the page shows on request, below everything else.
     """
-    fragments: Any = _templates().get_template("answer.html").module
     result = study_answer.result
     tuning = result.tuning
     all_runs = [*(tuning.runs if tuning else []), *result.runs]
     has_ended = bool(result.runs) and all(run.status in ENDED for run in all_runs)
 
-    # During a tuning, the page draws the best cells so far.
+    # During a tuning, the page draws the best parameters so far.
     drawn_answer, notes = _shown_answer(study_answer)
     sweep = _swept(result)
-    data = page_data(drawn_answer, sweep, result.facts.get("select") or {})
-    failures_table = runs.not_finished([run for run in result.runs if run.status not in ("waiting", "running")])
+    numbers = page_data(drawn_answer, sweep, result.facts.get("select") or {})
+    sections = {
+        "top": _top(study_answer, all_runs, has_ended),
+        **_middle_sections(study_answer, notes, sweep),
+        "rest": details,
+    }
+    html_by_section = {name: str(text) for name, text in sections.items()}
+    return {**numbers, "name": _name_of(result), "hasEnded": has_ended, "html": html_by_section}
 
-    parts = {"top": _top(study_answer, all_runs, has_ended), "overview": ""}
+
+def _middle_sections(study_answer: Answer, notes: list[str], sweep: StudyResult | None) -> dict[str, str]:
+    """Return the HTML of the overview, the notes, the warnings and the selected parameters. Some may be empty."""
+    macros: Any = _templates().get_template("answer.html").module
+    result = study_answer.result
+    stopped_runs = [run for run in result.runs if run.status not in ("waiting", "running")]
+    failures_table = runs.not_finished(stopped_runs)
+    sections = {"overview": ""}
     if len(study_answer.views) > 1:
         sentences = map(_with_unicode_signs, study_answer.sentences)
-        parts["overview"] = fragments.overview(_overview(study_answer), sentences)
-    parts["notes"] = fragments.notes([*notes, *notes_of(result), *overlap_notes(result)])
+        sections["overview"] = macros.overview(_overview(study_answer), sentences)
+    sections["notes"] = macros.notes([*notes, *notes_of(result), *overlap_notes(result)])
     privacy_lines, privacy_tables = sources.privacy(result)
-    parts["warnings"] = fragments.warnings(failures_table, privacy_lines, privacy_tables)
-    parts["choices"] = ""
+    sections["warnings"] = macros.warnings(failures_table, privacy_lines, privacy_tables)
+    sections["choices"] = ""
     if sweep and isinstance(result, StudyResult):
         choices_table, choices_lines = sweeps.choices(result)
-        parts["choices"] = fragments.choices(choices_table, choices_lines)
-    parts["rest"] = details
-
-    texts_by_place = {place: str(text) for place, text in parts.items()}
-    return {**data, "name": _name_of(result), "hasEnded": has_ended, "html": texts_by_place}
+        sections["choices"] = macros.choices(choices_table, choices_lines)
+    return sections
 
 
 def _name_of(result: Result | StudyResult) -> str:
@@ -152,7 +168,8 @@ def _name_of(result: Result | StudyResult) -> str:
 def _shown_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
     """Return the comparison that the page draws, and notes on it.
 
-    Until the runs after a tuning have observations, it compares the best combinations of swept values (cells) so far.
+    A tuned study first tries parameters, and then runs the best ones again. While these final runs have no
+    observations, the page compares the best parameters (cells) of the tuning so far.
     """
     result = study_answer.result
     tuning = result.tuning
@@ -162,8 +179,9 @@ def _shown_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
         seeds = ", ".join(map(str, select["seeds"]))
         note = f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."
         return answer(sweeps.best_so_far(tuning, select)), [note]
-    # The first note gives the number of seeds. That on a shortened table does not apply to the page.
-    return study_answer, [*study_answer.notes[:1], *study_answer.caveats]
+    # The other notes include one about omitted rows, which is wrong for the page. So only the caveats are added.
+    note_on_seeds = study_answer.notes[:1]
+    return study_answer, [*note_on_seeds, *study_answer.caveats]
 
 
 def _top(study_answer: Answer, all_runs: list[Result], has_ended: bool) -> str:
@@ -195,18 +213,24 @@ def _overview(study_answer: Answer) -> Table:
 
 
 def _single_answer(study_answer: Answer, name: str, its_runs: list[Result]) -> str:
-    """Return the result of a variant that has nothing to be compared with."""
+    """Return the headline for a variant that has nothing to be compared with."""
     question = study_answer.question
     if not question.is_final:
-        median, *_ = texts(question.spread(its_runs))
-        return f"{_with_unicode_signs(str(question))}: {median}"
-    final = final_value(its_runs, study_answer.metric)
-    if not isinstance(final, tuple):
-        return f"{name}: {final}"
-    median, *_ = texts(final)
-    spent, *_ = texts(final_value(its_runs, study_answer.cost))
+        return f"{_with_unicode_signs(str(question))}: {_median_text(question.spread(its_runs))}"
+    quartiles_or_reason = final_value(its_runs, study_answer.metric)
+    has_final_value = isinstance(quartiles_or_reason, tuple)
+    if not has_final_value:
+        return f"{name}: {quartiles_or_reason}"
+    median_value = _median_text(quartiles_or_reason)
+    median_cost = _median_text(final_value(its_runs, study_answer.cost))
     metric_label = column_of(study_answer.metric).label
-    return f"Final {metric_label}: {median}, after {spent} {column_of(study_answer.cost).label}"
+    return f"Final {metric_label}: {median_value}, after {median_cost} {column_of(study_answer.cost).label}"
+
+
+def _median_text(quartiles_or_reason: Spread) -> str:
+    """Return the median as a text, or the reason why there is none."""
+    median_text, _ = texts(quartiles_or_reason)
+    return median_text
 
 
 def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> list[tuple[str, str, str]]:

@@ -83,32 +83,44 @@ def _partition(facts: dict[str, Any]) -> dict[str, Any]:
 
 
 def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
-    """Return figures of up to four different graphs, and notes on missing figures. Edge widths show the gossip rates.
+    """Return figures of up to four different graphs, and notes on the graphs without a figure.
 
-    Runs with frames, which are snapshots of errors and traffic, need no figure, since the page animates their graph.
+    A note says why a graph cannot be drawn. If the page animates a graph from recorded snapshots (frames), it needs no
+    figure, and a note gives its size.
     """
     figures: list[Picture] = []
     notes = []
     seen = set[str]()
     for name, run in runs.items():
-        # An asynchronous run records a time instead of rounds. If it has no rates, uniform ones are drawn.
-        rates = run.settings.get("rates") or ({"kind": "uniform"} if run.has("time") else None)
-        if (run.folder / FRAMES).exists():
+        rates = _drawn_rates(run)
+        is_animated = (run.folder / FRAMES).exists()
+        if is_animated:
             notes.append("{name}: {n} nodes, {edges} edges.".format_map(run.facts["topology"]))
             continue
         graph_key = repr((run.settings.get("topology"), rates))
         if len(figures) >= 4 or graph_key in seen:
             continue
         seen.add(graph_key)
-        try:
-            figure_or_note = _topology(run, rates)
-        except (FedsimError, OSError, ValueError, KeyError) as error:
-            figure_or_note = f"The graph of {name} is not drawn: {error}"
-        if isinstance(figure_or_note, str):
-            notes.append(figure_or_note)
-        else:
-            figures.append(figure_or_note)
+        match _figure_or_note(name, run, rates):
+            case str(note):
+                notes.append(note)
+            case figure:
+                figures.append(figure)
     return figures, [*dict.fromkeys(notes)]
+
+
+def _drawn_rates(run: Result) -> dict[str, Any] | None:
+    """Return the settings of the gossip rates that the widths of a run's edges show, or None."""
+    # An asynchronous run records a time instead of rounds. If it has no rates, uniform ones are drawn.
+    return run.settings.get("rates") or ({"kind": "uniform"} if run.has("time") else None)
+
+
+def _figure_or_note(name: str, run: Result, rates: dict[str, Any] | None) -> Picture | str:
+    """Return the figure of a run's graph, or a note that says why there is none. An error also becomes a note."""
+    try:
+        return _topology(run, rates)
+    except (FedsimError, OSError, ValueError, KeyError) as error:
+        return f"The graph of {name} is not drawn: {error}"
 
 
 def _degrees_in_words(edges: np.ndarray, n_nodes: int) -> str:

@@ -89,12 +89,19 @@ def _study_scenario_files(result: Result | StudyResult) -> list[tuple[str, str]]
     """Return the files (name, text) that repeat a whole study: its scenario, or none if it was not stored."""
     if isinstance(result, Result):
         return []
-    # `study.json` records how the study was started: its overrides, and the scenario itself under the inner key.
-    invocation = result.facts.get("source") or {}
-    scenario = invocation.get("source")
+    scenario = _stored_scenario(result)
     if not scenario:
         return []
     return [("study.yaml", yaml.safe_dump(scenario, sort_keys=False, allow_unicode=True))]
+
+
+def _stored_scenario(study: StudyResult) -> Any:
+    """Return the scenario from which a study was started, or None.
+
+    In `study.json`, the entry "source" has the form `{"source": scenario, "overrides": ...}`.
+    """
+    scenario_and_overrides = study.facts.get("source") or {}
+    return scenario_and_overrides.get("source")
 
 
 def _run_commands(result: Result | StudyResult, runs: list[Result], command: str) -> list[str]:

@@ -88,14 +88,20 @@ def _documentation(kind: str) -> str:
     return ""
 
 
-def _bound(g: dict[str, Any] | None) -> list[str]:
-    """Return the line about a guarantee in `run.json`, or no line if the run has none."""
-    if not g:
+def _bound(guarantee: dict[str, Any] | None) -> list[str]:
+    """Return a line with the convergence bound that `run.json` records, or no line if the run has none.
+
+    If a hypothesis of the theorem is broken, the formula is no bound. It then only indicates a slope on a log axis.
+    """
+    if not guarantee:
         return []
-    formula = f"{g['metric']}(t) ≤ {g['prefactor']:.4g} · {g['metric']}(0) · exp(-{g['rate']:.6g} t), {g['source']}"
-    if not g["broken"]:
+    metric = guarantee["metric"]
+    right_side = f"{guarantee['prefactor']:.4g} · {metric}(0) · exp(-{guarantee['rate']:.6g} t)"
+    formula = f"{metric}(t) ≤ {right_side}, {guarantee['source']}"
+    broken_hypotheses = guarantee["broken"]
+    if not broken_hypotheses:
         return [f"{formula}; all hypotheses hold"]
-    return [f"{formula}; a slope only, since these hypotheses are broken: {'; '.join(g['broken'])}"]
+    return [f"{formula}; a slope only, since these hypotheses are broken: {'; '.join(broken_hypotheses)}"]
 
 
 def _by_text(lines: dict[str, list[str]]) -> list[str]:

@@ -26,11 +26,16 @@ def axes(study: StudyResult) -> Table | None:
 
 
 def _belongs_to(run: Result, variant: str) -> bool:
-    """Return whether a run of a sweep belongs to a variant."""
-    if "of" not in run.facts:  # Nothing is swept for the run's variant.
+    """Return whether a run of a sweep belongs to a variant.
+
+    A run with swept parameters names the variant that it was made from in the entry "of" of `run.json`.
+    """
+    has_swept_parameters = "of" in run.facts
+    if not has_swept_parameters:
         return run.variant == variant
-    swept_variant = run.facts["of"]  # None in a study without variants
-    return swept_variant is None or swept_variant == variant
+    parent_variant = run.facts["of"]
+    study_has_no_variants = parent_variant is None
+    return study_has_no_variants or parent_variant == variant
 
 
 def choices(study: StudyResult) -> tuple[Table | None, list[str]]:

@@ -22,7 +22,7 @@ from fedsim.report.page import details_of, live_data, no_data, page_of
 from fedsim.results.answer import Answer, answer
 from fedsim.results.folder import FRAMES, RUN
 from fedsim.results.recorder import PARQUET, STREAM
-from fedsim.results.result import ENDED, STUDY, Folder, Result, load, with_runs
+from fedsim.results.result import ENDED, STUDY, Folder, Result, StudyResult, load, with_runs
 
 PAUSE = 2.0  # seconds between two updates
 HOST = "127.0.0.1"
@@ -63,6 +63,7 @@ class Watch:
         self._run_cache: dict[Path, _CachedRun] = {}
         self._folder_snapshot: Any = None  # the folder's facts, file stamps and statuses at the last update
         self._statuses: list[str] | None = None  # the status of each run at the last update
+        self._details_html = ""  # the details of the page at the last update
         self._page_data: dict[str, Any] = {}
         self._lock = threading.Lock()
         self._closed = threading.Event()
@@ -88,19 +89,26 @@ class Watch:
         if not any((self.folder / name).exists() for name in (RUN, STUDY)):
             self._show_no_results()
             return
+        result, runs, snapshot = self._read_folder()
+        statuses = [run.status for run in runs]
+        if snapshot == self._folder_snapshot:
+            return
+        outcome = answer(result)
+        details = self._details(outcome, statuses)
+        self._page_data = live_data(outcome, details)
+        self._folder_snapshot = snapshot
+        # The slow details are reused while these statuses stay the same.
+        self._details_html = details
+        self._statuses = statuses
+
+    def _read_folder(self) -> tuple[Result | StudyResult, list[Result], Any]:
+        """Return the folder's result, all its runs, and a snapshot that changes when a file or a status changes."""
         # `with_runs` passes every run through `_cached_run`, which brings its entry in `_run_cache` up to date.
         result = with_runs(load(self.folder), choose=self._cached_run)
         runs = [*result.runs, *(result.tuning.runs if result.tuning else ())]
         entries = [self._run_cache[run.folder] for run in runs]
         snapshot = (result.facts, [(entry.files, entry.status) for entry in entries])
-        # The statuses alone decide whether the slow details of the page are written again.
-        statuses = [run.status for run in runs]
-        if snapshot == self._folder_snapshot:
-            return
-        outcome = answer(result)
-        self._page_data = live_data(outcome, self._details(outcome, statuses))
-        self._folder_snapshot = snapshot
-        self._statuses = statuses
+        return result, runs, snapshot
 
     def _show_no_results(self) -> None:
         """Let the page say that the folder has no results, unless it already does."""
@@ -110,11 +118,13 @@ class Watch:
             self._statuses = None
 
     def _details(self, outcome: Answer, statuses: list[str]) -> str:
-        """Return the HTML of the details. It is slow to write, so it is reused until a run starts or ends."""
+        """Return the HTML of the details. It is slow to write, so it is reused until the status of a run changes.
+
+        Once all runs have ended, it is always written again, and includes the figures.
+        """
         has_ended = all(status in ENDED for status in statuses)
         if statuses == self._statuses and not has_ended:
-            # `_update` has stored the last result of this method as the fragment "rest" of the page.
-            return self._page_data["html"]["rest"]
+            return self._details_html
         return details_of(outcome, with_figures=has_ended)
 
     def _cached_run(self, run: Result) -> Result:

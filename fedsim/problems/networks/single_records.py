@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -72,7 +72,7 @@ class MappedRecords(PlainRecords):
         return super()._gradients(places, x)
 
     def mapped(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
-        """Return the gradients `[m, dim]` by `vmap`.
+        """Return the gradient at x of each of the m records with the numbers `places`, as `[m, dim]`, by `vmap`.
 
         Raises:
             ValueError: the records do not consist of tensors of the same shapes.
@@ -84,7 +84,10 @@ class MappedRecords(PlainRecords):
             inputs, labels = tree_unflatten(leaves, structure)
             return loop.step.loss_at(loop.layout.named(point), inputs, labels)
 
+        # An entry that is None in the batches has no axis to map over.
         record_axes = [None if stack is None else 0 for stack in stacks]
+        # `loss` only replaces the parameters. The model also needs its initial buffers, and its initial attributes,
+        # which the empty state selects.
         loop.layout.load(x, loop.layout.initial_buffers)
         with loop.in_state({}):
             return vmap(grad(loss), in_dims=(None, record_axes), randomness="error")(x.clone(), stacks)
@@ -104,25 +107,28 @@ def _without_random_numbers() -> Iterator[None]:
 
 
 def is_mean_of_records(loop: Loop, places: torch.Tensor) -> bool:
-    """Return whether the gradient of a batch is the mean of the gradients of its records, numbered `places`.
+    """Return whether the gradient of a batch is the weighted mean of those of its records, numbered `places`.
 
-    Only one point is tested, so True is no proof. Each record is weighted by its relative number of labels. The
-    tolerance grows with `epsilon`, the rounding error of the model's least precise type.
+    A record's weight is the share of its positions that have a label. Both sides are compared after multiplication by
+    the total weight. Only one point is tested, so True is no proof.
     """
     layout = loop.layout
     # The test uses a fixed random point near the initial model.
     noise = torch.randn(layout.dim, generator=torch.Generator().manual_seed(0))
     x = noise.mul_(NOISE_SCALE).to(layout.initial).add_(layout.initial)
-    label_amounts = loop.step.amounts(loop.feed.labels[places])
+    weights = loop.step.amounts(loop.feed.labels[places])
     batch_gradient = torch.empty_like(x)
     with seeded(0):
-        mean = sum(
-            float(amount) * loop.of_record(x, place) for amount, place in zip(label_amounts, places, strict=True)
+        weighted_sum = sum(
+            float(weight) * loop.of_record(x, place) for weight, place in zip(weights, places, strict=True)
         )
-        # Compute the gradient of the whole batch, with the model's initial attributes.
+        # `of_record` has loaded x into the model. The empty state gives the model its initial attributes.
         with loop.in_state({}):
-            loop.write(places, x.new_full(places.shape, float(label_amounts.sum()) / len(places)), batch_gradient)
-    return close(batch_gradient, torch.as_tensor(mean), max(1e-4, loop.effects.epsilon**0.4))
+            mean_weight = float(weights.sum()) / len(places)
+            loop.write(places, weights=x.new_full(places.shape, mean_weight), out=batch_gradient)
+    # The results must share 40% of the digits of the model's least precise type, but never more than four digits.
+    tolerance = max(1e-4, loop.effects.epsilon**0.4)
+    return close(batch_gradient, torch.as_tensor(weighted_sum), tolerance)
 
 
 def first_that_agrees(
@@ -134,36 +140,52 @@ def first_that_agrees(
     the square root of the model's rounding error.
     """
     trial_records = np.array([0, records[0] - 1])  # the first and the last record of node 0
-    points, expected = _reference_results(plain, trial_records)
+    expected = _reference_results(plain, trial_records)
     tolerance = plain.loop.effects.epsilon**0.5
     for shortcut in shortcuts:
         try:
             with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
                 if isinstance(shortcut, MappedRecords):
-                    # `at` hides a failure of vmap by falling back on the loop, so every call would try it in vain.
-                    shortcut.mapped(plain.table.of(0)[trial_records], points[0])
-                actual = [part for x in points for part in _sum_and_norms(shortcut.at(0, trial_records, x))]
+                    # This probe raises an error if vmap fails. In normal use, the shortcut would hide the failure: it
+                    # would try vmap in every call, and then fall back on the slow loop.
+                    shortcut.mapped(plain.table.of(0)[trial_records], expected[0].x)
+                actual = [_result_at(shortcut, trial_records, reference.x) for reference in expected]
         except FAILURES:
             continue
-        if all(close(one, other, tolerance) for one, other in zip(expected, actual, strict=True)):
+        if all(one.agrees_with(other, tolerance) for one, other in zip(expected, actual, strict=True)):
             return shortcut
     return plain
 
 
-def _reference_results(
-    plain: PlainRecords, records: NDArray[np.int64]
-) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-    """Return two trial points, and the results there that faster methods must reproduce.
+class _TrialResult(NamedTuple):
+    """The sum `[dim]` of the gradients of some records at the point x, and the norm of each gradient."""
 
-    `plain` computes the gradients of node 0's `records` one by one. The points are the initial model and the model
-    after one step. The results are `[sum, norms, sum, norms]`: for each point, the sum of the gradients and the norm of
-    each.
+    x: torch.Tensor
+    gradient_sum: torch.Tensor
+    norms: torch.Tensor
+
+    def agrees_with(self, other: "_TrialResult", tolerance: float) -> bool:
+        """Return whether the sums and the norms of two results are close."""
+        return close(self.gradient_sum, other.gradient_sum, tolerance) and close(self.norms, other.norms, tolerance)
+
+
+def _result_at(method: RecordGradients, records: NDArray[np.int64], x: torch.Tensor) -> _TrialResult:
+    """Return the sum and the norms of the gradients that a method computes at x for these records of node 0."""
+    node = 0
+    gradient_sum, norms = _sum_and_norms(method.at(node, records, x))
+    return _TrialResult(x, gradient_sum, norms)
+
+
+def _reference_results(plain: PlainRecords, records: NDArray[np.int64]) -> list[_TrialResult]:
+    """Return the results that faster methods must reproduce: at the initial model, and after one gradient step.
+
+    `plain` computes the gradients of the `records` one by one.
     """
     start = plain.loop.layout.initial
-    gradient, norms = _sum_and_norms(plain.at(0, records, start))
-    step_size = STEP * start.norm().clamp(min=1) / gradient.norm().clamp(min=1e-6)
-    after_step = start - step_size * gradient
-    return [start, after_step], [gradient, norms, *_sum_and_norms(plain.at(0, records, after_step))]
+    at_start = _result_at(plain, records, start)
+    step_size = STEP * start.norm().clamp(min=1) / at_start.gradient_sum.norm().clamp(min=1e-6)
+    after_step = start - step_size * at_start.gradient_sum
+    return [at_start, _result_at(plain, records, after_step)]
 
 
 def _sum_and_norms(gradients: Gradients) -> tuple[torch.Tensor, torch.Tensor]:

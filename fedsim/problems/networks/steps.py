@@ -154,28 +154,33 @@ class DefaultStep(Step):
     def __init__(self, read: Reader, loss: Loss, joins_parts: bool) -> None:
         """Combine a model, which `read` calls, with a loss.
 
-        `by_records` says that the loss of a batch is the mean of the losses of its records. `joins_parts` lets the
-        model read a large batch in parts, whose outputs are joined for the loss. `needs_pass` says that the outputs
-        alone do not give the loss: the model computes the loss, or adds a term to it, or the loss gets its whole
-        result.
+        With `joins_parts`, the model may read a large batch in parts, whose outputs are joined for the loss.
         """
         super().__init__(read.model, loss.function)
         self.read = read
         self.loss = loss
-        self.by_records = loss.by_records
+        self.by_records = loss.by_records  # whether the loss of a batch is the mean of the losses of its records
         self.joins_parts = joins_parts
-        self.needs_pass = bool(loss.of_model or loss.auxiliary or loss.gets_all)
+        model_computes_loss = loss.of_model
+        model_adds_term = loss.auxiliary
+        loss_reads_whole_model_result = loss.gets_all
+        # In these cases, the outputs alone do not give the loss. It needs the forward pass.
+        self.needs_pass = bool(model_computes_loss or model_adds_term or loss_reads_whole_model_result)
 
     def __call__(self, inputs: Any, labels: Any) -> Outcome:
         """Pass a batch through the model, and return its loss, scores and labels, and its weight in an evaluation."""
-        # If some labels are ignored, each record counts by its relative number of labels. With None, it counts once.
+        weight = None  # stands for the number of records
         ignores_some_labels = self.loss.some
-        count = self.loss.amounts(labels).sum() if ignores_some_labels else None
-        if self.loss.of_model:
+        if ignores_some_labels:
+            labelled_share_by_record = self.loss.amounts(labels)
+            weight = labelled_share_by_record.sum()
+        model_computes_loss = self.loss.of_model
+        if model_computes_loss:
             value, scores = self._models_own_loss(inputs, labels)
         else:
-            value, scores = self._loss_of_result(self.read.result(inputs), labels)
-        return Outcome(value, scores, labels, count)
+            model_result = self.read.result(inputs)
+            value, scores = self._loss_of_result(model_result, labels)
+        return Outcome(value, scores, labels, count=weight)
 
     def _models_own_loss(self, inputs: Any, labels: Any) -> tuple[torch.Tensor, Any]:
         """Call the model, and return the mean of the loss that it computes itself, and its scores.
@@ -215,17 +220,27 @@ class DefaultStep(Step):
         return factor * (by_label * self.loss.each(self.read(inputs), labels)).sum()
 
     def in_parts(self, fetch: Fetch, parts: Sequence[torch.Tensor]) -> Outcome:
-        def read(part: torch.Tensor, seed: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """Pass a large batch through the model one part at a time, and compute the loss of the joined outputs.
+
+        Each of the `parts` has record numbers, which `fetch` turns into inputs and labels.
+        """
+
+        def forward(part: torch.Tensor, seed: int) -> tuple[torch.Tensor, torch.Tensor]:
             # The backward pass repeats this call, and needs the same dropout and the same records.
             with seeded(seed):
                 inputs, labels = fetch(part)
                 return self.read(inputs), labels
 
-        call: Any = partial(checkpoint, read, use_reentrant=False) if torch.is_grad_enabled() else read
+        # To save memory, `checkpoint` drops the activations of a part, and computes them again in the backward pass.
+        forward_part: Any = partial(checkpoint, forward, use_reentrant=False) if torch.is_grad_enabled() else forward
         seeds = torch.randint(1 << 31, (len(parts),)).tolist()
-        pieces = map(call, parts, seeds)
-        outputs, labels = map(torch.cat, zip(*pieces, strict=True))
-        return Outcome(self.loss(outputs, labels), outputs, labels, self.amounts(labels).sum())
+        outputs_by_part, labels_by_part = zip(*map(forward_part, parts, seeds), strict=True)
+        outputs = torch.cat(outputs_by_part)
+        labels = torch.cat(labels_by_part)
+        del outputs_by_part, labels_by_part  # frees their memory before the loss is computed
+        loss = self.loss(outputs, labels)
+        weight_of_batch = self.amounts(labels).sum()
+        return Outcome(loss, outputs, labels, count=weight_of_batch)
 
 
 class _Call(torch.nn.Module):

@@ -126,7 +126,10 @@ def _with_record_axis(outputs: Any, labels: Any) -> Pair:
         return outputs, labels
     if not labels.dim():
         labels = labels[None]
-    if labels.shape == (1,) and outputs.dim() < 2 and outputs.shape != (1,):
+    is_one_record = labels.shape == (1,)
+    # The squeezed outputs of one record are a scalar or `[classes]`. The shape `[1]` already has the axis.
+    lacks_record_axis = outputs.dim() < 2 and outputs.shape != (1,)
+    if is_one_record and lacks_record_axis:
         outputs = outputs[None]
     return outputs, labels
 
@@ -153,23 +156,21 @@ class Answers:
         self._weighted_loss_sum = self._total_weight = 0.0
 
     def add(self, outcome: Outcome) -> None:
-        """Add the loss and the predictions of a batch. `outcome.count`, the weight of its loss, must not be None.
-
-        `task.compared` brings outputs and labels into the form that scores need. `task.rule` turns outputs into
-        classes, and is None for other tasks. Labels are only kept if they are a tensor with axes.
-        """
-        outputs, labels = self._task.compared(outcome.outputs, outcome.labels)
-        needs_labels = self._task.rule is not None or self._with_outputs
-        if needs_labels and _has_axes(labels):
+        """Add the loss and the predictions of a batch. `outcome.count`, the weight of its loss, must not be None."""
+        prepare_for_scores = self._task.compared
+        outputs, labels = prepare_for_scores(outcome.outputs, outcome.labels)
+        predicts_classes = self._task.rule is not None
+        keeps_predictions = predicts_classes or self._with_outputs
+        if keeps_predictions and _has_axes(labels):
             self._keep_answers(outputs, labels)
 
         loss = float(outcome.loss)
-        count = float(outcome.count)
+        weight = float(outcome.count)
         # The mean over no label is nan in torch. Such a batch has no loss, but its model has not diverged.
         is_undefined = math.isnan(loss) and self._task.has_no_label(labels)
-        if count and not is_undefined:
-            self._weighted_loss_sum += count * loss
-            self._total_weight += count
+        if weight and not is_undefined:
+            self._weighted_loss_sum += weight * loss
+            self._total_weight += weight
 
     def _keep_answers(self, outputs: Any, labels: torch.Tensor) -> None:
         """Keep on the CPU a batch's labels, its predicted classes if there are any, and its outputs if wanted."""
