@@ -51,43 +51,49 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         InputError: no run trains every client alone, or runs have other clients.
     """
     results = several(folders)
-    groups = grouped("compare", results)[""]
-    finished = {name: [run for run in runs if run.status == "finished"] for name, runs in groups.items()}
-    kinds = {name: runs[0].facts.get("algorithm") for name, runs in finished.items() if runs}
-    default_baseline = _first_local_variant(kinds)
+    # Without a key to group by, all variants are in one group, whose title is empty.
+    runs_by_variant = grouped("compare", results)[""]
+    finished = {name: [run for run in runs if run.status == "finished"] for name, runs in runs_by_variant.items()}
+    algorithms = {name: runs[0].facts.get("algorithm") for name, runs in finished.items() if runs}
+    default_baseline = _first_local_variant(algorithms)
 
     # Read the metric of all clients, by variant and seed.
-    by_seed = {name: {run.seed: run.clients for run in finished[name]} for name in kinds}
-    first_table = next(iter(by_seed[default_baseline].values()))
-    _refuse_other_clients(first_table, by_seed)
+    client_tables = {name: {run.seed: run.clients for run in finished[name]} for name in algorithms}
+    first_table = next(iter(client_tables[default_baseline].values()))
+    _refuse_other_clients(first_table, client_tables)
     metric_name = _client_metric(metric, first_table, results)
-    values = {name: _values_by_seed(tables_by_seed, metric_name) for name, tables_by_seed in by_seed.items()}
+    values = {name: _values_by_seed(tables, metric_name) for name, tables in client_tables.items()}
 
     # Compare each variant with its baseline.
     columns: dict[str, Any] = {"records": first_table["records"], "tests": first_table["tests"]}
-    baseline_of = _baselines(finished, kinds, default_baseline)
+    baseline_of = _baselines(finished, algorithms, default_baseline)
     sizes = _sample_sizes(finished[default_baseline][0], metric_name)
     benefits = {}
-    for name, of_seeds in values.items():
-        columns[name] = np.mean(list(of_seeds.values()), axis=0)
-        baseline_values = values[baseline_of[name]]
-        common_seeds = [seed for seed in of_seeds if seed in baseline_values]
-        if name == baseline_of[name] or not common_seeds:
+    for name, values_by_seed in values.items():
+        columns[name] = np.mean(list(values_by_seed.values()), axis=0)
+        if name == baseline_of[name]:
             continue
-        differences_by_seed = np.stack([of_seeds[seed] - baseline_values[seed] for seed in common_seeds])
-        mean_difference, error = _mean_with_error(differences_by_seed)
+        differences = _differences_on_common_seeds(values_by_seed, values[baseline_of[name]])
+        if not differences:
+            continue
+        mean_difference, error = _mean_with_error(np.stack(differences))
         columns[f"{name}_vs"] = mean_difference
         columns[f"{name}_vs_error"] = error
-        is_federated = kinds[name] not in (ALONE, CENTRAL)
+        is_federated = algorithms[name] not in (ALONE, CENTRAL)
         if is_federated:
             gain = mean_difference if is_maximised(finished[name], metric_name) else -mean_difference
-            benefits[name] = _count_benefits(metric_name, gain, error, sizes, len(common_seeds))
+            benefits[name] = _count_benefits(metric_name, gain, error, sizes, n_seeds=len(differences))
 
     frame = pd.DataFrame(columns, index=first_table.index)
     frame.attrs = {"metric": metric_name, "alone": default_baseline, "baselines": baseline_of, "benefits": benefits}
     conclusions = [_conclusion(name, count, len(frame), baseline_of[name]) for name, count in benefits.items()]
-    frame.attrs["notes"] = [*_caveats(groups, metric_name), *conclusions]
+    frame.attrs["notes"] = [*_caveats(runs_by_variant, metric_name), *conclusions]
     return frame
+
+
+def _differences_on_common_seeds(variant: Mapping[int, Values], baseline: Mapping[int, Values]) -> list[Values]:
+    """Return the clients' values minus those of the baseline, for each seed that both have."""
+    return [variant[seed] - baseline[seed] for seed in variant if seed in baseline]
 
 
 def _values_by_seed(tables_by_seed: Mapping[int, pd.DataFrame], metric: str) -> dict[int, Values]:
@@ -188,27 +194,38 @@ def _checked_metric(metric: str | None, known: Sequence[str]) -> str:
 
 
 def _count_benefits(
-    metric: str, difference: Values, error: Values, sizes: NDArray[np.int64], seeds: int
+    metric: str, difference: Values, error: Values, n_held_out: NDArray[np.int64], n_seeds: int
 ) -> dict[str, int]:
-    """Count the clients that gain, that lose, and whose difference may be chance ("open"). Also return `seeds`.
+    """Count the clients that gain, that lose, and whose difference may be chance ("open").
 
-    A positive `difference` is a gain. It only counts if it exceeds a margin for chance. The margin covers the standard
-    `error` over the seeds and, for accuracies, the choice of each client's `sizes` held-out records.
+    A positive `difference` is a gain. The result also has the number of seeds, on which the counts rest.
+    """
+    margin = _margin_of_chance(metric, difference, error, n_held_out, n_seeds)
+    is_certain = np.abs(difference) > np.maximum(margin, 1e-12)  # False for an unknown margin (NaN)
+    is_better = difference > 0
+    gain = int((is_certain & is_better).sum())
+    lose = int((is_certain & ~is_better).sum())
+    return {"gain": gain, "lose": lose, "open": len(difference) - gain - lose, "seeds": n_seeds}
+
+
+def _margin_of_chance(
+    metric: str, difference: Values, error: Values, n_held_out: NDArray[np.int64], n_seeds: int
+) -> Values:
+    """Return for each client the size up to which its difference may be chance, or NaN if this is unknown.
+
+    One source of chance is the seed, with the standard `error`. For accuracies, a second one is that the client is
+    scored on a sample of only `n_held_out` records.
     """
     from scipy.special import stdtrit
 
     # The error is estimated from a few seeds, so it needs Student's factor. One seed leaves the margin unknown (NaN).
-    margin = stdtrit(seeds - 1, 1 - LEVEL / 2) * error
-    if metric.endswith("accuracy"):
-        # If d more of m test records are correct, the standard error of d is about sqrt(d). That of the difference in
-        # accuracy, d / m, is then `sqrt(d) / m = sqrt(difference / m)`. The margin is `CERTAIN` standard errors.
-        margin_of_records = CERTAIN * np.sqrt(np.abs(difference) / np.maximum(sizes, 1))
-        margin = np.hypot(np.nan_to_num(margin), margin_of_records)
-    is_certain = np.abs(difference) > np.maximum(margin, 1e-12)
-    is_better = difference > 0
-    gain = int((is_certain & is_better).sum())
-    lose = int((is_certain & ~is_better).sum())
-    return {"gain": gain, "lose": lose, "open": len(difference) - gain - lose, "seeds": seeds}
+    margin_of_seeds = stdtrit(n_seeds - 1, 1 - LEVEL / 2) * error
+    if not metric.endswith("accuracy"):
+        return margin_of_seeds
+    # If d more of m test records are correct, the standard error of d is about sqrt(d). That of the difference in
+    # accuracy, d / m, is then `sqrt(d) / m = sqrt(difference / m)`. The margin is `CERTAIN` standard errors.
+    margin_of_records = CERTAIN * np.sqrt(np.abs(difference) / np.maximum(n_held_out, 1))
+    return np.hypot(np.nan_to_num(margin_of_seeds), margin_of_records)
 
 
 def _refuse_other_clients(first: pd.DataFrame, by_seed: Mapping[str, Mapping[int, pd.DataFrame]]) -> None:

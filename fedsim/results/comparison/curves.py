@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Iterable, Sequence
 from statistics import median_low
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -72,9 +73,9 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
     runs = [run for run in runs if len(known(run, metric))]
     if not runs:
         return None
-    costs_by_run = [run.column(cost)[~np.isnan(run.column(metric))] for run in runs]
-    lowest = 1 / HUGE if logarithmic else -HUGE
-    curves = [np.clip(known(run, metric), lowest, HUGE) for run in runs]
+    costs_and_curves = [_drawable_curve(run, metric, cost, logarithmic) for run in runs]
+    costs_by_run = [costs for costs, _ in costs_and_curves]
+    curves = [curve for _, curve in costs_and_curves]
     grid = costs_by_run[0]
     if len(runs) == 1:
         return grid, curves[0], curves[0], curves[0]
@@ -88,6 +89,19 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
     if logarithmic:
         quantiles = np.exp(quantiles)
     return grid, *quantiles
+
+
+def _drawable_curve(
+    run: Result, metric: str, cost: str, logarithmic: bool
+) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return the costs and the values of the observations that have the metric.
+
+    The values are clipped to a range that can be drawn: finite, and positive on a logarithmic axis.
+    """
+    values = run.column(metric)
+    has_value = ~np.isnan(values)
+    lowest = 1 / HUGE if logarithmic else -HUGE
+    return run.column(cost)[has_value], np.clip(values[has_value], lowest, HUGE)
 
 
 def _common_grid(
@@ -226,33 +240,46 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
     space = "range" if result.facts.get("select", {}).get("trials") else "grid"
     notes = []
     unsettled = []
-    for (method, edges), values in _reported_values_by_edge(result).items():
-        label = f"{method} ({'; '.join(values)})" if any(values) else method
-        # `edges` is a text with commas. It names the axes on which the selected value is at an end of the grid, and
-        # its last item is `UNSETTLED` if a search had not settled. Such searches share one note, at the end.
-        if UNSETTLED in edges:
+    for doubt, panel_titles in _panels_by_doubt(result).items():
+        label = f"{doubt.method} ({'; '.join(panel_titles)})" if any(panel_titles) else doubt.method
+        # The searches that had not settled share one note, at the end.
+        if doubt.is_unsettled:
             unsettled.append(label)
-        if edges != UNSETTLED:
-            axes = edges.removesuffix(f", {UNSETTLED}")
-            notes.append(f"{EDGE} {label}: {axes} of its {space}; the best may lie beyond")
+        if doubt.edges:
+            notes.append(f"{EDGE} {label}: {', '.join(doubt.edges)} of its {space}; the best may lie beyond")
     if unsettled:
         notes.append(f"{EDGE} {', '.join(unsettled)}: {UNSETTLED}; more select.trials may find a better cell")
     return notes
 
 
-def _reported_values_by_edge(result: Result | StudyResult) -> dict[tuple[str, str], list[str]]:
-    """Group the variants whose tuned parameters are at an edge of their tuning grid.
+class _TuningDoubt(NamedTuple):
+    """The reasons why a method may have better parameters than those that its tuning has selected.
 
-    A study may tune a method separately for several values of a key, such as `topology.n`. The result maps `(method,
-    text that names the edges)` to the titles of these values. Without such a key, the title is empty.
+    Attributes:
+        method: the name of the method.
+        edges: a text for each parameter whose selected value is at an end of those tried.
+        is_unsettled: whether a search had not settled when it ended.
+    """
+
+    method: str
+    edges: tuple[str, ...]
+    is_unsettled: bool
+
+
+def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[str]]:
+    """Return each doubt about a method's tuning, with the titles of the panels in which it arises.
+
+    A study may tune a method separately for several values of a key. Each value has a panel, with a title such as
+    `n = 8`. Without such a key, the only title is empty.
     """
     reported_as = {run.variant: run.facts.get("reported_as") for run in result.runs}
-    values_by_edge: dict[tuple[str, str], list[str]] = {}
-    for variant, edges in at_edges(result).items():
-        names = reported_as.get(variant) or {"method": variant, "value": ""}
-        key = (names["method"], ", ".join(edges))
-        values_by_edge.setdefault(key, []).append(names["value"])
-    return values_by_edge
+    panel_titles: dict[_TuningDoubt, list[str]] = {}
+    for variant, reasons in at_edges(result).items():
+        method_and_panel = reported_as.get(variant) or {"method": variant, "value": ""}
+        edges = tuple(reason for reason in reasons if reason != UNSETTLED)
+        doubt = _TuningDoubt(method_and_panel["method"], edges, is_unsettled=UNSETTLED in reasons)
+        panel_titles.setdefault(doubt, []).append(method_and_panel["value"])
+    return panel_titles
 
 
 def tie_note(choice: dict[str, Any]) -> str:
@@ -264,14 +291,18 @@ def tie_note(choice: dict[str, Any]) -> str:
 
 
 def default_goal(runs: list[Result], metric: str) -> float | None:
-    """Return a value that all improving runs reach, or None if no run improves or the value is not positive.
+    """Return a round value of the metric that all improving runs reach, or None if there is none.
 
-    For a score, it is in whole percent. For an error, it is a power of ten, unless a run starts below this power.
+    - If no run improves, the result is None.
+    - For a score (higher is better), it is the worst final value, rounded down to whole percent. It is None if a run
+      already starts there or higher.
+    - For an error, it is the worst final value, rounded up by `_error_goal`. It is None unless this is positive and
+      finite.
     """
     is_score = is_maximised(runs, metric)
-    sign = -1 if is_score else 1
+    is_better = operator.gt if is_score else operator.lt
     curves = [known(run, metric) for run in runs]
-    improving = [values for values in curves if len(values) and sign * values[-1] < sign * values[0]]
+    improving = [values for values in curves if len(values) and is_better(values[-1], values[0])]
     if not improving:
         return None
     starts = [values[0] for values in improving]
@@ -283,15 +314,25 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
 
 
 def _error_goal(runs: list[Result], metric: str, best_start: float, worst_end: float) -> float | None:
-    """Round the worst final error up to a power of ten, or to two digits if a run starts below that power."""
+    """Round the worst final error up to a goal. Return None unless this error is positive and finite.
+
+    The goal is a power of ten above the floating-point noise of the runs. If a run already starts at or below this
+    power, the error is rounded up to two significant digits instead.
+    """
     if not 0 < worst_end < np.inf:
         return None
-    rounding_levels = [rounding_level(run, metric) for run in observed(runs)]
-    power = 10.0 ** np.ceil(np.log10(max(worst_end, *rounding_levels)))
+    noise_levels = [rounding_level(run, metric) for run in observed(runs)]
+    power = 10.0 ** np.ceil(np.log10(max(worst_end, *noise_levels)))
     if power < best_start:
         return float(power)
-    second_digit = 10.0 ** (np.floor(np.log10(worst_end)) - 1)
-    return float(f"{np.ceil(worst_end / second_digit) * second_digit:.1e}")
+    return _up_to_two_digits(worst_end)
+
+
+def _up_to_two_digits(value: float) -> float:
+    """Round a positive number up to two significant digits."""
+    unit_of_second_digit = 10.0 ** (np.floor(np.log10(value)) - 1)
+    rounded = np.ceil(value / unit_of_second_digit) * unit_of_second_digit
+    return float(f"{rounded:.1e}")  # removes the floating-point error of the product
 
 
 def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:

@@ -22,7 +22,7 @@ Leaves = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class _Line:
+class _Variant:
     """The runs of a variant that belong to one group."""
 
     source: Result | StudyResult
@@ -40,75 +40,88 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
             between them. None: one group, "".
 
     Returns:
-        Titles such as `n = 8`, and for each the variants. The same method has the same name in all of them. A name
-        ends in a dagger if the tuning has selected the first or last value that it tried, so that a better may exist.
+        `{title: {name: runs}}`, with titles such as `n = 8`. A method has the same name in all groups. The name ends
+        in a dagger if its tuning has selected the first or last value that it tried, since a better one may exist.
 
     Raises:
         InputError: no run has the key.
     """
-    variant_lines = []
+    all_variants = []
     for result in results:
-        variant_lines += [
-            _Line(result, name, runs, name in at_edges(result)) for name, runs in variants(result).items()
-        ]
+        for name, runs in variants(result).items():
+            all_variants.append(_Variant(result, name, runs, at_edge=name in at_edges(result)))
     if by is None:
-        return {"": _runs_by_name(variant_lines)}
+        return {"": _runs_by_name(all_variants)}
     if by == FOLDER:
         titles = path_titles([result.folder for result in results])
         groups = {
-            titles[result.folder]: [line for line in variant_lines if line.source is result] for result in results
+            titles[result.folder]: [variant for variant in all_variants if variant.source is result]
+            for result in results
         }
         return _named_groups(groups)
-    # If the study itself reports its variants by this key, its runs have recorded their group and their method.
-    if by == reported_axis(results) and all("reported_as" in line.runs[0].facts for line in variant_lines):
-        return _by_reported_value(variant_lines)
-    return _by_key(command, variant_lines, by)
+    # A study may name a key by which its results are split (`reported_axis`). Each run then records the title of its
+    # group and its method under "reported_as".
+    if by == reported_axis(results) and all("reported_as" in variant.runs[0].facts for variant in all_variants):
+        return _by_reported_value(all_variants)
+    return _by_key(command, all_variants, by)
 
 
-def _by_key(command: str, lines: Sequence[_Line], by: str) -> dict[str, Lines]:
+def _by_key(command: str, all_variants: Sequence[_Variant], by: str) -> dict[str, Lines]:
     """Group variants by the value of the scenario key `by`, and return `{title: {variant: runs}}`.
 
-    A `_Line` is a variant with its runs. It is split if its runs differ in the key. The key may be a section of the
-    scenario, so each run has a dictionary of settings.
+    The key may be a section of the scenario, so each run has a dictionary of settings.
     """
-    values = {run.folder: value_of(run, by) for line in lines for run in line.runs}
-    if not any(values.values()):
-        known = [FOLDER, *dict.fromkeys(key for line in lines for key, _ in nested(line.runs[0].settings))]
-        raise InputError(
-            f"{command}: no run has the key {by!r}{did_you_mean(by, known)}. Give {FOLDER!r}, or a key of the scenario"
-            " such as topology.n."
-        )
-    titles = _titles(by, values)
-    groups: dict[str, list[_Line]] = {}
-    for line in lines:
-        for title in dict.fromkeys(titles[run.folder] for run in line.runs):
-            runs = [run for run in line.runs if titles[run.folder] == title]
-            groups.setdefault(title, []).append(replace(line, runs=runs))
+    settings_by_run = {run.folder: value_of(run, by) for variant in all_variants for run in variant.runs}
+    if not any(settings_by_run.values()):
+        raise _unknown_key(command, all_variants, by)
+    title_by_run = _titles(by, settings_by_run)
+    groups = _split_by_title(all_variants, title_by_run)
     # The names of the variants need not repeat the values that the title of their group shows.
-    values_by_title = {titles[folder]: [*map(_text, settings.values())] for folder, settings in values.items()}
+    values_by_title = {
+        title_by_run[folder]: [*map(_text, settings.values())] for folder, settings in settings_by_run.items()
+    }
     return _named_groups(_shorten_names(groups, values_by_title))
 
 
-def _by_reported_value(lines: Sequence[_Line]) -> dict[str, Lines]:
+def _unknown_key(command: str, all_variants: Sequence[_Variant], by: str) -> InputError:
+    """Return the error for a key that no run has, with a suggestion."""
+    known = [FOLDER, *dict.fromkeys(key for variant in all_variants for key, _ in nested(variant.runs[0].settings))]
+    return InputError(
+        f"{command}: no run has the key {by!r}{did_you_mean(by, known)}. Give {FOLDER!r}, or a key of the scenario"
+        " such as topology.n."
+    )
+
+
+def _split_by_title(all_variants: Sequence[_Variant], title_by_run: Mapping[Path, str]) -> dict[str, list[_Variant]]:
+    """Group variants by the titles of their runs. A variant whose runs have different titles is split."""
+    groups: dict[str, list[_Variant]] = {}
+    for variant in all_variants:
+        for title in dict.fromkeys(title_by_run[run.folder] for run in variant.runs):
+            runs = [run for run in variant.runs if title_by_run[run.folder] == title]
+            groups.setdefault(title, []).append(replace(variant, runs=runs))
+    return groups
+
+
+def _by_reported_value(lines: Sequence[_Variant]) -> dict[str, Lines]:
     """Group variants as their study reports them, and return `{title: {method: runs}}`.
 
     A study may report each method for several values of a key. The entry `reported_as` in `run.json` then has the title
     of the run's value and the name of its method. A tuning run also keeps the tried parameters (its cell) in its name.
     """
-    groups: dict[str, list[_Line]] = {}
+    groups: dict[str, list[_Variant]] = {}
     for line in lines:
         names = line.runs[0].facts["reported_as"]
         groups.setdefault(names["value"], []).append(replace(line, name=names["method"] + _cell_of(line)))
     return _named_groups(groups)
 
 
-def _cell_of(line: _Line) -> str:
+def _cell_of(line: _Variant) -> str:
     """Return the end of a tuning run's name, which has the values of its cell."""
     facts = line.runs[0].facts
     return line.name.removeprefix(facts.get("of") or "") if facts.get("is_tuning") and facts.get("cell") else ""
 
 
-def _named_groups(groups: Mapping[str, Sequence[_Line]]) -> dict[str, Lines]:
+def _named_groups(groups: Mapping[str, Sequence[_Variant]]) -> dict[str, Lines]:
     """Return `{title: {name: runs}}` for groups of variants, with the same name for a method in all groups.
 
     `at_edge` means that the tuned parameters are at an edge of those tried. The name then gets a dagger, which refers
@@ -133,19 +146,26 @@ def reported_axis(results: Sequence[Result | StudyResult]) -> str | None:
 
 
 def value_of(run: Result, key: str) -> Leaves:
-    """Return the value of a key of the run's scenario, or else of `run.json`, by the dotted keys of its leaves.
+    """Look up a key in the run's scenario, or else in `run.json`, and return the settings there as a flat dictionary.
 
-    Several keys have commas between them.
+    For example, "topology" gives `{"topology.kind": "ring", "topology.n": 8}`, and an unknown key gives `{}`. Several
+    keys may be joined by commas.
     """
     if "," in key:
         return {name: leaf for part in key.split(",") for name, leaf in value_of(run, part.strip()).items()}
     for root in (run.settings, run.facts):
-        value: Any = root
-        for part in key.split("."):
-            value = value.get(part) if isinstance(value, Mapping) else None
+        value = _look_up(root, key)
         if value is not None:
             return {name: leaf for name, leaf in nested({key: value}) if not isinstance(leaf, Mapping)}
     return {}
+
+
+def _look_up(root: Mapping[str, Any], dotted_key: str) -> Any:
+    """Return the value of a key such as `topology.n` in nested dictionaries, or None."""
+    value: Any = root
+    for part in dotted_key.split("."):
+        value = value.get(part) if isinstance(value, Mapping) else None
+    return value
 
 
 def path_titles(folders: Iterable[Path]) -> dict[Path, str]:
@@ -159,24 +179,23 @@ def path_titles(folders: Iterable[Path]) -> dict[Path, str]:
     return titles
 
 
-def _runs_by_name(lines: Sequence[_Line], groups: Sequence[Sequence[_Line]] = ()) -> Lines:
-    """Return the runs of each variant in `lines`, by the name that tables and figures show.
+def _runs_by_name(group: Sequence[_Variant], groups: Sequence[Sequence[_Variant]] = ()) -> Lines:
+    """Return `{name: runs}` for a group of variants, with the names that tables and figures show.
 
-    `groups` are all groups of the table or figure; by default, `lines` is the only one. If any group has a name twice,
+    `groups` are all groups of the table or figure; by default, `group` is the only one. If any group has a name twice,
     every name begins with the folder of its result, as in `folder: name`. A dagger (`EDGE`) follows if the tuned
     parameters are at an edge of their grid.
     """
-    groups = groups or [lines]
-    repeated = any(len({line.name for line in group}) < len(group) for group in groups)
-    if repeated:
-        titles = path_titles([line.source.folder for group in groups for line in group])
-    else:
-        titles = {}
+    groups = groups or [group]
+    has_duplicate_name = any(len({variant.name for variant in members}) < len(members) for members in groups)
+    folder_names = {}
+    if has_duplicate_name:
+        folder_names = path_titles([variant.source.folder for members in groups for variant in members])
     by_name: Lines = {}
-    for line in lines:
-        before = f"{titles[line.source.folder]}: " if titles else ""
-        mark = EDGE if line.at_edge else ""
-        by_name.setdefault(before + line.name + mark, []).extend(line.runs)
+    for variant in group:
+        prefix = f"{folder_names[variant.source.folder]}: " if has_duplicate_name else ""
+        dagger = EDGE if variant.at_edge else ""
+        by_name.setdefault(prefix + variant.name + dagger, []).extend(variant.runs)
     return by_name
 
 
@@ -219,8 +238,8 @@ def _text(value: Any) -> str:
 
 
 def _shorten_names(
-    groups: Mapping[str, Sequence[_Line]], values_by_title: Mapping[str, Sequence[str]]
-) -> dict[str, list[_Line]]:
+    groups: Mapping[str, Sequence[_Variant]], values_by_title: Mapping[str, Sequence[str]]
+) -> dict[str, list[_Variant]]:
     """Remove from the names of variants the parts that only repeat the title of their group.
 
     In the group `n = 8`, whose values are `["8"]`, the name `EXTRA, n=8` becomes `EXTRA`. It is then the same method as
@@ -234,7 +253,7 @@ def _shorten_names(
     return shorter
 
 
-def _parts_only_in(title: str, groups: Mapping[str, Sequence[_Line]]) -> set[str]:
+def _parts_only_in(title: str, groups: Mapping[str, Sequence[_Variant]]) -> set[str]:
     """Return the parts that all names in the group `title` share, and that no name in another group has."""
     shared = set.intersection(*(_name_parts(line.name) for line in groups[title]))
     other_lines = [line for other, lines in groups.items() if other != title for line in lines]

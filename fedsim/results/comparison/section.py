@@ -24,11 +24,14 @@ class Section:
 
     @property
     def heads(self) -> list[str]:
-        """The headings, combined with the common headings above them."""
+        """The headings in a single line. A column "n = 8" below the common heading "bytes" gets "bytes, n = 8"."""
         if not self.spans:
             return self.head
-        above = [text for text, width in self.spans for _ in range(width)]
-        return [self.head[0], *(f"{text}, {head}" for text, head in zip(above, self.head[1:], strict=True))]
+        # The first column has the names of the rows, and no common heading.
+        first_heading, *own_headings = self.head
+        common_headings = [text for text, n_columns in self.spans for _ in range(n_columns)]
+        combined = [f"{common}, {own}" for common, own in zip(common_headings, own_headings, strict=True)]
+        return [first_heading, *combined]
 
 
 def split_columns(widths: Sequence[int], room: int) -> list[list[int]]:
