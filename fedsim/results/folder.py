@@ -48,9 +48,9 @@ class RunFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        # This list is empty, or has the facts of the checkpoint that the run was resumed from. The next save keeps
-        # that checkpoint as its fallback, because the newest one on disk may have been skipped as damaged.
-        self._resumed: list[dict[str, Any]] = []
+        # These are the facts of the checkpoint that the run was resumed from. The next save keeps that checkpoint as
+        # its fallback, because the newest one on disk may have been skipped as damaged.
+        self._resumed_from: dict[str, Any] | None = None
         path.mkdir(parents=True, exist_ok=True)
 
     def write_scenario(self, text: str) -> None:
@@ -97,18 +97,15 @@ class RunFolder:
         existing = self.checkpoints()
         number = _unused_number(root, existing)
         # At most one old checkpoint is kept: the one that the run was just resumed from, or else the newest.
-        previous = (self._resumed or existing)[:1]
-        # "grown" describes the files of arrays that only grow. The new checkpoint appends to these files.
-        grown_before = previous[0].get("grown", {}) if previous else {}
-        file_facts = _write_arrays(root, number, arrays, grown_before)
-
-        # The manifest stores "parameters" only once. Both checkpoints have the same, and there may be one per client.
-        older = [{name: fact for name, fact in checkpoint.items() if name != "parameters"} for checkpoint in previous]
-        valid = [{**facts, **file_facts}, *older]
-        self.write_manifest(valid)
-        self._resumed = []
+        previous = self._resumed_from or next(iter(existing), None)
+        # Arrays that only grow are appended to the files of the previous checkpoint, which its entry "grown" lists.
+        appendable_files = previous.get("grown", {}) if previous else {}
+        file_names_and_hashes = _write_arrays(root, number, arrays, appendable_files)
+        entries = _manifest_entries({**facts, **file_names_and_hashes}, previous)
+        self.write_manifest(entries)
+        self._resumed_from = None
         # Only now that the new manifest is written can the files that it does not name be removed.
-        _remove_unreferenced_files(root, valid)
+        _remove_unreferenced_files(root, entries)
 
     def write_manifest(self, checkpoints: Sequence[Mapping[str, Any]]) -> None:
         """Write the facts of the valid checkpoints, the newest first."""
@@ -150,7 +147,7 @@ class RunFolder:
                 continue
             if damages:
                 print(f"fedsim: {damages[0]}: resuming from the previous checkpoint", file=sys.stderr)
-            self._resumed = [facts]
+            self._resumed_from = facts
             return arrays, facts
         if damages:
             raise InputError(f"{'; '.join(damages)}. Remove {self.path / CHECKPOINT} to start the run again")
@@ -173,6 +170,14 @@ class RunFolder:
         except (ValueError, KeyError, TypeError, AttributeError):
             pass
         raise InputError(f"{manifest} is damaged. Remove {manifest.parent} to start the run again")
+
+
+def _manifest_entries(newest: dict[str, Any], previous: Mapping[str, Any] | None) -> list[dict[str, Any]]:
+    """Return the descriptions of the checkpoints that a manifest lists, the newest first."""
+    if previous is None:
+        return [newest]
+    # The manifest stores "parameters" only once. Both checkpoints have the same, and there may be one per client.
+    return [newest, {name: fact for name, fact in previous.items() if name != "parameters"}]
 
 
 def _unused_number(root: Path, checkpoints: Sequence[Mapping[str, Any]]) -> int:
@@ -303,16 +308,19 @@ def _as_number(key: str, value: Any) -> Any:
 
 
 def write_facts(file: Path, facts: Mapping[str, Any]) -> None:
-    """Write `run.json` or `study.json`. They contain the inode of the folder, so that a copy can be recognised."""
+    """Write `run.json` or `study.json`, with the folder's inode to recognise a copy, and a hash to recognise damage."""
     # A matching inode marks a folder as the user's own, and so as trusted. While fedsim works on an untrusted copy, it
     # writes no inode. Otherwise, the copy and the folders made from its scenarios would become trusted.
     inode = None if is_distrusting() else file.parent.stat().st_ino
-    # The hash exists already if the facts were read from such a file.
-    text = to_json({name: fact for name, fact in facts.items() if name != "sha256"} | {"inode": inode})
-    # The hash covers the facts as a reader will parse them. It is appended to the text as the last entry.
+    without_old_hash = {name: fact for name, fact in facts.items() if name != "sha256"}
+    write_whole(file, _with_own_hash(to_json(without_old_hash | {"inode": inode})))
+
+
+def _with_own_hash(text: str) -> str:
+    """Append the entry "sha256" to the text of a JSON object. It covers the other entries as a reader parses them."""
     sha256 = _hash(json.loads(text))
     unclosed_text = text.removesuffix("\n}")
-    write_whole(file, f'{unclosed_text},\n  "sha256": "{sha256}"\n}}\n')
+    return f'{unclosed_text},\n  "sha256": "{sha256}"\n}}\n'
 
 
 def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:

@@ -36,22 +36,30 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
 
     facts: Facts = {}
     for name, array in arrays.items():
-        # All sizes and offsets below count bytes.
         content = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
         old = before.get(name)
-        old_size = _size(old) if old else 0
-        # The hash first covers the old length, to test whether that part is unchanged, and later the whole array.
-        sha256 = hashlib.sha256(content[:old_size])
-        file = root / f"grown-{number:08d}-{name.rpartition('.')[2]}.bin"
-        kept_bytes = 0
-        if old is not None and len(content) >= old_size and sha256.hexdigest() == old["sha256"]:
+        sha256, extends_old = _hash_and_compare(content, old)
+        if old is not None and extends_old:
             file = root / old["file"]
-            if file.exists():
-                kept_bytes = old_size
-        _write_rest(file, content, kept_bytes)
-        sha256.update(content[old_size:])
-        facts[name] = {"file": file.name, "type": array.dtype.str, "shape": array.shape, "sha256": sha256.hexdigest()}
+            bytes_in_file = _size(old) if file.exists() else 0
+        else:
+            file = root / f"grown-{number:08d}-{name.rpartition('.')[2]}.bin"
+            bytes_in_file = 0
+        _write_rest(file, content, bytes_in_file)
+        facts[name] = {"file": file.name, "type": array.dtype.str, "shape": array.shape, "sha256": sha256}
     return facts
+
+
+def _hash_and_compare(content: memoryview, old: Mapping[str, Any] | None) -> tuple[str, bool]:
+    """Return the hash of an array's bytes, and whether they begin with the array that `old` describes.
+
+    Both come from one pass, since the hash of the beginning can be continued.
+    """
+    old_bytes = _size(old) if old else 0
+    sha256 = hashlib.sha256(content[:old_bytes])
+    extends_old = old is not None and len(content) >= old_bytes and sha256.hexdigest() == old["sha256"]
+    sha256.update(content[old_bytes:])
+    return sha256.hexdigest(), extends_old
 
 
 def _write_rest(file: Path, content: memoryview, kept_bytes: int) -> None:

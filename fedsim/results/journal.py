@@ -41,17 +41,18 @@ class Journal:
     """
 
     def __init__(self, root: Path, scenario: Scenario, again: bool, inputs: Mapping[str, str]) -> None:
+        """Create and lock the folder of a run, and write its first files.
+
+        With `again`, a resumed run has them already.
+        """
         self._inputs = {"scenario": scenario.digest(), **inputs}
         self._files = _create_folder(root)
         self._ended = False
         self._status_lock = threading.Lock()
         self._recorder: Recorder | None = None
         self._parameters: dict[str, Any] = {}
-        data = (scenario.problem or {}).get("data")
-        is_raw = isinstance(data, Mapping) and data.get("normalise") in (None, "none")
-        # This hint is appended to the note on a run that diverges.
-        self._scaling_hint = ". If the features have different scales, set problem.data.normalise" if is_raw else ""
-        # Default checkpoints are removed at the end, since a sweep may have thousands of runs.
+        self._scaling_hint = _scaling_hint(scenario)
+        # Checkpoints that the scenario has not asked for are removed at the end. A sweep may have thousands of runs.
         self._drops_checkpoints = scenario.checkpoint is None
         self._folder_lock = _lock_folder(root)
         is_new_run = not again  # An interrupted run that is started again already has its files.
@@ -184,6 +185,13 @@ def note_lost_writer(folder: Path, facts: Mapping[str, Any]) -> None:
         before = files.read_run()
         if before["status"] == "running":
             files.write_run({**before, **facts})
+
+
+def _scaling_hint(scenario: Scenario) -> str:
+    """Return advice for the end of the note on a run that diverges, or an empty text unless its data are unscaled."""
+    data = (scenario.problem or {}).get("data")
+    is_unscaled = isinstance(data, Mapping) and data.get("normalise") in (None, "none")
+    return ". If the features have different scales, set problem.data.normalise" if is_unscaled else ""
 
 
 def _create_folder(root: Path) -> RunFolder:

@@ -27,14 +27,17 @@ if TYPE_CHECKING:
 
 def is_own(found: Result | StudyResult) -> bool:
     """Return whether this user created the folder, and it is not a copy."""
-    place = found.folder.stat()
+    folder_stat = found.folder.stat()
     try:
-        # A new file shows which owner this user's files get here. A copied folder has another inode than its facts.
-        with tempfile.TemporaryFile(dir=found.folder) as file:  # Some file systems assign root's files to another user.
-            owner = os.fstat(file.fileno()).st_uid
+        # A new file shows which owner this user's files get here. Some file systems give root's files to another user.
+        with tempfile.TemporaryFile(dir=found.folder) as file:
+            owner_of_new_files = os.fstat(file.fileno()).st_uid
     except OSError:
         return False
-    return found.facts.get("inode") == place.st_ino and owner == place.st_uid
+    belongs_to_user = folder_stat.st_uid == owner_of_new_files
+    # `run.json` or `study.json` records the inode number of the folder in which it was written. A copy gets a new one.
+    is_original = found.facts.get("inode") == folder_stat.st_ino
+    return is_original and belongs_to_user
 
 
 def guarded(folder: str | Path, allowed: Iterable[Code] = (), is_trusted: bool | None = None) -> AbstractContextManager:
@@ -103,8 +106,8 @@ def saved_scenario(run: Result) -> Scenario:
     from fedsim.scenario.load import load_study
 
     refuse_objects(run.folder, run.facts)
-    # Loading a scenario may import its code. For an untrusted folder, the first line refuses code that is visible in
-    # the scenario, and the context blocks any that this check has missed.
+    # Loading a scenario may import its code. With `plays`, `refuse_traps` raises an error if the scenario of an
+    # untrusted folder visibly refers to code. `guarded` blocks any code that this check has missed.
     refuse_traps(run.folder, plays=True)
     with guarded(run.folder):
         return load_study(run.folder / SCENARIO, base=run.base).runs[0]
@@ -142,27 +145,39 @@ def needed_again(
     """
     from fedsim.scenario.provided_objects import objects_in
 
-    needed_keys = objects_of(found)
-    passed_objects = {variant: {**given, **variants.get(str(variant), {})} for variant in needed_keys}
+    sections_by_variant = objects_of(found)
+    objects_by_variant = {variant: {**given, **variants.get(str(variant), {})} for variant in sections_by_variant}
 
     def lacks_object(variant: str | None) -> bool:
-        passed_keys = objects_in(passed_objects[variant], found.folder).names
-        return not set(needed_keys[variant]) <= set(passed_keys)
+        passed_sections = objects_in(objects_by_variant[variant], found.folder).names
+        return not set(sections_by_variant[variant]) <= set(passed_sections)
 
-    has_missing = any(map(lacks_object, needed_keys))
-    all_needed_keys = dict.fromkeys(key for keys in needed_keys.values() for key in keys)
-    all_passed_keys = {*given, *(key for sections in variants.values() for key in sections)}
-    unneeded_keys = all_passed_keys - all_needed_keys.keys()
-    unknown_variants = variants.keys() - set(map(str, needed_keys))
-    if has_missing or unneeded_keys or unknown_variants:
-        if all_needed_keys:
-            what = f"{_objects([*all_needed_keys])}, which the folder does not contain"
-        else:
-            what = "no section was an object"
-        if unneeded_keys and not has_missing:
-            what = f"{' and '.join(sorted(unneeded_keys))} was not an object. Remove it"
-        raise InputError(f"{found.folder}: {what}. To resume, call {resuming(repr(str(found.folder)), needed_keys)}")
-    return {variant: {key: passed_objects[variant][key] for key in keys} for variant, keys in needed_keys.items()}
+    has_missing = any(map(lacks_object, sections_by_variant))
+    if complaint := _complaint_about_objects(sections_by_variant, given, variants, has_missing):
+        correct_call = resuming(repr(str(found.folder)), sections_by_variant)
+        raise InputError(f"{found.folder}: {complaint}. To resume, call {correct_call}")
+    return {
+        variant: {section: objects_by_variant[variant][section] for section in sections}
+        for variant, sections in sections_by_variant.items()
+    }
+
+
+def _complaint_about_objects(
+    sections_by_variant: Mapping[str | None, Sequence[str]],
+    for_all: Mapping[str, Any],
+    by_variant: Mapping[str, Mapping[str, Any]],
+    has_missing: bool,
+) -> str:
+    """Say why the objects that the user passes do not fit the sections that need one. The text is empty if they fit."""
+    needed = list(dict.fromkeys(section for sections in sections_by_variant.values() for section in sections))
+    passed = {*for_all, *(section for objects in by_variant.values() for section in objects)}
+    unneeded = passed - set(needed)
+    if unneeded and not has_missing:
+        return f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
+    unknown_variants = by_variant.keys() - set(map(str, sections_by_variant))
+    if not (has_missing or unknown_variants):
+        return ""
+    return f"{_objects(needed)}, which the folder does not contain" if needed else "no section was an object"
 
 
 def resuming(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:

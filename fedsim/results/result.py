@@ -83,9 +83,13 @@ class Result(_Folder):
 
     @cached_property
     def metrics(self) -> pd.DataFrame:
-        """A data frame with one row per observation. Its columns are the metrics and the cumulative counts."""
+        """A data frame with one row per observation. Its columns are the metrics and the cumulative counts.
+
+        A derived column, such as `gradients_per_node`, appears after a call of `has` with its name.
+        """
         frame = self._table.to_pandas(use_threads=False)
-        # Columns such as `gradients_per_node` are not in the file. Those that were already computed are in `_arrays`.
+        # Columns such as `gradients_per_node` are not in the file, and only exist once `has` was asked for them.
+        # Before this frame exists, `has` stores them in `_arrays`. Afterwards, it adds them to the frame.
         derived_names = [name for name in self._arrays if name not in frame]
         for name in derived_names:
             frame[name] = self._arrays[name]
@@ -380,15 +384,19 @@ class Subset(StudyResult):
 def with_runs(
     result: Result | StudyResult, choose: Callable[[Result], Result] = lambda run: run
 ) -> Result | StudyResult:
-    """Return a view of a result that holds on to its runs and its tuning runs, so that their files are read only once.
+    """Return a view of a result that keeps all its runs and tuning runs, so that their files are read only once.
 
-    `choose` is applied to every run. It may return another `Result` of the same run that has already read its files.
+    `choose` maps each run to the object that is kept: the run itself, or a cached one that has already read its files.
     """
     if isinstance(result, Result):
         return choose(result)
+
+    def keeping_all_runs(study: StudyResult, tuning: StudyResult | None = None) -> Subset:
+        # A `Subset` is a study with a fixed list of runs. Here, none is left out.
+        return Subset(study.folder, chosen=tuple(map(choose, study.runs)), whole=study, tuned_by=tuning)
+
     tuning = result.tuning
-    kept_tuning = Subset(tuning.folder, chosen=tuple(map(choose, tuning.runs)), whole=tuning) if tuning else None
-    return Subset(result.folder, chosen=tuple(map(choose, result.runs)), whole=result, tuned_by=kept_tuning)
+    return keeping_all_runs(result, keeping_all_runs(tuning) if tuning else None)
 
 
 Folder = str | os.PathLike[str]

@@ -24,37 +24,39 @@ class Checkpoints:
     def __init__(self, section: Mapping[str, Any] | None, now: float) -> None:
         """Plan the checkpoints from the scenario's section `checkpoint`, starting at round or simulated time `now`.
 
-        Two clocks can trigger one: `every` counts rounds or simulated time, and `minutes` real time. Without `minutes`,
-        those by real time may take only a small share of the run. The final state is saved, too (`saves_end`), if the
-        section exists and one of the clocks is active.
+        `every` is an interval in rounds or simulated time, and `minutes` one in real time. If the user has not set
+        `minutes`, a checkpoint is postponed while saving would take too large a share of the real time.
         """
         keys = section or {}
         self._every = float(keys.get("every") or math.inf)
         minutes = keys.get("minutes")
         self._limits_time_spent_saving = minutes is None
-        self._seconds = _seconds_between_checkpoints(minutes, self._every)
-        has_interval = min(self._every, self._seconds) < math.inf
+        self._interval_seconds = _seconds_between_checkpoints(minutes, self._every)
+        has_interval = min(self._every, self._interval_seconds) < math.inf
         self.saves_end = section is not None and has_interval
-        self._start = self._last = monotonic()
-        self._total_cost = self._last_cost = 0.0  # in seconds
-        self.next = _next_multiple(self._every, now)
+        self._started_at = self._last_saved_at = monotonic()  # in real seconds
+        self._seconds_spent_saving = self._seconds_of_last_save = 0.0
+        self.next = _next_multiple(self._every, now)  # in rounds or simulated time
 
     def is_due(self) -> bool:
         """Return whether enough real time has passed for a checkpoint, by the clock of this process."""
         now = monotonic()
-        if now - self._last < self._seconds:
+        if now - self._last_saved_at < self._interval_seconds:
             return False
-        # Without a setting, checkpoints may take only a share of the run's time.
-        return not self._limits_time_spent_saving or self._total_cost + self._last_cost <= SHARE * (now - self._start)
+        if not self._limits_time_spent_saving:  # The user has set `checkpoint.minutes`.
+            return True
+        # The next checkpoint is assumed to take as long as the last one.
+        predicted_seconds_saving = self._seconds_spent_saving + self._seconds_of_last_save
+        return predicted_seconds_saving <= SHARE * (now - self._started_at)
 
     @contextmanager
     def saving(self, now: float) -> Iterator[None]:
         """Measure how long saving the state of round or time `now` takes."""
         begun = monotonic()
         yield
-        self._last = monotonic()
-        self._last_cost = self._last - begun
-        self._total_cost += self._last_cost
+        self._last_saved_at = monotonic()
+        self._seconds_of_last_save = self._last_saved_at - begun
+        self._seconds_spent_saving += self._seconds_of_last_save
         self.next = _next_multiple(self._every, now)
 
 

@@ -13,13 +13,13 @@ def first_defaults(scenario: Sections, facts: Sections) -> dict[str, Any]:
     """Return the algorithm's defaults in version 0.1.0, the first release, where today's defaults differ.
 
     A run of that version needs them to resume. `scenario` and `facts` are the content of its `scenario.yaml` and
-    `run.json`. The first case is the algorithm LEAD, and the second one CHOCO-SGD, BEER and CDProxSGT.
+    `run.json`.
     """
     with suppress(KeyError, TypeError):  # The scenario lacks a key, or an object stood in for its section.
         if _is_lead_with_changed_defaults(scenario, facts):
             return {"gamma": 1.0, "alpha": 0.5, "compress": {"levels": 8, "block": None}}
-        if _has_coarse_compressor(scenario, facts):
-            return {"gamma": 0.5, "gamma_x": 0.5, "gamma_y": 0.5}
+        if _is_gossip_method_with_coarse_compressor(scenario, facts):
+            return {"gamma": 0.5, "gamma_x": 0.5, "gamma_y": 0.5}  # for CHOCO-SGD, BEER and CDProxSGT
     return {}
 
 
@@ -30,7 +30,7 @@ def _is_lead_with_changed_defaults(scenario: Sections, facts: Sections) -> bool:
     return algorithm["kind"] == "lead" and bool(defaults) and ("compress" in algorithm or facts["problem"]["dim"] > 64)
 
 
-def _has_coarse_compressor(scenario: Sections, facts: Sections) -> bool:
+def _is_gossip_method_with_coarse_compressor(scenario: Sections, facts: Sections) -> bool:
     """Return whether an old run of CHOCO-SGD, BEER or CDProxSGT has a compressor whose defaults have changed.
 
     omega is the relative variance of an unbiased compressor. Above a threshold, which is lower for `random_k`, these

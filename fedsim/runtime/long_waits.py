@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from fedsim.files import RANKS
 from fedsim.parallel.machine import COMPILATION
 
-LONG = 3.0  # seconds of computation. Waiting for other programs, or for the compiler, does not count.
+LONG_SECONDS = 3.0  # of computation. Waiting for other programs, or for the compiler, does not count.
 
 
 @contextmanager
@@ -20,17 +20,19 @@ def explained(what: str, remedy: str) -> Iterator[None]:
     """Print a line on standard error if this context computes for long."""
     done = threading.Event()
 
-    def clock() -> float:
+    def cpu_seconds_without_compilation() -> float:
         return time.process_time() - COMPILATION.seconds
 
     def watch(begun: float) -> None:
-        while not done.wait(LONG / 3):
-            if not COMPILATION.active and clock() - begun > LONG:
+        while not done.wait(LONG_SECONDS / 3):
+            if not COMPILATION.active and cpu_seconds_without_compilation() - begun > LONG_SECONDS:
                 print(f"fedsim: computing {what}. To skip this, {remedy}", file=sys.stderr, flush=True)
                 return
 
-    if all(os.environ.get(name, "0") == "0" for name in RANKS):
-        threading.Thread(target=watch, args=(clock(),), daemon=True).start()
+    # Launchers store the rank of a process in one of these environment variables. Only one process should print.
+    is_rank_zero = all(os.environ.get(name, "0") == "0" for name in RANKS)
+    if is_rank_zero:
+        threading.Thread(target=watch, args=(cpu_seconds_without_compilation(),), daemon=True).start()
     try:
         yield
     finally:

@@ -164,7 +164,7 @@ class _TrialResult(NamedTuple):
     gradient_sum: torch.Tensor
     norms: torch.Tensor
 
-    def agrees_with(self, other: "_TrialResult", tolerance: float) -> bool:
+    def agrees_with(self, other: _TrialResult, tolerance: float) -> bool:
         """Return whether the sums and the norms of two results are close."""
         return close(self.gradient_sum, other.gradient_sum, tolerance) and close(self.norms, other.norms, tolerance)
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +16,7 @@ from fedsim.results.comparison.grouping import grouped
 from fedsim.results.figures.figure import FORMATS, Drawing, Width, as_label, inches_of, panels, save
 from fedsim.results.frames import Frames, read_frames
 from fedsim.results.ownership import refuse_traps
-from fedsim.results.result import Folder, several
+from fedsim.results.result import Folder, Result, several
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -57,40 +58,45 @@ def plot_graph(
     graphs = _graphs(results, variants)
     if at and not all(0 <= clock < np.inf for clock in at):
         raise InputError(f"plot: at: got {list(at)}. Give rounds or times of at least 0")
-    drawings = []
-    wants_picture = file.suffix != ".gif"
-    wants_film = file.suffix not in FORMATS
-    # `_draw` passes the open figure to a function that writes the files. An infinite time selects the end of a run.
-    if wants_picture:
-        drawings.append(_draw(graphs, at or [np.inf], width, lambda figure, _: save(figure, file, FORMATS)))
-    if wants_film:
-        film = file if file.suffix == ".gif" else file.with_name(f"{file.name}.gif")
-        drawings.append(_draw(graphs, [np.inf], width, lambda figure, show: _animate(figure, show, graphs, film)))
+    if file.suffix == ".gif":
+        drawings = [_write_film(graphs, width, file)]
+    elif file.suffix in FORMATS:
+        drawings = [_write_picture(graphs, at, width, file)]
+    else:
+        film = file.with_name(f"{file.name}.gif")
+        drawings = [_write_picture(graphs, at, width, file), _write_film(graphs, width, film)]
     return Drawing([path for drawing in drawings for path in drawing], drawings[0].figure)
 
 
-def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, tuple[Frames, str]]:
-    """Return for each variant to draw its frames and its unit of time, "round" or "time".
+def _write_picture(
+    graphs: dict[str, tuple[Frames, str]], at: Sequence[float] | None, width: Width | None, file: Path
+) -> Drawing:
+    """Write a still picture of the graphs at these rounds or times, by default at the end of the runs."""
+    return _draw(graphs, at or [np.inf], width, write=lambda figure, _: save(figure, file, FORMATS))
 
-    All requested `variants` must have frames. Without a request, the first few variants that have frames are used.
+
+def _write_film(graphs: dict[str, tuple[Frames, str]], width: Width | None, file: Path) -> Drawing:
+    """Write an animation of the graphs. The figure is laid out for the end of the runs, and redrawn for each frame."""
+    return _draw(graphs, [np.inf], width, write=lambda figure, show: _animate(figure, show, graphs, file))
+
+
+def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, tuple[Frames, str]]:
+    """Return for each variant to draw its snapshots (frames) and its unit of time, "round" or "time".
+
+    All requested `variants` must have frames. Without a request, the first `MOST` variants that have frames are used.
     """
-    requested = variants or ()
-    # Without a key to group by, there is a single group. Its names may end in a dagger (`EDGE`) for a footnote.
-    (only_group,) = grouped("plot", results).values()
-    lines = {name.removesuffix(EDGE): runs for name, runs in only_group.items()}
-    for name in requested:
-        if name not in lines:
-            raise InputError(
-                f"plot: there is no variant {name!r}{did_you_mean(name, lines)}. Use one of {', '.join(lines)}"
-            )
-    graphs: dict[str, tuple[Frames, str]] = {}
-    for name in requested or lines:
-        if not requested and len(graphs) >= MOST:  # the most variants that a figure shows by default
-            break
-        run = lines[name][0]
-        if frames := read_frames(run.folder):
-            graphs[name] = frames, "round" if run.has("round") else "time"
-    if not graphs or len(graphs) < len(requested):
+    first_runs = _first_runs(results)
+    if variants:
+        for name in variants:
+            if name not in first_runs:
+                hint = did_you_mean(name, first_runs)
+                raise InputError(f"plot: there is no variant {name!r}{hint}. Use one of {', '.join(first_runs)}")
+        graphs = dict(_with_frames(variants, first_runs))
+        n_needed = len(variants)
+    else:
+        graphs = dict(islice(_with_frames(first_runs, first_runs), MOST))
+        n_needed = 1
+    if len(graphs) < n_needed:
         raise InputError(
             f"plot: {results[0].folder} has no frames of nodes and edges. Runs record them since version 0.3, unless"
             " they have a server, a privacy guarantee, engine.frames: false, or over 80,000 nodes and edges"
@@ -98,44 +104,66 @@ def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str,
     return graphs
 
 
+def _first_runs(results: Sequence[Any]) -> dict[str, Result]:
+    """Return the first run of each variant, by its name."""
+    # Without a key to group by, there is a single group. Its names may end in a dagger (`EDGE`) for a footnote.
+    (only_group,) = grouped("plot", results).values()
+    return {name.removesuffix(EDGE): runs[0] for name, runs in only_group.items()}
+
+
+def _with_frames(names: Iterable[str], run_by_name: dict[str, Result]) -> Iterator[tuple[str, tuple[Frames, str]]]:
+    """Yield `(name, (frames, unit of time))` for each named run that has recorded frames."""
+    for name in names:
+        run = run_by_name[name]
+        if frames := read_frames(run.folder):
+            yield name, (frames, "round" if run.has("round") else "time")
+
+
 def _draw(
-    graphs: dict[str, tuple[Frames, str]], at: Sequence[float], width: Width | None, use: Callable[..., Drawing]
+    graphs: dict[str, tuple[Frames, str]], times: Sequence[float], width: Width | None, write: Callable[..., Drawing]
 ) -> Drawing:
-    """Draw a panel for each variant and moment, and return `use(figure, show)`.
+    """Draw a panel for each variant and time, and return `write(figure, show)`.
 
     Args:
         graphs: the frames of each variant, and its unit of time, "round" or "time".
-        at: the moments to show, in this unit. Code that reads frames calls a moment a clock.
+        times: the times to show, in this unit. Infinity selects the end of a run.
         width: the width for a paper, or None for the screen.
-        use: writes the figure. It can call `show` to redraw the panels at other moments.
+        write: writes the figure. It can call `show` to redraw the panels at other times.
     """
-    is_one_row = len(at) == 1
-    rows, columns = (1, len(graphs)) if is_one_row else (len(graphs), len(at))
-    usual_panel_inches, colour_bar_inches, title_inches, most_inches = 3.2, 0.9, 0.4, 11.0
-    screen_inches = min(usual_panel_inches * columns + colour_bar_inches, most_inches)
-    inches = screen_inches if width is None else inches_of("plot", width)
-    panel_inches = (inches - colour_bar_inches) / columns
-    height = rows * (panel_inches + title_inches)
+    # Each variant has a row of panels. For a single time, the variants are side by side instead.
+    is_one_row = len(times) == 1
+    rows, columns = (1, len(graphs)) if is_one_row else (len(graphs), len(times))
+    figure_size, panel_inches = _sizes(rows, columns, width)
     all_frames = [frames for frames, _ in graphs.values()]
     scale = _colour_scale(all_frames)
-    with panels(rows, columns, (inches, height), paper=width is not None) as (figure, axes):
+    with panels(rows, columns, figure_size, paper=width is not None) as (figure, axes):
         axes_by_variant = axes.T if is_one_row else axes
-        # `_panel` returns a function that updates the panel. Each variant has one such function for each moment.
+        # `_panel` returns a function that updates the panel. Each variant has one such function for each time.
         updates_by_variant = [
             [_panel(axis, name, *graphs[name], scale, panel_inches) for axis in its_axes]
             for name, its_axes in zip(graphs, axes_by_variant, strict=True)
         ]
 
-        def show(clocks: Sequence[float]) -> None:
+        def show(shown_times: Sequence[float]) -> None:
             """Draw the graphs at these times, with a common scale for the edges of each column."""
-            for column, clock in enumerate(clocks):
-                widest = _bytes_of_widest_edge(all_frames, clock)
+            for column, shown_time in enumerate(shown_times):
+                widest = _bytes_of_widest_edge(all_frames, shown_time)
                 for updates in updates_by_variant:
-                    updates[column](clock, widest)
+                    updates[column](shown_time, widest)
 
-        show(at)
+        show(times)
         _add_colour_bar(figure, axes, scale, all_frames)
-        return use(figure, show)
+        return write(figure, show)
+
+
+def _sizes(rows: int, columns: int, width: Width | None) -> tuple[tuple[float, float], float]:
+    """Return `(width, height)` of a figure of square panels, and the side of a panel, in inches."""
+    usual_panel_inches, colour_bar_inches, title_inches, most_inches = 3.2, 0.9, 0.4, 11.0
+    screen_inches = min(usual_panel_inches * columns + colour_bar_inches, most_inches)
+    figure_width = screen_inches if width is None else inches_of("plot", width)
+    panel_inches = (figure_width - colour_bar_inches) / columns
+    figure_height = rows * (panel_inches + title_inches)
+    return (figure_width, figure_height), panel_inches
 
 
 def _colour_scale(all_frames: Sequence[Frames]) -> Any:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 APART = 10  # If costs differ by more than this factor, their axis is logarithmic.
 FEW = 12  # largest number of observations with one marker each
 MARKS = 7  # number of markers on lines with more observations
-BLOWN = 1e4  # largest growth of a metric, relative to its start, that is shown
+BLOW_UP_FACTOR = 1e4  # largest growth of a metric, relative to its start, that is shown
 
 
 @dataclass(frozen=True)
@@ -110,31 +110,39 @@ class Panel:
             axis.xaxis.set_major_formatter(EngFormatter(sep=""))
 
     def references(self) -> list[Reference]:
-        """Return the bounds of all variants that have one, and the floor if it was recorded next to the metric."""
-        groups = {name: observed(runs) for name, runs in self.lines.items()}
-        groups = {name: runs for name, runs in groups.items() if runs}
+        """Return the reference lines: each variant's theoretical bound, and the floor if it was recorded.
+
+        The floor is the error that remains because of sampling. It is in the column `METRIC_floor`.
+        """
+        runs_by_variant = {name: started for name, runs in self.lines.items() if (started := observed(runs))}
         references = []
         if self.theory:
-            bounds = (guarantee(runs, self.metric, self.cost, self.looks[name].colour) for name, runs in groups.items())
-            references = [bound for bound in bounds if bound is not None]
-        first = next((runs[0] for runs in groups.values()), None)
-        floor = f"{self.metric}_floor"
-        if first and first.has(floor):
-            references.append(Reference("floor", ":", "grey", first.column(self.cost), first.column(floor)))
+            for name, runs in runs_by_variant.items():
+                bound = guarantee(runs, self.metric, self.cost, self.looks[name].colour)
+                if bound is not None:
+                    references.append(bound)
+        first_run = next((runs[0] for runs in runs_by_variant.values()), None)
+        floor_column = f"{self.metric}_floor"
+        if first_run and first_run.has(floor_column):
+            costs = first_run.column(self.cost)
+            floor = first_run.column(floor_column)
+            references.append(Reference(label="floor", style=":", colour="grey", costs=costs, values=floor))
         return references
 
 
 def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | None]:
-    """Return limits of the axis that exclude rounding errors and the huge values of diverging runs."""
+    """Return `(bottom, top)` of a metric's axis. None leaves a limit automatic.
+
+    The top cuts off the huge values of diverging runs, and the bottom cuts off rounding errors.
+    """
     values = np.concatenate([run.column(metric) for run in runs])
-    first = max(abs(float(run.column(metric)[0])) for run in runs)
-    if first > 0 and np.nanmax(np.abs(values)) > BLOWN * first:
-        top = 10.0 * first
-    else:
-        top = None
-    level = max(rounding_level(run, metric) for run in runs)
-    has_rounding_errors = is_positive(runs, metric) and level > 0 and np.nanmin(values) < level
-    bottom = float(10.0 ** np.floor(np.log10(level))) if has_rounding_errors else None
+    initial_magnitude = max(abs(float(run.column(metric)[0])) for run in runs)
+    has_blown_up = initial_magnitude > 0 and np.nanmax(np.abs(values)) > BLOW_UP_FACTOR * initial_magnitude
+    top = 10.0 * initial_magnitude if has_blown_up else None
+
+    rounding_error = max(rounding_level(run, metric) for run in runs)
+    has_rounding_errors = is_positive(runs, metric) and rounding_error > 0 and np.nanmin(values) < rounding_error
+    bottom = float(10.0 ** np.floor(np.log10(rounding_error))) if has_rounding_errors else None
     return bottom, top
 
 
@@ -160,27 +168,32 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
     """
     for run in filter(broke_off, runs):
         _draw_broken_off(axis, run, metric, cost, look)
-    # Counts and the privacy loss have other kinds than "metric".
-    has_steps = column_of(metric).kind != "metric"
+    has_steps = _is_count_or_privacy_loss(metric)
     logarithmic = is_positive(runs, metric)
     complete = [run for run in runs if not broke_off(run)]
     median_band = band(complete, metric, cost, logarithmic)
     if median_band is None:
-        axis.plot([], [], label=label, **look.line)
+        axis.plot([], [], label=label, **look.line)  # only an entry in the legend
         return
     grid, low, middle, high = median_band
-    if logarithmic:
-        # The axis hides values that are only rounding errors, so the markers are spaced for the points above them.
-        lowest_visible = max(rounding_level(run, metric) for run in runs)
-        visible_points = int((middle >= lowest_visible).sum())
-    else:
-        visible_points = len(grid)
+    visible_points = _n_above_rounding_errors(middle, runs, metric) if logarithmic else len(grid)
     marks = _marked_points(visible_points, look)
     style = "steps-post" if has_steps else "default"
     axis.plot(grid, middle, markevery=marks, label=label, drawstyle=style, **look.line)
     if len(complete) > 1:
         step: Any = "post" if has_steps else None
         axis.fill_between(grid, low, high, color=look.colour, alpha=0.18, linewidth=0, step=step)
+
+
+def _is_count_or_privacy_loss(column: str) -> bool:
+    """Return whether a column is something that a run spends, and not a metric of its models."""
+    return column_of(column).kind != "metric"
+
+
+def _n_above_rounding_errors(curve: NDArray[np.float64], runs: Sequence[Result], metric: str) -> int:
+    """Count the points of a curve that a logarithmic axis shows. It hides values that are only rounding errors."""
+    lowest_visible = max(rounding_level(run, metric) for run in runs)
+    return int((curve >= lowest_visible).sum())
 
 
 def _marked_points(n_points: int, look: Look) -> tuple[int, int]:
@@ -194,7 +207,7 @@ def visible_part(run: Result, metric: str, cost: str) -> tuple[NDArray[np.float6
     """Return costs and values of a run that diverged or failed, without the values that are too large to draw."""
     costs = run.column(cost)
     values = run.column(metric)
-    seen = np.abs(values) <= BLOWN * start_of(run, metric)
+    seen = np.abs(values) <= BLOW_UP_FACTOR * start_of(run, metric)
     return costs[seen], values[seen]
 
 

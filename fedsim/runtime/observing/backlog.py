@@ -32,10 +32,16 @@ class Observation(NamedTuple):
     frame: Frame | None
 
 
-def _group_key(entry: tuple[Observation, Sequence[str]]) -> tuple[bool, Sequence[str]]:
-    """Return what the observations of one call must share: whether all rows are equal, and their metrics."""
-    observation, names = entry
-    return alike(as_tensor(observation.models)), names
+class _Waiting(NamedTuple):
+    """An observation, with the names of the metrics that still have to be computed for it."""
+
+    observation: Observation
+    metrics: Sequence[str]
+
+
+def _group_key(entry: _Waiting) -> tuple[bool, Sequence[str]]:
+    """Return the traits that the observations of one call must share: whether all rows are equal, and the metrics."""
+    return alike(as_tensor(entry.observation.models)), entry.metrics
 
 
 class Backlog:
@@ -56,7 +62,7 @@ class Backlog:
         self._observer = observer
         self._largest_group = NUMBERS // max(size, 1)
         self.names = tuple(names) if self._largest_group > 1 else ()
-        self._waiting: list[tuple[Observation, Sequence[str]]] = []
+        self._waiting: list[_Waiting] = []
         self._group_size = 1
         self._group_started_at = time.perf_counter()
 
@@ -89,10 +95,12 @@ class Backlog:
         self._waiting = []
         if not waiting:
             return []
-        for (_, names), entries in groupby(waiting, _group_key):
-            self._fill_in_metrics([observation for observation, _ in entries], names)
+        # Consecutive observations share one call if they need the same metrics, and store their models in the same way.
+        for _, entries in groupby(waiting, _group_key):
+            group = list(entries)
+            self._fill_in_metrics([entry.observation for entry in group], group[0].metrics)
         self._adapt_group_size(len(waiting))
-        return [observation for observation, _ in waiting]
+        return [entry.observation for entry in waiting]
 
     def _fill_in_metrics(self, observations: Sequence[Observation], names: Sequence[str]) -> None:
         """Compute these metrics for all observations in one call, and add them to their rows."""

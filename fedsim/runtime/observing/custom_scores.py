@@ -70,22 +70,30 @@ class _Broadcasts(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Call a function of torch, and note if it compares outputs `[m, 1]` with labels `[m]`, or leaves torch."""
         result = func(*args, **(kwargs or {}))
-        records = self._count
         name = getattr(func, "__name__", "")
-        tensors = [tensor for tensor in tree_leaves((args, kwargs)) if isinstance(tensor, torch.Tensor)]
-        label_shapes = [tensor.shape for tensor in tensors if id(tensor) in self._label_tensors_by_id]
-        has_output_column = any(
-            tensor.shape == (records, 1) for tensor in tensors if id(tensor) not in self._label_tensors_by_id
-        )
-        shape = result.shape if isinstance(result, torch.Tensor) else None
-        has_flat_labels = (records,) in label_shapes
-        # A loss such as `mse_loss` reduces all pairs to one number, so the shape of its result does not show them.
-        pairs_all_records = shape == (records, records) or name.endswith("_loss")
-        if has_output_column and has_flat_labels and pairs_all_records:
+        flat, column = (self._count,), (self._count, 1)
+        label_shapes, other_shapes = self._shapes_of_labels_and_others((args, kwargs))
+        result_shape = result.shape if isinstance(result, torch.Tensor) else None
+
+        reads_output_column = column in other_shapes
+        if reads_output_column and flat in label_shapes and self._pairs_all_records(name, result_shape):
             self.has_broadcast = True
-        if has_output_column and name in ("numpy", "__array__"):
+        if reads_output_column and name in ("numpy", "__array__"):
             self.has_left_torch = True
+
         # Results that are computed from the labels count as labels, too.
-        if label_shapes and shape in ((records,), (records, 1)):
+        if label_shapes and result_shape in (flat, column):
             self._label_tensors_by_id[id(result)] = result
         return result
+
+    def _shapes_of_labels_and_others(self, arguments: Any) -> tuple[list[torch.Size], list[torch.Size]]:
+        """Return the shapes of the tensors in nested arguments: those that come from the labels, and all others."""
+        tensors = [tensor for tensor in tree_leaves(arguments) if isinstance(tensor, torch.Tensor)]
+        of_labels = [tensor.shape for tensor in tensors if id(tensor) in self._label_tensors_by_id]
+        of_others = [tensor.shape for tensor in tensors if id(tensor) not in self._label_tensors_by_id]
+        return of_labels, of_others
+
+    def _pairs_all_records(self, function_name: str, result_shape: torch.Size | None) -> bool:
+        """Return whether an operation on a column and a vector has combined every record with every other one."""
+        # A loss such as `mse_loss` reduces all pairs to one number, so the shape of its result does not show them.
+        return result_shape == (self._count, self._count) or function_name.endswith("_loss")

@@ -46,6 +46,15 @@ def most_frames(p: Prepared) -> int:
     return limit if limit > 2 else 0
 
 
+def _planned_observations(p: Prepared, every: float) -> float:
+    """Return the number of observations for which a run spaces its frames from the start, or 0 if it plans none.
+
+    A run of a sweep without `stop` continues to its horizon, and so knows its final spacing.
+    """
+    until_horizon = float(p.scenario.schedule["horizon"]) // every
+    return until_horizon if p.scenario.cell and not p.scenario.stop else 0
+
+
 class Frame(NamedTuple):
     """The errors of the nodes and the traffic of the edges at an observation, with the stride at that time."""
 
@@ -73,8 +82,7 @@ class Framer:
     ) -> None:
         """Prepare to take frames, which are snapshots of each node's error and each edge's traffic in bytes.
 
-        A resumed run has `done` earlier observations, and the `traffic` of its checkpoint. A row is the number of an
-        observation.
+        A resumed run has `done` earlier observations, and the `traffic` of its checkpoint.
         """
         self._p = p
         self._observer = observer
@@ -83,17 +91,15 @@ class Framer:
         has_lost_traffic = done > 0 and traffic is None  # A checkpoint without the traffic cannot continue the frames.
         self._max_frames = 0 if has_lost_traffic else most_frames(p)
         every = float(p.scenario.record.get("every", 1.0))
-        self._count = done
-        self._clock = (done - 1) * every
+        self._n_observed = done
+        self._last_clock = (done - 1) * every  # the round or time of the latest observation
         self._stride = 1  # observations between two frames that are taken now
         self._written_at = time.monotonic()
-        # For each row with a frame: its round or time, the logarithms of the errors, and the traffic.
+        # By the number of the observation: its round or time, the logarithms of the errors, and the traffic.
         self._frames: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
         self._earlier_traffic = np.zeros(1)
         self._kept_stride = 0  # the stride of the last stored frame, which may lag behind `_stride`
-        # A cell of a sweep that runs to its horizon knows its number of observations, and so its final stride.
-        rows = float(p.scenario.schedule["horizon"]) // every
-        self._planned_rows = rows if p.scenario.cell and not p.scenario.stop else 0
+        self._n_planned = _planned_observations(p, every)
         if self._max_frames and traffic is not None:
             self._resume(done, traffic)
 
@@ -115,16 +121,18 @@ class Framer:
 
         Every `stride`-th observation has a frame.
         """
-        # If a budget allows no further step, the last observation is repeated, but not recorded again.
-        if clock == self._clock:
+        # A run may be observed twice at the same round or time, if a limit allows no further step. This counts once.
+        if clock == self._last_clock:
             return None
-        observation = self._count
-        self._count += 1
-        self._clock = clock
+        observation = self._n_observed
+        self._n_observed += 1
+        self._last_clock = clock
         if self._max_frames == 0:
             return None
-        # Double the stride until the frames of all past or planned observations fit, with one spare for the last one.
-        while max(observation, self._planned_rows) // self._stride >= self._max_frames - 1:
+        last_observation = max(observation, self._n_planned)
+        # Besides one frame per full stride, there is one for the start, and a spare one for the end of the run.
+        n_extra_frames = 2
+        while last_observation // self._stride + n_extra_frames > self._max_frames:
             self._stride *= 2
         return self._frame_of(x) if observation % self._stride == 0 else None
 
@@ -145,7 +153,7 @@ class Framer:
 
     def ended(self) -> None:
         """Add the frame of the last observation, if it is missing."""
-        if self._max_frames and (self._count - 1) % self._stride:
+        if self._max_frames and (self._n_observed - 1) % self._stride:
             self.keep(self._frame_of(self._runner.models()))
 
     def saved(self) -> dict[str, NDArray[Any]]:
@@ -173,8 +181,8 @@ class Framer:
         with np.errstate(all="ignore"):
             log_error = np.log10(errors[self._p.topology.position]).astype(np.float16)
             short_traffic = traffic.astype(np.float32)
-        latest_row = self._count - 1
-        return Frame(latest_row, self._stride, self._clock, log_error, short_traffic)
+        latest_row = self._n_observed - 1
+        return Frame(latest_row, self._stride, self._last_clock, log_error, short_traffic)
 
     def write(self) -> None:
         """Replace the file of the frames. This needs no other rank.

@@ -15,6 +15,11 @@ Value = TypeVar("Value")
 NOTICEABLE = 10.0  # seconds of metrics from which on a user may want to save them
 
 
+def _interval_key(metric: str, intervals: Mapping[str, float]) -> str:
+    """Return the key that sets a metric's interval: its own name if that is listed, or else `loss` for `loss.worst`."""
+    return metric if metric in intervals else metric.partition(".")[0]
+
+
 class MetricTimes:
     """The intervals of `record.intervals`, and the seconds that each metric has taken.
 
@@ -27,17 +32,17 @@ class MetricTimes:
     has_advised = False  # A study needs the advice only once.
 
     def __init__(self, names: Sequence[str], intervals: Mapping[str, float], every: float) -> None:
-        # An interval applies to the metric of its name, and to those that add a suffix, such as `loss.worst`.
-        families = {name: name if name in intervals else name.partition(".")[0] for name in names}
-        for name, interval in intervals.items():
-            if name not in families.values():
-                raise InputError(f"record.intervals: {name!r} is not recorded. Use one of {few(names)}")
+        """Check the `intervals`, and find that of each recorded metric. `every` is the interval of observations."""
+        interval_key_of = {metric: _interval_key(metric, intervals) for metric in names}
+        for key, interval in intervals.items():
+            if key not in interval_key_of.values():
+                raise InputError(f"record.intervals: {key!r} is not recorded. Use one of {few(names)}")
             if interval < every:
-                raise InputError(f"record.intervals: got {interval:g} for {name}. Use at least record.every, {every:g}")
-        self._intervals = {name: intervals[family] for name, family in families.items() if family in intervals}
+                raise InputError(f"record.intervals: got {interval:g} for {key}. Use at least record.every, {every:g}")
+        self._intervals = {metric: intervals[key] for metric, key in interval_key_of.items() if key in intervals}
         self._every = every
         self._is_first = True
-        self.seconds = dict.fromkeys(names, 0.0)
+        self.seconds = dict.fromkeys(names, 0.0)  # the real time that each metric has taken so far
 
     def skipped_at(self, now: float) -> list[str]:
         """Return the metrics that have not reached a multiple of their interval since the observation before `now`.
@@ -60,25 +65,30 @@ class MetricTimes:
         return value
 
     def advise(self, computing: float) -> None:
-        """Print advice once if the metrics have taken longer than the optimisation, which took `computing` seconds.
+        """Print advice if the metrics have taken longer than the optimisation, which took `computing` seconds.
 
-        The advice is a tenfold interval for each metric that takes at least a quarter of the time of the slowest one.
+        The advice is a tenfold interval for each slow metric. A process prints it only once, even for many runs.
         """
         observing = sum(self.seconds.values())
         # The first observation comes before the first round, so it says nothing about the share of the metrics.
-        is_first = self._is_first
-        self._is_first = False
-        if is_first or observing < max(computing, NOTICEABLE) or MetricTimes.has_advised:
+        if self._is_first:
+            self._is_first = False
+            return
+        if observing < max(computing, NOTICEABLE) or MetricTimes.has_advised:
             return
         MetricTimes.has_advised = True
-        slowest = max(self.seconds.values())
-        slow = [name for name, seconds in self.seconds.items() if seconds >= slowest / 4]
-        # An accuracy shares its forward pass with the loss of the same name, which is charged all the time. So the
-        # accuracy of a slow loss must become rarer, too.
-        slow += [name for name in self.seconds if name.replace("accuracy", "loss") in slow and name not in slow]
-        rarer = ", ".join(f"{name}: {10 * self._intervals.get(name, self._every):g}" for name in slow)
+        rarer = ", ".join(f"{name}: {10 * self._intervals.get(name, self._every):g}" for name in self._slow_metrics())
         print(
             f"fedsim: metrics take {observing / (observing + computing):.0%} of the time of this run. To compute the"
             f" slow ones less often, set record.intervals: {{{rarer}}}, or list fewer in record.metrics",
             file=sys.stderr,
         )
+
+    def _slow_metrics(self) -> list[str]:
+        """Return the metrics that take at least a quarter of the time of the slowest one, and their accuracies."""
+        slowest = max(self.seconds.values())
+        slow = [name for name, seconds in self.seconds.items() if seconds >= slowest / 4]
+        # `test_accuracy` looks fast, because it reuses the forward pass of `test_loss`. Both must become rarer together.
+        fast = [name for name in self.seconds if name not in slow]
+        accuracies_of_slow_losses = [name for name in fast if name.replace("accuracy", "loss") in slow]
+        return [*slow, *accuracies_of_slow_losses]

@@ -17,12 +17,12 @@ nodes leave these out, and every node is compared with its own row of the soluti
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from inspect import signature
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -56,6 +56,9 @@ OF_OPTIMUM = ("distance", "relative_error", "suboptimality")
 SMALL = 1 << 22  # records times dim up to which frames always show the distance to the optimum
 ROUNDING = 1000  # rounding error of an objective, in units of its last place
 MOST_NATS = 700  # the exponential of a larger loss has no float64
+
+
+USUAL_MODEL = ""  # the name of the model that each node trains, as opposed to the algorithm's further models
 
 
 class Evaluation(NamedTuple):
@@ -113,12 +116,15 @@ class Observer:
     ) -> None:
         """Choose the metrics to record and the nodes that count, and check that every metric can be computed.
 
-        `own` are the algorithm's metrics, which replace those of the problem. `step` is the step size within
-        `stationarity`. `tuned_on` is the metric by which a study selects its best run.
+        `names` are the requested metrics. `own` are the algorithm's metrics, which replace those of the problem. `step`
+        is the step size within `stationarity`. `evaluation` has the further models and scores that names can refer to.
         """
-        self._model_names, scores, tuned_on, self._prediction = evaluation or Evaluation()
+        evaluation = evaluation or Evaluation()
+        tuned_on = evaluation.tuned_on  # the metric by which a study selects its best run
+        self._model_names = evaluation.models
+        self._prediction = evaluation.prediction
         self._predicts_with = _models_of_prediction(self._prediction, self._model_names)
-        self._scores = scores or Scores(problem, layout, {}, Path())
+        self._scores = evaluation.scores or Scores(problem, layout, {}, Path())
         self.named: Callable[[str], Models] | None = None  # set by the run: returns an algorithm's model by name
         self._problem = problem
         self._layout = layout
@@ -130,7 +136,7 @@ class Observer:
             self.optimum = self.optimum[layout.nodes]  # Each node has its own row of the solution.
         self._notes: list[str] = []
         self._choose_counted_nodes(attack)
-        self._collect_metrics(own)
+        self._collect_metrics(of_algorithm=own)
         self.names = self._recorded_names(names, tuned_on)
         self._note_unrecorded_scores()
         self._step = self._checked_step(step)
@@ -142,40 +148,40 @@ class Observer:
     def _choose_counted_nodes(self, attack: Attack | None) -> None:
         """Decide which nodes count in the metrics: all but the Byzantine ones and the unseen clients.
 
-        Unseen clients never train, and have the last node numbers. `_left_out` is a mask of all n nodes.
-        `_left_out_rows` is the same mask for this rank's rows, or None if there is neither an attack nor an unseen
-        client.
+        Unseen clients never train, and have the last node numbers.
         """
         n = self._layout.n
         n_unseen = self._problem.unseen_clients
-        self._n_counted = n
-        self._left_out_rows = None
-        self._left_out = np.arange(n) >= n - n_unseen
+        is_unseen = np.arange(n) >= n - n_unseen
         # The objective is divided by this number, so that the weights of the training clients have the mean 1.
-        self._mean_scale = float(self._problem.scale[~self._left_out].mean()) if n_unseen else 1.0
-        if attack is not None:
-            self._left_out |= attack.bad(n)
+        self._mean_scale = float(self._problem.scale[~is_unseen].mean()) if n_unseen else 1.0
+
+        self._left_out = is_unseen if attack is None else is_unseen | attack.bad(n)  # a mask of all n nodes
+        self._n_counted = int((~self._left_out).sum())
+        self._left_out_rows = None  # the mask for this rank's nodes, or None without an attack and unseen clients
         if attack is not None or n_unseen:
-            self._exclude_from_means_and_optimum(self._left_out)
+            self._left_out_rows = torch.from_numpy(self._left_out[self._layout.nodes])[:, None]
+            self.optimum = self._optimum_without(self._left_out)
 
     def _collect_metrics(self, of_algorithm: Mapping[str, Callable[[torch.Tensor], float | None]] | None) -> None:
-        """Store the functions of the problem's metrics, or those of the algorithm, which replace them all.
-
-        A problem has three kinds: `metrics` of the mean model, `local_metrics` of each node's model, and `own_metrics`
-        of each node's model on that node's held-out records. `direction_note` warns if a metric counts higher values as
-        better only because of its name.
-        """
+        """Store the functions of the problem's metrics, or those of the algorithm, which replace them all."""
         problem = self._problem
         self._uses_algorithm_metrics = of_algorithm is not None
-        self._of_mean_model = problem.metrics() if of_algorithm is None else of_algorithm
-        self._of_node_models = {} if self._uses_algorithm_metrics else dict(problem.local_metrics())
+        if of_algorithm is None:
+            self._of_mean_model = problem.metrics()
+            self._of_node_models = dict(problem.local_metrics())
+            self.client_metrics = problem.own_metrics()  # of each node's model on its own held-out records
+        else:
+            self._of_mean_model = of_algorithm
+            self._of_node_models = {}
+            self.client_metrics = {}
+        # A note warns if a metric counts higher values as better only because of its name.
         names = dict.fromkeys([*self._of_mean_model, *self._of_node_models])
         self._notes += filter(None, map(direction_note, names))
-        # These are metrics of each node's model on its own held-out records.
-        self.client_metrics = {} if self._uses_algorithm_metrics else problem.own_metrics()
         # `Scores` computes those of type `TestScore`, together with all other scores of the same predictions.
         all_metrics = {**self._of_mean_model, **self._of_node_models, **self.client_metrics}
         self._delegated_to_scores = {name for name, metric in all_metrics.items() if isinstance(metric, TestScore)}
+        # Given the numbers of this rank's nodes, a client metric is called like any other metric of the nodes' models.
         for name, metric in self.client_metrics.items():
             self._of_node_models[name] = partial(_of_nodes, metric, self._layout.nodes)
 
@@ -230,58 +236,64 @@ class Observer:
         return [*names, *without_dot, *self._default_scores()]
 
     def _default_scores(self) -> list[str]:
-        """Return the names of the scores on held-out records that a run records by default.
-
-        The prefix `own_` means each node's model on its own records. The suffix `.unseen` means the clients that never
-        train. Test records only get the user's custom scores here, because their loss and accuracy are metrics of the
-        problem already. Each further test set gets the accuracy if the problem has one, and otherwise the loss.
-        """
+        """Return the names of the scores on held-out records that a run records by default."""
         problem = self._problem
-        custom = self._scores.custom
-        if "accuracy" in self._of_mean_model or "test_accuracy" in self._of_mean_model:
-            usual = ["accuracy", "loss"]
-        else:
-            usual = ["loss"]
+        has_accuracy = "accuracy" in self._of_mean_model or "test_accuracy" in self._of_mean_model
+        standard_scores = ["accuracy", "loss"] if has_accuracy else ["loss"]
+        main_score = "accuracy" if has_accuracy else "loss"
+        custom_scores = self._scores.custom
+        return [
+            # The standard scores on test records are metrics of the problem already.
+            *self._score_names("test", custom_scores),
+            *self._score_names("validation", [*standard_scores, *custom_scores]),
+            *(f"test_{test_set}_{main_score}" for test_set in problem.test_sets),
+            # The suffix means the clients that never train.
+            *(f"{name}.unseen" for name in self.client_metrics if problem.unseen_clients),
+        ]
+
+    def _score_names(self, split: str, scores: Sequence[str]) -> list[str]:
+        """Return the metrics for these scores on the "test" or "validation" records, as far as the problem has any.
+
+        `own_test_f1` uses each node's own records, and `test_f1` the common ones.
+        """
         names = []
-        for records, scores in (("test", custom), ("validation", (*usual, *custom))):
-            if problem.has_records(records, own=True):
-                names += [f"own_{records}_{score}" for score in scores]
-            if problem.has_records(records, own=False):
-                names += [f"{records}_{score}" for score in scores]
-        names += [f"test_{name}_{usual[0]}" for name in problem.test_sets]
-        names += [f"{name}.unseen" for name in self.client_metrics if problem.unseen_clients]
+        if self._problem.has_records(split, own=True):
+            names += [f"own_{split}_{score}" for score in scores]
+        if self._problem.has_records(split, own=False):
+            names += [f"{split}_{score}" for score in scores]
         return names
 
     def _needed_for(self, tuned_on: str, with_worst: bool) -> list[str]:
         """Return the scores to record so that a study can select its best run by the metric `tuned_on`.
 
-        The list is empty unless `tuned_on` is a score that neither the observer nor the problem provides. Otherwise it
-        has `tuned_on`, and the same score on the test records if there are any. `with_worst` adds the test score of the
-        worst clients, if `tuned_on` is a plain mean over clients.
-
-        The scopes `own_` and `pooled_` use the clients' own records. `over` is a suffix such as `worst`.
+        For example, `own_validation_f1` needs itself, and `own_test_f1` to report. `with_worst` adds `own_test_f1.worst`,
+        the score of the worst clients. A metric that is no score of predictions needs nothing.
         """
-        score = score_in(tuned_on)
-        name = self._model_and_metric(tuned_on)[1]
-        if score is None or name in (*BUILT_IN, *self._of_mean_model) or not self._problem.answer_kinds():
+        name_parts = score_in(tuned_on)
+        _, metric = self._model_and_metric(tuned_on)
+        if name_parts is None or metric in (*BUILT_IN, *self._of_mean_model):
             return []
-        if not self._problem.has_records("test", own=score["scope"] in ("own_", "pooled_")):
+        makes_predictions = bool(self._problem.answer_kinds())
+        if not makes_predictions:
+            return []
+        prefix, suffix = name_parts["scope"], name_parts["over"]
+        uses_own_records = prefix in ("own_", "pooled_")
+        if not self._problem.has_records("test", own=uses_own_records):
             return [tuned_on]
         reported = on_test_records(tuned_on)
-        has_worst = with_worst and score["scope"] == "own_" and not score["over"]
-        if has_worst:
+        is_mean_over_clients = prefix == "own_" and not suffix
+        if with_worst and is_mean_over_clients:
             return [tuned_on, reported, f"{reported}.worst"]
         return [tuned_on, reported]
 
-    def _exclude_from_means_and_optimum(self, bad: NDArray[np.bool_]) -> None:
-        """Leave the Byzantine nodes out of metrics and optimum."""
-        self._n_counted = int((~bad).sum())
-        self._left_out_rows = torch.from_numpy(bad[self._layout.nodes])[:, None]
-        if self.optimum is not None:
-            if self._goal == "minimum":
-                self.optimum = minimiser(self._problem, np.flatnonzero(~bad))
-            else:
-                self.optimum = None
+    def _optimum_without(self, left_out: NDArray[np.bool_]) -> torch.Tensor | None:
+        """Return the optimum of the nodes outside the mask `left_out`, or None if it is unknown.
+
+        It can only be computed for a problem that seeks a minimum, and not for an equilibrium or a bilevel problem.
+        """
+        if self.optimum is None or self._goal != "minimum":
+            return None
+        return minimiser(self._problem, np.flatnonzero(~left_out))
 
     @property
     def notes(self) -> list[str]:
@@ -312,29 +324,30 @@ class Observer:
         return values
 
     def _values(self, names: Sequence[str], x: Models, common: torch.Tensor) -> dict[str, float | None]:
-        models = {"": _Models(x, common, self._new_cache())}
+        models = {USUAL_MODEL: _Models(x, common, self._new_cache())}
         with self._repeatable():
             return {name: self.times.timed(name, self._of_model, name, models) for name in names}
 
     def _new_cache(self) -> Cache:
-        """Return a cache for the predictions of one observation, which has no predictions yet.
+        """Return a cache for the model outputs of one observation.
 
-        An algorithm may define `prediction(model, inputs, ...)`, whose other arguments are further models of the
-        algorithm, named in `_predicts_with`. The cache then starts with one entry, `of_row`, which binds these
-        arguments for a node.
+        It starts empty, unless the algorithm has its own function to compute outputs. `Scores` then finds this function
+        under the key `PREDICTION`.
         """
-        function = self._prediction
-        if function is None:
+        if self._prediction is None:
             return {}
+        return {PREDICTION: self._predictor_by_node(self._prediction)}
+
+    def _predictor_by_node(self, function: Callable[..., Any]) -> Callable[[int | None], Callable[..., torch.Tensor]]:
+        """Bind the algorithm's `function(model, inputs, *other_models)` to the current values of these other models.
+
+        The result maps a node's row to a function `(model, inputs) -> outputs` with the other models of that node. For
+        None, it uses their means over the nodes.
+        """
         other_models = [self._rows_of(name) for name in self._predicts_with]
         means = [self.mean_of(rows)[0] for rows in other_models]  # each `[dim]`
 
         def of_row(row: int | None) -> Callable[..., torch.Tensor]:
-            """Return a function `(model, inputs) -> outputs` that calls the algorithm's `prediction`.
-
-            The call also gets the algorithm's other models: those of the node in this row, or their means over the
-            nodes if `row` is None.
-            """
             vectors = means if row is None else [rows[row] for rows in other_models]
 
             def predict(model: Any, inputs: Any) -> torch.Tensor:
@@ -343,19 +356,22 @@ class Observer:
 
             return predict
 
-        return {PREDICTION: of_row}
+        return of_row
 
     @property
     def needs_only_models(self) -> bool:
-        """Whether the metrics depend only on the nodes' models, and so can be computed later from a copy.
-
-        Further models and the algorithm's functions may read a state that later rounds change. The user's code may read
-        anything, whereas a compiled problem only runs fedsim's functions, without side effects.
-        """
-        uses_algorithm = bool(self._model_names or self._prediction or self._uses_algorithm_metrics)
-        has_private_variables = bool(self._private_dim)
-        has_custom_code = not self._is_builtin or bool(self._scores.custom)
-        return not (uses_algorithm or has_private_variables or has_custom_code) and self._problem.is_compiled
+        """Whether the metrics depend only on the nodes' models, and so can be computed later from a copy."""
+        # The algorithm's other models, its prediction function and its metrics may read a state that later rounds change.
+        if self._model_names or self._prediction or self._uses_algorithm_metrics:
+            return False
+        # With coordinates that are private to each node, there is no single mean model at which to evaluate.
+        if self._private_dim:
+            return False
+        # The user's code may read anything.
+        if not self._is_builtin or self._scores.custom:
+            return False
+        # A compiled problem only runs fedsim's functions, without side effects.
+        return self._problem.is_compiled
 
     def of_group(self, xs: Sequence[torch.Tensor], names: Sequence[str]) -> list[dict[str, float | None]]:
         """Return these metrics for each of several observations, if `needs_only_models`.
@@ -370,24 +386,28 @@ class Observer:
         else:
             stack = torch.stack([*xs], 1)
         means = self.mean_of(stack.flatten(1)).reshape(len(xs), -1)
-        # These metrics are computed for all observations in one call: the function, and its arguments.
-        function_and_arguments = {
-            "distance": (self._mean_squares, stack, self.optimum),
-            "consensus": (self._mean_squares, stack, means),
-            "loss": (self._objectives, means),
+        batched = self._batched_metrics(names, stack, means)
+        results = [{name: values[index] for name, values in batched.items()} for index in range(len(xs))]
+        # The remaining metrics are computed for one observation at a time.
+        remaining = [name for name in names if name not in batched]
+        if remaining:
+            for result, x, mean in zip(results, xs, means, strict=True):
+                result.update(self._values(remaining, x, mean[None]))
+        return results
+
+    def _batched_metrics(
+        self, names: Sequence[str], stack: torch.Tensor, means: torch.Tensor
+    ) -> dict[str, list[float | None]]:
+        """Return a value for each observation, for those of the metrics that one call can compute for all.
+
+        `stack` has the models `[rows, observations, width]`, and `means` their means `[observations, width]`.
+        """
+        compute: dict[str, Callable[[], NDArray]] = {
+            "distance": partial(self._mean_squares, stack, cast("torch.Tensor", self.optimum)),
+            "consensus": partial(self._mean_squares, stack, means),
+            "loss": partial(self._objectives, means),
         }
-        values_by_name = {
-            name: self.times.timed(name, *function_and_arguments[name]).tolist()
-            for name in names
-            if name in function_and_arguments
-        }
-        rows = [
-            {name: column[observation] for name, column in values_by_name.items()} for observation in range(len(xs))
-        ]
-        others = [name for name in names if name not in values_by_name]
-        if others:
-            rows = [row | self._values(others, x, mean[None]) for row, x, mean in zip(rows, xs, means, strict=True)]
-        return rows
+        return {name: self.times.timed(name, compute[name]).tolist() for name in names if name in compute}
 
     def common(self, x: Models) -> torch.Tensor:
         """Return the server's model if the algorithm names one, and otherwise the mean of x, `[1, dim + buffers]`."""
@@ -398,47 +418,55 @@ class Observer:
         return self.named(model)
 
     def _model_and_metric(self, name: str) -> tuple[str, str]:
-        """Return the name of the model, which is empty for the one that the nodes use, and the name of the metric."""
+        """Split a name such as `server.test_loss` into the model and the metric.
+
+        A name without a known model, such as `test_loss` or `own_test_loss.worst`, refers to `USUAL_MODEL`.
+        """
         model, _, metric = name.partition(".")
-        if metric and model in ("server", *self._model_names) and name not in self._of_mean_model:
+        begins_with_model = metric and model in ("server", *self._model_names)
+        # A problem or an algorithm may define a metric whose whole name only looks like that.
+        if begins_with_model and name not in self._of_mean_model:
             return (model, metric)
-        return ("", name)
+        return (USUAL_MODEL, name)
 
     def _cached_model(self, model_name: str, cache: dict[str, _Models]) -> _Models:
-        """Return a model by its name, and compute it only once for an observation.
+        """Return all nodes' versions of a named model, and compute them only once for an observation.
 
-        The cache already has the nodes' usual models under the empty name. "server" is their common model, repeated for
-        every node.
+        The cache already has `USUAL_MODEL`. Its field `common` is the server's model, or else the mean of the nodes.
         """
+        if model_name in cache:
+            return cache[model_name]
         if model_name == "server":
-            usual = cache[""]
-            rows = repeated(usual.common, len(usual.rows))
-            cache.setdefault(model_name, _Models(rows, usual.common, predictions={}))
-        elif model_name not in cache:
+            usual = cache[USUAL_MODEL]
+            common = usual.common
+            rows = repeated(common, len(usual.rows))
+        else:
             rows = self._rows_of(model_name)
-            cache[model_name] = _Models(rows, self.mean_of(rows), predictions={})
+            common = self.mean_of(rows)
+        cache[model_name] = _Models(rows, common, predictions={})
         return cache[model_name]
 
     def _of_model(self, name: str, models: dict[str, _Models]) -> float | None:
-        """Return a metric whose name may begin with that of a model, such as `server.test_loss`.
-
-        x has the nodes' versions of that model, and `common` is the server's version or their mean. Scores of
-        predictions, such as `test_f1`, come from `self._scores`. The metrics that the observer, the problem or the
-        algorithm provide come from `_metric`. Perplexity is derived from the test loss, whichever of the two computes
-        it.
-        """
-        model, metric = self._model_and_metric(name)
-        x, common, predictions = self._cached_model(model, models)
+        """Return a metric whose name may begin with that of a model, such as `server.test_loss`."""
+        model_name, metric = self._model_and_metric(name)
+        model = self._cached_model(model_name, models)
         if metric == "test_perplexity":
-            if "test_loss" in self._delegated_to_scores:
-                return _perplexity(self._scores("test_loss", x, common, self._left_out, predictions))
-            return _perplexity(self._of_mean_model["test_loss"](common))
-        if not self._is_provided(metric):
+            return _perplexity(self._test_loss(model))
+        # x has the nodes' versions of the model, and `common` is the server's version or their mean.
+        x, common, predictions = model
+        is_score_of_predictions = not self._is_provided(metric)  # such as `test_f1`
+        if is_score_of_predictions:
             return self._scores(metric, x, common, self._left_out, predictions)
         # `common` may be the server's model, but consensus refers to the mean of these models.
         if metric == "consensus" and self._model_names:
             return self._metric(metric, x, self.mean_of(x))
         return self._metric(metric, x, common)
+
+    def _test_loss(self, model: _Models) -> float | None:
+        """Return the test loss of the common model, from `Scores` or from the function of the problem or algorithm."""
+        if "test_loss" in self._delegated_to_scores:
+            return self._scores("test_loss", model.rows, model.common, self._left_out, model.predictions)
+        return self._of_mean_model["test_loss"](model.common)
 
     def _is_provided(self, name: str) -> bool:
         """Return whether the observer, the problem or the algorithm computes this metric, and not `Scores`."""
@@ -455,8 +483,10 @@ class Observer:
     def of_clients(self, x: Models) -> dict[str, torch.Tensor]:
         """Return the metrics of each node's model on its own held-out records, `[rows]` by name.
 
-        The problem's client metrics come first. It computes some itself, and leaves others to `self._scores`. Then
-        follow the further recorded scores on such records, such as `own_test_f1`.
+        The result has, in this order:
+
+        - the problem's `client_metrics`, each computed by `self._scores` or by the problem's own function;
+        - all other recorded scores on the nodes' own records, such as `own_test_f1`.
         """
         cache = self._new_cache()
         columns = {}
@@ -470,46 +500,56 @@ class Observer:
         return columns
 
     def _add_own_scores(self, columns: dict[str, torch.Tensor], x: Models, cache: Cache) -> None:
-        """Add to `columns` each node's value `[rows]` of the recorded scores on its own records, where missing.
-
-        Such scores begin with `own_`. The metric `server.own_test_f1.worst` gives the column `server.own_test_f1`. The
-        nodes' usual models x have the empty name. A problem without `answer_kinds` makes no predictions, and so has no
-        scores.
-        """
+        """Add to `columns` each node's value `[rows]` of the recorded scores on its own records. Existing ones stay."""
         models_by_name: dict[str, _Models] = {}
+        for column, model, score in self._recorded_own_scores():
+            if column in columns:
+                continue
+            if not models_by_name:  # The common model is only computed if some score needs to be added.
+                models_by_name[USUAL_MODEL] = _Models(x, self.common(x), cache)
+            chosen = self._cached_model(model, models_by_name)
+            columns[column] = self._scores.of_nodes(score, chosen.rows, chosen.predictions)
+
+    def _recorded_own_scores(self) -> Iterator[tuple[str, str, str]]:
+        """Yield `(column, model, score)` for each recorded score of the nodes on their own records.
+
+        `server.own_test_f1.worst` gives `("server.own_test_f1", "server", "own_test_f1")`.
+        """
         for name in self.names:
             model, metric = self._model_and_metric(name)
-            without_suffix = metric.partition(".")[0]
-            column = f"{model}.{without_suffix}".lstrip(".")
-            score = score_in(without_suffix)
-            is_own_score = score is not None and score["scope"] == "own_"
-            if not is_own_score or not self._problem.answer_kinds() or column in columns:
-                continue
-            if not models_by_name:
-                models_by_name[""] = _Models(x, self.common(x), cache)
-            chosen = self._cached_model(model, models_by_name)
-            columns[column] = self._scores.of_nodes(without_suffix, chosen.rows, chosen.predictions)
+            score = metric.partition(".")[0]
+            name_parts = score_in(score)
+            is_own_score = name_parts is not None and name_parts["scope"] == "own_"
+            # A problem without `answer_kinds` makes no predictions, and so has no scores.
+            if is_own_score and self._problem.answer_kinds():
+                column = score if model == USUAL_MODEL else f"{model}.{score}"
+                yield column, model, score
 
     def _repeatable(self) -> AbstractContextManager[None]:
         """Return a context with a fixed seed, because custom problems may use random numbers for a metric."""
         return nullcontext() if self._is_builtin else seeded(0)
 
     def _metric(self, name: str, x: Models, mean: torch.Tensor) -> float | None:
-        """Return the value of a metric: a built-in one, one that evaluates each node's model, or one at `mean`.
-
-        The table of columns has the function of each built-in metric in its field `of`. If nodes have private
-        variables, that function gets one point for each node: the mean, with the node's own values of these variables.
-        """
-        built_in = column_of(name).of
-        if built_in is not None:
-            value = built_in(self, x, self._with_private(mean, x))
-            missing = isinstance(self._problem, BlackBox) and math.isnan(value)  # a client could not evaluate the mean
-            return None if missing else value
-        if name.partition(".")[0] in self._of_node_models:
-            family, _, node = name.partition(".")
-            return self._local_metric(family, node, x)
-        value = self._of_mean_model[name](mean)
+        """Return the value of a metric: a built-in one, one that evaluates each node's model, or one at `mean`."""
+        built_in_function = column_of(name).of
+        if built_in_function is not None:
+            return self._built_in_metric(built_in_function, x, mean)
+        base_name, _, suffix = name.partition(".")
+        evaluates_each_node = base_name in self._of_node_models
+        if evaluates_each_node:
+            return self._local_metric(base_name, suffix, x)
+        function_of_mean = self._of_mean_model[name]
+        value = function_of_mean(mean)
         return None if value is None else float(value)
+
+    def _built_in_metric(self, function: Callable[..., float], x: Models, mean: torch.Tensor) -> float | None:
+        """Call the function of a built-in metric. The result is None if a black box could not evaluate the mean.
+
+        If some coordinates are private to the nodes, the function gets the mean with each node's own values in these.
+        """
+        value = function(self, x, self._with_private(mean, x))
+        is_missing = isinstance(self._problem, BlackBox) and math.isnan(value)
+        return None if is_missing else value
 
     def _with_private(self, mean: torch.Tensor, rows: Models) -> torch.Tensor:
         """Return the mean `[1, dim]`, or, if nodes have private variables, the mean with those of each row."""
@@ -525,11 +565,17 @@ class Observer:
         """
         values = self._of_node_models[name](as_tensor(x)).double()
         if suffix in OVER_NODES:
-            return self._scores.summary(f"{name}.{suffix}", suffix, values, ~self._left_out)
+            counted = ~self._left_out  # all nodes but the Byzantine ones and those that never train
+            return self._scores.summary(f"{name}.{suffix}", suffix, values, counted)
         if not suffix:
-            return float(self.mean_of(values[:, None])[0, 0])
-        # The sum over all ranks brings the value of this node to each of them.
-        of_node = torch.where(torch.from_numpy(self._layout.nodes) == int(suffix), values, 0.0)
+            one_row_per_node = values[:, None]
+            return float(self.mean_of(one_row_per_node).item())
+        return self._value_of_node(values, node=int(suffix))
+
+    def _value_of_node(self, values: torch.Tensor, node: int) -> float:
+        """Return the value of one node on every rank, given the `values [rows]` of each rank's own nodes."""
+        # All other values become 0, so the sum over all ranks is the value of this node.
+        of_node = torch.where(torch.from_numpy(self._layout.nodes) == node, values, 0.0)
         return float(total(of_node[:, None], self._layout)[0])
 
     def objective(self, mean: torch.Tensor) -> float:
@@ -544,7 +590,10 @@ class Observer:
         return float(self._objectives(mean)[0])
 
     def _objectives(self, points: torch.Tensor) -> NDArray:
-        """Return the objective at each of the `points [count, dim]`."""
+        """Return the objective `(1/n) sum_i f_i + r` at each of the `points [count, dim]`.
+
+        f_i is the loss of node i, and r is the composite term, such as an L1 penalty.
+        """
         problem = self._problem
         nodes = self._layout.nodes
         count = len(points)
@@ -554,12 +603,14 @@ class Observer:
             # Every node has one row for each point.
             tiled_points = torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
             losses = problem.loss(tiled_points, nodes.repeat(count))
-        smooth = self._mean_row(losses.numpy(force=True).reshape(-1, count))
+        losses_by_node = losses.numpy(force=True).reshape(-1, count)
+        smooth = self._mean_row(losses_by_node)  # the mean over the nodes, `[count]`
         if problem.unseen_clients:
-            # Without the unseen clients, the weights of the nodes no longer have the mean 1.
+            # The mean leaves out the clients that never train. The weights of the others must again have the mean 1.
             smooth = smooth / self._mean_scale
-        # A custom problem may define a term r although `has_composite` is false, so it is always asked.
-        if self._is_builtin and not problem.has_composite:
+        # A custom problem may define r although `has_composite` is false.
+        may_have_composite_term = not self._is_builtin or problem.has_composite
+        if not may_have_composite_term:
             return smooth
         return smooth + torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
 
@@ -685,21 +736,23 @@ class Observer:
         )
 
     def _refuse_unknown(self) -> None:
-        """Raise an error for a metric that is unknown, or has no meaning for this problem.
-
-        Scores of predictions, such as `test_f1`, are checked by `Scores.knows`. Any other metric must be in `allowed`:
-        the built-in ones and those of the problem, without the meaningless ones.
-        """
+        """Raise an error for a metric that is unknown, or has no meaning for this problem."""
         meaningless = self._meaningless_metrics()
-        # Perplexity needs a test loss of classes, and only problems with classes have an accuracy.
-        has_test_scores = {"test_loss", "test_accuracy"} <= self._of_mean_model.keys()
-        excluded = meaningless if has_test_scores else (*meaningless, "test_perplexity")
-        allowed = [name for name in (*BUILT_IN, *self._of_mean_model, *self._of_node_models) if name not in excluded]
+        allowed = [name for name in self._available_metrics() if name not in meaningless]
         for full_name in self.names:
             _, name = self._model_and_metric(full_name)
-            is_score = not self._is_provided(name) and self._scores.knows(name)
-            if not is_score:
-                self._check_metric(name, allowed, meaningless)
+            # A score of predictions, such as `test_f1`, is not in `allowed`. `Scores.knows` checks it instead.
+            may_be_score = not self._is_provided(name)
+            if may_be_score and self._scores.knows(name):
+                continue
+            self._check_metric(name, allowed, meaningless)
+
+    def _available_metrics(self) -> list[str]:
+        """Return the names of the built-in metrics and of those of the problem."""
+        names = [*BUILT_IN, *self._of_mean_model, *self._of_node_models]
+        # Perplexity needs a test loss of classes, and only problems with classes have an accuracy.
+        has_perplexity = {"test_loss", "test_accuracy"} <= self._of_mean_model.keys()
+        return names if has_perplexity else [name for name in names if name != "test_perplexity"]
 
     def _meaningless_metrics(self) -> tuple[str, ...]:
         """Return the built-in metrics that have no meaning for this problem."""
@@ -717,8 +770,11 @@ class Observer:
     def _check_metric(self, name: str, allowed: Sequence[str], meaningless: Collection[str]) -> None:
         """Raise an error if a metric names an unknown model, has no meaning, or is unknown itself."""
         model, _, rest = name.partition(".")
-        # The caller has removed the names of known models, so whatever still precedes a score is an unknown one.
-        if score_in(rest) and not self._is_provided(name):
+        # `name` comes without the prefix of a known model. So in `teacher.test_f1`, the model `teacher` is unknown,
+        # unless the problem or the algorithm has a metric with this whole name.
+        ends_with_score = score_in(rest) is not None
+        has_unknown_model = ends_with_score and not self._is_provided(name)
+        if has_unknown_model:
             models = ", ".join(dict.fromkeys(("server", *self._model_names)))
             raise InputError(f"record.metrics: this method has no model {model!r}, as in {name!r}. Use {models}")
         if name in meaningless:
@@ -785,11 +841,13 @@ def _hint_for(name: str, allowed: Sequence[str]) -> str:
 
 
 def _squares_from(point: torch.Tensor, rows: torch.Tensor) -> NDArray[np.float64]:
-    """Return the squared distances of rows from `point [1, dim]` on their device, without their further columns."""
+    """Return the squared distance of each row from `point [1, dim]`. Only the first `dim` columns of a row count."""
     if rows.is_cpu:
         return squared_distances(rows.numpy(force=True), point.numpy())
     parameters = rows[:, : point.shape[1]]
-    sums = [(parameters[:, part] - point[:, part]).square().sum(dim=1) for part in parts(parameters)]
+    # The sums stay on the GPU, and take one range of columns at a time, so that the differences need little memory.
+    column_ranges = parts(parameters)
+    sums = [(parameters[:, columns] - point[:, columns]).square().sum(dim=1) for columns in column_ranges]
     return torch.stack(sums).sum(dim=0).numpy(force=True)
 
 

@@ -41,26 +41,27 @@ class Keeper:
     def __init__(self, prepared: Prepared, observer: Observer, folder: Path, observed: int) -> None:
         """Prepare to save the best model by the metric `keep.best`, if the scenario names one.
 
-        A resumed run has `observed` earlier observations. `_best` is the best value so far, signed so that higher is
-        better. Without a metric, the sign is never used.
+        A resumed run has `observed` earlier observations.
         """
         self._prepared = prepared
         self._observer = observer
         self._folder = folder
         self._metric = (prepared.scenario.keep or {}).get("best")
-        if prepared.scenario.higher_is_better(str(self._metric)):
-            self._sign = 1.0
-        else:
-            self._sign = -1.0
-        # A resumed run must beat the best value that it has recorded so far.
-        if self._metric and observed and prepared.layout.rank == 0:
-            earlier_values = read_metrics(folder)[self._metric].to_pylist()[:observed]
-        else:
-            earlier_values = []
-        # `value <= nan` is always false, so the first model is saved even if it violates a constraint (infinite loss).
-        best = max((self._sign * value for value in earlier_values if value is not None), default=math.nan)
-        # All ranks compute the mean of a better model together.
-        self._best = broadcast_scalar(best, prepared.layout)
+        # Values are multiplied by this sign, so that higher is better. Without a metric, it is never used.
+        self._sign = 1.0 if prepared.scenario.higher_is_better(str(self._metric)) else -1.0
+        # Only rank 0 reads the recorded values. But all ranks must agree when a model is better, since they then compute
+        # its mean together.
+        self._best = broadcast_scalar(self._best_recorded(observed), prepared.layout)
+
+    def _best_recorded(self, n_observed: int) -> float:
+        """Return on rank 0 the best signed value of the first observations, which a resumed run must beat, or else NaN.
+
+        No value counts as worse than NaN. So the first model is saved even if it violates a constraint (infinite loss).
+        """
+        if not (self._metric and n_observed and self._prepared.layout.rank == 0):
+            return math.nan
+        values = read_metrics(self._folder)[self._metric].to_pylist()[:n_observed]
+        return max((self._sign * value for value in values if value is not None), default=math.nan)
 
     def observed(self, x: Models, row: dict[str, Any]) -> None:
         """Save the mean of the models x if the metric in their row is the best so far."""
@@ -86,17 +87,21 @@ class Keeper:
             write_points(self._folder, p.problem.in_user_units)
 
     def _write_final_models(self, models: Models) -> None:
-        """Write the mean model, and the models of all nodes if they differ, are wanted and are small enough."""
+        """Write the common model, and cache the trained module for this process.
+
+        The common model is the server's if there is one, and otherwise the mean. The models of all nodes are written,
+        too, if they differ, are wanted and are small enough.
+        """
         p = self._prepared
-        mean = self._observer.common(models)[0].numpy()  # the server's model if there is one, as a vector
+        common = self._observer.common(models)[0].numpy()
         are_equal = self._are_equal(models)
         tensor_layout, shared_tensors = p.problem.tensors()
         # Every rank caches the module: under a launcher, each runs the user's script, which may use it at its end.
         remember(self._folder, p.problem.module, p.problem.node_states)
         if p.layout.rank == 0:
-            n_equal_nodes = p.layout.n if are_equal else 0  # 0: the mean does not stand for the nodes' models
-            write_mean(self._folder, self._without_private(mean), tensor_layout, shared_tensors, n_equal_nodes)
-        if self._wants_node_models() and not are_equal and p.layout.n * mean.nbytes <= LARGE:
+            n_nodes_using_common = p.layout.n if are_equal else 0
+            write_mean(self._folder, self._without_private(common), tensor_layout, shared_tensors, n_nodes_using_common)
+        if self._wants_node_models() and not are_equal and p.layout.n * common.nbytes <= LARGE:
             rows = gather_rows(as_tensor(models).numpy(), p.layout)
             if rows is not None:
                 write_rows(self._folder / NODES, rows, p.topology.position)
@@ -144,22 +149,25 @@ class Keeper:
 
     def _keep_clients(self, runner: Runner) -> None:
         """Write the final metrics of each client's model on its own held-out records."""
-        p = self._prepared
-        records_client_tests = any(name.startswith("own_test") for name in self._observer.names)
-        if p.setting.privacy is not None and not records_client_tests:
-            return  # The user keeps these metrics out of the results, because the guarantee does not cover them.
-        has_held_out_records = self._observer.client_metrics or p.problem.has_records("validation", own=True)
-        if not has_held_out_records:
+        if not self._should_keep_clients():
             return
+        p = self._prepared
         values = self._observer.of_clients(runner.models())
         if not values:
             return
         columns = np.stack([column.double().numpy() for column in values.values()], axis=1)
         rows = gather_rows(columns, p.layout)
-        if rows is None:  # Only rank 0 gets the rows.
-            return
-        by_node_number = rows[p.topology.position]  # `[n, metrics]`
-        self._write_clients(dict(zip(values, by_node_number.T, strict=True)))
+        if rows is not None:  # Only rank 0 gets the rows.
+            by_node_number = rows[p.topology.position]  # `[n, metrics]`
+            self._write_clients(dict(zip(values, by_node_number.T, strict=True)))
+
+    def _should_keep_clients(self) -> bool:
+        """Return whether the clients can be scored on records of their own, and the scores may be saved."""
+        p = self._prepared
+        are_client_scores_recorded = any(name.startswith("own_test") for name in self._observer.names)
+        if p.setting.privacy is not None and not are_client_scores_recorded:
+            return False  # The user keeps these metrics out of the results, because the guarantee does not cover them.
+        return bool(self._observer.client_metrics or p.problem.has_records("validation", own=True))
 
     def _write_clients(self, by_client: dict[str, NDArray[Any]]) -> None:
         """Write these metrics of the clients, after their numbers of training and test records."""

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -61,11 +61,13 @@ def _has_several_labels(p: Predictions) -> bool:
 
 
 def _f1(p: Predictions) -> float:
-    if _has_several_labels(p) and p.classes is not None:
-        # Positions without a label count as a right no, which has no influence on the score.
+    """Return the F1 score, averaged over the classes, or over the labels if a record has several."""
+    predicted_classes = p.classes
+    if _has_several_labels(p) and predicted_classes is not None:
+        # Positions without a label count as true negatives, which do not affect F1.
         is_positive = p.labels == 1
-        is_predicted = (p.classes == 1) & (p.labels != IGNORED)
-        return _of_sklearn("f1_score", is_positive, is_predicted, average="macro")
+        is_predicted_positive = (predicted_classes == 1) & (p.labels != IGNORED)
+        return _of_sklearn("f1_score", is_positive, is_predicted_positive, average="macro")
     return _of_sklearn("f1_score", *_labelled(p), average="macro")
 
 
@@ -147,6 +149,22 @@ WITHOUT_OUTPUTS = ("loss", "accuracy", "balanced_accuracy")
 RATES = ("accuracy", "balanced_accuracy", "f1", "auc")  # scores from 0 to 1
 
 
+class _ScoreName(NamedTuple):
+    """The parts of a name such as `own_test_f1.worst`. Absent parts are empty.
+
+    Attributes:
+        scope: whose model is scored: `own_`, `node_`, `pooled_`, or empty for the common model.
+        split: the name of the records, such as "test".
+        function: the name of the score's function, such as "f1".
+        suffix: a summary over the nodes, "unseen", or the number of a node.
+    """
+
+    scope: str
+    split: str
+    function: str
+    suffix: str
+
+
 class Scores:
     """Computes scores of models. All ranks call it together.
 
@@ -174,11 +192,15 @@ class Scores:
         """Collect the built-in scores that fit the problem's predictions, and load the user's `custom` ones."""
         self._problem = problem
         self._layout = layout
-        # A built-in score needs "classes", "scores" or "numbers" among the predictions, or "" if it needs nothing.
-        kinds = ("", *problem.answer_kinds())
-        self._functions = {name: function for name, (needs, function) in BUILT_IN.items() if needs in kinds}
+        # Each built-in function needs one kind of prediction, such as classes or numbers. Only the loss needs none.
+        available_kinds = problem.answer_kinds()
+        self._functions = {
+            name: function
+            for name, (needed_kind, function) in BUILT_IN.items()
+            if not needed_kind or needed_kind in available_kinds
+        }
         self.directions = score_directions({"scores": custom})
-        self._notes_on_guesses: list[str] = []
+        self._notes_on_guesses: list[str] = []  # on custom scores that do not say whether higher is better
         self._custom_scores: list[CustomScore] = []
         for name, entry in custom.items():
             score = _load_custom_score(name, entry, base, objects or {})
@@ -210,30 +232,34 @@ class Scores:
                 )
 
     def knows(self, name: str) -> bool:
-        """Return whether this is the name of a score, and note if predictions must keep their outputs for it.
+        """Return whether a name such as `own_test_accuracy.worst` is that of a score.
 
-        A suffix (`over`) summarises or selects nodes. So it needs a score with a value for each node, whose scope is
-        `own_` or `node_`, and a node that it selects must exist.
+        As a side effect, later predictions keep the model's outputs if this score needs them.
 
         Raises:
-            InputError: it is one, but the run does not have its records, its clients or its kind of labels.
+            InputError: the name has the form of a score, but the run lacks its records, clients or kind of labels.
         """
-        problem = self._problem
-        if not SCORED.fullmatch(name) or not problem.answer_kinds():
+        if not SCORED.fullmatch(name) or not self._problem.answer_kinds():
             return False
-        # For example, `own_test_accuracy.worst` has these four parts.
-        scope, records, score, over = self._parts(name)
-        if records not in ("test", "validation") and scope in ("own_", "pooled_"):
-            raise InputError(f"record.metrics: all nodes share the records of {name!r}. Remove {scope}")
-        self._check_score_exists(name, score)
-        self._check_records_exist(name, scope, records)
-        if over == "unseen" and not problem.unseen_clients:
-            raise InputError(f"record.metrics: {name!r} has no clients. Set problem.partition.unseen")
-        self._needs_outputs |= score not in WITHOUT_OUTPUTS
-        if not over:
+        parts = self._parts(name)
+        self._check_computable(name, parts)
+        self._needs_outputs |= parts.function not in WITHOUT_OUTPUTS
+        if not parts.suffix:
             return True
-        is_node_out_of_range = over.isdigit() and int(over) >= problem.n
-        return scope in ("own_", "node_") and not is_node_out_of_range
+        # A suffix summarises the nodes or selects some, so it needs a value for each node.
+        has_value_per_node = parts.scope in ("own_", "node_")
+        names_unknown_node = parts.suffix.isdigit() and int(parts.suffix) >= self._problem.n
+        return has_value_per_node and not names_unknown_node
+
+    def _check_computable(self, name: str, parts: _ScoreName) -> None:
+        """Raise an error if the run lacks the function, the records or the clients that the name of a score asks for."""
+        is_further_test_set = parts.split not in ("test", "validation")
+        if is_further_test_set and parts.scope in ("own_", "pooled_"):
+            raise InputError(f"record.metrics: all nodes share the records of {name!r}. Remove {parts.scope}")
+        self._check_score_exists(name, parts.function)
+        self._check_records_exist(name, parts.scope, parts.split)
+        if parts.suffix == "unseen" and not self._problem.unseen_clients:
+            raise InputError(f"record.metrics: {name!r} has no clients. Set problem.partition.unseen")
 
     def _check_score_exists(self, metric: str, score: str) -> None:
         """Raise an error if the score in the name of a metric is unknown, or does not fit the labels."""
@@ -245,67 +271,71 @@ class Scores:
             "define it in record.scores"
         )
 
-    def _check_records_exist(self, metric: str, scope: str, records: str) -> None:
-        """Raise an error if the problem lacks the test or validation records that a metric needs.
+    def _check_records_exist(self, metric: str, scope: str, split: str) -> None:
+        """Raise an error if the problem lacks the records that a metric needs. `split` is "test", for example.
 
         The scopes `own_` and `pooled_` both need each node's own records: one scores them node by node, and the other
         all together.
         """
         are_own = scope in ("own_", "pooled_")
-        if self._problem.has_records(records, own=are_own):
+        if self._problem.has_records(split, own=are_own):
             return
-        key = "held_out" if records == "test" else "validation"
-        # Common test records have two sources: "Set problem.data.held_out or problem.partition.held_out".
-        alternative = "data.held_out or problem." if records == "test" and not are_own else ""
-        raise InputError(
-            f"record.metrics: {metric!r} has no {records} records. Set problem.{alternative}partition.{key}: 0.2"
-        )
+        if split != "test":
+            keys = "problem.partition.validation"
+        elif are_own:
+            keys = "problem.partition.held_out"
+        else:
+            keys = "problem.data.held_out or problem.partition.held_out"
+        raise InputError(f"record.metrics: {metric!r} has no {split} records. Set {keys}: 0.2")
 
     def __call__(
         self, name: str, x: Models, common: torch.Tensor, left_out: NDArray[np.bool_], cache: Cache
     ) -> float | None:
         """Return the score with this name, such as `own_test_f1.worst`, or None if it is undefined.
 
-        Without a scope, the common model is scored. `own_` scores each node's model on its own records, and `node_` on
-        the common ones. `pooled_` joins the predictions of `own_`, and scores them once. The suffix `over` is a
-        summary, or restricts the nodes to the unseen clients or to one number.
-
         Args:
             x, common: the models of this rank's nodes, and the server's or the mean model.
             left_out: mask `[n]` of the nodes that do not count.
             cache: the predictions of these models so far.
         """
-        scope, records, score, over = self._parts(name)
-        numbers = np.arange(self._layout.n)
-        if over == "unseen":
-            counted = numbers >= len(numbers) - self._problem.unseen_clients
+        parts = self._parts(name)
+        if parts.scope in ("own_", "node_"):
+            # Each node's model is scored, and the values are summarised.
+            counted = self._counted_nodes(parts.suffix, left_out)
+            return self.summary(name, parts.suffix, self.of_nodes(name, x, cache), counted)
+        if parts.scope == "pooled_":
+            # Each node predicts its own records, and all predictions are scored together.
+            by_node = self._predictions("own_", parts.split, x, cache)
+            predictions = self._pooled(by_node, self._counted_nodes(parts.suffix, left_out))
         else:
-            counted = ~left_out
-        if not scope:
-            (of_common_model,) = self._predictions("", records, common, cache)
-            value = self._score(score, of_common_model)
-        elif scope == "pooled_":
-            value = self._score(score, self._pooled(self._predictions("own_", records, x, cache), counted))
-        else:
-            counted = numbers == int(over) if over.isdigit() else counted
-            return self.summary(name, over, self.of_nodes(name, x, cache), counted)
+            (predictions,) = self._predictions("", parts.split, common, cache)
+        value = self._score(parts.function, predictions)
         return None if math.isnan(value) else value
 
-    def summary(self, name: str, over: str, own: torch.Tensor, counted: NDArray[np.bool_]) -> float | None:
-        """Return the mean of a metric over the nodes in the mask `counted`, or its `worst` tenth or its `spread`.
+    def _counted_nodes(self, suffix: str, left_out: NDArray[np.bool_]) -> NDArray[np.bool_]:
+        """Return a mask `[n]` of the nodes that the suffix of a score's name selects, by default all but `left_out`."""
+        numbers = np.arange(self._layout.n)
+        if suffix == "unseen":  # The clients that never train have the last numbers.
+            return numbers >= len(numbers) - self._problem.unseen_clients
+        if suffix.isdigit():
+            return numbers == int(suffix)
+        return ~left_out
 
-        `over` chooses among these. It may also be the number of the only node in `counted`, whose undefined value then
-        causes no note. `own [rows]` are the values of this rank's nodes. The result is None if all values are
-        undefined.
+    def summary(self, name: str, over: str, own: torch.Tensor, counted: NDArray[np.bool_]) -> float | None:
+        """Summarise a metric over the nodes in the mask `counted`. Return None if it is undefined for all of them.
+
+        Args:
+            name: the name of the metric.
+            over: the suffix of this name. "spread" gives the standard deviation, "worst" the mean of the worst tenth,
+                and anything else the mean. A number says that `counted` only has that node.
+            own: the values `[rows]` of this rank's nodes.
+            counted: a mask `[n]` of all nodes.
         """
-        values = own.numpy()[counted[self._layout.nodes]]
-        if self._layout.size > 1:
-            values = np.concatenate(self._layout.transport.all_gather(as_bytes(values))).view(np.float64)
+        values = self._values_of_all_ranks(own, counted)
         ranked = np.sort(values[~np.isnan(values)])
-        is_of_one_node = over.isdigit()
-        self._note_undefined(
-            name, n_undefined=0 if is_of_one_node else len(values) - len(ranked), n_clients=len(values)
-        )
+        # The undefined value of a single node needs no note.
+        n_undefined = 0 if over.isdigit() else len(values) - len(ranked)
+        self._note_undefined(name, n_undefined=n_undefined, n_clients=len(values))
         if len(ranked) == 0:
             return None
         if over == "spread":
@@ -315,6 +345,13 @@ class Scores:
             worst_first = ranked if higher_is_better(name, self.directions) else ranked[::-1]
             return float(worst_first[: math.ceil(len(ranked) / 10)].mean())
         return float(ranked.mean())
+
+    def _values_of_all_ranks(self, own: torch.Tensor, counted: NDArray[np.bool_]) -> NDArray[np.float64]:
+        """Gather the values of the nodes in the mask `counted`, given the values `[rows]` of this rank's nodes."""
+        values = own.numpy()[counted[self._layout.nodes]]
+        if self._layout.size > 1:
+            return np.concatenate(self._layout.transport.all_gather(as_bytes(values))).view(np.float64)
+        return values
 
     def _note_undefined(self, name: str, n_undefined: int, n_clients: int) -> None:
         """Replace the note on the clients for which a metric is undefined, or remove it if there are none."""
@@ -326,51 +363,57 @@ class Scores:
             )
 
     def of_nodes(self, name: str, x: Models, cache: Cache) -> torch.Tensor:
-        """Return the score of each of this rank's nodes, `[rows]`, with nan where it is undefined."""
-        scope, records, score, _ = self._parts(name)
-        if (scope, records, score) not in cache:
-            values = [self._score(score, of_node) for of_node in self._predictions(scope, records, x, cache)]
-            cache[scope, records, score] = torch.from_numpy(np.array(values, np.float64))
-        return cache[scope, records, score]
+        """Return a score such as `own_test_f1` for each of this rank's nodes, `[rows]`, with nan where undefined."""
+        parts = self._parts(name)  # for example the scope "own_", the split "test" and the function "f1"
+        key = (parts.scope, parts.split, parts.function)
+        if key not in cache:
+            predictions_by_node = self._predictions(parts.scope, parts.split, x, cache)
+            values = [self._score(parts.function, predictions) for predictions in predictions_by_node]
+            cache[key] = torch.from_numpy(np.array(values, np.float64))
+        return cache[key]
 
-    def _parts(self, name: str) -> tuple[str, ...]:
-        """Split the name of a score into (scope, records, score, over). Absent parts are empty.
+    def _parts(self, name: str) -> _ScoreName:
+        """Split the name of a score into its parts.
 
-        `own_test_f1.worst` gives `("own_", "test", "f1", "worst")`: whose model, which records, which function, and
-        which summary over nodes. With a further test set `noisy`, `test_noisy_f1` has the records "test_noisy" and the
-        score "f1".
+        With a further test set `noisy`, `test_noisy_f1` has the split "test_noisy" and the function "f1".
         """
         match = SCORED.fullmatch(name)
         assert match is not None
-        scope, records, score, over = match.groups("")
-        test_set, _, rest = score.partition("_")
-        if records == "test" and rest and test_set in self._problem.test_sets:
-            return scope, f"test_{test_set}", rest, over
-        return scope, records, score, over
+        scope, split, function, suffix = match.groups("")
+        test_set, _, rest = function.partition("_")
+        if split == "test" and rest and test_set in self._problem.test_sets:
+            return _ScoreName(scope, f"test_{test_set}", rest, suffix)
+        return _ScoreName(scope, split, function, suffix)
 
-    def _predictions(self, scope: str, records: str, x: Models, cache: Cache) -> list[Predictions]:
-        """Return the predictions of each of this rank's nodes, or those of the common model if `scope` is empty.
+    def _predictions(self, scope: str, split: str, x: Models, cache: Cache) -> list[Predictions]:
+        """Return the predictions on the records `split`, such as "test", and compute them only once for a cache.
 
-        With the scope `own_`, each node predicts its own records, and otherwise the common ones. If the algorithm has
-        its own way to predict, `cache[PREDICTION]` returns that function for a row of x.
+        With an empty `scope`, x is the common model, and the list has one item. Otherwise, it has one for each of this
+        rank's nodes. A node predicts its own records if the scope is `own_`, and otherwise the common ones.
         """
-        if (scope, records) not in cache:
-            states = self._problem.node_states
-            answers = []
-            nodes = self._layout.nodes.tolist() if scope else [None]
-            for row, node in enumerate(nodes):
-                with states.viewing(node) if states else nullcontext():
-                    owner_of_records = node if scope == "own_" else None
-                    if PREDICTION in cache:
-                        function = cache[PREDICTION](row if scope else None)
-                        answer = self._problem.predictions_by(
-                            function, x[row], records, owner_of_records, self._needs_outputs
-                        )
-                    else:
-                        answer = self._problem.predictions(x[row], records, owner_of_records, self._needs_outputs)
-                    answers.append(answer)
-            cache[scope, records] = answers
-        return cache[scope, records]
+        if (scope, split) not in cache:
+            if scope:
+                nodes = enumerate(self._layout.nodes.tolist())
+                cache[scope, split] = [
+                    self._predict(x, split, cache, row=row, node=node, on_own_records=scope == "own_")
+                    for row, node in nodes
+                ]
+            else:
+                cache[scope, split] = [self._predict(x, split, cache, row=0, node=None, on_own_records=False)]
+        return cache[scope, split]
+
+    def _predict(
+        self, x: Models, split: str, cache: Cache, row: int, node: int | None, on_own_records: bool
+    ) -> Predictions:
+        """Return the predictions of the model `x[row]`. It is that of `node`, or the common model if `node` is None."""
+        states = self._problem.node_states
+        owner_of_records = node if on_own_records else None
+        with states.viewing(node) if states else nullcontext():
+            if PREDICTION not in cache:
+                return self._problem.predictions(x[row], split, owner_of_records, self._needs_outputs)
+            # The algorithm has its own function to predict, which the cache returns for a node's row, or for None.
+            function = cache[PREDICTION](None if node is None else row)
+            return self._problem.predictions_by(function, x[row], split, owner_of_records, self._needs_outputs)
 
     def _score(self, score: str, p: Predictions) -> float:
         """Return a score of some predictions: nan without labels, and the worst value if the model has diverged.
