@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def from_unit_box(folder: Path, points: NDArray[np.float64]) -> NDArray[np.float64]:
     """Convert points `[..., dim]` from the unit box to the user's units. Without a box, they stay unchanged."""
     problem = RunFolder(folder).read_run().get("problem", {})
-    # A standard test function records its box as "real_box". Other black boxes may have "lower" and "upper".
+    # A standard test function records its box as "real_box". Other runs may have recorded "lower" and "upper".
     low, high = problem.get("real_box") or (problem.get("lower"), problem.get("upper"))
     if low is None or high is None:
         return points

@@ -82,7 +82,7 @@ class Backlog:
             names = [name for name in self.names if name not in skipped]
         else:
             names = self.names
-        self._waiting.append((observation._replace(models=copy), names))
+        self._waiting.append(_Waiting(observation._replace(models=copy), names))
 
     @property
     def is_due(self) -> bool:

@@ -56,8 +56,6 @@ OF_OPTIMUM = ("distance", "relative_error", "suboptimality")
 SMALL = 1 << 22  # records times dim up to which frames always show the distance to the optimum
 ROUNDING = 1000  # rounding error of an objective, in units of its last place
 MOST_NATS = 700  # the exponential of a larger loss has no float64
-
-
 USUAL_MODEL = ""  # the name of the model that each node trains, as opposed to the algorithm's further models
 
 
@@ -266,8 +264,8 @@ class Observer:
     def _needed_for(self, tuned_on: str, with_worst: bool) -> list[str]:
         """Return the scores to record so that a study can select its best run by the metric `tuned_on`.
 
-        For example, `own_validation_f1` needs itself, and `own_test_f1` to report. `with_worst` adds `own_test_f1.worst`,
-        the score of the worst clients. A metric that is no score of predictions needs nothing.
+        For example, `own_validation_f1` needs itself, and `own_test_f1` to report. `with_worst` adds
+        `own_test_f1.worst`, the score of the worst clients. A metric that is no score of predictions needs nothing.
         """
         name_parts = score_in(tuned_on)
         _, metric = self._model_and_metric(tuned_on)
@@ -361,7 +359,7 @@ class Observer:
     @property
     def needs_only_models(self) -> bool:
         """Whether the metrics depend only on the nodes' models, and so can be computed later from a copy."""
-        # The algorithm's other models, its prediction function and its metrics may read a state that later rounds change.
+        # The algorithm's other models, prediction function and metrics may read a state that later rounds change.
         if self._model_names or self._prediction or self._uses_algorithm_metrics:
             return False
         # With coordinates that are private to each node, there is no single mean model at which to evaluate.

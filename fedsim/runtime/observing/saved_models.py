@@ -49,8 +49,8 @@ class Keeper:
         self._metric = (prepared.scenario.keep or {}).get("best")
         # Values are multiplied by this sign, so that higher is better. Without a metric, it is never used.
         self._sign = 1.0 if prepared.scenario.higher_is_better(str(self._metric)) else -1.0
-        # Only rank 0 reads the recorded values. But all ranks must agree when a model is better, since they then compute
-        # its mean together.
+        # Only rank 0 reads the recorded values. But all ranks must agree when a model is better, since they then
+        # compute its mean together.
         self._best = broadcast_scalar(self._best_recorded(observed), prepared.layout)
 
     def _best_recorded(self, n_observed: int) -> float:

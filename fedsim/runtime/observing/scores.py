@@ -252,7 +252,7 @@ class Scores:
         return has_value_per_node and not names_unknown_node
 
     def _check_computable(self, name: str, parts: _ScoreName) -> None:
-        """Raise an error if the run lacks the function, the records or the clients that the name of a score asks for."""
+        """Raise an error if the run lacks the function, the records or the clients that a score's name asks for."""
         is_further_test_set = parts.split not in ("test", "validation")
         if is_further_test_set and parts.scope in ("own_", "pooled_"):
             raise InputError(f"record.metrics: all nodes share the records of {name!r}. Remove {parts.scope}")
