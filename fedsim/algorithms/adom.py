@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import ClassVar, Self
+from typing import ClassVar, NamedTuple, Self
 
 import torch
 
@@ -12,6 +12,68 @@ from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.requests import Mix, Rows
 from fedsim.api.traits import Traits
 from fedsim.errors import InputError
+
+
+class _Steps(NamedTuple):
+    """The step sizes and momentum weights of ADOM+, with the names that they have in the paper."""
+
+    nu: float
+    alpha: float
+    tau1: float
+    tau2: float
+    eta: float
+    beta: float
+    sigma1: float
+    sigma2: float
+    theta: float
+    gamma: float
+    delta: float
+    zeta: float
+
+
+def _steps_of_paper(L: float, mu: float, chi: float) -> _Steps:
+    """Return the constants of ADOM+ (Kovalev et al., NeurIPS 2021).
+
+    L is the smoothness, mu the strong convexity, and chi the condition number of the gossip matrix.
+    """
+    nu = mu / 2
+    tau2 = math.sqrt(mu / L)
+    sigma2 = tau2 / (16 * chi)
+    return _Steps(
+        nu=nu,
+        alpha=nu,
+        tau1=1 / (1 / tau2 + 0.5),
+        tau2=tau2,
+        eta=1 / (L * tau2),
+        beta=1 / (2 * L),
+        sigma1=1 / (1 / sigma2 + 0.5),
+        sigma2=sigma2,
+        theta=nu / (4 * sigma2),
+        gamma=nu / (14 * sigma2 * chi**2),
+        delta=1 / (17 * L),
+        zeta=0.5,
+    )
+
+
+def _implicit_step(
+    s: ADOMState, xg: torch.Tensor, yg: torch.Tensor, zg: torch.Tensor, gradient: torch.Tensor, c: _Steps
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the new x and y, which solve these two linear equations:
+
+        x = s.x + eta alpha (xg - x) - eta (gradient - y)
+        y = s.y + theta beta (gradient - y) - theta ((yg + zg) / nu + x)
+
+    The code solves the first equation for x, and inserts the result into the second.
+    """
+    x_divisor = 1 + c.eta * c.alpha
+    y = (
+        s.y
+        + c.theta * c.beta * gradient
+        - c.theta * ((yg + zg) / c.nu + (s.x + c.eta * c.alpha * xg - c.eta * gradient) / x_divisor)
+    )
+    y = y / (1 + c.theta * c.beta + c.theta * c.eta / x_divisor)
+    x = (s.x + c.eta * c.alpha * xg - c.eta * (gradient - y)) / x_divisor
+    return x, y
 
 
 @dataclass
@@ -76,9 +138,8 @@ class ADOMPlus(SyncAlgorithm):
     _L: float = field(default=0.0, init=False, repr=False)
     _mu: float = field(default=0.0, init=False, repr=False)
     _chi: float = field(default=0.0, init=False, repr=False)
-    _largest_eigenvalue: float = field(
-        default=0.0, init=False, repr=False
-    )  # eigenvalue of the Laplacian; 0 if W replaces it
+    # The largest eigenvalue of the Laplacian, or None if the method uses a mixing matrix W instead.
+    _laplacian_norm: float | None = field(default=None, init=False, repr=False)
     _T: int = field(default=1, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> ADOMPlus:
@@ -94,14 +155,14 @@ class ADOMPlus(SyncAlgorithm):
     def _with_gossip_matrix(self, setting: Setting) -> Self:
         """Choose the gossip matrix, and store its condition number chi.
 
-        It is `I - W` if the user has chosen a mixing matrix W, or if W changes between rounds. `_largest_eigenvalue =
-        0` tells `_gossip` of this choice. Otherwise, it is the Laplacian divided by its largest eigenvalue.
+        It is `I - W` if the user has chosen a mixing matrix W, or if W changes between rounds. Otherwise, it is the
+        Laplacian divided by its norm, which is its largest eigenvalue.
         """
         if setting.mixing_changes or setting.has_mixing_section:
             setting.require(self.called, "mixing")
-            return self.derived(_chi=1 / setting.mixing_gap, _largest_eigenvalue=0.0)  # no Laplacian, so no eigenvalue
+            return self.derived(_chi=1 / setting.mixing_gap, _laplacian_norm=None)  # no Laplacian, so no eigenvalue
         smallest, largest = setting.laplacian_eigenvalues
-        return self.derived(_chi=max(1.0, largest / smallest), _largest_eigenvalue=largest)
+        return self.derived(_chi=max(1.0, largest / smallest), _laplacian_norm=largest)
 
     def _with_repeated_mixing(self, setting: Setting) -> Self:
         """Store the number T of mixings per round, and replace chi by the condition number of all T together.
@@ -112,11 +173,12 @@ class ADOMPlus(SyncAlgorithm):
         Raises:
             InputError: the mixing matrix changes between rounds.
         """
-        if setting.mixing_changes:  # mixing several times with the same matching has no further effect
+        if setting.mixing_changes:
+            # This always raises the standard error. Mixing several times with the same matching has no further effect.
             setting.require(f"{self.called} with multi_consensus", "fixed mixing")
         n_mixings = math.ceil(self._chi * math.log(2) - 1e-12)  # a rounding error must not add a mixing
-        chi = 2.0 if n_mixings > 1 else self._chi
-        return self.derived(_chi=chi, _T=n_mixings)
+        combined_chi = 2.0 if n_mixings > 1 else self._chi
+        return self.derived(_chi=combined_chi, _T=n_mixings)
 
     def refuse_failures(self, with_absences: bool) -> None:
         """Accept lost exchanges, but no nodes that miss rounds."""
@@ -144,55 +206,37 @@ class ADOMPlus(SyncAlgorithm):
         return ADOMState(x0, x0, zero, zero, zero, zero, zero)
 
     async def round(self, s: ADOMState, k: int, f: Oracle, rng: Draws) -> ADOMState:
-        """Run one iteration: one gradient per node, and T mixing steps with messages of 2 dim numbers."""
-        # The constants have the names of the paper.
-        L = self._L
-        mu = self._mu
-        chi = self._chi
-        nu = alpha = mu / 2
-        tau2 = math.sqrt(mu / L)
-        tau1 = 1 / (1 / tau2 + 0.5)
-        eta = 1 / (L * tau2)
-        beta = 1 / (2 * L)
-        sigma2 = tau2 / (16 * chi)
-        sigma1 = 1 / (1 / sigma2 + 0.5)
-        theta = nu / (4 * sigma2)
-        gamma = nu / (14 * sigma2 * chi**2)
-        delta = 1 / (17 * L)
-        zeta = 0.5
+        """Run one iteration of ADOM+: one gradient per node, and one gossip of a message of 2 dim numbers.
 
-        xg = tau1 * s.x + (1 - tau1) * s.x_f
-        yg = sigma1 * s.y + (1 - sigma1) * s.y_f
-        zg = sigma1 * s.z + (1 - sigma1) * s.z_f
-        d = f.gradient(xg) - nu * xg
-        h = 1 + eta * alpha
-        # Solve the implicit pair for y+, after inserting x+ = (x + eta alpha xg - eta (d - y+)) / h.
-        y = s.y + theta * beta * d - theta * ((yg + zg) / nu + (s.x + eta * alpha * xg - eta * d) / h)
-        y = y / (1 + theta * beta + theta * eta / h)
-        x = (s.x + eta * alpha * xg - eta * (d - y)) / h
-        p = gamma / nu * (yg + zg) + s.m
-        mixed = await self._gossip(torch.cat([p, yg + zg], dim=1))
-        gossiped_p, gossiped_yz = mixed.split(p.shape[1], dim=1)
+        x is the model, and y and z are dual variables. Each has a momentum sequence, such as `x_f`. `s.m` is the part of
+        the last step of z that gossip has not applied (error feedback).
+        """
+        c = _steps_of_paper(self._L, self._mu, self._chi)
+        # The step is computed at points between each variable and its momentum sequence.
+        xg = c.tau1 * s.x + (1 - c.tau1) * s.x_f
+        yg = c.sigma1 * s.y + (1 - c.sigma1) * s.y_f
+        zg = c.sigma1 * s.z + (1 - c.sigma1) * s.z_f
+        shifted_gradient = f.gradient(xg) - c.nu * xg
+        x, y = _implicit_step(s, xg, yg, zg, shifted_gradient, c)
+        z_step = c.gamma / c.nu * (yg + zg) + s.m
+        gossiped = await self._gossip(torch.cat([z_step, yg + zg], dim=1))
+        gossiped_z_step, gossiped_yz = gossiped.split(z_step.shape[1], dim=1)
         return ADOMState(
             x=x,
-            x_f=xg + tau2 * (x - s.x),
+            x_f=xg + c.tau2 * (x - s.x),
             y=y,
-            y_f=yg + sigma2 * (y - s.y),
-            z=s.z + gamma * delta * (zg - s.z) - gossiped_p,
-            z_f=zg - zeta * gossiped_yz,
-            m=p - gossiped_p,
+            y_f=yg + c.sigma2 * (y - s.y),
+            z=s.z + c.gamma * c.delta * (zg - s.z) - gossiped_z_step,
+            z_f=zg - c.zeta * gossiped_yz,
+            m=z_step - gossiped_z_step,
         )
 
     async def _gossip(self, v: torch.Tensor) -> torch.Tensor:
-        """Apply the gossip matrix G to v. With T mixings, the result is `v - (I - G)**T v`.
-
-        G is the Laplacian divided by its largest eigenvalue, or `I - W` for a mixing matrix W.
-        """
-        uses_laplacian = self._largest_eigenvalue != 0
+        """Apply the gossip matrix G to v. With T mixings, the result is `v - (I - G)**T v`."""
         remainder = v
         for _ in range(self._T):
-            if uses_laplacian:
-                remainder = remainder - (await Mix(remainder, "laplacian")) / self._largest_eigenvalue
-            else:
+            if self._laplacian_norm is None:  # G = I - W, for the mixing matrix W
                 remainder = await Mix(remainder)
+            else:  # G is the Laplacian divided by its norm
+                remainder = remainder - (await Mix(remainder, "laplacian")) / self._laplacian_norm
         return v - remainder

@@ -210,12 +210,14 @@ class FedBuff(Asynchronous):
         return RobustlyBuffered(x, version=0, changes=x[:0], count=0, last=torch.zeros_like(x))
 
     def _with_robust_change(self, s: RobustlyBuffered, change: torch.Tensor, rng: Draws | None) -> RobustlyBuffered:
-        """Append a change to the buffer `[count, dim]`. If the buffer is full, update the model by the robust rule."""
+        """Store a client's change `[1, dim]`. Once enough are stored, move the model by their robust mean."""
         assert self.robust is not None
+        n_changes_per_update = self.buffer
         changes = torch.cat([s.changes, change])
-        if len(changes) < self.buffer:
+        if len(changes) < n_changes_per_update:
             return replace(s, changes=changes, count=len(changes))
-        mean = applied(self.robust, changes, s.last[0], rng)[None]
+        previous_mean = s.last[0]  # some robust rules start from their previous result
+        mean = applied(self.robust, changes, previous_mean, rng).unsqueeze(0)
         x = s.x + self.server_step * mean
         return RobustlyBuffered(x, version=s.version + 1, changes=changes[:0], count=0, last=mean)
 

@@ -53,13 +53,18 @@ class Compressed(WithUpdateRule):
     gammas: ClassVar[Mapping[str, str]] = {"gamma": "compress"}  # the compressor that limits each gossip step size
 
     def _messages(self) -> list[_Message]:
-        """Return the options of each message. A message without its own compressor uses `compress`."""
+        """Return the gossip step size (gamma) and the compressor of each message that a round sends."""
         options = field_values(self)
-        messages = []
-        for gamma_key, compressor_key in self.gammas.items():
-            compressor = options[compressor_key] or self.compress
-            messages.append(_Message(gamma_key, compressor_key, options[gamma_key], compressor))
-        return messages
+        option_names = self.gammas.items()  # pairs such as ("gamma_y", "compress_y")
+        return [
+            _Message(
+                gamma_key=gamma_key,
+                compressor_key=compressor_key,
+                gamma=options[gamma_key],
+                compressor=options[compressor_key] or self.compress,
+            )
+            for gamma_key, compressor_key in option_names
+        ]
 
     def resolve(self, setting: Setting) -> Any:
         """Replace each gossip step size `gamma: auto` by the value that its compressor allows.
@@ -71,17 +76,21 @@ class Compressed(WithUpdateRule):
         sizes = tuple(setting.tensor_sizes)
         automatic = [message for message in self._messages() if message.gamma == "auto"]
         too_coarse = [message for message in automatic if _needs_scaling(message.compressor, sizes)]
-        scaled_compressors = {message.compressor_key: message.compressor.contraction() for message in too_coarse}
-        new_options: dict[str, Any] = dict(scaled_compressors)
-        for message in automatic:
-            compressor = scaled_compressors.get(message.compressor_key, message.compressor)
-            new_options[message.gamma_key] = _automatic_gamma(compressor, sizes)
-        if scaled_compressors:
-            # A message without its own compressor falls back on `compress`, which may just have been scaled.
-            # If the gamma of such a message is a number, the unscaled compressor becomes its own option.
-            new_options = self._compressors_with_set_gamma() | new_options
-        notes = dict.fromkeys(self._scaling_note(message.compressor, sizes) for message in too_coarse)
-        return resolved.derived(**new_options, _sizes=sizes, _scaled=tuple(notes))  # `notes` shows these texts
+        compressors = self._options_with_scaling(too_coarse)
+        gammas = _automatic_gammas(automatic, compressors, sizes)
+        unique_notes = tuple(dict.fromkeys(self._scaling_note(message.compressor, sizes) for message in too_coarse))
+        return resolved.derived(**compressors, **gammas, _sizes=sizes, _scaled=unique_notes)
+
+    def _options_with_scaling(self, too_coarse: list[_Message]) -> dict[str, Compressor]:
+        """Return the compressors, by option name, that scale the messages `too_coarse` to contractions.
+
+        Messages may share the option `compress`. One whose gamma the user has set must stay unscaled, so its present
+        compressor is stored under its own option name.
+        """
+        scaled = {message.compressor_key: message.compressor.contraction() for message in too_coarse}
+        if not scaled:
+            return {}
+        return self._compressors_with_set_gamma() | scaled
 
     def _compressors_with_set_gamma(self) -> dict[str, Compressor]:
         """Return the compressors of the messages whose gamma is a number, by their keys in the scenario."""
@@ -158,6 +167,17 @@ def _needs_scaling(compressor: Compressor, sizes: Sequence[int]) -> bool:
     return not has_stable_step and compressor.contraction() != compressor
 
 
+def _automatic_gammas(
+    messages: list[_Message], new_compressors: Mapping[str, Compressor], sizes: Sequence[int]
+) -> dict[str, float]:
+    """Return the gossip step size of each message by option name, for its new compressor or else its present one."""
+    gammas = {}
+    for message in messages:
+        compressor = new_compressors.get(message.compressor_key, message.compressor)
+        gammas[message.gamma_key] = _automatic_gamma(compressor, sizes)
+    return gammas
+
+
 def _automatic_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
     """Return the gossip step size for `gamma: auto`: the default, or less if the compressor requires it."""
     stable_gamma = allowed_gamma(compressor, sizes)
@@ -166,27 +186,25 @@ def _automatic_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
     return min(GAMMA, stable_gamma)
 
 
-def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
-    """Return the largest step size for which gossip on copies is stable with the compressor `who`, or 0.
+def allowed_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
+    """Return an upper limit for the step size of gossip with this compressor, or 0 if no stable step is known.
 
-    The result is `2.5 delta` for top-k and `delta` for other contractions, at most 1, where delta is the contraction
-    factor. Unbiased and sign compressors get 1 if their error is below 0.65 of the squared norm of a typical vector.
-    Otherwise they get 0, which means that no stable step is known.
-
-    These rules come from measurements, because the bounds of the papers are thousands of times smaller. The
-    measurements used rings, tori, stars and complete graphs, with and without gradients:
+    The limits come from measurements, because the bounds of the papers are thousands of times smaller. The
+    measurements used rings, tori, stars and complete graphs, with and without gradients. With the compressor's
+    contraction factor delta:
 
     - Top-k is stable at 4 delta, and diverges at 5 to 8 delta.
     - Random-k is stable at delta, and diverges at 2 delta.
-    - Unbiased compressors below the limit of 0.65 are stable at 0.5, which is the most that `gamma: auto` takes.
-      If the error is as large as the squared norm, no step is small enough.
-    - Sign compression preserves most of a typical vector, far more than its guarantee says.
+    - Unbiased compressors with a relative squared error below 0.65 are stable at 0.5. They get 1, which means no
+      limit, since `gamma: auto` never exceeds 0.5. With a relative error of 1, no step is small enough.
+    - Sign compression preserves most of a typical vector, far more than its delta says, so it is treated likewise.
     """
-    quality = who.quality(sizes)
-    if quality.delta is None or isinstance(who, Sign):
-        is_accurate = (who.usual_omega(sizes) or 0.0) < 0.65
-        return 1.0 if is_accurate else 0.0
-    return min(1.0, quality.delta * (2.5 if isinstance(who, TopK) else 1.0))
+    delta = compressor.quality(sizes).delta
+    if delta is None or isinstance(compressor, Sign):  # an unbiased compressor has no delta
+        typical_relative_error = compressor.usual_omega(sizes) or 0.0
+        return 1.0 if typical_relative_error < 0.65 else 0.0
+    multiple = 2.5 if isinstance(compressor, TopK) else 1.0
+    return min(1.0, delta * multiple)
 
 
 def _guaranteed_delta(quality: Quality) -> float:
@@ -359,22 +377,25 @@ class ChocoSGD(Compressed):
         return ChocoState(x0, torch.zeros_like(x0), x0, self.optimiser.start(x0))
 
     async def round(self, s: ChocoState, k: int, f: Oracle, rng: Draws) -> ChocoState:
-        """Run one round: one gradient, one compressed exchange.
+        """Take a proximal gradient step, then a gossip step with one compressed exchange.
 
-        `half` is the model before the gossip step. `x_hat` is its public copy, which neighbours build from the
-        compressed messages.
+        `x_hat` is the public copy of a node's model, which its neighbours build from the compressed messages.
         """
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         before_prox, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
-        half = f.prox(before_prox, self.eta)
-        exchange = self._update_and_mix_copies(self.compress, half, s.x_hat, rng, "compress x")
-        # The exchange only runs when it is awaited, so memory can be freed before it starts.
-        is_round_overridden = type(self).round is not ChocoSGD.round
-        if not is_round_overridden:
-            # Large models need this memory for the exchange. A custom subclass may still read the old state.
-            del s.x, s.x_hat, s.half, g, before_prox
-        x_hat, mixed_x_hat = await exchange
-        return ChocoState(_gossip_step(half, self.gamma, mixed_x_hat, x_hat), x_hat, half, moments)
+        before_gossip = f.prox(before_prox, self.eta)
+        pending_exchange = self._update_and_mix_copies(self.compress, before_gossip, s.x_hat, rng, "compress x")
+        # Large models need this memory for the exchange, which only starts when it is awaited.
+        del g, before_prox
+        self._free_old_state(s)
+        x_hat, mixed_x_hat = await pending_exchange
+        x = _gossip_step(before_gossip, self.gamma, mixed_x_hat, x_hat)
+        return ChocoState(x=x, x_hat=x_hat, half=before_gossip, moments=moments)
+
+    def _free_old_state(self, s: ChocoState) -> None:
+        """Free the memory of the old models, unless a subclass overrides `round` and may still read them."""
+        if type(self).round is ChocoSGD.round:
+            del s.x, s.x_hat, s.half
 
 
 @dataclass

@@ -45,27 +45,32 @@ class Continuized(DynamicsAlgorithm):
     needs: ClassVar[tuple[str, ...]] = ("dual", "L", "mu", "rates")
 
     def dynamics(self, setting: Setting) -> Dynamics:
-        """Return the dynamics of y and z, which have no gradient events.
+        """Return the coefficients of these equations for a node's dual variables y and z, which start at 0.
 
-        With `dual`, nodes send the dual gradient at y, so `message` must be 0. An exchange moves z by `gossip_jump`,
-        which is the same on all edges, and y by `edge_jump` times the `edge_scale` of its edge.
+        - Between events: `dy = eta (z - y) dt` and `dz = eta (y - z) dt`.
+        - In an exchange: `y -= gamma R G` and `z -= gamma_z G`. G is the difference of the two nodes' dual gradients at
+          y, and R is the effective resistance of their edge.
         """
         eta, gamma, gamma_z, total_rate = _constants(setting)
         eta *= total_rate
+        # Each vector has one coefficient for y and one for z.
+        only_y = np.array([1.0, 0.0])
+        only_z = np.array([0.0, 1.0])
         return Dynamics(
             variables=("y", "z"),
             flow=np.array([[-eta, eta], [eta, -eta]]),
-            point=np.array([1.0, 0]),
-            residual=np.zeros(2),
-            gradient_jump=np.zeros(2),
-            message=np.zeros(2),
+            dual=True,
+            point=only_y,  # nodes send the dual gradient at y,
+            message=np.zeros(2),  # and none of the variables themselves
             gossip_jump=np.array([0.0, -gamma_z]),
             edge_jump=np.array([-gamma, 0.0]),
             edge_scale=setting.resistances * total_rate,
-            start=np.zeros((2, 3)),  # y = z = 0; the columns weight x0, its gradient and the mean gradient
-            output=np.array([0.0, 1.0]),
-            dual=True,
+            start=np.zeros((2, 3)),
+            output=only_z,  # the model is the dual gradient at z
+            # There are no gradient events.
             node_clocks=False,
+            residual=np.zeros(2),
+            gradient_jump=np.zeros(2),
         )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
@@ -90,10 +95,11 @@ class _Constants(NamedTuple):
 
 
 def _constants(setting: Setting) -> _Constants:
-    """Return the constants of the method, for rates that are normalised to one event per unit of time.
+    """Return the constants of Even et al. (NeurIPS 2021, appendix H), for one event per unit of time.
 
-    chi1 is 1 over the smallest positive eigenvalue of the rates' Laplacian, and chi2 is half the largest effective
-    resistance of an edge. `gamma_z`, the step size of z, is gamma' in the formulas.
+    The method has two variables y and z, which attract each other at the rate `eta`. In an exchange, y has the step
+    size `gamma`, and z has `gamma_z`. `setting.chi1` is 1 over the smallest positive eigenvalue of the rates'
+    Laplacian, and `setting.chi2` is half the largest effective resistance of an edge.
     """
     assert setting.L is not None
     assert setting.mu is not None

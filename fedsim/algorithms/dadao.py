@@ -132,26 +132,30 @@ class DADAO(DynamicsAlgorithm):
         setting.require("dadao", "L", "mu", "rates")
 
     def dynamics(self, setting: Setting) -> Dynamics:
-        """Return eq. (3) as a table. Its rows and columns are x, xt, y, yt, z, zt."""
+        """Return the coefficients of eq. (3) of Nabli & Oyallon (JMLR 2025).
+
+        A node has the variables x, y and z, and their momentum partners xt, yt and zt. The letter t stands for the
+        paper's tilde, also in constants such as `eta_t`.
+        """
         p = {name: float(field_values(self)[name]) for name in FORMULAS}
-        flow = np.array(
-            [
-                [-p["eta"], p["eta"], 0, 0, 0, 0],
-                [p["eta_t"], -p["eta_t"], 0, 0, 0, 0],
-                [0, 0, -p["alpha"], p["alpha"], 0, 0],
-                [0, -p["theta"] * p["nu"], -p["theta"], 0, -p["theta"], 0],
-                [0, 0, 0, 0, -p["alpha"], p["alpha"]],
-                [0, 0, 0, 0, p["alpha_t"], -p["alpha_t"]],
-            ]
-        )
+        time_derivatives = [
+            _coefficients(x=-p["eta"], xt=p["eta"]),  # of x
+            _coefficients(x=p["eta_t"], xt=-p["eta_t"]),  # of xt
+            _coefficients(y=-p["alpha"], yt=p["alpha"]),  # of y
+            _coefficients(xt=-p["theta"] * p["nu"], y=-p["theta"], z=-p["theta"]),  # of yt
+            _coefficients(z=-p["alpha"], zt=p["alpha"]),  # of z
+            _coefficients(z=p["alpha_t"], zt=-p["alpha_t"]),  # of zt
+        ]
         return Dynamics(
             variables=_VARIABLES,
-            flow=flow,
+            flow=np.array(time_derivatives),
+            # A gradient event adds these multiples of `grad f_i(x) - nu x - yt` to x, xt and yt.
             point=_only("x"),
-            residual=np.array([-p["nu"], 0, 0, -1.0, 0, 0]),
-            gradient_jump=np.array([-p["gamma"], -p["gamma_t"], 0, p["delta"] + p["delta_t"], 0, 0]),
+            residual=_coefficients(x=-p["nu"], yt=-1.0),
+            gradient_jump=_coefficients(x=-p["gamma"], xt=-p["gamma_t"], yt=p["delta"] + p["delta_t"]),
+            # An exchange adds these multiples of the difference of two nodes' `y + z` to z and zt.
             message=_only("y") + _only("z"),
-            gossip_jump=np.array([0, 0, 0, 0, -p["beta"], -p["beta_t"]]),
+            gossip_jump=_coefficients(z=-p["beta"], zt=-p["beta_t"]),
             start=_start(self.init, p["nu"]),
             output=_only("x"),
         )
@@ -186,11 +190,14 @@ class DADAO(DynamicsAlgorithm):
         return field_values(self)["nu"] == theory(setting)["nu"]
 
     def guarantee(self, setting: Setting) -> Guarantee | None:
-        """Return the bound of Theorem 4: `E sum_i ||x_i - x*||^2` falls by `exp(-rate t)`.
+        """Return the bound of the paper's Theorem 4: `E sum_i ||x_i - x*||^2` falls by `exp(-rate t)`.
 
         The rate is that of the proof, because the printed one is too large by `sqrt 2`. `slowdown` is the factor by
-        which slow communication reduces it. With another start, the bound still indicates a slope. With stochastic
-        gradients or other constants, it is void: it does not apply at all.
+        which slow communication reduces it.
+
+        The theorem assumes the start `init: theorem4`, exact gradients and its own constants. The result lists the
+        unmet assumptions. If only the start differs, the rate is still a guide. Otherwise, the bound is void: it says
+        nothing.
         """
         if setting.L is None or not setting.mu:
             return None
@@ -236,9 +243,11 @@ def slowdown(setting: Setting) -> float:
 
 
 def theory(setting: Setting, nu: float | Auto = "auto") -> dict[str, float]:
-    """Return the constants of `FORMULAS` for this setting.
+    """Return the step sizes and rates for which Theorem 4 of Nabli & Oyallon (JMLR 2025) holds.
 
-    L must be known. If nu is `auto`, mu > 0 must be known, too.
+    The keys are the paper's symbols, and `_t` stands for a tilde. c >= 1 is the factor by which slow communication
+    reduces the convergence rate. The smoothness L must be known. If nu is `auto`, the strong convexity mu > 0 must be
+    known, too.
     """
     assert setting.L is not None
     L = setting.L
@@ -259,6 +268,11 @@ def theory(setting: Setting, nu: float | Auto = "auto") -> dict[str, float]:
         "beta": 0.5,
         "beta_t": 2 * setting.chi1 / (root * c),
     }
+
+
+def _coefficients(**by_variable: float) -> np.ndarray:
+    """Return a row with one coefficient for each of the six variables. Those that are not named get 0."""
+    return np.array([by_variable.get(variable, 0.0) for variable in _VARIABLES])
 
 
 def _only(variable: str) -> np.ndarray:

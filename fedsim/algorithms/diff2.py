@@ -22,6 +22,10 @@ from fedsim.privacy.noise_multipliers import multipliers
 Share = Annotated[float, Field(gt=0, lt=1)]
 REFRESH = Charge("refresh")
 DIFFERENCE = Charge("difference")
+# The stable period is the T with `kappa T = 1`. Below 2, not even one difference fits between two full gradients.
+# mu: Gaussian privacy budget, d: dimension, R: rounds, k: `privacy.factor`, C2: `clip_diff`,
+# w: largest weight of a record.
+_STABLE_PERIOD_FORMULA = "(1 - share) mu^2 / (d R (k eta C2 w)^2): kappa T = 1; below 2, DIFF2 cannot help"
 
 
 @dataclass
@@ -103,19 +107,23 @@ class DIFF2GD(PrivateAlgorithm):
     inner_clip: bool = False
     returned: Literal["last", "random"] = "last"
     _rounds: int = field(default=0, init=False, repr=False)
-    _advice: Advice | None = field(default=None, init=False, repr=False)
+    _recommendation: Advice | None = field(default=None, init=False, repr=False)
     _step_from_L: bool = field(default=False, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Any:
-        """Compute step, period and budget shares. Raise an error if a value that `auto` needs is missing."""
+        """Compute the options that are `auto`. Raise an error if a value that they need is missing.
+
+        `eta` is the step size. `restart_period` is the number of rounds between two full gradients, and `refresh_share`
+        is the share of the privacy budget that these gradients use.
+        """
         resolved = super().resolve(setting).derived(_rounds=setting.rounds)
         if resolved.eta == "auto":
             setting.require(f"algorithm {self.kind}, eta: auto,", "L")
             assert setting.L is not None
             resolved = resolved.derived(eta=1 / setting.L, _step_from_L=True)
-        advice = resolved._advised(setting)
-        if advice is not None:
-            return resolved._following(advice)
+        recommendation = resolved._recommend_period_and_share(setting)
+        if recommendation is not None:
+            return resolved._with_recommendation(recommendation)
         if "auto" in (resolved.restart_period, resolved.refresh_share):
             raise InputError(
                 "algorithm.restart_period, refresh_share: auto needs privacy.epsilon, clip_grad and "
@@ -123,31 +131,34 @@ class DIFF2GD(PrivateAlgorithm):
             )
         return resolved
 
-    def _following(self, advice: Advice) -> Any:
+    def _with_recommendation(self, advice: Advice) -> Any:
         """Return a copy that stores the advice, and uses its period and budget share in place of `auto`."""
         period = advice.period if self.restart_period == "auto" else self.restart_period
         share = min(advice.refresh_share, 0.95) if self.refresh_share == "auto" else self.refresh_share
-        return self.derived(restart_period=period, refresh_share=share, _advice=advice)
+        return self.derived(restart_period=period, refresh_share=share, _recommendation=advice)
 
-    def _advised(self, setting: Setting) -> Advice | None:
-        """Return the recommended period and budget share, or None without an epsilon and both clipping radii."""
+    def _recommend_period_and_share(self, setting: Setting) -> Advice | None:
+        """Recommend the number of rounds between full gradients, and their share of the privacy budget.
+
+        The result is None if epsilon, the number of rounds or one of the two clipping radii is unknown.
+        """
         privacy = setting.privacy
         if privacy is None or privacy.epsilon is None or not setting.rounds:
             return None
         if self.clip_grad is None or self.clip_diff is None:
             return None
         refresh_share = None if self.refresh_share == "auto" else float(self.refresh_share)
-        global_part = 1 - self.local_part
+        budget_left_by_local_steps = 1 - self.local_part
         return advise(
             privacy,
-            setting.rounds,
-            setting.dim,
-            setting.unit_weight,
-            self.clip_grad,
-            self.clip_diff,
-            float(self.eta),
-            refresh_share,
-            global_part,
+            rounds=setting.rounds,
+            dim=setting.dim,
+            unit_weight=setting.unit_weight,  # the largest weight of one record in the objective
+            clip_grad=self.clip_grad,
+            clip_diff=self.clip_diff,
+            eta=float(self.eta),
+            refresh_share=refresh_share,
+            part=budget_left_by_local_steps,
         )
 
     @property
@@ -168,15 +179,16 @@ class DIFF2GD(PrivateAlgorithm):
         return DIFF2State(x, x, torch.zeros_like(x), x, chosen)  # type: ignore[arg-type] - a number is shared, too
 
     async def round(self, s: DIFF2State, k: int, f: Oracle, rng: Draws) -> DIFF2State:
-        """Estimate the gradient v, and let `routine` take the step along it.
+        """Estimate the gradient v, and take a step along it.
 
-        `returned: random` outputs the model of one random round, `s.chosen`. `candidate` keeps that model.
+        The theory outputs the model of one random round instead of the last one, so the state keeps that model, too.
         """
         v = await self.estimate(s, k, f)
-        x, new_candidate = await self.routine(s.x, v, k, f, rng)
-        is_output_round = k + 1 == s.chosen
-        candidate = new_candidate if is_output_round else s.candidate
-        return DIFF2State(x=x, x_before=s.x, v=v, candidate=candidate, chosen=s.chosen)
+        # `routine` takes the step. Its second result is x, or a random local iterate in a subclass with local steps.
+        x, model_of_round = await self.routine(s.x, v, k, f, rng)
+        output_round = s.chosen
+        output_model = model_of_round if k + 1 == output_round else s.candidate
+        return DIFF2State(x=x, x_before=s.x, v=v, candidate=output_model, chosen=output_round)
 
     async def estimate(self, s: DIFF2State, k: int, f: Oracle) -> torch.Tensor:
         """Return the gradient estimate v of round k: a new private gradient, or the last v plus a difference."""
@@ -225,39 +237,33 @@ class DIFF2GD(PrivateAlgorithm):
         return Clip(at_most, self.clipping == "per_layer", inner)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return the period T, the step, the budget share, and two measures of stability, after those of the base.
+        """Return the base's constants, the period T, the step, the budget share, and two measures of stability.
 
-        kappa is the squared noise that a gradient difference adds to a step, relative to the squared last step. It adds
-        up over T rounds, and amplifies itself if `kappa T > 1`. The stable period is the T with `kappa T = 1`. If it is
-        below 2, not even one difference fits between two full gradients.
+        A refresh (or restart) is a full gradient, which comes every T rounds. kappa is the squared noise that a gradient
+        difference adds to a step, divided by the squared previous step. The noise amplifies itself if `kappa T > 1`.
         """
         period = float(self.restart_period)
         constants = [Constant("T", period, "rounds from refresh to refresh"), Constant("eta", float(self.eta), "step")]
         if setting.privacy is not None:
             constants.append(Constant("refresh_share", float(self.refresh_share), "of the budget"))
-            constants.append(
-                Constant("kappa T", self._noise_amplification(setting) * period, "below 1: noise stays bounded")
-            )
-        if self._advice is not None:
-            # mu: Gaussian privacy budget, d: dimension, R: rounds, k: `privacy.factor`, C2: `clip_diff`,
-            # w: largest weight of a record.
-            formula = "(1 - share) mu^2 / (d R (k eta C2 w)^2): kappa T = 1; below 2, DIFF2 cannot help"
-            constants.append(Constant("stable period", self._advice.stable_period, formula))
+            kappa = self._noise_amplification(setting)
+            constants.append(Constant("kappa T", kappa * period, "below 1: noise stays bounded"))
+        if self._recommendation is not None:  # it needs an epsilon and both clipping radii
+            constants.append(Constant("stable period", self._recommendation.stable_period, _STABLE_PERIOD_FORMULA))
         return (*super().constants(setting), *constants)
 
     def _noise_amplification(self, setting: Setting) -> float:
-        """Return kappa: the expected squared noise that a gradient difference adds to a step, relative to the last.
+        """Return `kappa = E |noise that a gradient difference adds to a step|^2 / |previous step|^2`.
 
-        The clipping radius of a difference, and thus its noise, is proportional to the length of the last step. The
-        sensitivity is this radius times the largest weight of a record (`unit_weight`), times `privacy.factor`, which
-        is 2 if a record is replaced and otherwise 1.
+        The clipping radius of a difference is `clip_diff` times the length of the previous step, so this length cancels.
         """
         privacy = setting.privacy
         assert privacy is not None
-        multiplier = multipliers(privacy, self.plan(setting)).get("difference", 0.0)
-        noise_per_coordinate = (
-            float(self.eta) * privacy.factor * radius(self.clip_diff) * setting.unit_weight * multiplier
-        )
+        noise_multiplier = multipliers(privacy, self.plan(setting)).get("difference", 0.0)
+        n_changed_terms = privacy.factor  # 2 if a record is replaced, and otherwise 1
+        largest_record_weight = setting.unit_weight
+        step_sensitivity = float(self.eta) * n_changed_terms * radius(self.clip_diff) * largest_record_weight
+        noise_per_coordinate = step_sensitivity * noise_multiplier
         return setting.dim * noise_per_coordinate**2
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
@@ -267,10 +273,10 @@ class DIFF2GD(PrivateAlgorithm):
         "kappa T" measures this feedback over a period. Above 1, the noise grows.
         """
         notes = list(super().notes(setting))
-        if self._advice is not None:
-            is_advised = self._advice.period == int(self.restart_period)
+        if self._recommendation is not None:
+            is_advised = self._recommendation.period == int(self.restart_period)
             contrast = "" if is_advised else f"restart_period is {self.restart_period}, but "
-            notes.append(contrast + self._advice.why)
+            notes.append(contrast + self._recommendation.why)
         if setting.privacy is not None and self._step_from_L:
             notes.append("eta = 1/L: where L is computed from records, as in regressions, it is not covered by epsilon")
         kappa_T = next((c.value for c in self.constants(setting) if c.name == "kappa T"), 0.0)

@@ -107,28 +107,27 @@ class DIFF2BVRLSGD(DIFF2GD):
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Take the local steps from x, with the private gradient v. Return the last iterate and a random one.
 
-        All rows take the steps, but only the worker whose turn it is uses its records, and broadcasts its results. Each
-        step after the first has a charge, which is its cost in privacy. `regular_gradient` is that of l2.
+        All workers take the steps, but only the one whose turn it is uses its records, and broadcasts its results.
         """
         eta = float(self.eta)
-        candidate_step = 1 + int(rng.shared("local candidate").integers(self.local_steps))
-
-        # u estimates the gradient, and y is the local iterate.
-        u = v.expand(len(f.nodes), -1)
+        l2_gradient = f.regular_gradient
+        random_step = 1 + int(rng.shared("local candidate").integers(self.local_steps))
+        # Step 1 follows v, which is already private.
+        estimate = v.expand(len(f.nodes), -1)
         y_before = x.expand(len(f.nodes), -1)
-        y = y_before - eta * (u + f.regular_gradient(y_before))
-        candidate = y
-        for step, charge in enumerate(self.local_charges(k, f), start=2):
-            u = u + await self._private_difference(y, y_before, charge, k, f)
+        y = y_before - eta * (estimate + l2_gradient(y_before))
+        random_iterate = y
+        # Each later step corrects the gradient estimate with the records, which costs privacy.
+        for step, privacy_cost in enumerate(self.local_charges(k, f), start=2):
+            estimate = estimate + await self._private_difference(y, y_before, privacy_cost, k, f)
             y_before = y
-            y = y - eta * (u + f.regular_gradient(y))
-            if step == candidate_step:
-                candidate = y
-
+            y = y - eta * (estimate + l2_gradient(y))
+            if step == random_step:
+                random_iterate = y
         last = await _broadcast_from_worker_in_turn(y, k, f)
-        if self.returned == "last" or candidate_step == self.local_steps:
+        if self.returned == "last" or random_step == self.local_steps:
             return last, last
-        return last, await _broadcast_from_worker_in_turn(candidate, k, f)
+        return last, await _broadcast_from_worker_in_turn(random_iterate, k, f)
 
     async def _private_difference(
         self, y: torch.Tensor, y_before: torch.Tensor, charge: Charge, k: int, f: Oracle

@@ -148,7 +148,7 @@ class DPFedAvg(PrivateAlgorithm):
         if self.clip_model is not None:
             change = _clipped(change, max_norm)
         # `Release` returns the weighted sum with noise. Dividing by the sampling rate makes this sum unbiased.
-        # The charge has this rate, too, so the radius is that of a change before the division.
+        # The radius stays undivided: `Release` itself divides the sensitivity by the rate, which `_charge` contains.
         mean = await Release(k, change / self.client_rate, charge=self._charge, radius=max_norm)
         x, moments = await fedavg.advance(s, k, s.x + self.server_eta * mean, f)
         return ServerState(x, moments)

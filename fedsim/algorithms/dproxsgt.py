@@ -149,38 +149,34 @@ class DProxSGT(WithUpdateRule):
         return TrackedState(x=x0, y=zero, g=zero, half=x0, moments=moments, memory=memory)
 
     async def round(self, s: TrackedState, k: int, f: Oracle, rng: Draws) -> TrackedState:
-        """Run one round: one gradient, and one mixing each of the models x and the trackers y.
-
-        `half` is the result of the proximal step. The option `order` says when this step is taken:
-
-        - `diging`: mix x and y in one message, then step along the unmixed tracker h.
-        - `semi_atc`: step along h, then mix x and y in one message.
-        - `atc` (adapt, then combine): mix y, step along it, then mix x.
-
-        The `del` statements only free memory. They are skipped if a subclass overrides this method.
-        """
-        # Large models need the memory of the old state, but the round of a custom subclass may still read it.
-        frees_old_state = type(self).round is DProxSGT.round
+        """Run one round: a gradient, a proximal step, and one mixing each of the models x and the gradient trackers y."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         g = clipped(g, self.clip)
-        h = s.y + g - s.g  # the tracker of the mean gradient, before mixing
-        if frees_old_state:
-            del s.y, s.g, s.half
+        unmixed_y = s.y + g - s.g
+        self._free_fields(s, "y", "g", "half")
+        if self.order == "diging":  # mix x and y in one message, then step
+            mixed_x, y = await self._mix_both(s.x, unmixed_y)
+            after_prox, moments = self._proximal_step(mixed_x, unmixed_y, s.moments, k, f)
+            x = after_prox
+        elif self.order == "semi_atc":  # step, then mix x and y in one message
+            after_prox, moments = self._proximal_step(s.x, unmixed_y, s.moments, k, f)
+            x, y = await self._mix_both(after_prox, unmixed_y)
+        else:  # atc (adapt, then combine): mix y, step along it, then mix x
+            y = await self._mix(unmixed_y)
+            after_prox, moments = self._proximal_step(s.x, y, s.moments, k, f)
+            self._free_fields(s, "x")
+            del unmixed_y
+            x = await self._mix(after_prox)
+        return TrackedState(x=x, y=y, g=g, half=after_prox, moments=moments, memory=memory)
 
-        if self.order == "diging":
-            mixed, y = await self._mix_both(s.x, h)
-            half, moments = self._proximal_step(mixed, h, s.moments, k, f)
-            x = half
-        elif self.order == "semi_atc":
-            half, moments = self._proximal_step(s.x, h, s.moments, k, f)
-            x, y = await self._mix_both(half, h)
-        else:  # atc
-            y = await self._mix(h)
-            half, moments = self._proximal_step(s.x, y, s.moments, k, f)
-            if frees_old_state:
-                del s.x, h
-            x = await self._mix(half)
-        return TrackedState(x, y, g, half, moments, memory)
+    def _free_fields(self, old_state: TrackedState, *names: str) -> None:
+        """Delete fields of the old state, whose memory large models need.
+
+        The fields stay if a subclass overrides `round`, because that round may still read them.
+        """
+        if type(self).round is DProxSGT.round:
+            for name in names:
+                delattr(old_state, name)
 
     def _proximal_step(
         self, x: torch.Tensor, direction: torch.Tensor, moments: Any, k: int, f: Oracle
