@@ -187,7 +187,7 @@ def _automatic_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
 
 
 def allowed_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
-    """Return an upper limit for the step size of gossip with this compressor, or 0 if no stable step is known.
+    """Return an upper limit for the gossip step size with the compressor `who`, or 0 if no stable step is known.
 
     The limits come from measurements, because the bounds of the papers are thousands of times smaller. The
     measurements used rings, tori, stars and complete graphs, with and without gradients. With the compressor's

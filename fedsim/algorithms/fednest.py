@@ -120,14 +120,18 @@ class FedNest(SyncAlgorithm):
         return State(await self.descended(f, z, x_columns, h, self.alpha, rng))
 
     async def _inverse_hessian_product(
-        self, inner: Oracle, z: torch.Tensor, gradients: torch.Tensor, y: slice, rng: Draws
+        self, inner: Oracle, point: torch.Tensor, gradients: torch.Tensor, inner_columns: slice, rng: Draws
     ) -> torch.Tensor:
-        """Approximate the inverse inner Hessian at z times the mean gradient, in the columns y, by a Neumann series."""
-        term = torch.zeros_like(z)
-        term[:, y] = await Mean(gradients[:, y]) / self.smoothness
-        total = term.clone()
-        for _ in range(self.terms - 1):
-            products = inner.hessian_product(z, term, self.batch, rng)
-            term[:, y] -= await Mean(products[:, y]) / self.smoothness
-            total += term
+        """Approximate `H^-1 g` by the Neumann series `sum_j (I - H / l)^j g / l`, where l is the smoothness.
+
+        H is the Hessian of the inner function at `point`, and g the clients' mean gradient, both in `inner_columns`.
+        """
+        n_terms = self.terms
+        summand = torch.zeros_like(point)
+        summand[:, inner_columns] = await Mean(gradients[:, inner_columns]) / self.smoothness
+        total = summand.clone()
+        for _ in range(n_terms - 1):
+            products = inner.hessian_product(point, summand, self.batch, rng)
+            summand[:, inner_columns] -= await Mean(products[:, inner_columns]) / self.smoothness
+            total += summand
         return total

@@ -28,11 +28,20 @@ def hessians(f: Oracle, x: torch.Tensor) -> torch.Tensor:
 
 
 def decoded(g: torch.Tensor, error: torch.Tensor, values: torch.Tensor, vectors: torch.Tensor) -> torch.Tensor:
-    """Return the gradient, the error and the matrix of the eigenpairs, side by side."""
-    matrices = g.new_zeros(())
-    for value, u in zip(values.unbind(1), vectors.unbind(2), strict=True):
-        matrices = matrices + value[:, None, None] * u[:, :, None] * u[:, None]  # value u u^T, for each client
-    return torch.cat([g, error, matrices.flatten(1)], dim=1)
+    """Return each client's gradient, error norm and flattened Hessian correction, side by side.
+
+    Args:
+        g: gradients, `[rows, dim]`.
+        error: norm of the true Hessian minus the learned one, `[rows, 1]`, or `[rows, 0]` if it is not sent.
+        values: eigenvalues of the correction, `[rows, rank]`.
+        vectors: eigenvectors of the correction, as columns, `[rows, dim, rank]`.
+    """
+    corrections = g.new_zeros(())
+    for eigenvalue, u in zip(values.unbind(1), vectors.unbind(2), strict=True):
+        corrections = (
+            corrections + eigenvalue[:, None, None] * u[:, :, None] * u[:, None]
+        )  # value u u^T, for each client
+    return torch.cat([g, error, corrections.flatten(1)], dim=1)
 
 
 def _flat_symmetric(upper_triangles: torch.Tensor) -> torch.Tensor:
@@ -95,18 +104,19 @@ class FedNL(SyncAlgorithm):
         return super().resolve(setting).derived(_mu=setting.mu)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
-        """Send the Hessians at the start to the server, which keeps their mean. They are the first `learned` ones."""
+        """Let each client use its Hessian at x0 as its first estimate, and send it. The server keeps the mean."""
 
         def keep_mean(uploads: torch.Tensor, _: Any) -> tuple[None, torch.Tensor]:
             """Return no reply to the clients, and the mean for the server's memory."""
             return None, uploads.mean(dim=0, keepdim=True)
 
-        h = hessians(f, x0)
-        is_upper = torch.ones_like(h).triu() > 0
-        # Only the entries inside the mask are sent. The receiver mirrors them with `_flat_symmetric`.
-        message = Packed(_flat_symmetric, (h, is_upper))
+        first_hessians = hessians(f, x0)
+        is_upper = torch.ones_like(first_hessians).triu() > 0
+        upper_triangles = (first_hessians, is_upper)  # of a pair `(values, mask)`, only the masked values are sent
+        message = Packed(_flat_symmetric, upper_triangles)  # the receiver decodes it with `_flat_symmetric`
         _, mean = await Serve(message, keep_mean)
-        return State(x0, learned=message.dense, mean=mean)
+        decoded_hessians = message.dense
+        return State(x0, learned=decoded_hessians, mean=mean)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Send gradients and low-rank corrections of the learned Hessians, and take a Newton step on the server.

@@ -99,34 +99,31 @@ class FLTrust(WithEta):
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64] | None:
         """Return the participants of round k together with node 0, the server, or None for all nodes."""
-        # A count or a rate samples among the clients 1 .. n - 1. A user's function returns node numbers from 0.
-        # `drawn` returns positions in `candidates`. `_base` is the folder in which it looks for the user's file.
-        is_sampled = isinstance(self.participants, int | Poisson)
-        candidates = np.arange(1, n) if is_sampled else np.arange(n)
-        chosen = drawn(self.participants, k, len(candidates), rng, self._base)
-        if chosen is None:
+        if isinstance(self.participants, int | Poisson):
+            candidates = np.arange(1, n)  # a count or a rate samples among the clients only
+        else:
+            candidates = np.arange(n)  # a user's function returns node numbers, so these must equal the positions
+        folder_of_user_code = self._base
+        chosen_positions = drawn(self.participants, k, len(candidates), rng, folder_of_user_code)
+        if chosen_positions is None:
             return None
-        return np.union1d([0], candidates[chosen])
+        return np.union1d([0], candidates[chosen_positions])
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> Any:
         return await super().start(x0, f, rng) if self.plays_in_cohorts else State(x0)
 
     def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> WrappedPacket:
-        """Return the compressed changes. That of node 0 is not sent, and stays exact."""
-        packet = super().packed(change, f, purpose)
+        """Compress the clients' changes. Node 0 is a part of the server, so its change stays exact and costs nothing."""
+        all_compressed = super().packed(change, f, purpose)
         is_server = torch.from_numpy(f.nodes == 0).to(change.device)
-        values = torch.where(is_server[:, None], change, packet.dense)
-        # The body is what travels: the values without personal layers, at the cost in bytes of the compressed ones.
-        without_personal_layers = values[:, : sum(self._sizes)]
-        body = Decoded(without_personal_layers.cpu(), packet.lengths())
-        return WrappedPacket(values, body)
+        decoded_changes = torch.where(is_server[:, None], change, all_compressed.dense)
+        # The server gets the columns without personal layers, and they count with their compressed size in bytes.
+        n_shared_parameters = sum(self._sizes)
+        for_server = Decoded(decoded_changes[:, :n_shared_parameters].cpu(), all_compressed.lengths())
+        return WrappedPacket(decoded_changes, for_server)
 
     async def exchange(self, s: Any, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
-        """Return the trusted mean of the changes times the step size alpha, in a tuple, and no changed fields.
-
-        If the engine selects clients (`plays_in_cohorts`), the model is the server's, so its copy of the mean is used.
-        Otherwise, every node has a model, and uses the reply that it has received.
-        """
+        """Return the step of the model, which is alpha times the trusted mean of the changes, and no state changes."""
 
         def server(changes: torch.Tensor, nodes: Any) -> tuple[torch.Tensor, torch.Tensor]:
             """Return the mean twice: as the reply to the clients, and as the server's memory."""
@@ -134,6 +131,10 @@ class FLTrust(WithEta):
             return mean, mean
 
         changes = await self.sent(message[0], f)
-        mean_at_clients, mean_at_server = await Serve(changes, server, at=0)
-        mean = mean_at_server if self.plays_in_cohorts else mean_at_clients
-        return (self.alpha * mean,), {}
+        server_node = 0
+        row_per_client, single_row = await Serve(changes, server, at=server_node)
+        # The mean must fit the state: one model at the server if the engine selects clients, otherwise one per node.
+        mean = single_row if self.plays_in_cohorts else row_per_client
+        received_parts = (self.alpha * mean,)
+        changed_fields: dict[str, torch.Tensor] = {}
+        return received_parts, changed_fields

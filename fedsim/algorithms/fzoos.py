@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Self
 
 import numpy as np
 import torch
@@ -57,6 +57,20 @@ class FZooSState:
     scale: Rows
     wide: Rows
     raised: Rows
+
+
+class _Averages(NamedTuple):
+    """The server's next point `[1, dim]`, the surrogates' next length scales `[rows]`, and the mean feature weights."""
+
+    point: torch.Tensor
+    surrogate_scales: torch.Tensor
+    mean_weights: torch.Tensor
+
+
+async def _count_download(x: torch.Tensor, f: Oracle, receivers: np.ndarray) -> None:
+    """Count the cost of sending `x [1, dim]` to the nodes in the mask `receivers`, by a sum whose result is unused."""
+    zero_weights = torch.zeros(len(f.nodes), dtype=torch.float64)
+    await Sum(x.expand(len(f.nodes), -1), weight=zero_weights, rows=receivers)
 
 
 def _participation_mask(f: Oracle) -> torch.Tensor:
@@ -219,17 +233,16 @@ class FZooS(Federated):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the function queries and the sent numbers of a client in a round.
 
-        The printed formulas name the main terms, with T local steps and M features.
+        The printed formulas only name the main terms. T is the number of local steps, and M that of the features.
         """
-        n_likelihoods = STEPS if self.length_scale == "fit" else 0  # one for each of the 16 candidate length scales
-        n_numbers = setting.dim + self.features + n_likelihoods
-        n_safeguard_values = 2 * self.safeguard  # the values at the old and the new point are queried and sent
-        queries = self.per_round + n_safeguard_values
+        n_candidate_scales = STEPS  # 16
+        n_likelihoods = n_candidate_scales if self.length_scale == "fit" else 0
+        n_safeguard_values = 2 if self.safeguard else 0  # the values at the old and the new point are queried and sent
+        n_queries = self.per_round + n_safeguard_values
+        n_sent = setting.dim + self.features + n_likelihoods + n_safeguard_values
         return (
-            Constant("queries per client and round", queries, "T + active (T - 1) + 1 + server_active, and repeats"),
-            Constant(
-                "numbers sent per client and round", n_numbers + n_safeguard_values, "dim + M, and 16 likelihoods"
-            ),
+            Constant("queries per client and round", n_queries, "T + active (T - 1) + 1 + server_active, and repeats"),
+            Constant("numbers sent per client and round", n_sent, "dim + M, and 16 likelihoods"),
         )
 
     def state_metrics(self, s: FZooSState, f: Oracle) -> dict[str, torch.Tensor]:
@@ -237,46 +250,50 @@ class FZooS(Federated):
         return {"noise_raised": s.raised.double()}
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> FZooSState:
-        """Query points around the start, and agree on a length scale.
-
-        The state has two length scales: `scale` for the surrogates, and `wide` for the random features.
-        """
+        """Query points around the start, and agree on the length scale of the surrogates."""
         x = await self.begin(x0, f)
         rows = len(f.nodes)
         centre = x.double().expand(rows, -1)
         clients = self._clients_after_first_queries(centre, f, rng)
-        surrogate_scale = await self._first_scale(centre, clients, f)
-        feature_scale = 1.0 if self.feature_scale is None else self.feature_scale
-        zero_weights = torch.zeros((rows, self.features), dtype=torch.float64)
+        surrogate_scales = await self._first_scale(centre, clients, f)
+        feature_scales = torch.full_like(surrogate_scales, 1.0 if self.feature_scale is None else self.feature_scale)
+        server_minus_client_weights = torch.zeros((rows, self.features), dtype=torch.float64)
+        client_weights = torch.zeros_like(server_minus_client_weights) if self.gamma == "learned" else None
+        took_part_in_last_round = torch.ones((1, f.n), dtype=torch.bool)
+        n_noise_increases = torch.zeros(rows, dtype=torch.int64)
         return FZooSState(
             x=x,
             seed=torch.tensor([int(rng.shared("features").integers(2**62))]),
             counts=torch.from_numpy(clients.counts)[None],
-            here=torch.ones((1, f.n), dtype=torch.bool),  # no client has missed the last round
+            here=took_part_in_last_round,
             points=clients.points,
             values=clients.values,
-            delta=zero_weights,  # the server's feature weights minus the client's
-            own=zero_weights.clone() if self.gamma == "learned" else None,  # the client's feature weights
-            scale=surrogate_scale,
-            wide=torch.full_like(surrogate_scale, feature_scale),
-            raised=torch.zeros(rows, dtype=torch.int64),  # how often a surrogate's noise had to be increased
+            delta=server_minus_client_weights,
+            own=client_weights,
+            scale=surrogate_scales,
+            wide=feature_scales,
+            raised=n_noise_increases,
         )
 
     def _clients_after_first_queries(self, centre: torch.Tensor, f: Oracle, rng: Draws) -> Clients:
         """Return new clients that have queried random points around the start `centre [rows, dim]`."""
-        rows, dim = centre.shape
-        uniform = rng.uniform("initial", self.initial * dim, dtype=torch.float64)
+        n_random_points = self.initial
+        uniform = rng.uniform("initial", n_random_points * centre.shape[1], dtype=torch.float64)
         points = self._around(centre, self.radius, uniform, f)
-        rounds_query_their_start = self.repeat_query
-        if not rounds_query_their_start:  # so the start itself must be queried here
+        # With `repeat_query`, the first round will query the start itself. Otherwise, that must happen here.
+        if not self.repeat_query:
             points = torch.cat([centre[:, None], points], dim=1)
+        clients = self._clients_without_queries(centre, f, capacity=points.shape[1])
+        clients.ask(points)  # evaluates the points, and stores their values
+        return clients
+
+    def _clients_without_queries(self, centre: torch.Tensor, f: Oracle, capacity: int) -> Clients:
+        """Return one new client for each row of `centre [rows, dim]`, with room for `capacity` queries."""
+        rows, dim = centre.shape
         no_points = centre.new_zeros((rows, 0, dim))
         no_values = centre.new_zeros((rows, 0))
-        n_queries = points.shape[1]
         no_counts = np.zeros(f.n, np.int64)
-        clients = Clients(f, no_points, no_values, no_counts, asks=n_queries, memory=None, make=self._history)
-        clients.ask(points)
-        return clients
+        return Clients(f, no_points, no_values, no_counts, asks=capacity, memory=None, make=self._history)
 
     async def _first_scale(self, centre: torch.Tensor, clients: Clients, f: Oracle) -> torch.Tensor:
         """Return every client's first length scale `[rows]`: the jointly fitted one, the given one, or 1."""
@@ -298,49 +315,55 @@ class FZooS(Federated):
         return clients
 
     async def round(self, s: FZooSState, k: int, f: Oracle, rng: Draws) -> FZooSState:
-        """Run the local steps, average the points, query around the mean, and average the feature weights.
-
-        `server_active` is the number of queries around the mean. With 0, points and weights travel in one message.
-        """
+        """Run the local steps, then average the clients' points and the feature weights of their surrogates."""
         await self._count_download_of_returning_clients(s, f)
         clients = self._clients_of_round(s, f)
         x = self._local_steps(s, k, clients, f, rng)
-
-        if self.server_active:
-            # The weights depend on queries around the mean point, so this first message has none.
-            no_weights = x[:, :0]
-            server_point, surrogate_scales, _ = await self._average(x, no_weights, s, clients, f)
-            self._ask_around(server_point, x, clients, f, rng)
-            weights, feature_scales = self._weights(
-                server_point.double().expand(len(x), -1), s, surrogate_scales, clients
-            )
-            mean_weights = await self.mean(weights, f)
-        else:
-            weights, feature_scales = self._weights(x, s, s.scale, clients)
-            server_point, surrogate_scales, mean_weights = await self._average(x, weights, s, clients, f)
-
-        newly_raised = clients.per_row(lambda _, history: torch.tensor(history.raised), torch.zeros_like(s.raised))
+        averages, weights, feature_scales = await self._exchange_points_and_weights(x, s, clients, f, rng)
+        new_noise_increases = clients.per_row(
+            lambda _, history: torch.tensor(history.raised), torch.zeros_like(s.raised)
+        )
+        server_minus_client_weights = (averages.mean_weights - weights).double()  # gives the next round's correction
+        client_weights = None if s.own is None else weights.double()  # only kept for `gamma: learned`
         return FZooSState(
-            x=server_point,
+            x=averages.point,
             seed=s.seed,
             counts=torch.from_numpy(clients.counts)[None],
-            here=_participation_mask(f),  # who has taken part in this round
+            here=_participation_mask(f),
             points=clients.points,
             values=clients.values,
-            delta=(mean_weights - weights).double(),  # determines the correction of the next round
-            own=None if s.own is None else weights.double(),  # only kept for `gamma: learned`
-            scale=surrogate_scales,
+            delta=server_minus_client_weights,
+            own=client_weights,
+            scale=averages.surrogate_scales,
             wide=feature_scales,
-            raised=s.raised + newly_raised,  # how often a surrogate's noise had to be increased
+            raised=s.raised + new_noise_increases,
         )
+
+    async def _exchange_points_and_weights(
+        self, x: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle, rng: Draws
+    ) -> tuple[_Averages, torch.Tensor, torch.Tensor]:
+        """Return the server's averages, the clients' feature weights, and the length scales of the features.
+
+        Without queries around the mean point, the points x and the weights travel in one message. With such queries,
+        the weights depend on the mean point, so they follow in a second message.
+        """
+        n_queries_around_mean = self.server_active
+        if n_queries_around_mean == 0:
+            weights, feature_scales = self._weights(x, s, s.scale, clients)
+            return await self._average(x, weights, s, clients, f), weights, feature_scales
+        no_weights = x[:, :0]
+        averages = await self._average(x, no_weights, s, clients, f)
+        self._ask_around(averages.point, x, clients, f, rng)
+        centre = averages.point.double().expand(len(x), -1)
+        weights, feature_scales = self._weights(centre, s, averages.surrogate_scales, clients)
+        return averages._replace(mean_weights=await self.mean(weights, f)), weights, feature_scales
 
     async def _count_download_of_returning_clients(self, s: FZooSState, f: Oracle) -> None:
         """Count the download of x for participating clients that missed the last round and therefore do not know x."""
-        missed_last_round = ~s.here[0].numpy()
+        took_part_in_last_round = s.here[0].numpy()
+        missed_last_round = ~took_part_in_last_round
         if f.cohort is not None and missed_last_round[f.cohort].any():
-            zero_weights = torch.zeros(len(f.nodes), dtype=torch.float64)
-            # The sum only serves to count the download. Its result is not needed.
-            await Sum(s.x.expand(len(f.nodes), -1), zero_weights, missed_last_round)
+            await _count_download(s.x, f, receivers=missed_last_round)
 
     def _local_steps(self, s: FZooSState, k: int, clients: Clients, f: Oracle, rng: Draws) -> torch.Tensor:
         """Return the clients' points after the local steps, `[rows, dim]` float64.
@@ -379,20 +402,23 @@ class FZooS(Federated):
         return clients.per_row(gradient, x)
 
     def _add_corrections(
-        self, g: torch.Tensor, s: FZooSState, t: int, x: torch.Tensor, clients: Clients, phi: Features
+        self, g: torch.Tensor, s: FZooSState, t: int, x: torch.Tensor, clients: Clients, random_features: Features
     ) -> None:
-        """Add gamma times the correction towards the server's surrogate to each client's gradient g, in place.
+        """Add gamma times the server's surrogate gradient minus the client's to each gradient g, in place.
 
-        The random features `phi`, with the length scales `s.wide`, turn weights into the gradient of a surrogate.
-        `s.own` are a client's weights, and `s.delta` the server's minus these. With `gamma: learned`, `best_length`
-        gives the factor in [0, 1] that brings g nearest to the server's gradient.
+        Both surrogates are weighted sums of the random features. t is the local step, and x has the clients' points.
         """
-        corrections = phi.gradients(x, s.wide, s.delta)
+        feature_scales = s.wide
+        server_minus_client_weights = s.delta
+        corrections = random_features.gradients(x, feature_scales, server_minus_client_weights)
         if self.gamma == "learned":
-            assert s.own is not None
-            global_gradients = corrections + phi.gradients(x, s.wide, s.own)
+            client_weights = s.own
+            assert client_weights is not None
+            server_gradients = corrections + random_features.gradients(x, feature_scales, client_weights)
             for row, correction in enumerate(corrections):
-                g[row] += best_length(global_gradients[row] - g[row], correction) * correction
+                # This factor in [0, 1] brings g nearest to the server's gradient.
+                gamma = best_length(server_gradients[row] - g[row], correction)
+                g[row] += gamma * correction
             return
         n_clients = s.counts.shape[1]  # `counts` has a column for every client, also for those of other blocks
         for row, history in enumerate(clients.histories):
@@ -410,22 +436,23 @@ class FZooS(Federated):
 
     async def _average(
         self, x: torch.Tensor, feature_weights: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle
-    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Average the clients' points, feature weights and likelihoods of length scales, all in one exchange.
-
-        Returns:
-            The server's next point, which stays the old one if the safeguard rejects the mean. Then every client's
-            next length scale `[rows]`, which is the most likely one if it is fitted. Last, the mean feature weights.
-        """
+    ) -> _Averages:
+        """Average the clients' points, feature weights and likelihoods of length scales, all in one exchange."""
         likelihoods = self._likelihoods(clients, x)
         parts = tuple(part.to(s.x.dtype) for part in (x, feature_weights, likelihoods))
-        is_model = (True, False, False)  # of the three parts, only x is a model
-        mean_point, mean_weights, joint_likelihood = await Mean(parts, self.weight(f), models=is_model)
-        if self.length_scale == "fit":
-            scale = torch.full_like(s.scale, best(joint_likelihood[0].double(), x.shape[1]))
-        else:
-            scale = s.scale
-        return await self.guarded(mean_point.clone(), s.x, f), scale, mean_weights
+        only_x_is_model = (True, False, False)
+        mean_point, mean_weights, joint_likelihoods = await Mean(parts, self.weight(f), models=only_x_is_model)
+        surrogate_scales = self._next_scales(s.scale, joint_likelihoods, dim=x.shape[1])
+        # With the option `safeguard`, the old point stays unless the clients' values are lower at the new one.
+        point = await self.guarded(mean_point.clone(), s.x, f)
+        return _Averages(point, surrogate_scales, mean_weights)
+
+    def _next_scales(self, old_scales: torch.Tensor, joint_likelihoods: torch.Tensor, dim: int) -> torch.Tensor:
+        """Return the clients' length scales: the most likely one with `length_scale: fit`, otherwise the old ones."""
+        if self.length_scale != "fit":
+            return old_scales
+        most_likely_scale = best(joint_likelihoods[0].double(), dim)
+        return torch.full_like(old_scales, most_likely_scale)
 
     def _likelihoods(self, clients: Clients, x: torch.Tensor) -> torch.Tensor:
         """Return each client's likelihoods of the `STEPS` candidate length scales near its point, `[rows, STEPS]`.
@@ -479,7 +506,11 @@ class FZooS(Federated):
     def _around(
         self, centre: torch.Tensor, radius: torch.Tensor | float, uniform: torch.Tensor, f: Oracle
     ) -> torch.Tensor:
-        """Return uniformly sampled points in the cubes of half width `radius` around `centre [rows, dim]`."""
+        """Return random points `[rows, n_points, dim]` in the cubes around `centre [rows, dim]`.
+
+        `uniform [rows, n_points * dim]` has random numbers between 0 and 1. `radius` is half the width of a cube: one
+        number, or `[rows, 1]`. With the option `clip`, the points are projected onto the problem's box.
+        """
         offsets = (2.0 * uniform - 1.0) * radius
         rows, dim = centre.shape
         n_points = uniform.shape[1] // dim
@@ -489,7 +520,7 @@ class FZooS(Federated):
     def _weights(
         self, centre: torch.Tensor, s: FZooSState, surrogate_scales: torch.Tensor, clients: Clients
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the feature weights `[rows, M]` for the clients' queries around `centre`, and the features' scales.
+        """Fit random features to each client's queries near `centre`. Return the weights `[rows, M]` and length scales.
 
         The features have the length scales of the surrogates, unless the option `feature_scale` sets one for all.
         """
@@ -500,16 +531,26 @@ class FZooS(Federated):
         random_features = self._features(s, centre.shape[1])
 
         def fit_client(row: int, history: History) -> torch.Tensor:
-            """Fit a client's weights to its values, which are scaled to [0, 1] for this, and scale them back."""
-            points, values, value_range, noise = history.normalised(centre[row], self.feature_window)
-            if self.feature_noise is not None:
-                noise = self.feature_noise
-            unit_weights, n_noise_increases = random_features.weights(points, values, float(feature_scales[row]), noise)
-            history.raised += n_noise_increases  # a fit increases the noise until its matrix is positive definite
-            return unit_weights * value_range
+            return self._fit_weights(random_features, history, centre[row], float(feature_scales[row]))
 
-        weights = clients.per_row(fit_client, like=s.delta)  # `like` only gives the shape and the type
+        template = s.delta  # only gives the shape and the type of the result
+        weights = clients.per_row(fit_client, like=template)
         return weights.to(s.x.dtype), feature_scales
+
+    def _fit_weights(
+        self, random_features: Features, history: History, centre: torch.Tensor, length_scale: float
+    ) -> torch.Tensor:
+        """Return the feature weights `[M]` that fit one client's queries near `centre`.
+
+        The fit uses values that are scaled to [0, 1]. It increases the noise until its matrix is positive definite, and
+        `history.raised` counts these increases.
+        """
+        points, unit_values, value_range, noise = history.normalised(centre, self.feature_window)
+        if self.feature_noise is not None:
+            noise = self.feature_noise
+        unit_weights, n_noise_increases = random_features.weights(points, unit_values, length_scale, noise)
+        history.raised += n_noise_increases
+        return unit_weights * value_range
 
     def _features(self, s: FZooSState, dim: int) -> Features:
         return features(self.feature_kernel or self.kernel, self.features, dim, int(s.seed))

@@ -115,18 +115,20 @@ class AcceleratedGossip(_Averaging):
         An exchange moves x by alpha, and xt by `alpha_t`, times the difference of the two nodes' models.
         """
         eta = float(self.eta)
+        only_x = (1.0, 0.0)  # the coefficients of x and xt
+        start_at_x0 = (1.0, 0.0, 0.0)  # the coefficients of x0, its gradient and the mean gradient
         return Dynamics(
             variables=("x", "xt"),
             flow=np.array([[-eta, eta], [eta, -eta]]),
-            point=np.array([1.0, 0]),  # a subclass with gradients takes them at x
-            residual=np.zeros(2),  # and adds nothing to them
-            gradient_jump=np.zeros(2),
-            message=np.array([1.0, 0]),
+            message=np.array(only_x),
             gossip_jump=np.array([-float(self.alpha), -float(self.alpha_t)]),
-            # x = xt = x0. The columns weight x0, its gradient and the mean gradient.
-            start=np.array([[1.0, 0, 0], [1.0, 0, 0]]),
-            output=np.array([1.0, 0]),
+            start=np.array([start_at_x0, start_at_x0]),
+            output=np.array(only_x),
+            # There are no gradient events. If a subclass adds them, they take the plain gradient at x.
             node_clocks=False,
+            point=np.array(only_x),
+            residual=np.zeros(2),
+            gradient_jump=np.zeros(2),
         )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:

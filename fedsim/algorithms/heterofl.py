@@ -74,15 +74,19 @@ class _BackwardGraph:
     visited: dict[Any, frozenset[str]] = field(default_factory=dict)
 
     def visit(self, operation: Any) -> frozenset[str]:
-        """Return the weights on which the result of an operation depends, and record where weights meet."""
+        """Return the names of the weights on which the result of an operation depends.
+
+        Weights "meet" in an operation with several inputs, such as a layer's product, even if some inputs depend on no
+        weight. The set of weights of each such operation is recorded.
+        """
         if operation is None:  # an input without a gradient
             return frozenset()
         if operation in self.visited:
             return self.visited[operation]
-        sources = [self.visit(source) for source, _ in operation.next_functions]
-        weights = self._own_weight(operation).union(*sources)
+        weights_of_inputs = [self.visit(source) for source, _ in operation.next_functions]
+        weights = self._own_weight(operation).union(*weights_of_inputs)
         self.visited[operation] = weights
-        if len(sources) > 1:
+        if len(weights_of_inputs) > 1:
             self._record_meeting(weights)
         return weights
 
@@ -203,12 +207,13 @@ class HeteroFL(WithEta):
         )
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[Any] | None:
-        size = self.participants
-        if not isinstance(size, int):
+        """Return the participants of round k, or None if all n clients take part."""
+        n_participants = self.participants
+        if not isinstance(n_participants, int):  # all clients, a Poisson sample or a user's function, as in FedAvg
             return await super().cohort(k, n, rng)
-        if self.order == "turns":
-            return (k * size + np.arange(size)) % n
-        return rng.shared("clients").permutation(n)[:size]
+        if self.order == "turns":  # each round takes the next clients, in a cycle
+            return (k * n_participants + np.arange(n_participants)) % n
+        return rng.shared("clients").permutation(n)[:n_participants]
 
     def factors_of(self, nodes: NDArray[np.int64], like: torch.Tensor) -> torch.Tensor:
         """Return the factors of the submodels of these nodes, `[nodes, dim]`."""
@@ -227,44 +232,55 @@ class HeteroFL(WithEta):
         return await super().round(s, k, f, rng)
 
     def train_clients(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> Update:
-        """Let every client train its submodel, which it evaluates with each parameter multiplied by its factor."""
+        """Let every client train its submodel, a narrower copy of the server's network."""
         factors = self.factors_of(f.nodes, s.x)
 
         def direction(active: Oracle, x: torch.Tensor) -> torch.Tensor:
-            """Return the gradients of the submodels, within the norm `clip_grad`."""
-            factor = factors[: len(x)]  # the clients that still train are the first rows
-            # `own` removes the clients' weights in the objective.
-            g = active.own(active.gradient(factor * x, self.batch, rng, **self._loss))
-            # The l2 penalty applies to x, and not to the scaled `factor * x`, so its gradient is replaced.
-            g = factor * (g - active.regular_gradient(factor * x))
-            g = g + active.regular_gradient(x)
-            return self.limited(g, active)
+            # The clients that still train are the first rows.
+            return self._submodel_gradient(active, x, factors[: len(x)], rng)
 
         start = self.submodels(s.x, f.nodes).dense  # the server's model, with 0 outside each submodel
         return Update(self.train(start, k, f, rng, direction=direction).x)
 
+    def _submodel_gradient(self, f: Oracle, x: torch.Tensor, factors: torch.Tensor, rng: Draws) -> torch.Tensor:
+        """Return the gradients of `loss(factors * x) + l2 penalty(x)`, within the norm `clip_grad`.
+
+        A factor is 0 for a parameter outside the client's submodel. The others compensate for its smaller width.
+        """
+        penalty_gradient = f.regular_gradient
+        without_client_weights = f.own
+        g = without_client_weights(f.gradient(factors * x, self.batch, rng, **self._loss))
+        # g includes the penalty at the scaled point. Remove it, apply the chain rule, and add the penalty at x.
+        g = factors * (g - penalty_gradient(factors * x))
+        g = g + penalty_gradient(x)
+        return self.limited(g, f)
+
     def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> Decoded:
-        """Return the changes, each compressed as a vector of the parameters of its submodel."""
+        """Return the changes, each compressed as a vector of the parameters of its client's submodel.
+
+        `rates` are the relative widths of the submodels. Client i has the width number `i % len(rates)`.
+        """
         assert self.compress is not None
         assert f.rng is not None
         stream_name = f.rng.fresh(purpose)
         values = torch.zeros_like(change)
         lengths = np.zeros(len(change), np.int64)
-        # The clients have the rates in turn. Each pass compresses all rows, and keeps those of one rate.
-        for rate_index, factor in enumerate(self._factors):
-            in_submodel = (factor > 0).to(change.device)
-            sizes = [int(part.sum()) for part in in_submodel.split(self._sizes)]
-            packet = compressed(self.compress, change[:, in_submodel], f.rng, stream_name, sizes)
-            has_rate = f.nodes % len(self.rates) == rate_index
-            entries = torch.from_numpy(has_rate).to(change.device)[:, None] & in_submodel
-            values[entries] = packet.dense[has_rate].flatten()
-            lengths[has_rate] = packet.lengths()[has_rate]
+        # Each pass compresses all rows for one width, and keeps the rows of the clients that have this width.
+        for width_number, factors in enumerate(self._factors):
+            column_mask = (factors > 0).to(change.device)  # parameters outside the submodel have the factor 0
+            row_mask = f.nodes % len(self.rates) == width_number
+            tensor_sizes = [int(part.sum()) for part in column_mask.split(self._sizes)]
+            packet = compressed(self.compress, change[:, column_mask], f.rng, stream_name, tensor_sizes)
+            entry_mask = torch.from_numpy(row_mask).to(change.device)[:, None] & column_mask
+            values[entry_mask] = packet.dense[row_mask].flatten()
+            lengths[row_mask] = packet.lengths()[row_mask]
         return Decoded(values, lengths)
 
     async def exchange(self, s: ServerState, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
-        """Return the mean of each parameter over the clients that have trained it, and the changed state fields.
+        """Upload the clients' submodels, or their changes, and average each parameter over the clients that have it.
 
-        The mean is the only part of a tuple. A robust rule gets it again in the next round, from the field `change`.
+        The result is `((mean,), changed fields of the state)`. With a robust rule, the uploads are changes, and the
+        field `change` keeps their mean for the rule's next round.
         """
 
         def combine(uploads: torch.Tensor, nodes: NDArray[np.int64]) -> tuple[None, torch.Tensor]:
@@ -275,7 +291,8 @@ class HeteroFL(WithEta):
             weights = trained * self._weights[nodes, None].to(s.x)
             return None, self._weighted_mean(uploads, weights, s)
 
-        _, mean = await Serve(await self._uploads(message[0], f), combine)
+        models_or_changes = message[0]
+        _, mean = await Serve(await self._uploads(models_or_changes, f), combine)
         changed_fields = {} if self.robust is None else {"change": mean}
         return (mean,), changed_fields
 

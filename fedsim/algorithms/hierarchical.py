@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 import torch
@@ -37,6 +37,18 @@ class State:
     change: Rows | None = None
     cloud: Shared | None = None
     moments: Shared | None = None
+
+
+class _RobustResults(NamedTuple):
+    """The results of a robust rule, in the rows of the edge servers, `[rows, dim]` each.
+
+    Attributes:
+        now: the result of this round, or 0 if the row has too few clients.
+        latest: the most recent result from any round, which the rule gets in the next one.
+    """
+
+    now: torch.Tensor
+    latest: torch.Tensor
 
 
 def totals(received: Routed) -> torch.Tensor:
@@ -81,8 +93,8 @@ class HierarchicalFedAvg(WithEta):
 
     group: Count
     every: Count = 2
-    _scales: Any = field(default=None, init=False, repr=False)
-    _masses: Any = field(default=None, init=False, repr=False)
+    _node_weights: Any = field(default=None, init=False, repr=False)
+    _group_weights: Any = field(default=None, init=False, repr=False)
     _takes_part: ClassVar[NDArray[np.bool_] | None] = None  # of all nodes in the current round; None: all take part
 
     # The engine runs all nodes, which send along the edges of the graph.
@@ -91,7 +103,7 @@ class HierarchicalFedAvg(WithEta):
     constants = SyncAlgorithm.constants
 
     def resolve(self, setting: Setting) -> Self:
-        """Store the weights of the nodes in the objective as `_scales`, and their sum in each group as `_masses`.
+        """Store the weights of the nodes in the objective, and their sum in each group.
 
         `group` is the size of a group.
 
@@ -105,7 +117,11 @@ class HierarchicalFedAvg(WithEta):
         if min(last_group_size, self.group) < self.min_clients:
             raise InputError(f"algorithm.robust: the rule needs {self.min_clients} nodes in every group. Reduce bad")
         group_weights = np.add.reduceat(setting.problem.scale, group_starts)
-        return super().resolve(setting).derived(_scales=setting.problem.scale, _masses=torch.from_numpy(group_weights))
+        return (
+            super()
+            .resolve(setting)
+            .derived(_node_weights=setting.problem.scale, _group_weights=torch.from_numpy(group_weights))
+        )
 
     def _check_edges_to_servers(self, setting: Setting) -> None:
         """Raise an error unless each node has an edge to its edge server, and each edge server one to node 0."""
@@ -120,17 +136,15 @@ class HierarchicalFedAvg(WithEta):
             raise InputError(f"topology: node {node} has no edge to its server. Use a graph such as complete")
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
-        """Start every node at its own point, unless an option needs a model that a server and its clients share.
-
-        That model is the common start, or the mean of the starts (`begin`). If the cloud has an optimiser (`server`),
-        the state also keeps the cloud's model and the initial moments of this optimiser (`memory`).
-        """
-        needs_shared_model = self._sends_changes or self.participants is not None or self.server is not None
+        """Start every node at its own point, unless an option needs a model that all nodes share."""
+        cloud_has_optimiser = self.server is not None
+        needs_shared_model = self._sends_changes or self.participants is not None or cloud_has_optimiser
         if not needs_shared_model:
             return State(x0)
-        x = await self.begin(x0, f)
-        cloud = None if self.server is None else x
-        return State(x.expand_as(x0).clone(), cloud=cloud, moments=self.memory(x))
+        shared_start = await self.begin(x0, f)  # the common start, or the mean of the starts
+        cloud_model = shared_start if cloud_has_optimiser else None
+        initial_moments = self.memory(shared_start)  # of the cloud's optimiser, or None
+        return State(shared_start.expand_as(x0).clone(), cloud=cloud_model, moments=initial_moments)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Choose the clients, which the engine only does for a single server, and run the common round."""
@@ -158,93 +172,94 @@ class HierarchicalFedAvg(WithEta):
     async def exchange(self, s: State, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Send the clients' models, or their changes, to their edge servers, which add them up with their weights.
 
-        Returns:
-            The pair of a group's weighted sum of models and its total weight, both in the row of its edge server. Then
-            the changed fields of the state: `change` keeps the last results of a robust rule.
+        The result is `((weighted sums of models, total weights), changed fields of the state)`. A group's sum and weight
+        are in the row of its edge server.
         """
         rows = self._client_rows(f)
-        sent = await self.sent(message[0], f)  # the only part of the message, after the attack and the compression
-        edge_servers = f.nodes - f.nodes % self.group  # the first node of each group
-        at_edge = await Route(_weighted(sent, f, rows), edge_servers[rows], rows)
-        weights = self._weights_of_senders(at_edge, s, f)
+        models_or_changes = await self.sent(message[0], f)  # after the attack and the compression
+        group_size = self.group
+        edge_servers = f.nodes - f.nodes % group_size  # the first node of each group
+        at_edge = await Route(_weighted(models_or_changes, f, rows), edge_servers[rows], rows)
+        total_weights = self._weights_of_senders(at_edge, s, f)
         if self.robust is not None:
-            changes, last_results = self._robust_changes(at_edge, s, f)
-            return (weights * (s.x + changes), weights), {"change": last_results}
-        sums = totals(at_edge)
+            mean_changes = self._robust_changes(at_edge, s, f)
+            model_sums = total_weights * (s.x + mean_changes.now)
+            return (model_sums, total_weights), {"change": mean_changes.latest}
+        model_sums = totals(at_edge)
         if self._sends_changes:
-            sums = sums + weights * s.x  # turns the sum of the changes into that of the models
-        return (sums, weights), {}
+            model_sums = model_sums + total_weights * s.x  # turns the sum of the changes into that of the models
+        return (model_sums, total_weights), {}
 
     def _weights_of_senders(self, received: Routed, s: State, f: Oracle) -> torch.Tensor:
-        """Return the total weight of the participants of each group, in the row of its edge server, `[rows, 1]`.
-
-        `_scales` has the weight of each node, and `_masses` that of each whole group.
-        """
+        """Return the total weight of the participants of each group, in the row of its edge server, `[rows, 1]`."""
         all_take_part = self._takes_part is None
         if all_take_part:
-            group_numbers = f.nodes // self.group  # `group` is the size of a group
-            return self._masses[group_numbers, None].to(s.x)
+            return self._weights_of_whole_groups(f).to(s.x)
         senders_by_row = np.split(received.source, received.offsets[1:-1])
-        return s.x.new_tensor([[self._scales[senders].sum()] for senders in senders_by_row])
+        return s.x.new_tensor([[self._node_weights[senders].sum()] for senders in senders_by_row])
 
-    def _robust_changes(self, received: Routed, s: State, f: Oracle) -> tuple[torch.Tensor, torch.Tensor]:
-        """Apply the robust rule at each edge server to the changes that it has received. Return two tensors of rows.
+    def _weights_of_whole_groups(self, f: Oracle) -> torch.Tensor:
+        """Return for each node the total weight of all nodes in its group, `[rows, 1]`."""
+        group_size = self.group
+        return self._group_weights[f.nodes // group_size, None]
 
-        The first has the results of this round, and 0 in rows with too few clients, such as those of ordinary nodes.
-        The second has the old result in these rows instead. The rule gets it in the next round.
-        """
+    def _robust_changes(self, received: Routed, s: State, f: Oracle) -> _RobustResults:
+        """Apply the robust rule at each edge server to the changes that it has received, if they are enough."""
         assert self.robust is not None
-        changes = torch.zeros_like(s.x)
-        last = torch.zeros_like(s.x) if s.change is None else s.change.clone()
-        for row, sent in enumerate(received.by_row()):
-            if len(sent) >= self.min_clients:
+        results_now = torch.zeros_like(s.x)
+        latest_results = torch.zeros_like(s.x) if s.change is None else s.change.clone()
+        for row, client_changes in enumerate(received.by_row()):
+            if len(client_changes) >= self.min_clients:  # ordinary nodes receive none
+                previous_result = latest_results[row].cpu()
                 # With a copy of `f.rng`, every edge server gets the same random numbers, whatever its block.
-                change = applied(self.robust, sent.cpu(), last[row].cpu(), deepcopy(f.rng))
-                changes[row] = last[row] = change.to(s.x.device)
-        return changes, last
+                result = applied(self.robust, client_changes.cpu(), previous_result, deepcopy(f.rng))
+                results_now[row] = latest_results[row] = result.to(s.x.device)
+        return _RobustResults(now=results_now, latest=latest_results)
 
     def target(self, s: State, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
-        """Return the new model of each group, followed by its term in the sum of the cloud, `[rows, 2, dim]`.
+        """Return each group's new model, and that model times the group's weight, stacked as `[rows, 2, dim]`.
 
-        The second result is empty, because no further field of the state changes.
+        The cloud adds up the weighted models. The second result is empty, because no field of the state changes.
         """
-        sums, weights = received
-        means = torch.where(weights > 0, sums / weights, s.x)
-
+        model_sums, participant_weights = received
+        models = torch.where(participant_weights > 0, model_sums / participant_weights, s.x)
         all_take_part = self._takes_part is None
-        if all_take_part:
-            cloud_terms = sums
-        else:
-            # In the cloud, a group counts with the weight of all its nodes, even if only some took part.
-            group_weights = self._masses[f.nodes // self.group, None].to(s.x)
-            cloud_terms = group_weights * means
-        return torch.stack([means, cloud_terms], dim=1), {}
+        # In the cloud, a group counts with the weight of all its nodes, even if only some took part.
+        weighted_models = model_sums if all_take_part else self._weights_of_whole_groups(f).to(s.x) * models
+        return torch.stack([models, weighted_models], dim=1), {}
 
     async def server_fields(self, s: State, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
         """Send the models of the edge servers to their groups, and return the changed fields of the state by name.
 
-        In every `every`-th round, the cloud first averages these models. `to` has the model of each group, and that
-        model times the group's weight. `s.cloud` is the cloud's last model, or None if it has no optimiser.
+        In every `every`-th round, the cloud first averages these models. `to` is the result of `target`.
         """
-        group_models, cloud_terms = to.unbind(dim=1)  # as `target` has stacked them
-        server_rows = np.flatnonzero(f.nodes % self.group == 0)  # `group` is the size of a group
+        group_models, weighted_models = to.unbind(dim=1)
+        group_size = self.group
+        edge_server_rows = np.flatnonzero(f.nodes % group_size == 0)
         is_cloud_round = (k + 1) % self.every == 0
         if is_cloud_round:
             group_models = group_models.clone()
-            group_models[server_rows] = await self._mean_at_cloud(cloud_terms, server_rows)
-        x = await self._sent_to_groups(group_models, server_rows, f)
-        if not is_cloud_round or s.cloud is None:
-            return {"x": x}
+            group_models[edge_server_rows] = await self._mean_at_cloud(weighted_models, edge_server_rows)
+        x = await self._sent_to_groups(group_models, edge_server_rows, f)
+        if is_cloud_round and s.cloud is not None:  # the cloud only keeps a model if it has an optimiser
+            return await self._step_of_cloud(ServerState(s.cloud, s.moments), k // self.every, x, f)
+        return {"x": x}
 
-        # The server's step needs only the mean, which all nodes now have. So they can compute it in place of the cloud.
-        cloud, moments = await self.advance(ServerState(s.cloud, s.moments), k // self.every, x[:1], f)
-        return {"x": cloud.expand_as(x).clone(), "cloud": cloud, "moments": moments}
+    async def _step_of_cloud(
+        self, old: ServerState, step_number: int, means: torch.Tensor, f: Oracle
+    ) -> dict[str, Any]:
+        """Take a step of the cloud's optimiser towards the mean, and return the changed fields of the state.
+
+        Every node has this mean in its row of `means`, so the nodes can compute the step in place of the cloud.
+        """
+        cloud, moments = await self.advance(old, step_number, means[:1], f)
+        return {"x": cloud.expand_as(means).clone(), "cloud": cloud, "moments": moments}
 
     async def _mean_at_cloud(self, weighted_models: torch.Tensor, server_rows: NDArray[np.int64]) -> torch.Tensor:
         """Send the edge servers' weighted models to the cloud, and return the mean that each of them gets back."""
         cloud_node = np.zeros_like(server_rows)
         at_cloud = await Route(weighted_models[server_rows], cloud_node, server_rows)
-        mean = totals(at_cloud) / float(self._masses.sum())
+        mean = totals(at_cloud) / float(self._group_weights.sum())
         return await answered(at_cloud, mean)
 
     async def _sent_to_groups(self, models: torch.Tensor, server_rows: NDArray[np.int64], f: Oracle) -> torch.Tensor:

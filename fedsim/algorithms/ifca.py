@@ -30,6 +30,17 @@ class ClusterState:
     moments: Shared | None = None
 
 
+def _require_network(setting: Setting) -> None:
+    """Ask the problem for the mask of all its layers, which raises an InputError unless it is a neural network."""
+    setting.problem.mask(["*"], "algorithm")
+
+
+def _latest_changes(changes: torch.Tensor, previous_changes: torch.Tensor) -> torch.Tensor:
+    """Return `changes [1, clusters, dim]`, but the previous change `[clusters, dim]` for each unchanged cluster."""
+    has_changed = changes.any(dim=2, keepdim=True)
+    return changes.where(has_changed, previous_changes)
+
+
 def total_loss(model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
     """Return the sum of the losses of some records."""
     return model.loss(model(inputs), labels).sum()
@@ -77,10 +88,14 @@ class IFCA(Personalised):
 
     def resolve(self, setting: Setting) -> Self:
         """Raise an error if the model is not a neural network, or if `starts` has the wrong shape."""
-        # The mask of all layers is not needed. Problems without layers raise the fitting error when asked for it.
-        setting.problem.mask(["*"], "algorithm")
-        if self.starts is not None and [len(start) for start in self.starts] != [setting.dim] * self.clusters:
-            raise InputError(f"algorithm.starts: wrong shape. Give {self.clusters} lists of {setting.dim} numbers each")
+        _require_network(setting)
+        if self.starts is not None:
+            has_one_per_cluster = len(self.starts) == self.clusters
+            have_model_length = all(len(start) == setting.dim for start in self.starts)
+            if not (has_one_per_cluster and have_model_length):
+                raise InputError(
+                    f"algorithm.starts: wrong shape. Give {self.clusters} lists of {setting.dim} numbers each"
+                )
         return super().resolve(setting)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ClusterState:
@@ -116,38 +131,42 @@ class IFCA(Personalised):
         return super().message(ServerState(start), update, f)
 
     async def exchange(self, s: ClusterState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
-        """Return the mean model of each cluster as the only part of a tuple, and the changed fields of the state.
+        """Average the clients' models within each cluster. Return `((new models,), changed fields of the state)`.
 
-        A robust rule needs the last change of each cluster, which the field `change` keeps.
+        Fields of the state, and results of `Collect`, have a leading axis of length 1.
         """
-        models = s.models[0]  # [clusters, dim + running statistics], without the leading axis of shared fields
-        last_change = torch.zeros_like(models[:, : f.dim]) if s.change is None else s.change[0]
-        parameters, *other_parts = message
-        uploads = (await self.sent(parameters, f), *other_parts)
+        models = s.models[0]  # [clusters, dim + running statistics]
+        # A robust rule needs the previous change of each cluster.
+        previous_changes = torch.zeros_like(models[:, : f.dim]) if s.change is None else s.change[0]
+        parameters, *statistics_and_cluster_numbers = message
+        uploads = (await self.sent(parameters, f), *statistics_and_cluster_numbers)
 
         def server(parts: Parts) -> Parts:
-            return (self._cluster_means(parts, models, last_change, f),)
+            return (self._cluster_means(parts, models, previous_changes, f),)
 
-        (new_models,) = await Collect(uploads, server)  # has the leading axis again
-        if not self.aggregates_robustly:
-            return (new_models,), {}
-
-        # A cluster that has not changed keeps its last change.
-        change = (new_models - s.models)[..., : f.dim]
-        has_changed = change.any(dim=2, keepdim=True)
-        return (new_models,), {"change": change.where(has_changed, last_change)}
+        (new_models,) = await Collect(uploads, server)
+        changed_fields = {}
+        if self.aggregates_robustly:
+            parameter_changes = (new_models - s.models)[..., : f.dim]
+            changed_fields["change"] = _latest_changes(parameter_changes, previous_changes)
+        return (new_models,), changed_fields
 
     def _cluster_means(
-        self, uploads: Parts, models: torch.Tensor, last_change: torch.Tensor, f: Oracle
+        self, uploads: Parts, models: torch.Tensor, previous_changes: torch.Tensor, f: Oracle
     ) -> torch.Tensor:
-        """Return the new model of each cluster, on the CPU. A cluster with too few clients keeps its model."""
-        parameters, statistics, chosen_clusters = uploads
-        client_rows = torch.cat([parameters, statistics], dim=1)
+        """Return the new model of each cluster, on the CPU. A cluster with too few clients keeps its model.
+
+        A row of `models` has a cluster's dim parameters, and then its running statistics, such as those of batch norm.
+        `previous_changes` has each cluster's last change of parameters, which a robust rule may need.
+        """
+        parameters, running_statistics, chosen_clusters = uploads
+        client_rows = torch.cat([parameters, running_statistics], dim=1)
         new_models = models.to("cpu", copy=True)
-        for cluster, model in enumerate(new_models):
+        for cluster in range(len(new_models)):
             members = client_rows[chosen_clusters == cluster]
             if len(members) >= self.min_clients:
-                model[:] = self.of_cluster(members, model[: f.dim], last_change[cluster].cpu(), f.rng)
+                old_parameters = new_models[cluster, : f.dim]
+                new_models[cluster] = self.of_cluster(members, old_parameters, previous_changes[cluster].cpu(), f.rng)
         return new_models
 
     def target(self, s: ClusterState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
@@ -156,20 +175,22 @@ class IFCA(Personalised):
     async def server_fields(self, s: ClusterState, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
         """Apply the server's optimiser to each cluster that has changed, and return the new fields of the state.
 
-        `to` has the mean model of each cluster, `[1, clusters, dim + running statistics]`. The leading axis, which all
-        shared fields have, is removed for the step and added again afterwards.
+        `to` has the mean model of each cluster. Like the fields of the state, it has a leading axis of length 1.
         """
         if self.server is None:
             return {"models": to}
-        # The optimiser treats the clusters as rows. The running statistics in the last columns take no step.
-        old = ServerState(s.models[0, :, : f.dim], None if s.moments is None else s.moments[0])
-        means = to[0, :, : f.dim]
-        x, moments = await self.advance(old, k, means, f)
-        has_changed = (means != old.x).any(dim=1, keepdim=True)
-        models = torch.cat([x.where(has_changed, old.x), to[0, :, f.dim :]], dim=1)
-        if moments is not None and old.moments is not None:
-            moments = moments.where(has_changed[..., None], old.moments)[None]
-        return {"models": models[None], "moments": moments}
+        cluster_means = to[0]
+        mean_parameters = cluster_means[:, : f.dim]
+        mean_statistics = cluster_means[:, f.dim :]  # running statistics take no step
+        old_parameters = s.models[0, :, : f.dim]
+        old_moments = None if s.moments is None else s.moments[0]
+        # The optimiser treats the clusters as rows.
+        stepped, moments = await self.advance(ServerState(old_parameters, old_moments), k, mean_parameters, f)
+        has_changed = (mean_parameters != old_parameters).any(dim=1, keepdim=True)
+        models = torch.cat([stepped.where(has_changed, old_parameters), mean_statistics], dim=1)
+        if moments is not None and old_moments is not None:
+            moments = moments.where(has_changed[..., None], old_moments).unsqueeze(0)
+        return {"models": models.unsqueeze(0), "moments": moments}
 
     def of_cluster(self, rows: torch.Tensor, old: torch.Tensor, last: torch.Tensor, rng: Draws | None) -> torch.Tensor:
         """Return the new model of a cluster, followed by its running statistics.

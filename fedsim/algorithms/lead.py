@@ -185,9 +185,10 @@ def stable_gamma(omega: float, eta: float, setting: Setting) -> float:
 
 
 def _largest_gamma(omega: float, eta_mu: float, b: float) -> float:
-    """Return the larger of two bounds of gamma, at most 1: a measured one, and that of the theorem of Liu et al.
+    """Return the largest step size gamma of LEAD's dual variable that is known to be stable, at most 1.
 
-    The first was measured on rings, tori, stars and complete graphs, without gradients.
+    There are two sufficient bounds, so the larger one counts. One is a formula that fits measurements on rings, tori,
+    stars and complete graphs, without gradients. The other is from the theorem of Liu et al. (ICLR 2021).
 
     Args:
         omega: relative squared error of the compressor.
@@ -199,5 +200,8 @@ def _largest_gamma(omega: float, eta_mu: float, b: float) -> float:
     theorem_applies = 0 < contraction < 2
     if not theorem_applies:
         return min(1.0, measured_bound)
-    theorem_bound = min(2 / ((3 * omega + 1) * b), 2 * contraction / ((2 - contraction) * omega * b))
+    # The theorem needs both of these conditions.
+    compression_bound = 2 / ((3 * omega + 1) * b)
+    contraction_bound = 2 * contraction / ((2 - contraction) * omega * b)
+    theorem_bound = min(compression_bound, contraction_bound)
     return min(1.0, max(theorem_bound, measured_bound))

@@ -114,23 +114,29 @@ class MSDA(SyncAlgorithm):
     async def _accelerated_gossip(self, x: torch.Tensor) -> torch.Tensor:
         """Return an approximation of x minus its mean over the nodes, from K exchanges.
 
-        The mean is approximated by a Chebyshev polynomial of degree K in the averaging matrix `I - c3 W`, where `W =
-        Laplacian / scale`. c2 is 1 over the largest factor by which that matrix leaves a disagreement.
+        The mean is approximated by a Chebyshev polynomial of degree K in the averaging step `v - step * Laplacian v`.
         """
-        c = self._chebyshev
-        assert c is not None
-        is_one_step_exact = math.isinf(c.c2)  # all positive eigenvalues are equal
-        if is_one_step_exact:  # `(I - c3 W) x` is the mean, so `c3 W x` is x minus the mean
-            return c.c3 / c.scale * (await Mix(x, "laplacian"))
-        # The vectors and their normaliser a follow the same three-term recurrence.
-        a_before, a = 1.0, c.c2
+        chebyshev = self._chebyshev
+        assert chebyshev is not None
+        step = chebyshev.c3 / chebyshev.scale
+        shrinkage = chebyshev.c2  # an averaging step divides the distance from the mean by at least this number
+        if math.isinf(shrinkage):  # one step gives the exact mean, because all positive eigenvalues are equal
+            return step * (await Mix(x, "laplacian"))
+
+        # The vectors and their normaliser follow the same three-term recurrence.
+        normaliser_before, normaliser = 1.0, shrinkage
         before = x
-        now = c.c2 * (x - c.c3 / c.scale * (await Mix(x, "laplacian")))
-        for _ in range(c.K - 1):
-            a_before, a = a, 2 * c.c2 * a - a_before
-            mixed = now - c.c3 / c.scale * (await Mix(now, "laplacian"))
-            before, now = now, 2 * c.c2 * mixed - before
-        return x - now / a
+        now = shrinkage * await _averaging_step(x, step)
+        for _ in range(chebyshev.K - 1):
+            normaliser_before, normaliser = normaliser, 2 * shrinkage * normaliser - normaliser_before
+            averaged = await _averaging_step(now, step)
+            before, now = now, 2 * shrinkage * averaged - before
+        return x - now / normaliser
+
+
+async def _averaging_step(v: torch.Tensor, step: float) -> torch.Tensor:
+    """Move each node's row of v towards those of its neighbours, with one exchange."""
+    return v - step * (await Mix(v, "laplacian"))
 
 
 def _coefficients(smallest: float, largest: float, edges: int) -> Chebyshev:

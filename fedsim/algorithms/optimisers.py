@@ -40,6 +40,20 @@ class _Idle(NamedTuple):
     end: int
 
 
+class _AdamWChunk(NamedTuple):
+    """A chunk of parameters that Muon leaves to AdamW: its columns in x, and those of its mean squared gradients."""
+
+    columns: slice
+    square_columns: slice
+
+
+class _Buffers(NamedTuple):
+    """Muon's points `[rows, dim]`, and its moments `[rows, dim + parameters outside of matrices]`."""
+
+    x: torch.Tensor
+    moments: torch.Tensor
+
+
 def _saved(tensor: torch.Tensor, indices: Sequence[tuple[Any, ...]], n_rows: int) -> list[torch.Tensor]:
     """Return copies of some parts of a tensor. If it has only one row, this stands for `n_rows` equal ones."""
     all_rows = tensor.expand(n_rows, *tensor.shape[1:])
@@ -74,14 +88,12 @@ class _Rule(ABC):
     ) -> tuple[torch.Tensor, Moments]:
         """Return the point after step number k = 0, 1, ... along g, and the new moments.
 
-        A tensor of a neural network is idle in a row if it got no gradient there, and its entries of g are all 0.
-
         Args:
             k: number of the step. A tensor `[rows, 1]` has a separate number for each row.
             step: step size. By default, it is the optimiser's own.
             reuse: write the results to x and `moments`, which saves memory.
-            missing: for the columns `(begin, end)` of each tensor, the rows in which it got no gradient. None stands
-                for all rows of the tensors `_skipped`, which got none when fedsim tested the model before the run.
+            missing: `{(first column, end column): rows}` for the tensors of a network that got no gradient in these rows.
+                By default, fedsim assumes this for all tensors without a gradient in its test before the run.
         """
         if not (missing or self._skipped):
             return self._step(x, g, moments, k, step, reuse)
@@ -100,12 +112,13 @@ class _Rule(ABC):
         return new_x, new_moments
 
     def _idle_tensors(self, g: torch.Tensor, missing: Missing | None) -> list[_Idle]:
-        """Return the tensors of a neural network that must not be updated, each with the rows to which this applies.
+        """Return the tensors of a neural network that must not be updated, each with the affected rows.
 
-        `missing` maps the columns `(begin, end)` of a tensor to the rows in which it got no gradient. None stands for
-        all rows of the tensors that may get none, `_skipped`. A row is only idle if its entries of g are 0, too.
+        A tensor is idle in a row if `missing` lists that row under the tensor's columns `(begin, end)`, and g is 0
+        there.
         """
         if missing is None:
+            # Check all rows of the tensors that had no gradient when fedsim tested the model before the run.
             missing = dict.fromkeys(self._skipped, range(len(g)))
         idle = []
         for (begin, end), possible_rows in missing.items():
@@ -229,24 +242,25 @@ class Adam(_Rule):
     ) -> tuple[torch.Tensor, Moments]:
         """Update x by Adam, with the step size `step`. With `reuse`, the results overwrite x and the moments.
 
-        The first two moments are the mean gradient and the mean squared gradient. If tensors may miss updates, two more
-        moments have the bias corrections of each parameter.
+        The moments are the mean gradient and the mean squared gradient. A tensor skips steps in which it has no gradient.
+        If that can happen, k does not count its steps, so two more moments hold each parameter's bias corrections.
         """
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
         step = warmed_up(step, self.warm_up_steps, k, x)
-        corrections = _bias_corrections(self, k, x)
-        stores_corrections = moments.shape[1] == 4
+        common_corrections = _bias_corrections(self, k, x)
+        has_own_corrections = moments.shape[1] == 4
         new_x = _output_for(x, moments[:, 0], reuse)
         new_moments = moments if reuse else moments.new_empty(moments.shape)
-        for part in parts(new_x):
-            old, new = moments[:, :, part], new_moments[:, :, part]
-            point, slope = self._with_weight_decay(x[:, part], g[:, part], step, part.start)
-            if stores_corrections:
-                corrections = self._update_corrections(old, new)
-            into = new_x[:, part], new[:, 0], new[:, 1]  # where `_adam` writes the point and the two means
-            _adam(self, point, slope, (old[:, 0], old[:, 1]), step, corrections, into)
+        for chunk in parts(new_x):
+            old, new = moments[:, :, chunk], new_moments[:, :, chunk]
+            old_mean, old_square = old[:, 0], old[:, 1]
+            new_mean, new_square = new[:, 0], new[:, 1]
+            point, gradient = self._with_weight_decay(x[:, chunk], g[:, chunk], step, chunk.start)
+            corrections = self._update_corrections(old, new) if has_own_corrections else common_corrections
+            outputs = (new_x[:, chunk], new_mean, new_square)
+            _adam(self, point, gradient, (old_mean, old_square), step, corrections, into=outputs)
         return new_x, new_moments
 
     def _with_weight_decay(
@@ -342,55 +356,68 @@ class Muon(_Rule):
         dim = x.shape[1]
         new_x = _output_for(x, moments[:, 0, :dim], reuse)
         new_moments = moments if reuse else moments.new_empty(moments.shape)
-        old, new = moments[:, 0], new_moments[:, 0]
+        old = _Buffers(x, moments[:, 0])
+        new = _Buffers(new_x, new_moments[:, 0])
+        self._step_matrices(old, new, g, step)
+        self._step_other_parameters(old, new, g, step, k)
+        return new_x, new_moments
 
+    def _step_matrices(self, old: _Buffers, new: _Buffers, g: torch.Tensor, step: Any) -> None:
+        """Write the matrices after a step of Muon, and their mean gradients, to `new`."""
         for begin, rows, columns in self._matrices:
             part = slice(begin, begin + rows * columns)
-            direction = self._orthogonal_momentum(g[:, part], old[:, part], new[:, part], (rows, columns))
-            point = x[:, part]
+            direction = self._orthogonal_momentum(
+                g[:, part], old.moments[:, part], new.moments[:, part], (rows, columns)
+            )
+            point = old.x[:, part]
             if self.weight_decay:
                 point = point - step * self.weight_decay * point
             to_adamw_length = 0.2 * max(rows, columns) ** 0.5  # makes the step about as long as one of AdamW
-            torch.sub(point, to_adamw_length * step * direction, out=new_x[:, part])
+            torch.sub(point, to_adamw_length * step * direction, out=new.x[:, part])
 
-        corrections = _bias_corrections(self, k, x)
-        for part, square_columns in self._adamw_parts(x):
-            point = x[:, part]
+    def _step_other_parameters(self, old: _Buffers, new: _Buffers, g: torch.Tensor, step: Any, k: Number) -> None:
+        """Write the parameters outside of matrices after step k of AdamW, and their moments, to `new`."""
+        corrections = _bias_corrections(self, k, old.x)
+        for columns, square_columns in self._adamw_parts(old.x):
+            point = old.x[:, columns]
             if self.weight_decay:
-                point = point - step * self.weight_decay * _with_zeros_in(point, self._biases, part.start)
-            into = new_x[:, part], new[:, part], new[:, square_columns]
-            _adam(self, point, g[:, part], (old[:, part], old[:, square_columns]), step, corrections, into)
-        return new_x, new_moments
+                point = point - step * self.weight_decay * _with_zeros_in(point, self._biases, columns.start)
+            old_mean, old_square = old.moments[:, columns], old.moments[:, square_columns]
+            new_mean, new_square = new.moments[:, columns], new.moments[:, square_columns]
+            outputs = (new.x[:, columns], new_mean, new_square)
+            _adam(self, point, g[:, columns], (old_mean, old_square), step, corrections, into=outputs)
 
     def _orthogonal_momentum(
         self, g: torch.Tensor, old_mean: torch.Tensor, new_mean: torch.Tensor, shape: tuple[int, int]
     ) -> torch.Tensor:
-        """Write a matrix's mean gradient to `new_mean`, and return its orthogonalised Nesterov momentum."""
-        fresh = (1.0 - self.momentum) * g
-        torch.add(self.momentum * old_mean, fresh, out=new_mean)
-        direction = fresh + self.momentum * new_mean
+        """Write the new mean gradients to `new_mean`, and return the orthogonalised Nesterov momenta.
+
+        All tensors have one row per client. A row is that client's flattened matrix of the given `shape`.
+        """
+        weighted_gradient = (1.0 - self.momentum) * g
+        torch.add(self.momentum * old_mean, weighted_gradient, out=new_mean)
+        direction = weighted_gradient + self.momentum * new_mean
         # The rounding of a matrix product depends on the size of its batch and on its place in memory. So each
         # client's matrix is copied and multiplied separately.
-        for row in direction:
-            row.copy_(_orthogonal(row.clone().view(shape)).reshape(-1))
+        for flat_matrix in direction:
+            flat_matrix.copy_(_orthogonal(flat_matrix.clone().view(shape)).reshape(-1))
         return direction
 
-    def _adamw_parts(self, x: torch.Tensor) -> list[tuple[slice, slice]]:
-        """Split the parameters outside of matrices into small chunks. Return two ranges of columns for each chunk.
+    def _adamw_parts(self, x: torch.Tensor) -> list[_AdamWChunk]:
+        """Split the parameters outside of matrices into small chunks, and find the columns of their moments.
 
-        The first selects the chunk in x, and its mean gradients in the moments. The second selects its mean squares in
-        the moments. These lie one after the other from column `dim` on, without gaps for the matrices.
+        A row of the moments is `[mean gradients, in the dim columns of x | mean squares of these chunks, in order]`.
         """
         dim = x.shape[1]
         squares_start = dim
-        pairs = []
-        for gap in self._others(dim):
-            for chunk in parts(x[:, gap]):  # its columns count from the start of this gap between matrices
-                columns = slice(gap.start + chunk.start, gap.start + chunk.stop)
-                squares = slice(squares_start + chunk.start, squares_start + chunk.stop)
-                pairs.append((columns, squares))
-            squares_start += gap.stop - gap.start
-        return pairs
+        chunks = []
+        for non_matrix in self._others(dim):
+            for offsets in parts(x[:, non_matrix]):  # they count from the start of this range
+                columns = slice(non_matrix.start + offsets.start, non_matrix.start + offsets.stop)
+                square_columns = slice(squares_start + offsets.start, squares_start + offsets.stop)
+                chunks.append(_AdamWChunk(columns, square_columns))
+            squares_start += non_matrix.stop - non_matrix.start
+        return chunks
 
     def _moment_columns(self, begin: int, end: int, dim: int) -> list[slice]:
         """Return the columns of the moments that belong to the tensor in the columns `begin:end` of x."""
@@ -481,7 +508,11 @@ def warmed_up(step: Step, steps: int, k: Number, like: torch.Tensor) -> Step:
 
 
 def _bias_corrections(options: Adam | Muon, k: Number, like: torch.Tensor) -> tuple[Step, Step]:
-    """Return `1 - beta^(k + 1)` for the mean gradient and for the mean squared gradient."""
+    """Return `1 - beta^(k + 1)` for the mean gradient and for the mean squared gradient.
+
+    If the step number k is an integer, both results are numbers. If k is a tensor `[rows, 1]` with one step number per
+    row, both have that shape, and the type and device of `like`.
+    """
     if isinstance(k, int):
         return 1.0 - options.beta1 ** (k + 1), 1.0 - options.beta2 ** (k + 1)
     # Vectorised powers would not be identical bit for bit.

@@ -81,9 +81,11 @@ class OwnClient(CommonRound, WithServer):
         return super().resolve(setting).derived(_work=find("client", self.client, setting.base))
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        """Return a note if the clients' weights in the objective are not their numbers of records."""
-        records = np.maximum(setting.records, 1)
-        if self.aggregates_robustly or np.allclose(setting.problem.scale, records / records.mean()):
+        """Return a note if `problem.weights` differs from the numbers of records, since the server ignores it."""
+        records = np.maximum(setting.records, 1)  # a client without records counts as having one
+        uses_no_weights = self.aggregates_robustly  # a robust rule treats all clients equally
+        weights_match_records = np.allclose(setting.problem.scale, records / records.mean())
+        if uses_no_weights or weights_match_records:
             return super().notes(setting)
         return (
             *super().notes(setting),

@@ -59,14 +59,16 @@ class DPGD(PrivateAlgorithm):
         return ServerState(x, self.optimiser.start(x))
 
     async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
-        """Take one step along the private gradient."""
-        charge = self.charge
-        await Spend(k, (charge,))
-        record_weights = await Subsample(k, charge) if charge.rate < 1 else None
+        """Take one step along the mean of the clipped gradients plus noise."""
+        privacy_cost = self.charge
+        await Spend(k, (privacy_cost,))  # books the cost before any record is used
+        record_weights = await Subsample(k, privacy_cost) if privacy_cost.rate < 1 else None
         max_norm = radius(self.clip_grad)
         clip = Clip(max_norm, self.clipping == "per_layer")
-        private_gradient = await Release(k, f.clipped(s.x, clip, weights=record_weights), charge, max_norm)
-        x, moments = self.optimiser(s.x, private_gradient + f.regular_gradient(s.x), s.moments, k, self.eta)
+        # `Release` sums over the workers, and adds noise in proportion to `max_norm`.
+        noisy_gradient = await Release(k, f.clipped(s.x, clip, weights=record_weights), privacy_cost, max_norm)
+        l2_gradient = f.regular_gradient(s.x)  # uses no records, so it needs no noise
+        x, moments = self.optimiser(s.x, noisy_gradient + l2_gradient, s.moments, k, self.eta)
         return ServerState(x, moments)
 
 

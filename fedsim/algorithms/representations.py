@@ -245,16 +245,18 @@ class FedProto(OnFeatures):
         return (sums / sums[..., -1:].clamp(min=1),)
 
     async def exchange(self, s: PrototypeState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
-        """Return the sum of the messages as the only part of a tuple, and no changed fields of the state.
+        """Add up the clients' mean features of each class.
 
-        A message is `[rows, classes, features + 1]`: the mean features of each class, followed by 1 if the client has
-        that class. An attack forges the features, but not this last number.
+        Their tensor is `[rows, classes, features + 1]`. The last number is 1 if the client has the class, and an attack
+        does not forge it.
         """
         (means,) = message
         if self._attacked:
             means = await self._with_forged_features(means, s)
         flat_sum = await Sum(means.flatten(1))
-        return (flat_sum.reshape(1, *means.shape[1:]),), {}
+        received_parts = (flat_sum.reshape(1, *means.shape[1:]),)
+        changed_state_fields: dict[str, torch.Tensor] = {}
+        return received_parts, changed_state_fields
 
     async def _with_forged_features(self, means: torch.Tensor, s: PrototypeState) -> torch.Tensor:
         """Apply the attack to the differences between the mean features and the prototypes.
@@ -286,11 +288,16 @@ class FedProto(OnFeatures):
         x = s.own.clone()
         centres = s.prototypes[0, :, :-1]
         is_known = s.prototypes[0, :, -1] > 0
-        weight, bias = map(f.part, self.of_head("weight", "bias"))
-        if bias.stop - bias.start != len(centres) or weight.stop - weight.start != centres.numel():
+        weight_name, bias_name = self.of_head("weight", "bias")
+        weight_columns = f.part(weight_name)
+        bias_columns = f.part(bias_name)
+        n_weights = weight_columns.stop - weight_columns.start
+        n_biases = bias_columns.stop - bias_columns.start
+        if n_biases != len(centres) or n_weights != centres.numel():
             raise InputError("algorithm.predict: nearest needs a linear head with one output for each class")
-        x[:, weight] = 2 * centres.flatten() / centres.shape[1]
-        x[:, bias] = -centres.square().mean(1).where(is_known, FAR)
+        mean_squares = torch.where(is_known, centres.square().mean(1), FAR)
+        x[:, weight_columns] = 2 * centres.flatten() / centres.shape[1]
+        x[:, bias_columns] = -mean_squares
         return x
 
     def models(self) -> Mapping[str, Model]:

@@ -105,8 +105,9 @@ class AllReduceSGD(Aggregating):
         x = f.prox(x, self.eta)
         if not self._sends_changes:
             return ModelState((await Mean(x)).expand_as(x).clone(), moments)
-        mean, change = await self._mean_change(x - s.x, s, f)
-        return ModelState(s.x + mean, moments, change)
+        # Attacks, compression and robust rules apply to changes, so the nodes send these instead of their models.
+        mean_change, robust_rule_memory = await self._mean_change(x - s.x, s, f)
+        return ModelState(s.x + mean_change, moments, robust_rule_memory)
 
     async def _mean_gradient(
         self, g: torch.Tensor, s: ModelState, f: Oracle
@@ -142,16 +143,17 @@ class AllReduceSGD(Aggregating):
             moments = moments.expand(n_rows, -1, -1)
         return x.expand_as(s.x).clone(), moments
 
-    async def _mean_change(self, v: torch.Tensor, s: ModelState, f: Oracle) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Return the aggregate of the changes v, and the new value of the state's field `change`.
+    async def _mean_change(
+        self, changes: torch.Tensor, s: ModelState, f: Oracle
+    ) -> tuple[torch.Tensor, torch.Tensor | None]:
+        """Return the aggregate of the nodes' changes, and the copy of it that a robust rule gets in the next round.
 
-        A robust rule reads that field in the next round. It is the aggregate without personal layers, or None if there
-        is no such rule.
+        The copy lacks the personal layers, and is None without such a rule. The state keeps it as `s.change`.
         """
-        last = v.new_zeros(1, f.dim) if s.change is None else s.change
-        mean = await self.mean(v, f, last)
-        remembered = self.remembered((mean,), f) if self.aggregates_robustly else None
-        return mean, remembered
+        previous_aggregate = changes.new_zeros(1, f.dim) if s.change is None else s.change
+        aggregate = await self.mean(changes, f, previous_aggregate)
+        copy_for_next_round = self.remembered((aggregate,), f) if self.aggregates_robustly else None
+        return aggregate, copy_for_next_round
 
 
 @dataclass
@@ -201,23 +203,25 @@ class DecentralizedSGD(WithUpdateRule):
         return HalfState(x0, x0, self.optimiser.start(x0))
 
     async def round(self, s: HalfState, k: int, f: Oracle, rng: Draws) -> HalfState:
-        """Run one round: one gradient, one mixing. `half` is the model after the gradient step and the prox."""
+        """Take a proximal gradient step, and mix the models with the neighbours before or after it."""
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
-        # While it computes a gradient, a neural network may change its parameters, and leave tensors without one
-        # (`missing`). `take_pass` returns these side effects.
-        last_pass = f.take_pass()
-        x = last_pass.applied(s.x)
+        # Computing a gradient may change a network's parameters (`applied`), and skip some tensors (`missing`).
+        side_effects = f.take_pass()
+        x = side_effects.applied(s.x)
         if self.order == "mix_first":
             x = await Mix(x)
-        x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=last_pass.missing)
-        del g  # before the mixing needs memory
-        half = f.prox(x, self.eta)
-        is_round_overridden = type(self).round is not DecentralizedSGD.round
-        if not is_round_overridden:
-            # Large models need this memory for the mixing. A custom subclass may still read the old state.
-            del s.x, s.half, x
-        x = await Mix(half) if self.order == "step_first" else half
-        return HalfState(x, half, moments)
+        x, moments = self.optimiser(x, g, s.moments, k, self.eta, missing=side_effects.missing)
+        del g  # large models need the memory of this tensor and the following ones for the mixing
+        after_prox = f.prox(x, self.eta)
+        del x
+        self._free_old_state(s)
+        x = await Mix(after_prox) if self.order == "step_first" else after_prox
+        return HalfState(x=x, half=after_prox, moments=moments)
+
+    def _free_old_state(self, s: HalfState) -> None:
+        """Free the memory of the old models, unless a subclass overrides `round` and may still read them."""
+        if type(self).round is DecentralizedSGD.round:
+            del s.x, s.half
 
 
 @dataclass

@@ -41,29 +41,30 @@ ROBUST = ("clipped_gossip", "fltrust", "median_sgd")
 def _further_keys(s: Scales) -> dict[str, Space]:
     """Return the options that a search tunes for each built-in method, apart from step sizes that start at 1/L.
 
-    A list has the choices of an option, such as the paper's variants 2 and 1. `Around(start, low, high)` is a number
-    that the search scales from `start`. It has the value `neutral` while the step size is searched.
+    A list has the choices of an option, such as the paper's variants 2 and 1. `Around(start)` is a number that the
+    search scales from `start`, between `low` and `high`. It has the value `neutral` while the step size is searched.
+    `momentum=True` marks a momentum factor.
     """
-    one = Around(1.0)
-    share = Around(0.5, high=1.0)
+    around_one = Around(1.0)
+    up_to_one = Around(0.5, high=1.0)
     momentum = Around(0.0, high=0.99, momentum=True)
-    count = Around(1, 1, 16)
+    small_count = Around(1, low=1, high=16)
     orders = ["atc", "semi_atc", "diging"]
     penalty = Around(s.penalty)
     curvature = Around(math.sqrt(s.L * s.mu))
-    proximal = Around(s.L / 100, neutral=0.0)
+    proximal_strength = Around(s.L / 100, neutral=0.0)
     smoothness = Around(s.L, low=min(s.mu, s.L))
-    distance = Around(0.01)
+    probe_distance = Around(0.01)
     # Adam moves every coordinate by about its step size, whatever the scale of the problem.
     of_zeroth_order_methods = {"optimiser.step": Around(0.01)}
-    clipping_radii = {"clip_grad": one, "clip_diff": Around(s.L)}
+    clipping_radii = {"clip_grad": around_one, "clip_diff": Around(s.L)}
     return {
         "exact_diffusion": {"lazy": [True, False]},
         "nids": {"lazy": [True, False]},
         "gradient_tracking": {"order": orders},
         "dproxsgt": {"order": orders},
-        "led": {"local_steps": count},
-        "k_gt": {"local_steps": count},
+        "led": {"local_steps": small_count},
+        "k_gt": {"local_steps": small_count},
         "decentlam": {"momentum": momentum},
         "qg_dsgdm": {"momentum": momentum},
         "gossip_sgd": {"momentum": momentum},
@@ -71,53 +72,56 @@ def _further_keys(s: Scales) -> dict[str, Space]:
         "sign_sgd": {"momentum": momentum},
         "admm": {"penalty": penalty},
         "dlm": {"penalty": penalty},
-        "choco_sgd": {"gamma": share},
-        "beer": {"gamma": share},
+        "choco_sgd": {"gamma": up_to_one},
+        "beer": {"gamma": up_to_one},
         "moon": {"gamma": Around(1.0, neutral=0.0)},
         "fedproto": {"gamma": Around(1.0, neutral=0.0)},
-        "dp_gd": {"clip_grad": one},
-        "dp_sgd": {"clip_grad": one},
+        "dp_gd": {"clip_grad": around_one},
+        "dp_sgd": {"clip_grad": around_one},
         "decentralized_sgd": {"order": ["step_first", "mix_first"]},
-        "prox_gt_sa": {"gossip": count, "order": orders},
+        "prox_gt_sa": {"gossip": small_count, "order": orders},
         "deepstorm": {"beta": Around(0.8, high=1.0)},
-        "proxskip": {"probability": Around(1.0, 1 / 16, 1.0)},
-        "lt_admm": {"penalty": penalty, "local_steps": count},
-        "lead": {"gamma": Around(1.0, high=1.0), "alpha": share},
-        "cdproxsgt": {"gamma_x": share, "gamma_y": share},
-        "dfedavg": {"local_steps": count, "momentum": momentum},
-        "clipped_gossip": {"radius": one},
+        "proxskip": {"probability": Around(1.0, low=1 / 16, high=1.0)},
+        "lt_admm": {"penalty": penalty, "local_steps": small_count},
+        "lead": {"gamma": Around(1.0, high=1.0), "alpha": up_to_one},
+        "cdproxsgt": {"gamma_x": up_to_one, "gamma_y": up_to_one},
+        "dfedavg": {"local_steps": small_count, "momentum": momentum},
+        "clipped_gossip": {"radius": around_one},
         "dual_diffusion": {"dual": curvature},
         "adom_plus": {"problem.L": smoothness, "multi_consensus": [False, True]},
         "dadao": {"problem.L": smoothness},
-        "fedavgm": {"server.step": one, "server.momentum": Around(0.5, high=0.99, neutral=0.0, momentum=True)},
+        "fedavgm": {"server.step": around_one, "server.momentum": Around(0.5, high=0.99, neutral=0.0, momentum=True)},
         # Nesterov's momentum cannot be 0.
-        "diloco": {"server.step": one, "server.momentum": Around(0.5, 0.001, 0.99, neutral=0.001, momentum=True)},
+        "diloco": {
+            "server.step": around_one,
+            "server.momentum": Around(0.5, low=0.001, high=0.99, neutral=0.001, momentum=True),
+        },
         "fedadam": {"server.step": Around(0.03)},
-        "fedprox": {"gamma": proximal},
+        "fedprox": {"gamma": proximal_strength},
         "scaffold": {"option": [2, 1]},
         "feddyn": {"alpha": curvature},
         "fednl": {"option": [2, 1]},
-        "dane": {"mu": curvature, "eta": one},
-        "fltrust": {"alpha": one},
-        "median_sgd": {"tau": one},
+        "dane": {"mu": curvature, "eta": around_one},
+        "fltrust": {"alpha": around_one},
+        "median_sgd": {"tau": around_one},
         "fednest": {"beta": Around(1 / s.L), "smoothness": Around(s.L)},
         "ditto": {"gamma": Around(0.1)},
         "pfedme": {"gamma": Around(s.L), "inner_step": Around(0.25 / s.L)},
-        "fedavg_ft": {"tune_steps": Around(10, 1, 100)},
-        "fedrep": {"personal": Around(10, 1, 100)},
-        "ifca": {"clusters": Around(2, 1, 16)},
-        "fedasync": {"mixing": share, "staleness": Around(0.5)},
-        "fedbuff": {"server_step": one, "buffer": Around(4, 1), "staleness": Around(0.5)},
+        "fedavg_ft": {"tune_steps": Around(10, low=1, high=100)},
+        "fedrep": {"personal": Around(10, low=1, high=100)},
+        "ifca": {"clusters": Around(2, low=1, high=16)},
+        "fedasync": {"mixing": up_to_one, "staleness": Around(0.5)},
+        "fedbuff": {"server_step": around_one, "buffer": Around(4, low=1), "staleness": Around(0.5)},
         "dp_srm": clipping_radii | {"momentum": Around(0.1, high=1.0)},
         "diff2_gd": clipping_radii,
         "diff2_bvr_l_sgd": clipping_radii | {"clip_local": Around(s.L)},
-        "dp_fedavg": {"clip_model": one, "server_eta": one},
+        "dp_fedavg": {"clip_model": around_one, "server_eta": around_one},
         "fzoos": of_zeroth_order_methods,
         "fedzo": of_zeroth_order_methods,
-        "fedprox_zo": of_zeroth_order_methods | {"gamma": proximal},
+        "fedprox_zo": of_zeroth_order_methods | {"gamma": proximal_strength},
         "scaffold_zo": of_zeroth_order_methods | {"option": [2, 1]},
-        "decomfl": {"mu": distance},
-        "zo_rank_sgd": {"eta": Around(0.1), "mu": distance, "m": [10], "k": [5]},
+        "decomfl": {"mu": probe_distance},
+        "zo_rank_sgd": {"eta": Around(0.1), "mu": probe_distance, "m": [10], "k": [5]},
         "cbo": {"sigma": Around(2.0), "alpha": Around(30.0), "dt": Around(0.1, high=1.0)},
     }
 
@@ -137,19 +141,20 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
         name: the name of a baseline, which may be one of `PRESETS`.
 
     Raises:
-        InputError: the declared space is not one.
+        InputError: `search_space` has returned something that is not a valid search space.
     """
     if hasattr(cls, "search_space"):
         return _checked(cls, cls.search_space(scales))
     kind = name if name in PRESETS else _own_kind(cls)
-    further_keys = _further_keys(scales).get(kind, {})
+    tuned_options = _further_keys(scales).get(kind, {})
     usual_step = Around(1 / scales.L)
-    space: dict[str, Any] = {key: usual_step for key in _step_keys(cls) if key not in further_keys}
-    space.update(further_keys)
+    space: dict[str, Any] = {key: usual_step for key in _step_keys(cls) if key not in tuned_options}
+    space.update(tuned_options)
     for key in _required_real_keys(cls):
-        # If the space is still empty, no step size was found, and this first number is taken for one.
-        # Nothing is known about the other numbers, so they start at 0.5.
-        space.setdefault(key, Around(0.5) if space else usual_step)
+        if not space:  # no step size was found, so this first number is taken for one
+            space[key] = usual_step
+        elif key not in space:
+            space[key] = Around(0.5)  # nothing is known about its scale
     return space
 
 
@@ -245,5 +250,6 @@ def _hints(cls: type) -> dict[str, Any]:
     try:
         return get_type_hints(cls)
     except NameError:
-        # A class in a function may use names that its module lacks.
+        # A class in a function may use names that its module lacks. The search finds a method's step sizes by the type
+        # `StepSize`, so this one annotation is recovered from its text.
         return {key: StepSize if "StepSize" in str(one.type) else one.type for key, one in keys_of(cls).items()}

@@ -78,16 +78,16 @@ class ZORankSGD(SyncAlgorithm):
         return State(x0)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        """Rank m points `x + mu xi` in random directions xi `[rows, m, dim]`, and step towards the better ones.
-
-        Only the order of the `self.k` best points is known; that option is unrelated to the round k. `f.inside`
-        projects the new model onto the problem's box.
-        """
+        """Rank random points near the model, and step towards the better ones."""
+        n_points = self.m
+        n_best = self.k  # only the order of so many best points is known
+        distance = self.mu
+        project_onto_box = f.inside
         rows, dim = s.x.shape
-        xi = rng.normal("directions", self.m * dim).view(rows, self.m, -1).to(s.x)
-        ranks = f.rank(s.x[:, None] + self.mu * xi, best=self.k, batch=f.sample(self.batch, rng))
-        weights = _weights_of_directions(ranks, like=xi)
+        directions = rng.normal("directions", n_points * dim).view(rows, n_points, -1).to(s.x)
+        ranks = f.rank(s.x[:, None] + distance * directions, best=n_best, batch=f.sample(self.batch, rng))
+        weights = _weights_of_directions(ranks, like=directions)
         g = torch.zeros_like(s.x)
-        for j in range(self.m):
-            g = g + weights[:, j, None] * xi[:, j]
-        return State(f.inside(s.x - self.eta * await Mean(g)))
+        for j in range(n_points):
+            g = g + weights[:, j, None] * directions[:, j]
+        return State(project_onto_box(s.x - self.eta * await Mean(g)))

@@ -68,17 +68,17 @@ class Dynamics:
 
     def _expected_shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the shape that each array of coefficients must have, by its name."""
-        k = self.k
-        # If the step size changes during a run, there is one gradient jump and map for a node's first gradient,
-        # one for its second, and so on. They are stacked along a leading axis.
-        schedule_axis = np.shape(self.gradient_jump)[:-1]
+        n_variables = self.k
+        # `gradient_jump` and `gradient_map` say how a gradient changes a node's variables. With a schedule of step
+        # sizes, they have a leading axis with one entry per gradient. Otherwise, `schedule_shape` is `()`.
+        schedule_shape = np.shape(self.gradient_jump)[:-1]
         vector_names = ("point", "residual", "message", "gossip_jump", "output", "edge_jump")
         shapes = {
-            "flow": (k, k),
-            **dict.fromkeys(vector_names, (k,)),
-            "start": (k, 3),  # the coefficients of x0, its gradient and the mean gradient
-            "gradient_jump": (*schedule_axis, k),
-            "gradient_map": (*schedule_axis, k, k),
+            "flow": (n_variables, n_variables),
+            **dict.fromkeys(vector_names, (n_variables,)),
+            "start": (n_variables, 3),  # the coefficients of x0, its gradient and the mean gradient
+            "gradient_jump": (*schedule_shape, n_variables),
+            "gradient_map": (*schedule_shape, n_variables, n_variables),
         }
         if self.edge_scale is not None:
             shapes["edge_scale"] = (np.size(self.edge_scale),)
