@@ -208,8 +208,8 @@ class ADOMPlus(SyncAlgorithm):
     async def round(self, s: ADOMState, k: int, f: Oracle, rng: Draws) -> ADOMState:
         """Run one iteration of ADOM+: one gradient per node, and one gossip of a message of 2 dim numbers.
 
-        x is the model, and y and z are dual variables. Each has a momentum sequence, such as `x_f`. `s.m` is the part of
-        the last step of z that gossip has not applied (error feedback).
+        x is the model, and y and z are dual variables. Each has a momentum sequence, such as `x_f`. `s.m` is the part
+        of the last step of z that gossip has not applied (error feedback).
         """
         c = _steps_of_paper(self._L, self._mu, self._chi)
         # The step is computed at points between each variable and its momentum sequence.

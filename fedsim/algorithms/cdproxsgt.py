@@ -186,7 +186,7 @@ def _automatic_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
     return min(GAMMA, stable_gamma)
 
 
-def allowed_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
+def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
     """Return an upper limit for the gossip step size with the compressor `who`, or 0 if no stable step is known.
 
     The limits come from measurements, because the bounds of the papers are thousands of times smaller. The
@@ -199,6 +199,7 @@ def allowed_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
       limit, since `gamma: auto` never exceeds 0.5. With a relative error of 1, no step is small enough.
     - Sign compression preserves most of a typical vector, far more than its delta says, so it is treated likewise.
     """
+    compressor = who
     delta = compressor.quality(sizes).delta
     if delta is None or isinstance(compressor, Sign):  # an unbiased compressor has no delta
         typical_relative_error = compressor.usual_omega(sizes) or 0.0

@@ -239,7 +239,7 @@ class DIFF2GD(PrivateAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the base's constants, the period T, the step, the budget share, and two measures of stability.
 
-        A refresh (or restart) is a full gradient, which comes every T rounds. kappa is the squared noise that a gradient
+        A refresh (or restart) is the full gradient of every T-th round. kappa is the squared noise that a gradient
         difference adds to a step, divided by the squared previous step. The noise amplifies itself if `kappa T > 1`.
         """
         period = float(self.restart_period)
@@ -255,7 +255,7 @@ class DIFF2GD(PrivateAlgorithm):
     def _noise_amplification(self, setting: Setting) -> float:
         """Return `kappa = E |noise that a gradient difference adds to a step|^2 / |previous step|^2`.
 
-        The clipping radius of a difference is `clip_diff` times the length of the previous step, so this length cancels.
+        The clipping radius of a difference is `clip_diff` times the previous step's length, which therefore cancels.
         """
         privacy = setting.privacy
         assert privacy is not None

@@ -149,7 +149,7 @@ class DProxSGT(WithUpdateRule):
         return TrackedState(x=x0, y=zero, g=zero, half=x0, moments=moments, memory=memory)
 
     async def round(self, s: TrackedState, k: int, f: Oracle, rng: Draws) -> TrackedState:
-        """Run one round: a gradient, a proximal step, and one mixing each of the models x and the gradient trackers y."""
+        """Compute a gradient, take a proximal step, and mix both the models x and the gradient trackers y."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         g = clipped(g, self.clip)
         unmixed_y = s.y + g - s.g

@@ -113,7 +113,7 @@ class FLTrust(WithEta):
         return await super().start(x0, f, rng) if self.plays_in_cohorts else State(x0)
 
     def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> WrappedPacket:
-        """Compress the clients' changes. Node 0 is a part of the server, so its change stays exact and costs nothing."""
+        """Compress the clients' changes. Node 0 belongs to the server, so its change stays exact and is free."""
         all_compressed = super().packed(change, f, purpose)
         is_server = torch.from_numpy(f.nodes == 0).to(change.device)
         decoded_changes = torch.where(is_server[:, None], change, all_compressed.dense)

@@ -172,8 +172,8 @@ class HierarchicalFedAvg(WithEta):
     async def exchange(self, s: State, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Send the clients' models, or their changes, to their edge servers, which add them up with their weights.
 
-        The result is `((weighted sums of models, total weights), changed fields of the state)`. A group's sum and weight
-        are in the row of its edge server.
+        The result is `((weighted sums of models, total weights), changed fields of the state)`. A group's sum and
+        weight are in the row of its edge server.
         """
         rows = self._client_rows(f)
         models_or_changes = await self.sent(message[0], f)  # after the attack and the compression

@@ -92,7 +92,7 @@ class _Rule(ABC):
             k: number of the step. A tensor `[rows, 1]` has a separate number for each row.
             step: step size. By default, it is the optimiser's own.
             reuse: write the results to x and `moments`, which saves memory.
-            missing: `{(first column, end column): rows}` for the tensors of a network that got no gradient in these rows.
+            missing: `{(first column, end column): rows}` for a network's tensors that got no gradient in these rows.
                 By default, fedsim assumes this for all tensors without a gradient in its test before the run.
         """
         if not (missing or self._skipped):
@@ -242,8 +242,9 @@ class Adam(_Rule):
     ) -> tuple[torch.Tensor, Moments]:
         """Update x by Adam, with the step size `step`. With `reuse`, the results overwrite x and the moments.
 
-        The moments are the mean gradient and the mean squared gradient. A tensor skips steps in which it has no gradient.
-        If that can happen, k does not count its steps, so two more moments hold each parameter's bias corrections.
+        The moments are the mean gradient and the mean squared gradient. A tensor skips steps in which it has no
+        gradient. If that can happen, k does not count its steps, so two more moments hold each parameter's bias
+        corrections.
         """
         step = self.step if step is None else step
         assert step is not None

@@ -166,12 +166,12 @@ def squared_distances(values: NDArray, points: NDArray) -> NDArray[np.float64]:
 
 def squares(values: torch.Tensor) -> torch.Tensor:
     """Return `||v_i||^2` of each row, float64 `[rows]`. Accelerators use the order of summation of torch."""
-    if values.device.type != "cpu":
-        # A rank may have no client in a round.
-        if not len(values):
-            return row_sums(values)
-        return torch.stack([(row.double() ** 2).sum() for row in values])
-    return torch.from_numpy(_square_sums(values.detach().contiguous().numpy(), ORIGIN))
+    if values.device.type == "cpu":
+        squared_distances_from_origin = _square_sums(values.detach().contiguous().numpy(), ORIGIN)
+        return torch.from_numpy(squared_distances_from_origin)
+    if not len(values):  # a rank may have no client in a round
+        return row_sums(values)  # an empty float64 result, which `stack` cannot create
+    return torch.stack([(row.double() ** 2).sum() for row in values])
 
 
 def squared_norms(values: NDArray) -> NDArray[np.float64]:

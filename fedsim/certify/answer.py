@@ -46,21 +46,22 @@ class Answer:
     advice: tuple[str, ...] = ()
 
     def text(self, file: Path | None = None) -> str:
-        """Return the result as text for the terminal. `file` is the file with the slowest instance.
+        """Return the verdict as text for the terminal, followed by any similar settings that do have a certificate.
 
-        The text ends with the `advice`: similar settings that do have a certificate.
+        `file` is the file with the problem and the network on which the method is slowest.
         """
         where = self._where(file)
-        has_proof = self.speed is not None
-        worst_growth = self.found  # factor by which a round changes the distance on the slowest instance
-        if not has_proof and worst_growth is not None and worst_growth > 1:
+        proved_speed = self.speed
+        worst_growth = self.found  # factor by which a round changes the distance on that problem
+        certified_alternatives = self.advice
+        if proved_speed is None and worst_growth is not None and worst_growth > 1:
             for_some_problem = self.about("some")
             lines = [f"Diverges {for_some_problem}: grows by {_short(worst_growth)} a round{where}"]
         else:
             lines = [self._verdict_on_proof()]
             if worst_growth is not None:
                 lines.append(f"Worst case found: {_short(worst_growth)}{where}")
-        lines += [f"Certified: {text}" for text in self.advice]
+        lines += [f"Certified: {alternative}" for alternative in certified_alternatives]
         return "\n".join(lines)
 
     def _where(self, file: Path | None) -> str:
@@ -99,87 +100,111 @@ class Answer:
     def as_dict(self, file: Path | None = None) -> dict[str, Any]:
         """Return the result as plain data for programs.
 
-        `proved` is the proved speed in words. `exact` says whether the minimiser is a fixed point of the method.
-        `found` is the factor by which a round changes the distance on the slowest instance, and `nodes` is the size of
-        that instance.
+        The proved `speed` is 1 minus the contraction factor of a round, or the decay rate of an asynchronous method.
         """
         case = self.case
+        proof_in_words = None if self.speed is None else case.contraction(self.speed)
+        minimiser_is_fixed_point = case.rests
+        worst_observed_factor = self.found  # by which a round changes the distance, on the slowest problem found
+        n_nodes_of_slowest_problem = None if self.instance is None else self.instance["topology"]["n"]
         return {
             "problems": case.problems,
             "networks": case.networks,
-            "proved": None if self.speed is None else case.contraction(self.speed),
-            "exact": case.rests,
+            "proved": proof_in_words,
+            "exact": minimiser_is_fixed_point,
             "speed": self.speed,
-            "found": self.found,
+            "found": worst_observed_factor,
             "advice": self.advice,
-            "nodes": None if self.instance is None else self.instance["topology"]["n"],
+            "nodes": n_nodes_of_slowest_problem,
             "file": file,
         }
 
 
 def certify(case: Case) -> Answer:
-    """Search for a proof of convergence, and for the problem and network on which the method is slowest.
-
-    The second search needs a synchronous method without a Laplacian and a compressor (`case.free`). It takes the
-    allowed problems and networks (`claim`), and the recursions of the nodes' mean and of their disagreement (`rest`).
-    """
+    """Search for a proof of convergence, and for the problem and network on which the method is slowest."""
     proved_speed = case.speed()
-    worst_growth = None  # factor by which a round changes the distance on the slowest instance
-    worst_scenario = None
-    if isinstance(case, RoundCase) and case.free:
-        worst_growth, batch_of_one = worst(case.claim, case.mean, case.rest)
-        worst_scenario = _scenario(case, worst_growth, batch_of_one.curvature[0], batch_of_one.mixing[0])
+    worst_growth, worst_scenario = _slowest_instance(case)
     if proved_speed is None:
         advice = tuple(_certified_instead(case))
         return Answer(case, speed=None, found=worst_growth, instance=worst_scenario, advice=advice)
     return Answer(case, speed=float(proved_speed), found=worst_growth, instance=worst_scenario)
 
 
+def _slowest_instance(case: Case) -> tuple[float | None, dict[str, Any] | None]:
+    """Return the largest factor found by which a round changes the distance, and a scenario that shows it.
+
+    Both are None if the method is asynchronous, uses a Laplacian or compresses messages.
+    """
+    if not (isinstance(case, RoundCase) and case.free):
+        return None, None
+    allowed_instances = case.claim
+    disagreement = case.rest  # the recursion of the nodes' deviations from their mean
+    growth, slowest = worst(allowed_instances, case.mean, disagreement)
+    return growth, _scenario(case, growth, slowest.curvature[0], slowest.mixing[0])  # a batch with one instance
+
+
 def at_once(p: Prepared) -> Answer | None:
     """Try quickly to prove the convergence of a run's method, without a search for its slowest problem.
 
-    Return None if the question stays open: certificates do not support the method, or the search would take more than
-    two seconds. If a complete search finds no proof, return an answer whose `speed` is None.
+    Returns:
+        An answer with the proved `speed`, which is None if a complete search has found no proof. The whole result
+        is None if the question stays open, because the method is not supported or the search would take too long.
     """
     try:
         case = read(p)
     except InputError:
         return None
-    if isinstance(case, RoundCase):
-        n_states_and_inputs = case.rest.next.shape[1]
-        if n_states_and_inputs > QUICK:
-            return None
+    if _takes_too_long(case):
+        return None
     digits = DIGITS if isinstance(case, RoundCase) else 2  # proofs for asynchronous methods take ten times as long
     try:
         inequalities = case.needed()
         speed = fastest(inequalities, digits=digits)
     except OverflowError:  # for example, if L is 1e300
         return None
-    # `memories` lists how many past rounds a proof may use. Only the first number was tried, so another may succeed.
-    if speed is None and isinstance(case, RoundCase) and len(case.memories) > 1:
+    if speed is None and _has_untried_proofs(case):
         return None
-    return Answer(case, None if speed is None else float(speed))
+    return Answer(case, speed=None if speed is None else float(speed))
+
+
+def _takes_too_long(case: Case) -> bool:
+    """Return whether a synchronous method's recursion is so large that a proof may take more than two seconds."""
+    if not isinstance(case, RoundCase):
+        return False
+    disagreement_matrix = case.rest.next
+    n_states_and_inputs = disagreement_matrix.shape[1]
+    return n_states_and_inputs > QUICK
+
+
+def _has_untried_proofs(case: Case) -> bool:
+    """Return whether a full search would also try a proof with another number of past rounds than the quick one."""
+    return isinstance(case, RoundCase) and len(case.memories) > 1
 
 
 def slope(p: Prepared) -> Guarantee | None:
-    """Return the proved slope of a run's distance to the minimiser in a log plot, as a `Guarantee`.
+    """Return a `Guarantee` that a run's squared distance to the minimiser decreases as `exp(-rate t)`.
 
-    The prefactor is unknown. Return None if there is no quick proof, or if the minimiser is no fixed point of the
-    method (`case.rests` is False). The squared distance decreases as `exp(-rate t)`.
+    Its prefactor is unknown, so it only gives the slope in a log plot. The result is None if there is no quick
+    proof, or if the minimiser is no fixed point of the method.
     """
-    answer = at_once(p)
-    if answer is None or answer.speed is None or not answer.case.rests:
+    quick_proof = at_once(p)
+    if quick_proof is None or quick_proof.speed is None:
         return None
-    if isinstance(answer.case, RoundCase):
-        # A round multiplies the distance by 1 - speed. The factor 2 is for its square.
-        rate = -2 * math.log(1 - answer.speed)
-    else:
-        rate = answer.speed
-    return Guarantee("distance", rate, 1.0, "fedsim certify", ("its prefactor is not known",))
+    minimiser_is_fixed_point = quick_proof.case.rests
+    if not minimiser_is_fixed_point:
+        return None
+    if isinstance(quick_proof.case, RoundCase):
+        contraction_per_round = 1 - quick_proof.speed
+        rate = -2 * math.log(contraction_per_round)  # the factor 2 is for the square of the distance
+    else:  # the speed of an asynchronous method is already this rate
+        rate = quick_proof.speed
+    return Guarantee("distance", rate, prefactor=1.0, source="fedsim certify", broken=("its prefactor is not known",))
 
 
 def write(answer: Answer, file: Path) -> Path | None:
-    """Write the instance to a scenario file, if there is one.
+    """Write the problem and network on which the method is slowest to `file`, as a scenario, and return `file`.
+
+    If the answer has no such instance, nothing is written, and the result is None.
 
     Raises:
         InputError: the file cannot be written.

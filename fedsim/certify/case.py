@@ -187,7 +187,7 @@ class RoundCase(Case):
         return next((speed for speed in found if speed is not None), None)
 
     def contraction(self, speed: float) -> str:
-        """Return a speed in words: the factor by which a round reduces the distance to the fixed point."""
+        """Return a speed in words. A round multiplies the distance to the fixed point by `1 - speed`."""
         minimiser_is_fixed_point = self.rests
         if minimiser_is_fixed_point:
             caveat = ""
@@ -208,26 +208,26 @@ class RoundCase(Case):
     def problems(self) -> str:
         """A description of the problems, and of the compressors, for which the certificate holds.
 
-        An operator of the kind "error" is a compressor. Its squared error is at most `1 - delta` times the squared
-        message.
+        A compressor "keeps delta" if its squared error is at most `1 - delta` times the squared message.
         """
-        deltas = {o.delta for o in self.mean.operators if o.kind == "error"}
-        if deltas:
-            compression = f", messages that keep delta = {float(min(deltas)):.4g} in the mean square"
-        else:
-            compression = ""
-        return f"{_problem(self.claim.L, self.claim.mu)}{compression}"
+        mean_recursion = self.mean
+        compression_errors = [operator for operator in mean_recursion.operators if operator.kind == "error"]
+        problem = _problem(self.claim.L, self.claim.mu)
+        if not compression_errors:
+            return problem
+        worst_delta = min(error.delta for error in compression_errors)
+        return f"{problem}, messages that keep delta = {float(worst_delta):.4g} in the mean square"
 
     @property
     def networks(self) -> str:
         """A description of the networks for which the certificate holds. Empty for a server.
 
-        `spectrum` has the range of eigenvalues of W, and then that of the Laplacian, as far as the run uses them. The
-        last entry is described, so the Laplacian has priority.
+        It gives the eigenvalues of the Laplacian if the run uses one, and otherwise those of the mixing matrix W.
         """
         if not self.claim.spectrum:
             return ""
-        kind, (low, high) = list(self.claim.spectrum.items())[-1]
+        kind = "laplacian" if "laplacian" in self.claim.spectrum else "W"
+        low, high = self.claim.spectrum[kind]
         if low == -high:
             span = f"|eigenvalues| <= {float(high):.6g}"
         else:
@@ -348,17 +348,23 @@ def _recursions_and_intervals(p: Prepared) -> tuple[Recursion, Recursion, dict[s
 
 def _event_network(p: Prepared, L: Fraction, mu: Fraction) -> events.Network:
     """Return the constants of an asynchronous run as fractions, with those of the rates rounded up."""
-    # Twice the largest exchange rate of a node bounds the eigenvalues of the Laplacian.
-    twice_busiest_rate = 2 * float(laplacian(p.topology, p.setting.rates).diagonal().max())
+    # Twice the largest exchange rate of a node bounds the eigenvalues of the rates' Laplacian.
+    largest_eigenvalue_bound = 2 * float(laplacian(p.topology, p.setting.rates).diagonal().max())
+    share_of_one_node = Fraction(1, p.topology.n)
     return events.Network(
         L=L,
         # The inequalities divide by L - mu. With a smaller mu, they also hold for the original functions.
         mu=min(mu, L * Fraction(999, 1000)),
-        share=Fraction(1, p.topology.n),
-        chi1=_bound(p.setting.chi1, side=1),
-        chi2=_bound(p.setting.chi2, side=1),
-        largest=_bound(twice_busiest_rate, side=1),
+        share=share_of_one_node,
+        chi1=_rounded_up(p.setting.chi1),  # 1 over the Laplacian's smallest positive eigenvalue
+        chi2=_rounded_up(p.setting.chi2),  # half the largest effective resistance of an edge
+        largest=_rounded_up(largest_eigenvalue_bound),
     )
+
+
+def _rounded_up(value: float) -> Fraction:
+    """Return an upper bound of a computed value, as a fraction."""
+    return _bound(value, side=1)
 
 
 def _degrees(p: Prepared) -> NDArray[np.int64]:

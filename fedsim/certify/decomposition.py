@@ -66,25 +66,36 @@ def split(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> 
     """Return the recursion of the nodes' mean, and that of their disagreement (the deviation from the mean).
 
     Args:
-        first: the recursion of the first rounds.
+        first: the recursion of the first rounds, which leads from x0 to the state on which `later` acts.
         later: the recursion of every later round.
         spectrum: the interval of the eigenvalues of `W` and `laplacian`, without that of the mean.
     """
-    # These operators multiply the mean, or the disagreement, by a known number.
-    mean_factors = {"W": 1, "mean": 1, "laplacian": 0}
-    disagreement_factors = {"mean": 0} | {kind: low for kind, (low, high) in spectrum.items() if low == high}
-    # States that all nodes share are 0 in the disagreement. In the mean, no state is known to be 0.
+    return _recursion_of_mean(first, later), _recursion_of_disagreement(first, later, spectrum)
+
+
+def _recursion_of_mean(first: Recursion, later: Recursion) -> Direction:
+    """Return the minimal recursion of the nodes' mean, from those of the first and of the later rounds."""
+    factors = {"W": 1, "mean": 1, "laplacian": 0}  # by which each kind of communication multiplies the mean
+    # These masks mark the states that are known to be 0 before and after the rounds. In the mean, there are none.
     no_states = np.zeros_like(later.shared)
-    no_initial_states = no_states[:1]  # The first rounds start from the single state x0.
-    mean = _minimal_recursion(
-        _substituted(first, mean_factors, zero_before=no_initial_states, zero_after=no_states),
-        _substituted(later, mean_factors, zero_before=no_states, zero_after=no_states),
+    not_x0 = no_states[:1]  # x0 is the only state before the first rounds
+    return _minimal_recursion(
+        _substituted(first, factors, zero_before=not_x0, zero_after=no_states),
+        _substituted(later, factors, zero_before=no_states, zero_after=no_states),
     )
-    disagreement = _minimal_recursion(
-        _substituted(first, disagreement_factors, zero_before=first.shared, zero_after=later.shared),
-        _substituted(later, disagreement_factors, zero_before=later.shared, zero_after=later.shared),
+
+
+def _recursion_of_disagreement(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> Direction:
+    """Return the minimal recursion of the nodes' deviations from their mean, for the eigenvalues in `spectrum`."""
+    # An average removes all disagreement, and a matrix with a single eigenvalue multiplies it by that number.
+    factors = {"mean": 0} | {kind: low for kind, (low, high) in spectrum.items() if low == high}
+    # A state that is equal on all nodes has the disagreement 0.
+    equal_at_start = first.shared
+    equal_between_rounds = later.shared
+    return _minimal_recursion(
+        _substituted(first, factors, zero_before=equal_at_start, zero_after=equal_between_rounds),
+        _substituted(later, factors, zero_before=equal_between_rounds, zero_after=equal_between_rounds),
     )
-    return mean, disagreement
 
 
 def _substituted(
@@ -97,67 +108,99 @@ def _substituted(
 
     `known` gives that number by the operator's kind. The masks mark the states that are 0 before and after the rounds.
     """
-    # All rows become fractions together, so that they share `noise`, the magnitude below which numbers count as 0.
-    float_rows = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
-    rows, noise = fractions(np.vstack([recursion.next, recursion.output, *float_rows]))
-    following, (output,), operator_rows = np.split(rows, [len(recursion.next), len(recursion.next) + 1])
-    following[zero_after] = 0
-    arguments, values = operator_rows[0::2], operator_rows[1::2]
-    unknown_operators = tuple(
+    exact = _in_fractions(recursion)
+    exact.next[zero_after] = 0
+    arguments = [operator.argument for operator in exact.operators]
+    unknown_operators = tuple(operator for operator in exact.operators if operator.kind not in known)
+    # The new coordinates are the states and the results of the unknown operators.
+    old_from_new = _substitution(recursion, arguments, known, zero_before)
+    return replace(exact, operators=unknown_operators).over(old_from_new, exact.next @ old_from_new)
+
+
+def _in_fractions(recursion: Recursion) -> Direction:
+    """Convert all coefficients of a recursion to fractions.
+
+    They are converted as one matrix, so that they share `noise`, the magnitude below which numbers count as 0.
+    """
+    n_states = len(recursion.next)
+    argument_value_pairs = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
+    rows, noise = fractions(np.vstack([recursion.next, recursion.output, *argument_value_pairs]))
+    exact_pairs = rows[n_states + 1 :]
+    arguments, values = exact_pairs[0::2], exact_pairs[1::2]
+    operators = tuple(
         Operator(operator.kind, argument, value, delta=meant(operator.delta))  # `meant` turns a float into a fraction
         for operator, argument, value in zip(recursion.operators, arguments, values, strict=True)
-        if operator.kind not in known
     )
-
-    # Change to coordinates without the known results.
-    substitution = _substitution(recursion, arguments, known, zero_before)
-    return Direction(following, output, unknown_operators, noise).over(substitution, following @ substitution)
+    return Direction(next=rows[:n_states], output=rows[n_states], operators=operators, noise=noise)
 
 
 def _substitution(
-    recursion: Recursion, arguments: Exact, known: Mapping[str, Fraction | int], is_absent: NDArray[np.bool_]
+    recursion: Recursion, arguments: list[Exact], known: Mapping[str, Fraction | int], is_absent: NDArray[np.bool_]
 ) -> Exact:
     """Return the matrix that maps (states, unknown results) to (states, results of all operators).
 
-    `known` maps a kind of operator to the number by which it multiplies its argument. `is_absent` marks states that are
-    0. An argument depends only on states and earlier results, so the rows can be filled in order.
+    Args:
+        arguments: each operator's argument, as a row of coefficients over (states, results of all operators).
+        known: the number by which an operator multiplies its argument, by the operator's kind.
+        is_absent: one flag for each state, which marks it as 0.
     """
-    n_states = len(recursion.shared)  # one flag for each state
+    n_states = len(recursion.shared)  # `shared` has one flag for each state
     unknown = [place for place, operator in enumerate(recursion.operators) if operator.kind not in known]
     matrix = zeros(n_states + len(recursion.operators), n_states + len(unknown))
-    matrix[:n_states, :n_states] = identity(n_states)
-    matrix[np.flatnonzero(is_absent)] = 0
-    matrix[[n_states + place for place in unknown], n_states:] = identity(len(unknown))
+    state_rows, result_rows = matrix[:n_states], matrix[n_states:]  # views
+    # States and unknown results stay as they are.
+    state_rows[:, :n_states] = identity(n_states)
+    state_rows[np.flatnonzero(is_absent)] = 0
+    result_rows[unknown, n_states:] = identity(len(unknown))
+    # An argument depends only on states and earlier results, whose rows of the matrix are already filled.
     for place, operator in enumerate(recursion.operators):
         if operator.kind in known:
-            matrix[n_states + place] = known[operator.kind] * (arguments[place] @ matrix)
+            result_rows[place] = known[operator.kind] * (arguments[place] @ matrix)
     return matrix
 
 
 def _minimal_recursion(first: Direction, later: Direction) -> Direction:
     """Return the recursion of the `later` rounds with as few states and inputs as possible.
 
-    `first` leads from x0 to the state where `later` begins. `over(old_from_new, matrix)` changes the coordinates of a
-    recursion, and `_solved(A, B)` is the X with `A X = B`. Numbers below `noise` count as 0.
+    `first` leads from x0 to the state where `later` begins. Numbers below `noise` count as 0.
     """
     noise = max(first.noise, later.noise)
-
-    # Keep the states that can be reached from x0, and the inputs that can differ from 0.
-    first_columns = np.concatenate([[True], _nonzero_inputs(first, identity(1))])
-    space, is_nonzero = _reachable(later, first.next[:, first_columns], noise)
-    from_reachable = _block_diagonal(space, identity(len(is_nonzero))[:, is_nonzero])
-    reachable = later.over(from_reachable, _solved(space, later.next @ from_reachable, noise))
-
-    # Of these states, keep those that influence an operator or the output.
-    observed = _observable(reachable, noise)
-    right_inverse = _solved(observed, identity(len(observed)), noise)
-    from_observed = _block_diagonal(right_inverse, identity(int(is_nonzero.sum())))
-    minimal = reachable.over(from_observed, observed @ reachable.next @ from_observed)
+    x0_and_nonzero_inputs = np.concatenate([[True], _nonzero_inputs(first, identity(1))])  # a mask of columns
+    starts = first.next[:, x0_and_nonzero_inputs]
+    reachable, reachable_basis = _reachable_part(later, starts, noise)
+    minimal, minimal_from_reachable = _observable_part(reachable, noise)
 
     # Express the first rounds in the new states, to find the pairs of states that mixing ties together.
-    first_next = observed @ _solved(space, first.next[:, first_columns], noise)
-    minimal_first = first.over(identity(len(first_columns))[:, first_columns], first_next)
-    return replace(minimal, remembered=tuple(_remembered(minimal_first, minimal)))
+    minimal_starts = minimal_from_reachable @ _solved(reachable_basis, starts, noise)
+    column_selection = identity(len(x0_and_nonzero_inputs))[:, x0_and_nonzero_inputs]
+    minimal_first = first.over(column_selection, minimal_starts)
+    return replace(minimal, remembered=tuple(_pairs_tied_by_mixing(minimal_first, minimal)))
+
+
+def _reachable_part(recursion: Direction, starts: Exact, noise: Fraction) -> tuple[Direction, Exact]:
+    """Keep the states that rounds reach from the columns `starts`, and the inputs that can differ from 0.
+
+    Returns:
+        The smaller recursion, and the basis `[old states, new states]` of its states.
+    """
+    basis, is_nonzero_input = _reachable(recursion, starts, noise)
+    input_selection = identity(len(is_nonzero_input))[:, is_nonzero_input]
+    old_from_new = _block_diagonal(basis, input_selection)
+    next_in_basis = _solved(basis, recursion.next @ old_from_new, noise)
+    return recursion.over(old_from_new, next_in_basis), basis
+
+
+def _observable_part(recursion: Direction, noise: Fraction) -> tuple[Direction, Exact]:
+    """Keep the states that influence an operator or the output, and all inputs.
+
+    Returns:
+        The smaller recursion, and the matrix `[new states, old states]` that gives its states.
+    """
+    projection = _observable(recursion, noise)
+    right_inverse = _solved(projection, identity(len(projection)), noise)
+    n_inputs = recursion.next.shape[1] - recursion.size
+    old_from_new = _block_diagonal(right_inverse, identity(n_inputs))
+    return recursion.over(old_from_new, projection @ recursion.next @ old_from_new), projection
 
 
 def _reachable(direction: Direction, starts: Exact, noise: Fraction) -> tuple[Exact, NDArray[np.bool_]]:
@@ -192,15 +235,15 @@ def _observable(direction: Direction, noise: Fraction) -> Exact:
     return columns.T
 
 
-def _remembered(first: Direction, later: Direction) -> Iterator[Operator]:
+def _pairs_tied_by_mixing(first: Direction, later: Direction) -> Iterator[Operator]:
     """Find pairs of states of which one is always the mixing matrix times the other. Yield each as an `Operator`.
 
     LEAD has such a pair: one state is the sum of all vectors before mixing, and the other is the sum of the results.
-    The relation must hold after the `first` rounds, and each `later` round must keep it.
+    `first` is the recursion of the first rounds, which must establish the relation. Each `later` round must keep it.
     """
-    size, width = later.next.shape
-    states = identity(width)[:size]
-    # The change of each state in a round, next to its value at the start.
+    n_states, n_states_and_inputs = later.next.shape
+    states = identity(n_states_and_inputs)[:n_states]
+    # The change of each state in a later round, next to its value after the first rounds.
     changes = np.hstack([later.next - states, first.next])
     for kind in ("W", "laplacian"):
         later_arguments, later_values = _rows_of_operators(later, kind)
@@ -209,11 +252,21 @@ def _remembered(first: Direction, later: Direction) -> Iterator[Operator]:
         first_arguments, first_values = _rows_of_operators(first, kind)
         arguments = _block_diagonal(later_arguments, first_arguments)
         values = _block_diagonal(later_values, first_values)
-        # The unknowns are two combinations a and b of the states, and one combination c of the operators.
-        # They must satisfy `a @ changes = c @ arguments` and `b @ changes = c @ values`, up to rounding noise.
-        equations = np.vstack([_block_diagonal(changes, changes), -np.hstack([arguments, values])])
-        for solution in null_space(equations.T, later.noise).T:
-            yield Operator(kind, argument=solution[:size] @ states, value=solution[size : 2 * size] @ states)
+        for unmixed, mixed in _matching_combinations(changes, arguments, values, later.noise):
+            yield Operator(kind, argument=unmixed @ states, value=mixed @ states)
+
+
+def _matching_combinations(
+    changes: Exact, arguments: Exact, values: Exact, noise: Fraction
+) -> Iterator[tuple[Exact, Exact]]:
+    """Yield a basis of the pairs (a, b) with `a @ changes = c @ arguments` and `b @ changes = c @ values` for some c.
+
+    Numbers below `noise` count as 0.
+    """
+    size = len(changes)
+    equations = np.vstack([_block_diagonal(changes, changes), -np.hstack([arguments, values])])
+    for a_b_c in null_space(equations.T, noise).T:
+        yield a_b_c[:size], a_b_c[size : 2 * size]
 
 
 def _rows_of_operators(direction: Direction, kind: str) -> tuple[Exact, Exact]:
@@ -222,23 +275,23 @@ def _rows_of_operators(direction: Direction, kind: str) -> tuple[Exact, Exact]:
     return np.array([operator.argument for operator in operators]), np.array([operator.value for operator in operators])
 
 
-def _nonzero_inputs(direction: Direction, space: Exact) -> NDArray[np.bool_]:
-    """Return which inputs (results of the operators) can differ from 0 if the state is in the given space.
+def _nonzero_inputs(recursion: Direction, state_basis: Exact) -> NDArray[np.bool_]:
+    """Return for each operator whether its result can be nonzero, if the state is in the span of `state_basis`.
 
-    Gradients and compression errors can always differ between nodes. The result of mixing is 0 if its argument is 0,
-    and subgradients are equal if all nodes apply the prox to the same point.
+    These results are the inputs of the recursion. Gradients and compression errors can always be nonzero. Mixing maps
+    0 to 0. So does a subgradient, since nodes that apply the prox to the same point get the same one.
     """
-    count = len(direction.operators)
-    state_columns = np.ones(space.shape[1], bool)
-    basis = _block_diagonal(space, identity(count))
+    count = len(recursion.operators)
+    state_columns = np.ones(state_basis.shape[1], bool)
+    states_and_results = _block_diagonal(state_basis, identity(count))
+    rounding_error = recursion.noise
     is_nonzero = np.zeros(count, bool)
-    for place, operator in enumerate(direction.operators):
-        # An argument depends only on the state and on earlier inputs, which are already decided.
+    for place, operator in enumerate(recursion.operators):
+        # An argument depends only on the state and on earlier results, which are already decided.
         nonzero_columns = np.concatenate([state_columns, is_nonzero])
-        argument_coefficients = (operator.argument @ basis)[nonzero_columns]
-        is_nonzero[place] = (
-            operator.kind in ("gradient", "error") or (abs(argument_coefficients) > direction.noise).any()
-        )
+        argument_coefficients = (operator.argument @ states_and_results)[nonzero_columns]
+        has_nonzero_argument = (abs(argument_coefficients) > rounding_error).any()
+        is_nonzero[place] = operator.kind in ("gradient", "error") or has_nonzero_argument
     return is_nonzero
 
 
@@ -260,66 +313,77 @@ def _block_diagonal(state: Exact, inputs: Exact) -> Exact:
 def rests_at_optimum(mean: Direction, rest: Direction, spectrum: dict[str, Interval], changing: bool) -> bool:
     """Return whether the minimiser is a fixed point for all possible gradients of the nodes at this point.
 
-    `mean` and `rest` are the recursions of the nodes' mean and of their disagreement. With `changing` matrices, there
-    must be one fixed point for all matrices. For a constant matrix, the fixed point may depend on the eigenvalues. It
-    is a quotient of polynomials in them, whose degree is at most the number of mixing steps. So a few samples suffice.
+    `mean` and `rest` are the recursions of the nodes' mean and of their disagreement. `spectrum` has the range of the
+    eigenvalues of each matrix, and `changing` says whether the matrices may change between rounds.
     """
-    # Every optimum of the mean is a linear combination of two cases: any point with a zero gradient, and
-    # (with a composite term) a gradient that cancels the subgradient. The mean depends on no eigenvalue.
+    return _mean_stays_at_optimum(mean) and _nodes_can_agree(rest, spectrum, changing)
+
+
+def _mean_stays_at_optimum(mean: Direction) -> bool:
+    """Return whether every optimum is a fixed point of the recursion of the nodes' mean.
+
+    An optimum is a linear combination of two cases: any point with a zero gradient, and (with a composite term) a
+    gradient that cancels the subgradient. The recursion is linear, so 1 stands for any vector.
+    """
     if not _has_fixed_point(mean, point=1, gradient=0, subgradient=0, eigenvalues={}):
         return False
-    has_composite = any(o.kind == "subgradient" for o in mean.operators)
-    if has_composite and not _has_fixed_point(mean, point=0, gradient=-1, subgradient=1, eigenvalues={}):
-        return False
-
-    # The nodes must also be able to agree on the point if their gradients differ.
-    constant_spectrum = {} if changing else spectrum
-    samples = _sample_eigenvalues(rest, constant_spectrum)
-    return all(_has_fixed_point(rest, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples)
+    has_composite = any(operator.kind == "subgradient" for operator in mean.operators)
+    return not has_composite or _has_fixed_point(mean, point=0, gradient=-1, subgradient=1, eigenvalues={})
 
 
-def _sample_eigenvalues(direction: Direction, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
-    """Yield a grid of eigenvalues at which to check a recursion's fixed point, each as `{matrix: eigenvalue}`.
+def _nodes_can_agree(disagreement: Direction, spectrum: dict[str, Interval], changing: bool) -> bool:
+    """Return whether there is a fixed point with equal models (disagreement 0), although the gradients differ.
 
-    The condition is a polynomial in the eigenvalues. Each operator, and each `remembered` relation between two states,
-    adds at most 1 to its degree. So one sample more than their number decides it for the whole interval.
+    For a constant matrix, the fixed point may depend on the eigenvalues. It is a quotient of polynomials in them, so a
+    few samples suffice. For `changing` matrices, one fixed point must fit all, so no eigenvalue may be assumed.
     """
-    kinds = {operator.kind for operator in direction.operators}
-    used = [kind for kind in spectrum if kind in kinds]
-    count = len(direction.operators) + len(direction.remembered) + 1
+    samples = _sample_eigenvalues(disagreement, {} if changing else spectrum)  # `{}` gives one empty sample
+    return all(
+        _has_fixed_point(disagreement, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples
+    )
+
+
+def _sample_eigenvalues(recursion: Direction, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
+    """Yield a grid of eigenvalues within `spectrum`, each point as `{name of the matrix: eigenvalue}`.
+
+    The recursion has a fixed point if a certain polynomial in the eigenvalues is 0. If that holds at `degree + 1`
+    values, it holds in the whole interval.
+    """
+    applied = {operator.kind for operator in recursion.operators}
+    matrix_names = [name for name in spectrum if name in applied]
+    n_tied_pairs = len(recursion.remembered)  # pairs of states of which one is a matrix times the other
+    max_degree = len(recursion.operators) + n_tied_pairs  # each adds at most 1
+    n_samples = max_degree + 1
     grids = []
-    for kind in used:
-        low, high = spectrum[kind]
-        grids.append([low + (high - low) * Fraction(k, count) for k in range(count)])
+    for name in matrix_names:
+        low, high = spectrum[name]
+        grids.append([low + (high - low) * Fraction(k, n_samples) for k in range(n_samples)])
     for eigenvalues in itertools.product(*grids):
-        yield dict(zip(used, eigenvalues, strict=True))
+        yield dict(zip(matrix_names, eigenvalues, strict=True))
 
 
 def _has_fixed_point(
-    direction: Direction, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]
+    recursion: Direction, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]
 ) -> bool:
-    """Return whether a recursion has a fixed point where the model and all gradient points equal `point`.
+    """Return whether a recursion has a fixed point with the model `point`, and with this gradient and subgradient.
 
-    `gradient` and `subgradient` are the values there. The recursion is linear, so 0, 1 and -1 stand for any vectors. A
-    matrix that is a key of `eigenvalues` multiplies by that number, also in the `remembered` relations between states.
-    Other operators must map 0 to 0. Residuals below `direction.noise` count as 0.
+    The recursion is linear, so the numbers 0, 1 and -1 can stand for vectors. `eigenvalues` has the number by which a
+    matrix multiplies its argument, by the name of the matrix.
     """
-    size = direction.size
-    # The linear system first asks that a round changes no state. `ask` adds the equation `row @ unknowns = value`.
-    rows = list(direction.next - identity(direction.next.shape[1])[:size])
-    values = [0] * size
-
-    def ask(row: Exact, value: int) -> None:
-        rows.append(row)
-        values.append(value)
-
-    ask(direction.output, point)
-    for operator in (*direction.operators, *direction.remembered):
+    # An equation `(row, value)` means `row @ (states, results of operators) = value`.
+    state_changes = recursion.next - identity(recursion.next.shape[1])[: recursion.size]
+    equations: list[tuple[Exact, int]] = [(change, 0) for change in state_changes]
+    equations.append((recursion.output, point))
+    tied_pairs = recursion.remembered  # pairs of states of which one is a matrix times the other
+    for operator in (*recursion.operators, *tied_pairs):
         if operator.kind in eigenvalues:
-            ask(operator.value - eigenvalues[operator.kind] * operator.argument, 0)
-            continue
-        at_optimum = {"gradient": (point, gradient), "subgradient": (point, subgradient)}
-        argument, value = at_optimum.get(operator.kind, (0, 0))
-        ask(operator.argument, argument)
-        ask(operator.value, value)
-    return solve(np.stack(rows), exactly(values)[:, None], direction.noise) is not None
+            equations.append((operator.value - eigenvalues[operator.kind] * operator.argument, 0))
+        elif operator.kind == "gradient":
+            equations += [(operator.argument, point), (operator.value, gradient)]
+        elif operator.kind == "subgradient":
+            equations += [(operator.argument, point), (operator.value, subgradient)]
+        else:  # nothing is known about the operator, except that it maps 0 to 0
+            equations += [(operator.argument, 0), (operator.value, 0)]
+    rows = np.stack([row for row, _ in equations])
+    values = exactly([value for _, value in equations])
+    return solve(rows, values[:, None], recursion.noise) is not None

@@ -80,40 +80,76 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
     Raises:
         Unsupported: the table has features without a known inequality, or the minimiser is not a fixed point.
     """
+    _refuse_unsupported_features(table)
+    exact, start_columns, noise = _in_fractions(table)  # numbers below `noise` count as 0
+    x0, own_gradient, mean_gradient = start_columns  # a node's start combines these three vectors
+    differing_starts = [own_gradient] if common_start else [x0, own_gradient]
+    # `columns` are the vectors that can enter the state, and `rows` read from the state.
+    read_by_node = [exact.point, exact.residual, exact.output]
+    mean = _minimal_table(
+        exact, columns=[exact.gradient, x0, own_gradient + mean_gradient], rows=read_by_node, noise=noise
+    )
+    disagreement = _minimal_table(
+        exact,
+        columns=[exact.gradient, exact.gossip, *differing_starts],
+        rows=[*read_by_node, exact.message],
+        noise=noise,
+    )
+    _check_minimiser_is_fixed_point(mean, disagreement, noise)
+    return replace(mean, gossip=0 * mean.gossip), disagreement  # exchanges do not change the mean
+
+
+def _refuse_unsupported_features(table: Dynamics) -> None:
+    """Raise `Unsupported` unless the method has gradient events, and all its events make constant jumps."""
     if table.gradient_jump.ndim > 1 or table.gradient_map is not None or table.edge_jump is not None:
         raise Unsupported("its jumps change from event to event or have a momentum. Certificates need constant jumps")
     if table.dual or not table.node_clocks:
         raise Unsupported("its nodes have no gradient clocks, which certificates need")
-    # Numbers below `noise` count as 0. A node's start combines x0, its own gradient, and the mean of all gradients.
-    whole, start_columns, noise = _in_fractions(table)
-    x0, own, mean = start_columns
-    readings = [whole.point, whole.residual, whole.output]
-    starts = [own] if common_start else [x0, own]
-    mean_table = _minimal_table(whole, [whole.gradient, x0, own + mean], readings, noise)
-    rest_table = _minimal_table(whole, [whole.gradient, whole.gossip, *starts], [*readings, whole.message], noise)
-    # At the optimum, the mean has any point and the gradient 0. The disagreement has the point 0 and any gradient.
-    # The tables are linear, so 1 stands for any value. `silent` lists the rows that must be 0 at the fixed point.
-    mean_stays = _has_fixed_point(mean_table, point=1, gradient=0, silent=[], noise=noise)
-    disagreement_stays = _has_fixed_point(rest_table, point=0, gradient=1, silent=[rest_table.message], noise=noise)
+
+
+def _check_minimiser_is_fixed_point(mean: Table, disagreement: Table, noise: Fraction) -> None:
+    """Raise `Unsupported` unless the nodes can stay at the minimiser. Numbers below `noise` count as 0.
+
+    There, the mean has any point and the gradient 0. The disagreement has the point 0, any gradient, and the message 0
+    (`silent`). The tables are linear, so 1 stands for any value.
+    """
+    mean_stays = _has_fixed_point(mean, point=1, gradient=0, silent=[], noise=noise)
+    disagreement_stays = _has_fixed_point(disagreement, point=0, gradient=1, silent=[disagreement.message], noise=noise)
     if not (mean_stays and disagreement_stays):
         raise Unsupported("it converges only to a neighbourhood of the minimiser if the gradients of the nodes differ")
-    mean_table = replace(mean_table, gossip=0 * mean_table.gossip)  # exchanges do not change the mean
-    return mean_table, rest_table
 
 
 def _in_fractions(table: Dynamics) -> tuple[Table, list[Exact], Fraction]:
     """Convert a method's coefficients to fractions.
 
     Returns:
-        The table, the columns of `table.start`, and the magnitude below which numbers count as 0 after rounding.
+        The table, the columns of `table.start`, and the tolerance: smaller numbers are rounding errors.
     """
-    # All vectors have one entry for each of the k variables. They are converted together, below the flow `[k, k]`.
-    jumps_and_starts = np.stack([table.gradient_jump, table.gossip_jump, *table.start.T])
-    readings = np.stack([table.point, table.residual, table.message, table.output])
-    exact_rows, noise = fractions(np.vstack([table.flow, jumps_and_starts, readings]))
-    flow = exact_rows[: table.k]
-    gradient, gossip, *starts, point, residual, message, output = exact_rows[table.k :]
-    return Table(flow, gradient, gossip, point, residual, message, output), starts, noise
+    blocks = {
+        "flow": table.flow,
+        "gradient": table.gradient_jump,
+        "gossip": table.gossip_jump,
+        "starts": table.start.T,
+        "point": table.point,
+        "residual": table.residual,
+        "message": table.message,
+        "output": table.output,
+    }
+    exact, tolerance = _fractions_by_name(blocks)
+    starts = list(exact.pop("starts"))
+    return Table(**exact), starts, tolerance
+
+
+def _fractions_by_name(blocks: dict[str, Array]) -> tuple[dict[str, Exact], Fraction]:
+    """Convert vectors and matrices of one width to fractions. Return them, and their common rounding tolerance."""
+    exact_rows, tolerance = fractions(np.vstack(list(blocks.values())))
+    exact = {}
+    begin = 0
+    for name, block in blocks.items():
+        end = begin + len(np.atleast_2d(block))
+        exact[name] = exact_rows[begin:end].reshape(block.shape)
+        begin = end
+    return exact, tolerance
 
 
 def _minimal_table(table: Table, columns: list[Exact], rows: list[Exact], noise: Fraction) -> Table:
@@ -203,10 +239,11 @@ class EventInequalities:
         return replace(self, network=self.network.rounded(), mean=self.mean.rounded(), rest=self.rest.rounded())
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
-        """Yield the unknown matrices of a proof that the Lyapunov function V decreases as `exp(-speed t)`.
+        """Yield the unknowns of a proof that the Lyapunov function V decreases as `exp(-speed t)`.
 
-        Each comes with its terms in the six inequalities. Four of them are the decrease and the lower bound of V, for
-        the nodes' mean and for their disagreement (`rest`). The other two are scalars.
+        Each unknown comes with its terms in six inequalities. V must decrease, and have a lower bound, both for the
+        nodes' mean and for their disagreement (`rest`). The last two inequalities bound how much a gradient event and
+        an exchange raise the term of V with the inverse Laplacian. `sides` has the variables of the first four.
         """
         sizes = self.sizes
         sides = _Sides(
@@ -215,144 +252,164 @@ class EventInequalities:
             mean_bound=_Side.of(self.mean, sizes[_MEAN_BOUND]),
             rest_bound=_Side.of(self.rest, sizes[_REST_BOUND]),
         )
+        # The matrices of the three quadratic terms of V.
         yield self._weight_of_mean(speed, sides)
         yield self._weight_of_disagreement(speed, sides)
         yield self._weight_over_laplacian(speed, sides)
+        # The weights of the known facts about events, about the nodes' functions, and about the Laplacian.
         yield from self._bounds_of_jumps(sides)
         yield self._of_functions(speed, sides)
         yield from self._of_laplacian(sides)
 
     def _weight_of_mean(self, speed: Any, sides: _Sides) -> Multiplier:
-        """Return the unconstrained matrix P of the term `v' P v` of the Lyapunov function, for the mean state v.
+        """Return the unknown matrix P of the term `v' P v` of the Lyapunov function, where v is the nodes' mean state.
 
-        `forms` gives its term in each inequality, and `even` makes a matrix symmetric. A gradient event adds `jump * e`
-        to a node's state, where e is the gradient plus a residual. The square of that change counts with the factor
-        1/n.
+        The result says what P adds to each inequality, as a function of P. A gradient event adds `jump * e` to one node's
+        state, where e is the gradient plus a residual. The square of this change counts with the factor 1/n.
         """
-        mean, rest, mean_bound, _ = sides
         jump = self.mean.gradient
-        share = self.network.share
+        one_over_n = self.network.share
+
+        def squared_jumps(P: Array, side: _Side) -> Array:
+            return one_over_n * _scaled_product(_squared_jump(P, jump), side.e, side.e)
+
+        def mean_decrease(P: Array) -> Array:
+            side = sides.mean_decrease
+            first_order_change = side.drift(P, side.v, speed)  # includes `speed v' P v`
+            return -first_order_change - squared_jumps(P, side)
+
         forms = {
-            _MEAN_DECREASE: lambda P: (
-                -mean.drift(P, mean.v, speed) - share * _scaled_product(_squared_jump(P, jump), mean.e, mean.e)
-            ),
-            _REST_DECREASE: lambda P: -share * _scaled_product(_squared_jump(P, jump), rest.e, rest.e),
-            _MEAN_BOUND: lambda P: even(mean_bound.v.T @ P @ mean_bound.v),
+            _MEAN_DECREASE: mean_decrease,
+            _REST_DECREASE: lambda P: -squared_jumps(P, sides.rest_decrease),  # the nodes' disagreement in e
+            _MEAN_BOUND: lambda P: _bilinear_form(sides.mean_bound.v, P, sides.mean_bound.v),
         }
-        return Multiplier(symmetric(len(jump)), "free", forms)
+        return Multiplier(basis=symmetric(len(jump)), cone="free", forms=forms)
 
     def _weight_of_disagreement(self, speed: Any, sides: _Sides) -> Multiplier:
-        """Return the unconstrained matrix P of the term `v' P v` of the Lyapunov function, for the disagreement v.
+        """Return the unknown matrix P of the term `v' P v` of the Lyapunov function, where v is the nodes' disagreement.
 
-        `self.rest` has the coefficients of the disagreement, and `rest` its variables: e multiplies the jump of a
-        gradient event, m is the message, and `sent` is the Laplacian times m. A squared gradient jump counts with the
-        factor 1 - 1/n. `forms` gives the term of P in each inequality, and `even` makes a matrix symmetric.
+        The result says what P adds to each inequality, as a function of P. A gradient event adds `gradient_jump * e` to one
+        node's state, where e is the gradient plus a residual. The square of this change counts with the factor 1 - 1/n.
         """
-        mean, rest, _, rest_bound = sides
-        jump = self.rest.gradient
-        weight = 1 - self.network.share
+        gradient_jump = self.rest.gradient
+        gossip_jump = self.rest.gossip
+        share_of_other_nodes = 1 - self.network.share
+
+        def squared_gradient_jumps(P: Array, side: _Side) -> Array:
+            return share_of_other_nodes * _scaled_product(_squared_jump(P, gradient_jump), side.e, side.e)
 
         def decrease(P: Array) -> Array:
-            squared_gradients = _scaled_product(_squared_jump(P, jump), rest.e, rest.e)
-            without_exchanges = rest.drift(P, rest.v, speed) + weight * squared_gradients
-            squared_exchanges = 2 * _scaled_product(_squared_jump(P, self.rest.gossip), rest.sent, rest.m)
-            return -(without_exchanges + rest.exchange(P, rest.sent) + squared_exchanges)
+            """Return `-(speed T + expected rate of change of T)` for the term `T = v' P v`, as a quadratic form."""
+            disagreement = sides.rest_decrease
+            message = disagreement.m
+            laplacian_times_message = disagreement.sent
+            without_exchanges = disagreement.drift(P, disagreement.v, speed) + squared_gradient_jumps(P, disagreement)
+            first_order_exchanges = disagreement.exchange(P, laplacian_times_message)
+            squared_exchanges = 2 * _scaled_product(_squared_jump(P, gossip_jump), laplacian_times_message, message)
+            return -(without_exchanges + first_order_exchanges + squared_exchanges)
 
         forms = {
-            _MEAN_DECREASE: lambda P: -weight * _scaled_product(_squared_jump(P, jump), mean.e, mean.e),
+            _MEAN_DECREASE: lambda P: -squared_gradient_jumps(P, sides.mean_decrease),
             _REST_DECREASE: decrease,
-            _REST_BOUND: lambda P: even(rest_bound.v.T @ P @ rest_bound.v),
+            _REST_BOUND: lambda P: _bilinear_form(sides.rest_bound.v, P, sides.rest_bound.v),
         }
-        return Multiplier(symmetric(len(jump)), "free", forms)
+        return Multiplier(basis=symmetric(len(gradient_jump)), cone="free", forms=forms)
 
     def _weight_over_laplacian(self, speed: Any, sides: _Sides) -> Multiplier:
-        """Return the unconstrained matrix P of the term `v' P v / Lam` of the Lyapunov function.
+        """Return the unknown matrix P of the term `v' P Lam^+ v` of the Lyapunov function.
 
-        v is the nodes' disagreement, and Lam the Laplacian of the rates. `self.rest` has the coefficients of the
-        disagreement, and `rest` its variables: `over` is v / Lam, and m is the message. Two scalar inequalities bound
-        the increase of the term at the jumps. `even` makes a matrix symmetric.
+        v is the nodes' disagreement, and `Lam^+` the pseudo-inverse of the rates' Laplacian. The result says what P adds
+        to each inequality. Two scalar inequalities bound the squares of the jumps at gradient events and exchanges.
         """
-        rest = sides.rest_decrease
-        rest_bound = sides.rest_bound
+        gradient_jump = self.rest.gradient
+        gossip_jump = self.rest.gossip
+
+        def decrease(P: Array) -> Array:
+            disagreement = sides.rest_decrease
+            inverse_laplacian_v = disagreement.over
+            message = disagreement.m  # an exchange applies Lam to it, which cancels `Lam^+`
+            return -disagreement.drift(P, inverse_laplacian_v, speed) - disagreement.exchange(P, message)
+
+        def lower_bound(P: Array) -> Array:
+            inverse_laplacian_v = sides.rest_bound.over
+            return _bilinear_form(inverse_laplacian_v, P, sides.rest_bound.v)
+
         forms = {
-            _REST_DECREASE: lambda P: -rest.drift(P, rest.over, speed) - rest.exchange(P, rest.m),
-            _REST_BOUND: lambda P: even(rest_bound.over.T @ P @ rest_bound.v),
-            _GRADIENT_JUMP: lambda P: -_squared_jump(P, self.rest.gradient),
-            _EXCHANGE_JUMP: lambda P: -_squared_jump(P, self.rest.gossip),
+            _REST_DECREASE: decrease,
+            _REST_BOUND: lower_bound,
+            _GRADIENT_JUMP: lambda P: -_squared_jump(P, gradient_jump),
+            _EXCHANGE_JUMP: lambda P: -_squared_jump(P, gossip_jump),
         }
-        return Multiplier(symmetric(len(self.rest.gradient)), "free", forms)
+        return Multiplier(basis=symmetric(len(gradient_jump)), cone="free", forms=forms)
 
     def _bounds_of_jumps(self, sides: _Sides) -> Iterator[Multiplier]:
-        """Yield two positive unknowns s that bound how much events raise the Laplacian term of the Lyapunov function.
+        """Yield two positive unknowns s that bound how much events raise the Lyapunov function's term `v' P Lam^+ v`.
 
-        Each dictionary gives the term of s in the inequalities. A gradient event costs `chi1 s e^2`, where e is the
-        gradient plus a residual. An exchange costs `2 chi2 s sent m`, where m is the message and `sent` is the
-        Laplacian times m.
+        Lam is the Laplacian of the rates. Each s must satisfy `s >= jump' P jump`, and then reduces the decrease:
+
+        - for gradient events by `chi1 s e^2`, where e is the gradient plus a residual, and `chi1 = 1 / lambda_2(Lam)`;
+        - for exchanges by `2 chi2 s m Lam m`, where m is the message, and `2 chi2` the largest effective resistance.
+
+        `forms` has the term of s in each inequality.
         """
-        mean, rest, _, _ = sides
+        mean = sides.mean_decrease
+        disagreement = sides.rest_decrease
         chi1, chi2 = self.network.chi1, self.network.chi2
         gradient_forms = {
             _MEAN_DECREASE: lambda s: -chi1 * s * np.outer(mean.e, mean.e),
-            _REST_DECREASE: lambda s: -chi1 * s * np.outer(rest.e, rest.e),
+            _REST_DECREASE: lambda s: -chi1 * s * np.outer(disagreement.e, disagreement.e),
             _GRADIENT_JUMP: lambda s: s,
         }
-        yield Multiplier(ONE, "positive", gradient_forms)
+        yield Multiplier(basis=ONE, cone="positive", forms=gradient_forms)
+        laplacian_m = disagreement.sent
         exchange_forms = {
-            _REST_DECREASE: lambda s: -2 * chi2 * _scaled_product(s, rest.sent, rest.m),
+            _REST_DECREASE: lambda s: -2 * chi2 * _scaled_product(s, laplacian_m, disagreement.m),
             _EXCHANGE_JUMP: lambda s: s,
         }
-        yield Multiplier(ONE, "positive", exchange_forms)
+        yield Multiplier(basis=ONE, cone="positive", forms=exchange_forms)
 
     def _of_laplacian(self, sides: _Sides) -> Iterator[Multiplier]:
         """Yield the multipliers for the fact that the eigenvalues of the Laplacian Lam lie between `low` and `high`.
 
-        The proof treats a vector and Lam times that vector as separate variables, and `between` states the fact for
-        such a pair. One pair is `over` with the state `v = Lam over`. The other is the message m with `sent = Lam m`.
+        The proof treats a vector x and `Lam x` as separate variables, and `between` states the fact for such pairs.
         """
-        _, rest, _, rest_bound = sides
         low, high = 1 / self.network.chi1, self.network.largest
-        # Each row of `products` is Lam times that of `arguments`. Only the decrease of `V` involves the messages.
-        for inequality, arguments, products in (
-            (_REST_DECREASE, np.vstack([rest.over, rest.m]), np.vstack([rest.v, rest.sent])),
-            (_REST_BOUND, rest_bound.over, rest_bound.v),
-        ):
-            yield Multiplier(
-                symmetric(len(arguments)), "definite", {inequality: between(arguments, products, low, high)}
-            )
+
+        def multiplier(inequality: int, x: Array, laplacian_x: Array) -> Multiplier:
+            return Multiplier(symmetric(len(x)), "definite", {inequality: between(x, laplacian_x, low, high)})
+
+        # The decrease has two pairs: the state v is Lam times `over`, and `sent` is Lam times the message m.
+        decrease = sides.rest_decrease
+        yield multiplier(
+            _REST_DECREASE, x=np.vstack([decrease.over, decrease.m]), laplacian_x=np.vstack([decrease.v, decrease.sent])
+        )
+        # The lower bound involves no messages.
+        yield multiplier(_REST_BOUND, x=sides.rest_bound.over, laplacian_x=sides.rest_bound.v)
 
     def _of_functions(self, speed: Any, sides: tuple[_Side, ...]) -> Multiplier:
-        """Return the multiplier for smoothness and convexity, and for the term `a f` of the Lyapunov function V.
+        """Return the unknown weights of the convexity inequalities, and of the function values in the Lyapunov function.
 
-        The multiplier has two blocks of size 2, called flows. They weight the inequalities between the current point
-        and the optimum, in both directions. The first flow is for the decrease of V, and the second for its lower
-        bound. The inequalities contain the function values f times `constants[0]`. Because of the term `a f`, these
-        must not cancel completely: `speed f` is missing in the decrease, and f remains in the lower bound.
+        They form one block diagonal matrix, which `_basis_of_function_weights` describes. `sides` has the variables of the
+        four inequalities in which they occur.
         """
         L = self.network.L
-        constants = smooth(self.network.L, self.network.mu)
-        # Rows and columns 0 and 1 have the first flow, 2 and 3 the second one, and 4 has the weight a.
-        basis = np.zeros((3, 5, 5), object)
-        basis[0, 0, 1] = basis[0, 1, 0] = 1  # equal weights in both directions of the first flow, so f cancels
-        basis[1, 2, 3] = basis[1, 3, 2] = 1  # the same for the second flow
-        basis[2, 4, 4] = 1  # the weight a, with the two imbalances that it needs
-        basis[2, 1, 0] = speed / constants[0]
-        basis[2, 2, 3] = 1 / constants[0]
+        constants = smooth(L, self.network.mu)
 
-        def term_in(place: int) -> Form:
-            """Return the term of the 5 x 5 multiplier `flow` in the inequality with the number `place`.
+        def form_in(inequality: int) -> Form:
+            """Return the function that maps the matrix of weights to its term in one inequality of the proof."""
+            side = sides[inequality]
+            point, gradient = side.point[None], side.u[None]
+            convexity_terms = functions(point, gradient, constants)
+            if inequality in (_MEAN_BOUND, _REST_BOUND):
+                return lambda weights: convexity_terms(weights[..., _IN_BOUND, _IN_BOUND])
+            return lambda weights: (
+                convexity_terms(weights[..., _IN_DECREASE, _IN_DECREASE])
+                - weights[..., _OF_VALUES, _OF_VALUES] * side.values_change(L)
+            )
 
-            Its diagonal block 0:2 weights the convexity inequalities in a decrease of the Lyapunov function, and 2:4
-            in a lower bound. Entry (4, 4) weights the function values. `side` has the variables of the inequality.
-            """
-            side = sides[place]
-            is_lower_bound = place in (_MEAN_BOUND, _REST_BOUND)
-            part = slice(2, 4) if is_lower_bound else slice(0, 2)
-            convexity_terms = functions(side.point[None], side.u[None], constants)
-            if is_lower_bound:
-                return lambda flow: convexity_terms(flow[..., part, part])
-            return lambda flow: convexity_terms(flow[..., part, part]) - flow[..., 4:, 4:] * side.values_change(L)
-
-        return Multiplier(basis, "positive", {place: term_in(place) for place in range(4)})
+        basis = _basis_of_function_weights(speed, value_factor=constants[0])
+        inequalities = (_MEAN_DECREASE, _REST_DECREASE, _MEAN_BOUND, _REST_BOUND)
+        return Multiplier(basis, "positive", {inequality: form_in(inequality) for inequality in inequalities})
 
 
 @dataclass(frozen=True, eq=False)
@@ -405,17 +462,55 @@ class _Side:
         return 2 * even(self.v.T @ P @ np.outer(self.table.gossip, weight))
 
     def values_change(self, L: Any) -> Array:
-        """Return an upper bound on the change of the function values, as a quadratic form.
+        """Return an upper bound on the change of the function values, as a symmetric quadratic form.
 
-        The bound is exact for the flow, and uses the smoothness L for jumps. v is the state, u the gradient, e the
-        factor of a gradient jump, m the message, and `sent` the Laplacian times m. `even` makes a matrix symmetric.
+        A move d of the gradient's point changes a function by at most `<gradient, d> + L/2 |d|^2`. The continuous flow
+        only has the first term, and the jumps at events have both.
         """
         table = self.table
-        point_jump = table.point @ table.gradient
-        point_gossip = table.point @ table.gossip
-        first_order = np.outer(self.u, table.point @ table.flow @ self.v + point_jump * self.e)
-        without_exchanges = even(first_order) + L / 2 * point_jump**2 * np.outer(self.e, self.e)
-        return without_exchanges + point_gossip * even(np.outer(self.sent, self.u + L * point_gossip * self.m))
+        symmetrised = even
+        gradient = self.u
+        flow_move = table.point @ table.flow @ self.v
+        # A gradient event moves the point by `gradient_step * e`, where e is the gradient plus a residual.
+        gradient_step = table.point @ table.gradient
+        first_order = symmetrised(np.outer(gradient, flow_move + gradient_step * self.e))
+        second_order = L / 2 * gradient_step**2 * np.outer(self.e, self.e)
+        # An exchange moves it by `gossip_step` times the difference of two messages.
+        gossip_step = table.point @ table.gossip
+        message, laplacian_times_message = self.m, self.sent
+        exchanges = gossip_step * symmetrised(np.outer(laplacian_times_message, gradient + L * gossip_step * message))
+        return first_order + second_order + exchanges
+
+
+# The diagonal blocks of the matrix of `_basis_of_function_weights`.
+_IN_DECREASE = slice(0, 2)
+_IN_BOUND = slice(2, 4)
+_OF_VALUES = slice(4, 5)
+
+
+def _basis_of_function_weights(speed: Any, value_factor: Any) -> Array:
+    """Return a basis `[3, 5, 5]` of the weights of convexity inequalities, and of function values f.
+
+    The first block is for the decrease of the Lyapunov function V, and the second for its lower bound. In each, entry
+    (0, 1) weights the inequality from the current point to the optimum, and (1, 0) the opposite one. They contain f
+    times `value_factor`, with opposite signs. The last block is the weight a of the term `a f` of V.
+    """
+    basis = np.zeros((3, 5, 5), object)
+    for_decrease, for_bound, for_values = basis  # views
+    # With equal weights in both directions, f cancels.
+    both_directions = [[0, 1], [1, 0]]
+    for_decrease[_IN_DECREASE, _IN_DECREASE] = both_directions
+    for_bound[_IN_BOUND, _IN_BOUND] = both_directions
+    # The term `a f` brings `speed a f` into the decrease, and `a f` into the bound. One direction cancels each.
+    for_values[_OF_VALUES, _OF_VALUES] = 1
+    for_values[_IN_DECREASE, _IN_DECREASE][1, 0] = speed / value_factor
+    for_values[_IN_BOUND, _IN_BOUND][0, 1] = 1 / value_factor
+    return basis
+
+
+def _bilinear_form(left: Array, P: Array, right: Array) -> Array:
+    """Return the symmetric matrix of the quadratic form `left' P right`."""
+    return even(left.T @ P @ right)
 
 
 def _squared_jump(P: Array, jump: Array) -> Array:

@@ -36,7 +36,11 @@ class Multiplier(NamedTuple):
 
 
 def smooth(L: Any, mu: Any) -> tuple[Any, ...]:
-    """Return the constants of `functions` for L-smooth, mu-strongly convex functions."""
+    """Return the constants of `functions` for L-smooth, mu-strongly convex functions.
+
+    With `m = mu/L`, and the differences y of two points and u of their gradients, they come from the inequality `2
+    (1-m)/L (f_a - f_b - <u_b, y>) >= |u|^2 / L^2 + m |y|^2 - 2 (m/L) <u, y>`.
+    """
     return 2 * (1 - mu / L) / L, 1 / L**2, mu / L, mu / L**2
 
 
@@ -45,37 +49,38 @@ ONE = np.ones((1, 1, 1), object)  # the basis of a number
 
 
 def functions(points: Array, gradients: Array, constants: tuple[Any, ...]) -> Form:
-    """Return the quadratic form that sums the convexity inequalities of a function between pairs of points.
+    """Return a function that adds up the convexity inequalities between pairs of points, with given weights.
 
-    The inequalities are `f_a >= f_b + <u_b, y_a - y_b> + ...`, for points y and gradients u. The function values f are
-    left out. The multiplier is a flow between the points and the optimum: its entry (a, b) is the weight of the
-    inequality for these two points. For smooth strongly convex functions, with `m = mu/L`, `y = y_a - y_b`, `u = u_a -
-    u_b`, the inequality times `2 (1 - m) / L` is `2 (1-m)/L (f_a - f_b - <u_b, y>) >= |u|^2 / L^2 + m |y|^2 - 2 (m/L)
-    <u, y>`.
-
-    `constants` are the factors of `<u_b, y>`, `|u|^2`, `|y|^2` and `-2 <u, y>`, in this order.
+    For points a and b, let dy and du be the differences of the points and of their gradients. Without the function
+    values, the inequality is `slope <gradient_b, dy> + square_u |du|^2 + square_y |dy|^2 - 2 product <du, dy>`.
+    `constants` has these four factors, as `smooth` returns them.
     """
     slope, square_u, square_y, product = constants
 
-    def form(flow: Array) -> Array:
-        """Return the symmetric matrix of the sum over all pairs of points (a, b), with the weights `flow[a, b]`.
-
-        Each term is `slope <u_b, y> + square_u |u|^2 + square_y |y|^2 - 2 product <u, y>`, where y and u are the
-        differences of the points and of their gradients. `even` makes a matrix symmetric.
-        """
-        # The last row and column of a flow belong to the optimum.
-        between_points = flow[..., :-1, :-1]
-        outflow, inflow = (_diagonal(flow.sum(axis=axis)[..., :-1]) for axis in (-1, -2))
-        pair_differences = (
-            outflow + inflow - between_points - _transposed(between_points)
-        )  # sums products of differences
-        cross_terms = slope * (_transposed(between_points) - inflow) - 2 * product * pair_differences
-        total = square_u * (gradients.T @ pair_differences @ gradients) + square_y * (
-            points.T @ pair_differences @ points
-        )
-        return total + even(gradients.T @ cross_terms @ points)
+    def form(weights: Array) -> Array:
+        """Return the symmetric matrix of the sum over all pairs (a, b), with the weights `weights[a, b]`."""
+        differences, slopes = _sums_over_pairs(weights)
+        gradient_squares = gradients.T @ differences @ gradients  # the sum of |du|^2
+        point_squares = points.T @ differences @ points  # the sum of |dy|^2
+        # The sum of `slope <gradient_b, dy> - 2 product <du, dy>`.
+        cross_terms = gradients.T @ (slope * slopes - 2 * product * differences) @ points
+        return square_u * gradient_squares + square_y * point_squares + even(cross_terms)
 
     return form
+
+
+def _sums_over_pairs(weights: Array) -> tuple[Array, Array]:
+    """Return the matrices D and S that turn weighted sums over pairs of points (a, b) into products of vectors.
+
+    `u' D y` is the weighted sum of `(u_a - u_b) (y_a - y_b)`, and `u' S y` is that of `u_b (y_a - y_b)`.
+    The last row and column of the weights belong to the optimum, where u and y are 0. D and S leave them out.
+    """
+    between_points = weights[..., :-1, :-1]
+    row_sums = _diagonal(weights.sum(axis=-1)[..., :-1])
+    column_sums = _diagonal(weights.sum(axis=-2)[..., :-1])
+    differences = row_sums + column_sums - between_points - _transposed(between_points)
+    slopes = _transposed(between_points) - column_sums
+    return differences, slopes
 
 
 def error(o: Operator) -> Form:

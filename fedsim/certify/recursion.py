@@ -120,79 +120,96 @@ def extract(
 def _extract(
     algorithm: SyncAlgorithm, problem: Problem, others: Sequence[int], common_start: bool, width: int
 ) -> tuple[Recursion, Recursion]:
-    """Return the recursion of the first `SETTLED` rounds together, and that of each later round.
+    """Return the recursion of the first rounds together, and that of each later round.
 
-    A tape stands in for the oracle and the network, and records their use on vectors of length `width`. `tape.play`
-    runs a coroutine. The later recursion is then checked on random vectors: in the rounds that `TRIED` lists, and on
-    the nodes `others`.
+    A tape stands in for the oracle and the network, and records their use on vectors of length `width`. Only the first
+    `SETTLED` rounds may differ from the later ones.
     """
     tape: Any = _Tape(width, problem)
-    state = tape.play(algorithm.start(tape.fresh(1), tape, tape.draws))
+    state = tape.play(algorithm.start(tape.fresh(1), tape, tape.draws))  # `play` runs the coroutine
     for k in range(SETTLED):
         state = tape.play(algorithm.round(state, k, tape, tape.draws))
     first = tape.recursion(algorithm, state, np.array([common_start]))
     later = _one_round(algorithm, state, SETTLED, _Tape(width, problem))
+    _check_on_random_vectors(later, algorithm, state, problem, others, width)
+    return first, later
 
-    def follows_recursion(k: int, size: float, node: int = 0) -> bool:
-        """Return whether round k of a node follows `later`, on random vectors of this size."""
-        tape = _Tape(width, problem, size, node)
-        return _agree(later, _one_round(algorithm, state, k, tape), torch.cat(tape.given).numpy())
 
-    for k, size in TRIED.items():
-        if not follows_recursion(k, size):
+def _check_on_random_vectors(
+    recursion: Recursion, algorithm: SyncAlgorithm, state: Any, problem: Problem, other_nodes: Sequence[int], width: int
+) -> None:
+    """Raise `Unsupported` unless `recursion` predicts several later rounds of node 0, and one of each other node."""
+
+    def predicts(k: int, magnitude: float, node: int = 0) -> bool:
+        """Return whether the recursion predicts round k of a node, on random vectors of this magnitude."""
+        tape = _Tape(width, problem, magnitude, node)
+        simulated = _one_round(algorithm, state, k, tape)
+        return _agree(recursion, simulated, random_inputs=torch.cat(tape.given).numpy())
+
+    for k, magnitude in TRIED.items():
+        if not predicts(k, magnitude):
             raise Unsupported(
                 "its rounds are not one linear recursion. Remove decaying steps, clipping, Adam and similar settings"
             )
-    if not all(follows_recursion(SETTLED, 1.0, node) for node in others):
+    if not all(predicts(SETTLED, 1.0, node) for node in other_nodes):
         raise Unsupported(
             "it depends on the number of neighbours, which differs between the nodes. Use a regular "
             "graph, such as a ring"
         )
-    return first, later
 
 
 def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recursion:
-    """Simulate round k from a state of fresh unknowns, and return what the tape has recorded.
+    """Simulate round k from a state of fresh unknowns, and return the recursion that the tape has recorded.
 
-    `tape.fresh` makes the unknowns, which are vectors of length `tape.width`. `tape.play` runs a coroutine of the
-    algorithm.
+    The tape stands in for the oracle and the network. It also makes the unknowns (`fresh`), and runs coroutines.
     """
-    if algorithm.plays_in_cohorts and tape.play(algorithm.cohort(k, tape.n, tape.draws)) is not None:
-        raise Unsupported("only some nodes take part in a round. Certificates need all nodes")
-    # Replace each tensor of the state by new vectors, and note which of them all nodes share.
-    before = {}
-    shared = []
+    _check_all_nodes_take_part(algorithm, k, tape)
+    unknowns_by_field = {}
+    is_shared_by_all_nodes = []  # one flag for each unknown vector
     for name, value, is_per_node in parts_of(state):
         if isinstance(value, torch.Tensor) and value.numel():
             n_vectors = value.numel() // tape.width
-            before[name] = tape.fresh(n_vectors).reshape(value.shape)
-            shared += [not is_per_node] * n_vectors
-    after = tape.play(algorithm.round(dataclasses.replace(state, **before), k, tape, tape.draws))
-    # Fields that are no tensors are coefficients of the recursion, so a round must not change them.
-    for (name, value, _), (_, new, _) in zip(parts_of(state), parts_of(after), strict=True):
-        if name not in before and not isinstance(value, torch.Tensor) and value != new:
+            unknowns_by_field[name] = tape.fresh(n_vectors).reshape(value.shape)
+            is_shared_by_all_nodes += [not is_per_node] * n_vectors
+    new_state = tape.play(algorithm.round(dataclasses.replace(state, **unknowns_by_field), k, tape, tape.draws))
+    _check_coefficients_stay(state, new_state)
+    return tape.recursion(algorithm, new_state, np.array(is_shared_by_all_nodes))
+
+
+def _check_all_nodes_take_part(algorithm: SyncAlgorithm, k: int, tape: Any) -> None:
+    """Raise `Unsupported` if the algorithm selects participants for round k."""
+    if not algorithm.plays_in_cohorts:
+        return
+    participants = tape.play(algorithm.cohort(k, tape.n, tape.draws))  # None stands for all nodes
+    if participants is not None:
+        raise Unsupported("only some nodes take part in a round. Certificates need all nodes")
+
+
+def _check_coefficients_stay(old_state: Any, new_state: Any) -> None:
+    """Raise `Unsupported` if a round has changed a field that is no tensor, and so is a coefficient."""
+    for (name, old, _), (_, new, _) in zip(parts_of(old_state), parts_of(new_state), strict=True):
+        if not isinstance(old, torch.Tensor) and old != new:
             raise Unsupported(f"{name} changes from round to round. Certificates need constant coefficients")
-    return tape.recursion(algorithm, after, np.array(shared))
 
 
-def _agree(recursion: Recursion, found: Recursion, given: Matrix) -> bool:
-    """Return whether the coefficients of `recursion` predict the results of a round on random vectors.
+def _agree(recursion: Recursion, simulated: Recursion, random_inputs: Matrix) -> bool:
+    """Return whether `recursion`'s coefficients times `random_inputs` give the vectors that a round has computed.
 
-    `given` has these vectors as rows: one for each part of the state and each result of an operator. `found` has the
-    layout of a recursion, but holds the vectors that the round computed.
+    The rows of `random_inputs` served the round as its state and as the operators' results. `simulated` has the
+    computed vectors, each in the place where `recursion` has its coefficients.
     """
 
-    def is_close(coefficients: Matrix, values: Matrix) -> bool:
-        tolerance = TOLERANCE * np.abs(given).max()
-        has_one_per_vector = coefficients.shape[-1] == len(given)
-        return has_one_per_vector and np.allclose(coefficients @ given, values, rtol=0, atol=tolerance)
+    def is_predicted(coefficients: Matrix, values: Matrix) -> bool:
+        tolerance = TOLERANCE * np.abs(random_inputs).max()
+        has_one_per_input = coefficients.shape[-1] == len(random_inputs)
+        return has_one_per_input and np.allclose(coefficients @ random_inputs, values, rtol=0, atol=tolerance)
 
-    if [operator.kind for operator in recursion.operators] != [operator.kind for operator in found.operators]:
+    if [operator.kind for operator in recursion.operators] != [operator.kind for operator in simulated.operators]:
         return False
-    compared = [(recursion.next, found.next), (recursion.output, found.output)]
-    for expected, simulated in zip(recursion.operators, found.operators, strict=True):
-        compared += [(expected.argument, simulated.argument), (expected.value, simulated.value)]
-    return all(is_close(coefficients, values) for coefficients, values in compared)
+    pairs = [(recursion.next, simulated.next), (recursion.output, simulated.output)]
+    for operator, simulated_operator in zip(recursion.operators, simulated.operators, strict=True):
+        pairs += [(operator.argument, simulated_operator.argument), (operator.value, simulated_operator.value)]
+    return all(is_predicted(coefficients, values) for coefficients, values in pairs)
 
 
 class _TooNarrow(Exception):
@@ -218,38 +235,44 @@ class _NoDraws:
 class _Tape:
     """Oracle and network for one simulated node. They return new vectors and record all operators.
 
-    The new vectors are the unit vectors, in order, or random vectors if `size` is set. `given` contains all of them,
+    The new vectors are the unit vectors, in order, or random vectors with `random_scale`. `given` contains all of them,
     with the shape `[1, width]` each.
     """
 
-    def __init__(self, width: int, problem: Problem, size: float | None = None, node: int = 0) -> None:
+    def __init__(self, width: int, problem: Problem, random_scale: float | None = None, node: int = 0) -> None:
         """Set up the stand-in for the oracle and the network of one node, with vectors of length `width`.
 
-        Without `size`, the tape hands out unit vectors, to find the coefficients. With `size`, it hands out random
-        vectors of that standard deviation, to check them. Algorithms read the public attributes as those of a plain
-        oracle.
+        By default, the tape hands out unit vectors, to find the coefficients. With `random_scale`, it hands out random
+        vectors of that standard deviation, to check them.
         """
         self.width = width
-        self.n = problem.n
-        self.has_composite = problem.has_composite
-        self.nodes = np.array([node])
-        self.cohort = self.server = self.remark = None
-        self.trained = ()
-        self.share = 1.0
         self.draws = _NoDraws(self)
-        self.dim = width
-        self.may_overwrite = self.has_custom_problem = False
-        # With unequal shares, `weights` stays unset, so `__getattr__` rejects a method that reads it.
-        if np.ptp(problem.shares) < 1e-12:
-            self.weights = None
-        # If a round depends on the number of records, the two simulations differ, and the method is rejected.
-        self.records = np.array([problem.records.min() if size is None else problem.records.max()])
-        self.given: list[torch.Tensor] = []
-        # Without a size, new vectors are unit vectors. Otherwise they are random, with this standard deviation.
-        self._random_scale = size
+        self.given: list[torch.Tensor] = []  # all vectors that the tape has handed out
+        self._random_scale = random_scale
         self._rng = np.random.default_rng(0)
         # The kind, argument, value and delta of each recorded `Operator`.
         self._operators: list[tuple[Any, torch.Tensor, torch.Tensor, float]] = []
+        self._imitate_oracle(problem, node)
+
+    def _imitate_oracle(self, problem: Problem, node: int) -> None:
+        """Set the attributes that algorithms read from an oracle, for a single node without special features."""
+        self.n = problem.n
+        self.dim = self.width
+        self.has_composite = problem.has_composite
+        self.nodes = np.array([node])
+        self.cohort = None
+        self.server = None
+        self.remark = None
+        self.trained = ()
+        self.share = 1.0
+        self.may_overwrite = False
+        self.has_custom_problem = False
+        # With unequal shares, `weights` stays unset, so `__getattr__` rejects a method that reads it.
+        if np.ptp(problem.shares) < 1e-12:
+            self.weights = None
+        # The check on random vectors sees another number of records, so it rejects a method that depends on this number.
+        is_check = self._random_scale is not None
+        self.records = np.array([problem.records.max() if is_check else problem.records.min()])
 
     def __getattr__(self, name: str) -> Any:
         raise Unsupported(f"it uses {name} of its oracle, which has no known inequality")
@@ -276,19 +299,21 @@ class _Tape:
     def recursion(self, algorithm: SyncAlgorithm, state: Any, shared: NDArray[np.bool_]) -> Recursion:
         """Return the final state, the model and the recorded operators of the simulation, as a `Recursion`.
 
-        With unit vectors, entry j is the coefficient of the j-th vector that the tape has `given` out, and unused
-        entries are cut off. Random vectors keep all `width` entries. `shared` marks the parts of the initial state that
-        are equal on all nodes. The tape stands in for the oracle.
+        `shared` marks the parts of the initial state that are equal on all nodes.
         """
-        columns = len(self.given) if self._random_scale is None else self.width
-        tensors = [v for _, v, _ in parts_of(state) if isinstance(v, torch.Tensor)]
-        rows = torch.cat([v.reshape(-1, self.width) for v in tensors if v.numel()])
-        output = algorithm.local_model(state, self)  # type: ignore[arg-type]
+        # If the j-th unknown was the unit vector e_j, entry j of a computed vector is its coefficient of that unknown.
+        # Entries beyond the number of unknowns are then unused. Random vectors use all their entries.
+        uses_unit_vectors = self._random_scale is None
+        n_unknowns = len(self.given)
+        n_entries = n_unknowns if uses_unit_vectors else self.width
+        tensors = [value for _name, value, _is_per_node in parts_of(state) if isinstance(value, torch.Tensor)]
+        state_rows = torch.cat([tensor.reshape(-1, self.width) for tensor in tensors if tensor.numel()])
+        model = algorithm.local_model(state, self)  # type: ignore[arg-type]
         operators = [
-            Operator(kind, argument.numpy()[:columns], value.numpy()[:columns], detail)
-            for kind, argument, value, detail in self._operators
+            Operator(kind, argument.numpy()[:n_entries], value.numpy()[:n_entries], delta)
+            for kind, argument, value, delta in self._operators
         ]
-        return Recursion(shared, rows.numpy()[:, :columns], output.numpy()[0, :columns], tuple(operators))
+        return Recursion(shared, state_rows.numpy()[:, :n_entries], model.numpy()[0, :n_entries], tuple(operators))
 
     # The following methods replace those that algorithms call.
 
@@ -412,19 +437,21 @@ class _Compressor(Compressor):
     def compress(self, v: torch.Tensor, rng: Any, purpose: str, sizes: Sequence[int]) -> Body:
         """Return v plus an unknown error, and record the bound `|error|^2 <= (1 - delta) |v|^2`.
 
-        omega is the relative variance of an unbiased compressor. `rng` is a stand-in that gives access to the recording
-        tape. A packet holds the vector that arrives (`dense`), and the numbers that count as sent (`values`).
+        delta is the compressor's contraction factor, or 1 minus its relative variance if it is unbiased. The packet has the
+        vector that arrives, and then the numbers that count as sent.
         """
-        delta, omega = self.quality(sizes)
-        if delta is None and omega is not None:
-            delta = 1.0 - omega
+        delta, relative_variance = self.quality(sizes)
+        if delta is None and relative_variance is not None:
+            delta = 1.0 - relative_variance
         if delta is None or delta <= 0:
             raise Unsupported("its compressor is no contraction. Use more levels, or scaled: true")
-        if delta == 1.0:
+        if delta == 1.0:  # the compressor is exact
             return DensePacket(v, v)
-        error = rng.tape.fresh(v.numel() // rng.tape.width)
-        rng.tape.note("error", v, error, delta)
-        return DensePacket(v + error, v)
+        tape = rng.tape  # the stand-in for the random numbers knows the tape that records the round
+        n_vectors = v.numel() // tape.width
+        unknown_error = tape.fresh(n_vectors)
+        tape.note("error", argument=v, value=unknown_error, delta=delta)
+        return DensePacket(v + unknown_error, v)
 
 
 def _with_probes(algorithm: SyncAlgorithm) -> SyncAlgorithm:

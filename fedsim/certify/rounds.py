@@ -82,18 +82,16 @@ class Unrolled:
 
     @classmethod
     def of(cls, direction: Direction, rounds: int) -> Unrolled:
-        """Apply a recursion `rounds` times, and express every vector as a row over the unknowns.
+        """Apply the recursion `direction` several times, and express every vector as a row over the unknowns.
 
-        `before` and `after` are the arguments of the Lyapunov function before and after the last round: a state and the
-        results of `rounds - 1` rounds. The known relations between states (`remembered`) count as operators of the
-        first round.
+        The unknowns are `[first state | operators' results of round 0 | of round 1 | ...]`. The Lyapunov function takes
+        a state and the results of `rounds - 1` rounds: `before` begins at the first state, and `after` at the second.
         """
         n_states = direction.size
         n_results = direction.next.shape[1] - n_states  # of the operators in one round
-        # The unknowns are the first state, followed by the results of each round.
         unknowns = identity(n_states + rounds * n_results)
         state = unknowns[:n_states]
-        second_state = unknowns[:0]
+        second_state = unknowns[:0]  # stays empty without rounds
         operators_by_round = []
         for number in range(rounds):
             begin = n_states + number * n_results
@@ -101,6 +99,7 @@ class Unrolled:
             operators = direction.operators
             state = direction.next @ inputs
             if number == 0:
+                # If one part of the first state is always a matrix times another, this is one more known product.
                 operators = (*operators, *direction.remembered)
                 second_state = state
             operators_by_round.append(tuple(operator.over(inputs) for operator in operators))
@@ -159,75 +158,85 @@ class RoundInequalities:
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
         """Yield the unknown matrices of a proof that a Lyapunov function V shrinks by `(1 - speed)^2` in a round.
 
-        Each comes with its terms in four inequalities: the decrease and the lower bound of V, for the nodes' mean and
-        for their disagreement. `plays` has the unrolled rounds of each inequality, and `now` the arguments of V. A
-        "free" matrix has no constraint.
+        Each comes with its terms in four inequalities: the decrease and the lower bound of V, for the nodes' mean and for
+        their disagreement (`_REST_...`).
         """
         rho_squared = (1 - speed) ** 2
-        # The mean and the disagreement each have their own matrix P of `V`.
-        for decrease, bound in ((_MEAN_DECREASE, _MEAN_BOUND), (_REST_DECREASE, _REST_BOUND)):
-            play = self.plays[decrease]
-            yield Multiplier(
-                symmetric(len(play.now)), "free", {decrease: _decrease(play, rho_squared), bound: lambda P: P}
-            )
+        yield self._matrix_of_lyapunov(_MEAN_DECREASE, _MEAN_BOUND, rho_squared)
+        yield self._matrix_of_lyapunov(_REST_DECREASE, _REST_BOUND, rho_squared)
         yield from self._of_functions("gradient", smooth(self.claim.L, self.claim.mu), rho_squared)
         yield from self._of_functions("subgradient", CONVEX, rho_squared)
         yield from self._of_compression(_MEAN_DECREASE, _REST_DECREASE)
         yield from self._of_compression(_MEAN_BOUND, _REST_BOUND)
         # Only the disagreement depends on the eigenvalues of the network.
-        for place in (_REST_DECREASE, _REST_BOUND):
-            for kind, interval in self.claim.spectrum.items():
-                yield from self._of_network(place, kind, interval)
+        for inequality in (_REST_DECREASE, _REST_BOUND):
+            for matrix_name, interval in self.claim.spectrum.items():
+                yield from self._of_network(inequality, matrix_name, interval)
 
-    def _of_compression(self, mean_place: int, rest_place: int) -> Iterator[Multiplier]:
-        """Yield a positive weight for the bound on each compression error.
+    def _matrix_of_lyapunov(self, decrease: int, lower_bound: int, rho_squared: Any) -> Multiplier:
+        """Return the unconstrained matrix P of `V = s' P s`, with its terms in the two inequalities of these numbers."""
+        unrolled_rounds = self.plays[decrease]
+        length_of_s = len(unrolled_rounds.now)
+        forms = {decrease: _decrease(unrolled_rounds, rho_squared), lower_bound: lambda P: P}
+        return Multiplier(basis=symmetric(length_of_s), cone="free", forms=forms)
 
-        The bound holds for the sum over the nodes. So the same weight enters the inequality of the mean (number
-        `mean_place`) and that of the disagreement (number `rest_place`). `plays` has the unrolled rounds of each
-        inequality.
+    def _of_compression(self, mean_inequality: int, disagreement_inequality: int) -> Iterator[Multiplier]:
+        """Yield an unknown positive weight for the bound on each compression error.
+
+        The bound holds for the sum over the nodes. So the same weight enters the inequality of the nodes' mean and that of
+        their disagreement.
         """
-        mean_errors = self.plays[mean_place].operators("error")
-        rest_errors = self.plays[rest_place].operators("error")
-        for of_mean, of_rest in zip(mean_errors, rest_errors, strict=True):
-            yield Multiplier(ONE, "positive", {mean_place: error(of_mean), rest_place: error(of_rest)})
+        error_bound_form = error
+        mean_rounds = self.plays[mean_inequality]
+        disagreement_rounds = self.plays[disagreement_inequality]
+        compressions = zip(mean_rounds.operators("error"), disagreement_rounds.operators("error"), strict=True)
+        for of_mean, of_disagreement in compressions:
+            forms = {
+                mean_inequality: error_bound_form(of_mean),
+                disagreement_inequality: error_bound_form(of_disagreement),
+            }
+            yield Multiplier(basis=ONE, cone="positive", forms=forms)
 
-    def _of_functions(self, kind: str, constants: tuple[Any, ...], square: Any) -> Iterator[Multiplier]:
-        """Yield the multipliers for the convexity inequalities of the nodes' functions, or of the composite term.
+    def _of_functions(self, kind: str, constants: tuple[Any, ...], rho_squared: Any) -> Iterator[Multiplier]:
+        """Yield the unknown weights of the convexity inequalities between the points of all gradients or subgradients.
 
-        A multiplier is a flow: a matrix with a weight for each pair of points. `plays` has the unrolled rounds of each
-        inequality, and `square` is the squared rate. The Lyapunov function can contain function values only if the
-        minimiser is a fixed point (`claim.rests`).
+        The weights are a matrix with two diagonal blocks: one for the decrease of the Lyapunov function by `rho_squared`,
+        and one for its lower bound. The nodes' mean and their disagreement (`_REST_...`) share both.
         """
-        forms = [functions(*play.rows(kind), constants) for play in self.plays]
         n_points = len(self.plays[_MEAN_DECREASE].operators(kind))
         n_past_points = len(self.plays[_MEAN_BOUND].operators(kind))
-        # The two decreases use the first block of a flow, and the two lower bounds use the second one.
-        decrease_block = slice(0, n_points + 1)
+        decrease_block = slice(0, n_points + 1)  # the optimum is one more point
         bound_block = slice(n_points + 1, None)
-        parts = [decrease_block, decrease_block, bound_block, bound_block]
-        block_forms = {k: _of_part(form, part) for k, (form, part) in enumerate(zip(forms, parts, strict=True))}
-        yield Multiplier(flows(n_points, n_past_points, square if self.claim.rests else None), "positive", block_forms)
+        forms = {}
+        for inequality, unrolled_rounds in enumerate(self.plays):
+            block = decrease_block if inequality in (_MEAN_DECREASE, _REST_DECREASE) else bound_block
+            points, gradients = unrolled_rounds.rows(kind)
+            forms[inequality] = _of_part(functions(points, gradients, constants), block)
+        # Only if the minimiser is a fixed point can the Lyapunov function contain function values.
+        minimiser_is_fixed_point = self.claim.rests
+        basis = flows(n_points, n_past_points, rho_squared if minimiser_is_fixed_point else None)
+        yield Multiplier(basis, "positive", forms)
         # All nodes have the same composite term. Its inequalities also hold for the disagreement alone.
-        if kind == "subgradient" and self.claim.rests:
-            rest_forms = {place: block_forms[place] for place in (_REST_DECREASE, _REST_BOUND)}
-            yield Multiplier(flows(n_points, n_past_points, square=None), "positive", rest_forms)
+        if kind == "subgradient" and minimiser_is_fixed_point:
+            disagreement_forms = {inequality: forms[inequality] for inequality in (_REST_DECREASE, _REST_BOUND)}
+            yield Multiplier(flows(n_points, n_past_points, square=None), "positive", disagreement_forms)
 
-    def _of_network(self, place: int, kind: str, interval: tuple[Any, Any]) -> Iterator[Multiplier]:
-        """Yield the multipliers that add two facts about a network's matrix to the inequality number `place`.
+    def _of_network(self, inequality: int, matrix_name: str, interval: tuple[Any, Any]) -> Iterator[Multiplier]:
+        """Yield the multipliers that add two facts about the matrix "W" or "laplacian" to one inequality of the proof.
 
-        The eigenvalues lie in `interval` (`between`), which needs a positive definite multiplier. The matrix is
-        symmetric (`symmetry`), which allows any skew-symmetric one. If the matrix may change, the facts hold only
-        within each of the unrolled rounds in `play`.
+        The eigenvalues lie in `interval`, which needs a positive definite multiplier. The matrix is symmetric, which allows
+        any skew-symmetric one. If the matrix may change, the facts hold only within each round.
         """
-        play = self.plays[place]
+        unrolled = self.plays[inequality]
         if self.claim.changing:
-            rounds_of_each_matrix = [slice(k, k + 1) for k in range(len(play.rounds))]
+            rounds_of_each_matrix = [slice(k, k + 1) for k in range(len(unrolled.rounds))]
         else:
             rounds_of_each_matrix = [slice(None)]
         for rounds in rounds_of_each_matrix:
-            argument, value = play.rows(kind, rounds)
-            yield Multiplier(symmetric(len(value)), "definite", {place: between(argument, value, *interval)})
-            yield Multiplier(skew(len(value)), "free", {place: symmetry(argument, value)})
+            x, matrix_times_x = unrolled.rows(matrix_name, rounds)
+            size = len(matrix_times_x)
+            yield Multiplier(symmetric(size), "definite", {inequality: between(x, matrix_times_x, *interval)})
+            yield Multiplier(skew(size), "free", {inequality: symmetry(x, matrix_times_x)})
 
 
 def _decrease(play: Unrolled, square: Any) -> Form:
@@ -240,34 +249,46 @@ def _of_part(form: Form, part: slice) -> Form:
 
 
 def flows(points: int, past: int, square: Any) -> Array:
-    """Return a basis of the flows, the matrices that weight the convexity inequality of each pair of points.
+    """Return a basis of the matrices whose entry (a, b) weights the inequality `f_a >= f_b + ...` of convexity.
 
-    A flow has two diagonal blocks. The first is for the decrease of the Lyapunov function V, and has `points` points.
-    The second is for its lower bound, and has `past` points. Each block has the optimum as one more, last point.
+    A matrix has two diagonal blocks: one for the decrease of the Lyapunov function V, and one for its lower bound. Each
+    block has the optimum as one more, last point.
 
-    Most basis elements are cycles from the optimum through one or two points, in which the function values cancel.
-    `square` is the squared rate rho^2. If it is None, V contains no function values, and the cycles have only one
-    point. Otherwise each past point has one more element, for its function value f in V.
+    Args:
+        points: number of points in the decrease, from the past rounds and the current one.
+        past: number of points in the lower bound, from the past rounds only.
+        square: the squared rate rho^2, or None if V contains no function values.
     """
     size = points + past + 2
+    has_function_values = square is not None
     basis = []
+    # Along a cycle from the optimum through one or two points, the function values cancel.
     for begin, count in ((0, points), (points + 1, past)):
         optimum = begin + count
         for a, b in product(range(begin, optimum), repeat=2):
-            if a == b or square is not None:
+            if a == b or has_function_values:
                 basis.append(_cycle(size, optimum, a, b))
-    # These flows belong to the function value of each past point in `V`.
-    if square is not None:
-        for a in range(past):
-            flow = np.zeros((size, size), object)
-            optimum = points  # of the first block
-            one_round_later = a + points - past
-            in_second_block = points + 1 + a
-            flow[a, optimum] = square  # `rho^2 f` remains at this point
-            flow[optimum, one_round_later] = 1  # f is missing at the next one
-            flow[in_second_block, -1] = 1  # f remains in the lower bound
-            basis.append(flow)
+    if has_function_values:
+        basis += [_weights_for_value_at(a, points, past, square) for a in range(past)]
     return np.array(basis).reshape(-1, size, size)
+
+
+def _weights_for_value_at(a: int, n_points: int, n_past_points: int, rho_squared: Any) -> Array:
+    """Return the weights of convexity inequalities that cancel a term `f_a` of the Lyapunov function V.
+
+    `f_a` is the function value at the past point a. The matrix has the two blocks that `flows` describes.
+    """
+    size = n_points + n_past_points + 2
+    weights = np.zeros((size, size), object)
+    # The decrease `rho^2 V(now) - V(next)` contains rho^2 f at this point, minus f at the point one round later.
+    optimum = n_points
+    one_round_later = a + n_points - n_past_points
+    weights[a, optimum] = rho_squared
+    weights[optimum, one_round_later] = 1
+    # The lower bound contains f once. Its optimum is the last column.
+    a_in_second_block = n_points + 1 + a
+    weights[a_in_second_block, -1] = 1
+    return weights
 
 
 def _cycle(size: int, optimum: int, a: int, b: int) -> Array:

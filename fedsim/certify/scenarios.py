@@ -79,28 +79,31 @@ def _of_scenario(file: str, overrides: list[str], *, changing: bool, short: bool
     return [read(prepare(run, shared=shared), changing) for run in first_runs.values()]
 
 
-def _of_method(name: str, settings: Sequence[str], numbers: Numbers, changing: bool, free: str) -> Case:
-    """Return the case of a named method, on a small made-up problem with the constants in `numbers`.
+def _of_method(
+    name: str, settings: Sequence[str], constants: Numbers, matrix_may_change: bool, optimised_step: str
+) -> Case:
+    """Return the question to certify for a named method, on a small made-up problem with these constants.
 
-    `settings` are the method's parameters as `key=value`. `free` names a step size that will be optimised. Unless it is
-    given, its search starts at 0.5 / L. With `changing`, the mixing matrix may change in every round.
+    `settings` are the method's parameters as `key=value`. `optimised_step` is the key of a step size that will be
+    optimised, or empty. If `settings` has no value for this key, the search starts at 0.5 / L.
     """
-    assert numbers.L is not None
+    assert constants.L is not None
     cls = registry.find("algorithm", name, Path())
     if not issubclass(cls, SyncAlgorithm):
         raise InputError(f"certify: {name} is asynchronous and needs communication rates. Give a scenario")
     if "laplacian" in cls.needs:
         raise InputError(f"certify: {name} uses the Laplacian of a graph. Give a scenario")
-    if free and not any(key.startswith(f"{free}=") for key in settings):
-        settings = [f"{free}={0.5 / numbers.L:g}", *settings]
-    study = load_study(from_numbers({"kind": name}, numbers), overrides=[f"algorithm.{key}" for key in settings])
+    if optimised_step and not any(key.startswith(f"{optimised_step}=") for key in settings):
+        settings = [f"{optimised_step}={0.5 / constants.L:g}", *settings]
+    study = load_study(from_numbers({"kind": name}, constants), overrides=[f"algorithm.{key}" for key in settings])
     try:
         prepared = prepare(study.runs[0])
     except InputError as error:
-        if numbers.sigma is None and numbers.eigenvalues is None:
+        # Without eigenvalues, the nodes only have a server. The method may have failed because it needs a graph.
+        if constants.sigma is None and constants.eigenvalues is None:
             raise InputError(f"{error}; --sigma gives this method a network") from None
         raise
-    return read(prepared, changing)
+    return read(prepared, changing=matrix_may_change)
 
 
 def quadratics(
@@ -120,7 +123,11 @@ def quadratics(
 
 
 def from_numbers(algorithm: Mapping[str, Any], numbers: Numbers) -> dict[str, Any]:
-    """Return a scenario with three nodes and these constants.
+    """Return a scenario with three nodes, whose problem and mixing matrix have the constants in `numbers`.
+
+    The nodes' quadratic functions have the curvatures mu, L and L, so both extremes occur. With three nodes, the mixing
+    matrix has two eigenvalues apart from 1: the given `eigenvalues`, or `-sigma` and `sigma`. If neither is given, the
+    nodes use a server.
 
     Raises:
         InputError: no problem or network has these constants.

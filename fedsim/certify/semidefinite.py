@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,32 +25,51 @@ class Solver:
         self._scalings: list[Array] = []
 
     def solve(self, blocks: list[Array]) -> Array | None:
-        """Return `theta [k]` such that every `sum_k theta_k block_k` is positive definite, or None without success.
+        """Return weights `theta` that make each constraint's `sum_i theta_i block[i]` positive definite, or None.
 
         Args:
-            blocks: symmetric matrices `[k, m, m]` for each constraint. Numbers that must be positive have `[k, 1, 1]`.
+            blocks: for each constraint, a stack `[unknowns, m, m]` of symmetric matrices. A number that must be positive
+                has m = 1.
         """
         blocks = [block for block in blocks if block.shape[1]]
         # Each block is rescaled by a change of basis. If an earlier call succeeded, reuse its scalings and try once.
         has_succeeded = bool(self._scalings)
         scalings = self._scalings if has_succeeded else [np.eye(block.shape[1]) for block in blocks]
         for _ in range(1 if has_succeeded else TRIES):
-            scaled = [scaling @ block @ scaling.T for scaling, block in zip(scalings, blocks, strict=True)]
-            theta = _widest_with_balanced_coefficients(scaled)  # maximises the smallest eigenvalue of all blocks
-            spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in scaled]
-            largest = max(float(values[-1]) for values, _ in spectra)
-            if not largest > 0:
+            attempt = _attempt(blocks, scalings)
+            if attempt is None:
                 return None
-            # Rescale each block so that this solution becomes the identity. The next attempt is better conditioned.
-            scalings = [
-                _whitening(values, axes, largest) @ scaling
-                for (values, axes), scaling in zip(spectra, scalings, strict=True)
-            ]
-            smallest = min(float(values[0]) for values, _ in spectra)
-            if smallest > MARGIN:
+            scalings = attempt.better_scalings
+            if attempt.smallest_eigenvalue > MARGIN:
                 self._scalings = scalings
-                return theta
+                return attempt.theta
         return None
+
+
+class _Attempt(NamedTuple):
+    """A solution, the smallest eigenvalue of its scaled matrices, and scalings that turn these into identities."""
+
+    theta: Array
+    smallest_eigenvalue: float
+    better_scalings: list[Array]
+
+
+def _attempt(blocks: list[Array], scalings: list[Array]) -> _Attempt | None:
+    """Maximise the smallest eigenvalue of the scaled blocks' weighted sums. Return None if no eigenvalue is positive.
+
+    With the new scalings of the result, the next attempt is better conditioned.
+    """
+    scaled = [scaling @ block @ scaling.T for scaling, block in zip(scalings, blocks, strict=True)]
+    theta = _widest_with_balanced_coefficients(scaled)
+    spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in scaled]
+    largest = max(float(values[-1]) for values, _ in spectra)
+    if not largest > 0:
+        return None
+    better_scalings = [
+        _whitening(values, axes, largest) @ scaling for (values, axes), scaling in zip(spectra, scalings, strict=True)
+    ]
+    smallest = min(float(values[0]) for values, _ in spectra)
+    return _Attempt(theta, smallest, better_scalings)
 
 
 def _whitening(values: Array, axes: Array, largest: float) -> Array:
@@ -99,11 +118,15 @@ def _widest(blocks: list[Array]) -> Array:
 
 
 def _triangle_rows(block: Array) -> Array:
-    """Return the entries of `t I - sum_k theta_k block_k` as rows over the unknowns (theta, t).
+    """Return the coefficients of (theta, t) in each entry of `t I - sum_k theta_k block_k`, `[entries, k + 1]`.
 
-    Clarabel expects the upper triangle column by column, with the entries outside the diagonal times sqrt(2).
+    `block` is `[k, m, m]`. Clarabel expects the upper triangle column by column, with the entries outside the diagonal
+    times sqrt(2).
     """
-    columns, rows = np.tril_indices(block.shape[1])
-    is_diagonal = columns == rows
+    # The lower triangle row by row, with its indices swapped, is the upper triangle column by column.
+    j, i = np.tril_indices(block.shape[1])
+    is_diagonal = i == j
     scale = np.where(is_diagonal, 1.0, np.sqrt(2.0))
-    return np.column_stack([-(block[:, rows, columns] * scale).T, is_diagonal])
+    theta_coefficients = -(block[:, i, j] * scale).T
+    t_coefficients = is_diagonal
+    return np.column_stack([theta_coefficients, t_coefficients])
