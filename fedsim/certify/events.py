@@ -264,8 +264,8 @@ class EventInequalities:
     def _weight_of_mean(self, speed: Any, sides: _Sides) -> Multiplier:
         """Return the unknown matrix P of the term `v' P v` of the Lyapunov function, where v is the nodes' mean state.
 
-        The result says what P adds to each inequality, as a function of P. A gradient event adds `jump * e` to one node's
-        state, where e is the gradient plus a residual. The square of this change counts with the factor 1/n.
+        The result says what P adds to each inequality, as a function of P. A gradient event adds `jump * e` to one
+        node's state, where e is the gradient plus a residual. The square of this change counts with the factor 1/n.
         """
         jump = self.mean.gradient
         one_over_n = self.network.share
@@ -286,10 +286,11 @@ class EventInequalities:
         return Multiplier(basis=symmetric(len(jump)), cone="free", forms=forms)
 
     def _weight_of_disagreement(self, speed: Any, sides: _Sides) -> Multiplier:
-        """Return the unknown matrix P of the term `v' P v` of the Lyapunov function, where v is the nodes' disagreement.
+        """Return the unknown matrix P of the term `v' P v` of the Lyapunov function, for the nodes' disagreement v.
 
-        The result says what P adds to each inequality, as a function of P. A gradient event adds `gradient_jump * e` to one
-        node's state, where e is the gradient plus a residual. The square of this change counts with the factor 1 - 1/n.
+        The result says what P adds to each inequality, as a function of P. A gradient event adds `gradient_jump * e` to
+        one node's state, where e is the gradient plus a residual. The square of this change counts with the factor 1 -
+        1/n.
         """
         gradient_jump = self.rest.gradient
         gossip_jump = self.rest.gossip
@@ -318,8 +319,9 @@ class EventInequalities:
     def _weight_over_laplacian(self, speed: Any, sides: _Sides) -> Multiplier:
         """Return the unknown matrix P of the term `v' P Lam^+ v` of the Lyapunov function.
 
-        v is the nodes' disagreement, and `Lam^+` the pseudo-inverse of the rates' Laplacian. The result says what P adds
-        to each inequality. Two scalar inequalities bound the squares of the jumps at gradient events and exchanges.
+        v is the nodes' disagreement, and `Lam^+` the pseudo-inverse of the rates' Laplacian. The result says what P
+        adds to each inequality. Two scalar inequalities bound the squares of the jumps at gradient events and
+        exchanges.
         """
         gradient_jump = self.rest.gradient
         gossip_jump = self.rest.gossip
@@ -387,10 +389,10 @@ class EventInequalities:
         yield multiplier(_REST_BOUND, x=sides.rest_bound.over, laplacian_x=sides.rest_bound.v)
 
     def _of_functions(self, speed: Any, sides: tuple[_Side, ...]) -> Multiplier:
-        """Return the unknown weights of the convexity inequalities, and of the function values in the Lyapunov function.
+        """Return the unknown weights of the convexity inequalities, and of the Lyapunov function's values of f.
 
-        They form one block diagonal matrix, which `_basis_of_function_weights` describes. `sides` has the variables of the
-        four inequalities in which they occur.
+        They form one block diagonal matrix, which `_basis_of_function_weights` describes. `sides` has the variables of
+        the four inequalities in which they occur.
         """
         L = self.network.L
         constants = smooth(L, self.network.mu)

@@ -270,7 +270,7 @@ class _Tape:
         # With unequal shares, `weights` stays unset, so `__getattr__` rejects a method that reads it.
         if np.ptp(problem.shares) < 1e-12:
             self.weights = None
-        # The check on random vectors sees another number of records, so it rejects a method that depends on this number.
+        # The check on random vectors sees another number of records, so it rejects a method that depends on it.
         is_check = self._random_scale is not None
         self.records = np.array([problem.records.max() if is_check else problem.records.min()])
 
@@ -437,8 +437,8 @@ class _Compressor(Compressor):
     def compress(self, v: torch.Tensor, rng: Any, purpose: str, sizes: Sequence[int]) -> Body:
         """Return v plus an unknown error, and record the bound `|error|^2 <= (1 - delta) |v|^2`.
 
-        delta is the compressor's contraction factor, or 1 minus its relative variance if it is unbiased. The packet has the
-        vector that arrives, and then the numbers that count as sent.
+        delta is the compressor's contraction factor, or 1 minus its relative variance if it is unbiased. The packet has
+        the vector that arrives, and then the numbers that count as sent.
         """
         delta, relative_variance = self.quality(sizes)
         if delta is None and relative_variance is not None:

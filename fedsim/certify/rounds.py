@@ -158,8 +158,8 @@ class RoundInequalities:
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
         """Yield the unknown matrices of a proof that a Lyapunov function V shrinks by `(1 - speed)^2` in a round.
 
-        Each comes with its terms in four inequalities: the decrease and the lower bound of V, for the nodes' mean and for
-        their disagreement (`_REST_...`).
+        Each comes with its terms in four inequalities: the decrease and the lower bound of V, for the nodes' mean and
+        for their disagreement (`_REST_...`).
         """
         rho_squared = (1 - speed) ** 2
         yield self._matrix_of_lyapunov(_MEAN_DECREASE, _MEAN_BOUND, rho_squared)
@@ -174,7 +174,7 @@ class RoundInequalities:
                 yield from self._of_network(inequality, matrix_name, interval)
 
     def _matrix_of_lyapunov(self, decrease: int, lower_bound: int, rho_squared: Any) -> Multiplier:
-        """Return the unconstrained matrix P of `V = s' P s`, with its terms in the two inequalities of these numbers."""
+        """Return the unconstrained matrix P of `V = s' P s`, with its terms in these two inequalities."""
         unrolled_rounds = self.plays[decrease]
         length_of_s = len(unrolled_rounds.now)
         forms = {decrease: _decrease(unrolled_rounds, rho_squared), lower_bound: lambda P: P}
@@ -183,8 +183,8 @@ class RoundInequalities:
     def _of_compression(self, mean_inequality: int, disagreement_inequality: int) -> Iterator[Multiplier]:
         """Yield an unknown positive weight for the bound on each compression error.
 
-        The bound holds for the sum over the nodes. So the same weight enters the inequality of the nodes' mean and that of
-        their disagreement.
+        The bound holds for the sum over the nodes. So the same weight enters the inequality of the nodes' mean and that
+        of their disagreement.
         """
         error_bound_form = error
         mean_rounds = self.plays[mean_inequality]
@@ -200,8 +200,8 @@ class RoundInequalities:
     def _of_functions(self, kind: str, constants: tuple[Any, ...], rho_squared: Any) -> Iterator[Multiplier]:
         """Yield the unknown weights of the convexity inequalities between the points of all gradients or subgradients.
 
-        The weights are a matrix with two diagonal blocks: one for the decrease of the Lyapunov function by `rho_squared`,
-        and one for its lower bound. The nodes' mean and their disagreement (`_REST_...`) share both.
+        The weights are a matrix with two diagonal blocks: one for the decrease of the Lyapunov function by
+        `rho_squared`, and one for its lower bound. The nodes' mean and their disagreement (`_REST_...`) share both.
         """
         n_points = len(self.plays[_MEAN_DECREASE].operators(kind))
         n_past_points = len(self.plays[_MEAN_BOUND].operators(kind))
@@ -224,8 +224,8 @@ class RoundInequalities:
     def _of_network(self, inequality: int, matrix_name: str, interval: tuple[Any, Any]) -> Iterator[Multiplier]:
         """Yield the multipliers that add two facts about the matrix "W" or "laplacian" to one inequality of the proof.
 
-        The eigenvalues lie in `interval`, which needs a positive definite multiplier. The matrix is symmetric, which allows
-        any skew-symmetric one. If the matrix may change, the facts hold only within each round.
+        The eigenvalues lie in `interval`, which needs a positive definite multiplier. The matrix is symmetric, which
+        allows any skew-symmetric one. If the matrix may change, the facts hold only within each round.
         """
         unrolled = self.plays[inequality]
         if self.claim.changing:

@@ -28,8 +28,8 @@ class Solver:
         """Return weights `theta` that make each constraint's `sum_i theta_i block[i]` positive definite, or None.
 
         Args:
-            blocks: for each constraint, a stack `[unknowns, m, m]` of symmetric matrices. A number that must be positive
-                has m = 1.
+            blocks: for each constraint, a stack `[unknowns, m, m]` of symmetric matrices. A number that must be
+                positive has m = 1.
         """
         blocks = [block for block in blocks if block.shape[1]]
         # Each block is rescaled by a change of basis. If an earlier call succeeded, reuse its scalings and try once.
