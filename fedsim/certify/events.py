@@ -289,8 +289,8 @@ class EventInequalities:
         """Return the unknown matrix P of the term `v' P v` of the Lyapunov function, for the nodes' disagreement v.
 
         The result says what P adds to each inequality, as a function of P. A gradient event adds `gradient_jump * e` to
-        one node's state, where e is the gradient plus a residual. The square of this change counts with the factor 1 -
-        1/n.
+        one node's state, where e is the gradient plus a residual. The square of this change counts with the factor
+        1 - 1/n.
         """
         gradient_jump = self.rest.gradient
         gossip_jump = self.rest.gossip
