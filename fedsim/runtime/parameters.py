@@ -54,28 +54,43 @@ class Started:
 
 
 def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
-    """Return a run with the parameters that it was started with, and facts about its start.
+    """Return a resumed run with the parameters that it was started with, and facts about its start.
 
-    An update of fedsim may have changed defaults or formulas since then. The parameters include the values of schedules
-    in every round (key "_changing"), and the noise multipliers of a private run.
+    An update of fedsim may have changed defaults or formulas since then.
     """
     recorded = compute_on_root(lambda: _started(folder), prepared.layout.transport)
     if not recorded:
         return prepared, Started()
-    section = prepared.scenario.algorithm or {}
-    # Old defaults only apply to keys that the scenario does not set. Recorded parameters take precedence.
-    old_defaults = {name: value for name, value in recorded["defaults"].items() if name not in section}
-    # The round trip through JSON turns texts such as "inf" back into numbers.
-    parameters = {**old_defaults, **from_json(to_json(recorded["parameters"]))}
-    algorithm = prepared.algorithm
-    if parameters and is_dataclass(algorithm):
-        algorithm = _with_schedule(_restored(algorithm, parameters), parameters.get("_changing", {}))
-    setting = prepared.setting
-    multipliers = recorded["multipliers"]
-    if setting.privacy is not None and multipliers:
-        setting = replace(setting, privacy=replace(setting.privacy, multipliers=multipliers))
-    restored = replace(prepared, algorithm=algorithm, setting=setting)
+    algorithm = _algorithm_as_started(prepared, recorded["parameters"], old_defaults=recorded["defaults"])
+    restored = _with_noise_multipliers(replace(prepared, algorithm=algorithm), recorded["multipliers"])
     return restored, Started(recorded["version"], tuple(recorded["notes"]))
+
+
+def _algorithm_as_started(
+    prepared: Prepared, recorded_parameters: Mapping[str, Any], old_defaults: Mapping[str, Any]
+) -> Algorithm:
+    """Return the run's algorithm with the parameters that were recorded at its start.
+
+    A parameter that is neither recorded nor set in the scenario gets the default of the version that started the run.
+    """
+    section = prepared.scenario.algorithm or {}
+    parameters = {name: value for name, value in old_defaults.items() if name not in section}
+    # The round trip through JSON turns texts such as "inf" back into numbers.
+    parameters.update(from_json(to_json(recorded_parameters)))
+    algorithm = prepared.algorithm
+    if not parameters or not is_dataclass(algorithm):
+        return algorithm
+    scheduled_values = parameters.get("_changing", {})  # the value of each scheduled parameter in every round
+    return _with_schedule(_restored(algorithm, parameters), scheduled_values)
+
+
+def _with_noise_multipliers(prepared: Prepared, multipliers: Any) -> Prepared:
+    """Return a private run with these noise multipliers. Without privacy or multipliers, nothing changes."""
+    privacy = prepared.setting.privacy
+    if privacy is None or not multipliers:
+        return prepared
+    setting = replace(prepared.setting, privacy=replace(privacy, multipliers=multipliers))
+    return replace(prepared, setting=setting)
 
 
 def _started(folder: Path) -> dict[str, Any]:
@@ -147,24 +162,27 @@ def _restored_list(present: Any, saved: list[Any]) -> Any:
 
 
 def _restored(present: Any, saved: Any) -> Any:
-    """Convert a saved value to the type of the present one. An object that was not saved stays unchanged.
-
-    A saved dataclass is a dictionary with the name of its class under the key `CLASS`. If the present value is a
-    dataclass, it gets the saved fields. If it is none, an empty object of the saved class is created and gets them.
-    Other lists and dictionaries are converted item by item.
-    """
-    if isinstance(saved, Mapping) and is_dataclass(present) and not isinstance(present, type):
-        present = _instance_of_saved_class(present, saved.get(CLASS))
-        names = {field.name for field in fields(present)} & saved.keys()
-        return with_fields(present, **{name: _restored(getattr(present, name, None), saved[name]) for name in names})
-    if isinstance(saved, Mapping) and CLASS in saved:
-        fresh = _instance_of_saved_class(None, saved[CLASS])
-        return present if fresh is None else _restored(fresh, saved)
+    """Convert `saved`, a value read from JSON, back to the type of `present`, the value that it replaces."""
     if isinstance(saved, list):
         return _restored_list(present, saved)
-    if isinstance(saved, Mapping):
+    if not isinstance(saved, Mapping):
+        return saved
+    if is_dataclass(present) and not isinstance(present, type):
+        return _restored_dataclass(present, saved)
+    if CLASS not in saved:
         return _restored_dict(present, saved)
-    return saved
+    # A dataclass was saved, with the name of its class under `CLASS`, but `present` is not a dataclass.
+    empty_instance = _instance_of_saved_class(None, saved[CLASS])
+    if empty_instance is None:  # The class is not available.
+        return present
+    return _restored_dataclass(empty_instance, saved)
+
+
+def _restored_dataclass(present: Any, saved: Mapping[str, Any]) -> Any:
+    """Return a dataclass with the saved class and fields. Fields that were not saved stay unchanged."""
+    instance = _instance_of_saved_class(present, saved.get(CLASS))
+    names = {field.name for field in fields(instance)} & saved.keys()
+    return with_fields(instance, **{name: _restored(getattr(instance, name, None), saved[name]) for name in names})
 
 
 def _restored_dict(present: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
@@ -211,9 +229,10 @@ def _with_schedule(algorithm: Any, saved: Mapping[str, Any]) -> Any:
 
 
 def _saved_schedule(values: Sequence[Any], present_schedule: Any) -> Any:
-    """Return a function of the round that gives its saved value. The last value holds for all later rounds.
+    """Return a function that gives a parameter's saved value in round k, or the last one in later rounds.
 
-    `present_schedule` is the function that this version would use, or None. It only provides the type of the values.
+    `values` were read from JSON when the run was resumed, so they have lost types such as tuples. Each is cast back to
+    the type that `current_schedule(k)` has, if there is such a schedule.
     """
 
     def in_round(k: int) -> Any:

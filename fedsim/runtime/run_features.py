@@ -86,9 +86,10 @@ def guard_of(p: Prepared) -> Guard | None:
     budget = _epsilon_budget(p)
     seed = _noise_seed(p.scenario)
     guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
-    # The noise is calibrated so that the planned releases fit into `privacy.epsilon`. The ledger, which checks the
-    # budget, may rely on this unless `stop.epsilon` sets a lower one.
-    if guard.ledger is not None and privacy is not None and budget == privacy.epsilon:
+    is_noise_calibrated_to_budget = privacy is not None and budget == privacy.epsilon  # `stop.epsilon` may be lower.
+    if guard.ledger is not None and is_noise_calibrated_to_budget:
+        # The planned releases are then known to fit into the budget. While the run stays within them, the ledger,
+        # which checks the budget, need not compute epsilon.
         guard.ledger.promised = promised(noise_multipliers, p.algorithm.plan(p.setting))
     return guard
 

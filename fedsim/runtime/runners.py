@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from fedsim.engine.feature import Feature
     from fedsim.engine.runner import Runner
+    from fedsim.parallel.links import Links
     from fedsim.runtime.prepared import Prepared
     from fedsim.runtime.setting import RunSetting
     from fedsim.scenario.scenario import Scenario
@@ -60,8 +61,10 @@ def _pooled(p: Prepared, x0: torch.Tensor) -> Runner:
     start = _pooled_start(p, x0)
     features: list[Feature] = []
     if p.platform is not None:
+        # The simulated cluster times pooled training as if its fastest node did all the work alone.
         single_node = Layout(Topology.server(1))
-        features.append(clock_of(p, p.platform.fastest(problem.records), single_node))
+        fastest_machine = p.platform.fastest(problem.records)
+        features.append(clock_of(p, fastest_machine, single_node))
     pace = pace_of(p.scenario, p.layout)
     if pace is not None:
         features.append(pace)
@@ -100,24 +103,19 @@ def _block_size(p: Prepared) -> Any:
 
 
 def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
-    """Return the runner of a synchronous method that starts at `x0 [rows, dim]`.
-
-    Equal rows of `x0` may share their memory. `separate` stores each one, unless the method selects the clients of each
-    round (`plays_in_cohorts`). On a GPU, `links` carry tensors between ranks, directly or else through the host.
-    `siblings` are other cells of a sweep with which the run may share its rounds.
-    """
+    """Return the runner of a synchronous method that starts at `x0 [rows, dim]`."""
     from fedsim.api.rows import moved
     from fedsim.engine.rounds.run import Rounds
-    from fedsim.parallel.links import ThroughHost
 
     block = _block_size(p)
     assert isinstance(p.algorithm, SyncAlgorithm)
-    x0 = x0 if p.algorithm.plays_in_cohorts else separate(x0)
-    links = None
+    # Equal rows of x0 may share their memory. Every node needs its own copy, unless only selected clients train.
+    if not p.algorithm.plays_in_cohorts:
+        x0 = separate(x0)
+    gpu_links = None
     if p.device.name != "cpu" and p.algorithm.on_device:
-        transport = p.layout.transport
         x0 = moved(x0, p.device.name)
-        links = transport.links(*p.device) or ThroughHost(transport)
+        gpu_links = _links_between_gpus(p)
     features = list(features_of(p))
     matrices = matrices_of(p.setting)
     return Rounds(
@@ -129,10 +127,19 @@ def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
         p.scenario.seed,
         block,
         stop=p.scenario.stop,
-        links=links,
+        links=gpu_links,
         features=features,
-        siblings=p.siblings,
+        siblings=p.siblings,  # other runs of a sweep, with which rounds may be computed together
     )
+
+
+def _links_between_gpus(p: Prepared) -> Links:
+    """Return the connection that carries tensors between the GPUs of ranks: a direct one, or else through the host."""
+    from fedsim.parallel.links import ThroughHost
+
+    transport = p.layout.transport
+    device_name, has_gpu_per_rank = p.device
+    return transport.links(device_name, has_gpu_per_rank) or ThroughHost(transport)
 
 
 def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:

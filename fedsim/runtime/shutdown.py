@@ -7,7 +7,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -24,6 +24,14 @@ PIECE = 0.4  # seconds of simulation between two checks for signals and checkpoi
 SIGNAL, CHECKPOINT = "signal", "checkpoint"
 # The same for live runs, which must pause for a check. Schedulers usually wait 30 s before they kill a job.
 LIVE = 10.0
+
+
+class _PauseRequests(NamedTuple):
+    """The reasons to pause on which all ranks have agreed."""
+
+    has_signal: bool
+    is_time_up: bool
+    is_checkpoint_due: bool
 
 
 class GracefulShutdown:
@@ -51,36 +59,36 @@ class GracefulShutdown:
         self.asked = True
 
     def advance(self, runner: Runner, until: float, layout: Layout, whole: bool) -> str | None:
-        """Simulate up to `until`. Return `SIGNAL` or `CHECKPOINT` if this was the reason to pause before.
-
-        The result is None otherwise, also if `seconds_left` have passed on the clock of rank 0. A piece is the
-        simulation between two checks. The very first one is short, one round or 1/64 of the way, since the speed is not
-        known yet.
+        """Simulate up to `until` in short pieces, between which all ranks agree on whether to pause.
 
         Args:
             runner: simulates the run.
             until: the round or time at which to stop.
             layout: connects the ranks.
             whole: whether pieces must be whole rounds.
+
+        Returns:
+            `SIGNAL` or `CHECKPOINT` if the caller must save a checkpoint for this reason. None if the run has reached
+            `until`, or has used up a budget or its `seconds_left`.
         """
         # As in `wall_seconds`, compilation does not count.
         begun = time.perf_counter() - COMPILATION.seconds
         is_live = runner.seconds_per_unit is not None
-        if self._piece_length == 0:
+        if self._piece_length == 0:  # The very first piece is short, since the speed is not known yet.
             self._piece_length = 1.0 if whole else (until - runner.now) / 64
-        # The run advances in pieces, between which the ranks agree on signals and checkpoints.
         while runner.now < until:
             before = runner.now
             runner.advance(min(until, before + self._plan_rest_of_piece(runner, whole)))
             self._piece_progress += runner.now - before
             if self._piece_has_ended(layout, is_live, is_at_observation=runner.now >= until):
-                is_late_here = time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
-                has_signal, is_time_up, is_checkpoint_due = self._start_piece(layout, whole, is_late_here)
-                if has_signal:
+                is_time_up_here = time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
+                proposed_length = self._restart_piece_timer(whole)
+                requests = self._agree_with_other_ranks(layout, proposed_length, is_time_up_here)
+                if requests.has_signal:
                     return SIGNAL
-                if is_time_up:
+                if requests.is_time_up:
                     return None
-                if is_checkpoint_due:
+                if requests.is_checkpoint_due:
                     return CHECKPOINT
             if runner.now <= before:  # A budget is used up, so the run cannot continue.
                 break
@@ -113,30 +121,28 @@ class GracefulShutdown:
         )
         return ends_at_observations and is_at_observation
 
-    def _start_piece(self, layout: Layout, in_whole_rounds: bool, is_late_here: bool) -> tuple[bool, bool, bool]:
-        """Agree with the other ranks on whether to pause, and plan the next piece: the simulation up to a check.
-
-        Its length, in rounds or units of time, is chosen to take about `PIECE` seconds. `is_late_here` says that this
-        rank has used up the run's seconds, and `self.asked` that it has received a signal.
-
-        Returns:
-            Whether any rank has received a signal, whether the run's seconds are used up, and whether a checkpoint is
-            due. Rank 0 decides about the last two.
-        """
+    def _restart_piece_timer(self, in_whole_rounds: bool) -> float:
+        """Start timing a new piece of simulation. Return the rounds or time that would take about `PIECE` seconds."""
         now = time.perf_counter()
         ideal_length = self._piece_progress * PIECE / max(now - self._piece_started_at, 1e-6)
         # The length changes only by limited factors, since one measurement may be an outlier.
-        wanted = min(max(ideal_length, self._piece_length / 4), 16 * self._piece_length)
+        length = min(max(ideal_length, self._piece_length / 4), 16 * self._piece_length)
         self._piece_started_at = now
         self._piece_progress = 0.0
-        next_length = max(1, math.floor(wanted)) if in_whole_rounds else wanted
+        return max(1, math.floor(length)) if in_whole_rounds else length
+
+    def _agree_with_other_ranks(self, layout: Layout, proposed_length: float, is_time_up_here: bool) -> _PauseRequests:
+        """Agree on whether to pause, and set the length of the next piece of simulation. All ranks call this.
+
+        A signal on any rank counts. Rank 0 decides everything else.
+        """
+        has_signal_here = self.asked
         # Other ranks read these bytes as float64, whatever the types of the four values are.
-        of_rank = np.array([self.asked, next_length, is_late_here, self.is_due()], dtype=np.float64)
-        by_rank = [part.view(np.float64) for part in layout.transport.all_gather(as_bytes(of_rank))]
-        # A signal on any rank counts. Rank 0 decides everything else.
-        has_signal = any(values[0] for values in by_rank)
-        _, self._piece_length, is_over, is_due = by_rank[0].tolist()
-        return has_signal, bool(is_over), bool(is_due)
+        message = np.array([has_signal_here, proposed_length, is_time_up_here, self.is_due()], dtype=np.float64)
+        messages = [part.view(np.float64) for part in layout.transport.all_gather(as_bytes(message))]
+        has_signal = any(has_signal_there for has_signal_there, *_ in messages)
+        _, self._piece_length, is_time_up, is_checkpoint_due = messages[0].tolist()
+        return _PauseRequests(has_signal, bool(is_time_up), bool(is_checkpoint_due))
 
 
 @contextmanager

@@ -14,46 +14,41 @@ if TYPE_CHECKING:
 # Thresholds for the share of rows (or events) that are sent to other processes. Below the first one, several processes
 # are faster; above the second one, they are not. Measured with 2 processes on 2 cores, n = 2000 and dim = 1000
 # (benchmarks/transport.py).
-PAYS, MAY_PAY = 0.25, 1.0
-MESSAGE = 20e-6  # minimum time in seconds of a message between two processes
-MOVED = 5e9  # bytes of rows that one process can mix or update per second
+FASTER_UP_TO_SHARE, SLOWER_ABOVE_SHARE = 0.25, 1.0
+SECONDS_PER_MESSAGE = 20e-6  # minimum time in seconds of a message between two processes
+MIXED_BYTES_PER_SECOND = 5e9  # bytes of rows that one process can mix or update per second
 
 
 def spread(p: Prepared, ranks: int) -> dict[str, Any]:
     """Return how the nodes and the traffic are split over `ranks` processes, and whether this is faster.
 
-    A rank is a process, and `rows` is its number of nodes. `sent` is the number of models that it sends in every mixing
-    step, or for asynchronous algorithms its exchanges with other ranks per unit of time. `share` is the largest ratio
-    of `sent` to a rank's work: its nodes, or its events.
-
     Raises:
         InputError: there are more ranks than nodes.
     """
     layout = Layout(p.topology, 0, ranks)
-    ends = p.topology.position[p.topology.edges]
-    owner = layout.owner(ends)
-    is_cut = owner[:, 0] != owner[:, 1]
-    routes = _routes_between_ranks(ends[is_cut], owner[is_cut])
-    neighbouring_ranks = np.unique(routes, axis=0)
-    rows = np.diff(layout.ranges)
-
+    edge_nodes = p.topology.position[p.topology.edges]  # [edges, 2]
+    edge_ranks = layout.owner(edge_nodes)  # [edges, 2]
+    is_cut = edge_ranks[:, 0] != edge_ranks[:, 1]
+    routes = _routes_between_ranks(edge_nodes[is_cut], edge_ranks[is_cut])  # (sender, receiver) of each sent model
+    distinct_routes = np.unique(routes, axis=0)
+    nodes_per_rank = np.diff(layout.ranges)
     in_rounds = p.rates is None  # Only asynchronous gossip has rates.
     if in_rounds:
-        senders = routes[:, 0]
-        sent = np.bincount(senders, minlength=ranks)
-        work = rows
+        models_sent = np.bincount(routes[:, 0], minlength=ranks)
+        traffic, work = models_sent, nodes_per_rank
     else:
-        sent, work = _exchanges(p, owner, is_cut, rows)
-    share = float(np.max(sent / np.maximum(work, 1e-300)))
+        traffic, work = _exchanges(p, edge_ranks, is_cut, nodes_per_rank)  # exchanges with other ranks, and all events
+    largest_traffic_per_work = float(np.max(traffic / np.maximum(work, 1e-300)))
     float64_bytes = 8
+    model_bytes = int(nodes_per_rank.max()) * p.problem.dim * float64_bytes
     return {
         "ranks": ranks,
-        "rows": rows.tolist(),
-        "neighbours": np.bincount(neighbouring_ranks[:, 0], minlength=ranks).tolist(),
-        "sent": sent.tolist(),
+        "rows": nodes_per_rank.tolist(),
+        "neighbours": np.bincount(distinct_routes[:, 0], minlength=ranks).tolist(),
+        "sent": traffic.tolist(),
         "per": "mixing" if in_rounds else "unit of time",
-        "share": share,
-        "verdict": _verdict(share, int(rows.max()) * p.problem.dim * float64_bytes, in_rounds),
+        "share": largest_traffic_per_work,
+        "verdict": _verdict(largest_traffic_per_work, model_bytes, in_rounds),
     }
 
 
@@ -90,47 +85,53 @@ def _exchanges(
 
 
 def _verdict(share: float, model_bytes: int, in_rounds: bool) -> str:
-    """Return a sentence on whether several processes are faster than one.
+    """Return a sentence on whether several processes are faster, if this share of their work involves others."""
+    return _verdict_for_rounds(share, model_bytes) if in_rounds else _verdict_for_events(share)
 
-    `share` is the largest share of a rank's work that involves others, and `model_bytes` the size of a rank's models.
-    In rounds, shares up to `PAYS` were measured to be faster, and those above `MAY_PAY` not. For asynchronous events,
-    the first limit is halved, and up to four times that limit only pays for expensive events. `MOVED` is the bytes that
-    a process mixes per second, and `MESSAGE` the seconds of a message.
+
+def _verdict_for_rounds(share: float, model_bytes: int) -> str:
+    """Return whether several processes speed up a synchronous run, as a sentence.
+
+    A process holds up to `model_bytes` of models, and sends up to this `share` of them to others in each round.
     """
-    what = "models" if in_rounds else "events"
-    if in_rounds and model_bytes / MOVED < MESSAGE:
+    mixing_seconds = model_bytes / MIXED_BYTES_PER_SECOND
+    if mixing_seconds < SECONDS_PER_MESSAGE:
         return (
-            f"not faster: a single process averages these models in {model_bytes / MOVED * 1e6:.2g} us, less than"
+            f"not faster: a single process averages these models in {mixing_seconds * 1e6:.2g} us, less than"
             " the time of a message"
         )
-    faster_up_to = PAYS if in_rounds else PAYS / 2
-    if share <= faster_up_to:
-        return f"faster if cores are free: {100 * share:.2g} % of a process's {what} involve another process"
-    if share <= MAY_PAY and in_rounds:
+    if share <= FASTER_UP_TO_SHARE:
+        return f"faster if cores are free: {100 * share:.2g} % of a process's models involve another process"
+    if share <= SLOWER_ABOVE_SHARE:
         return f"possibly slightly faster: a process sends up to {100 * share:.2g} % of its models to others"
+    return f"probably not faster: {100 * share:.3g} % of a process's models involve another process"
+
+
+def _verdict_for_events(share: float) -> str:
+    """Return whether several processes speed up an asynchronous run, if this share of events involves two of them."""
+    faster_up_to = FASTER_UP_TO_SHARE / 2  # half the limit that was measured for rounds
+    if share <= faster_up_to:
+        return f"faster if cores are free: {100 * share:.2g} % of a process's events involve another process"
     if share <= 4 * faster_up_to:
         return (
             f"faster only for large models or slow gradients: {100 * share:.2g} % of a process's events involve others"
         )
-    return f"probably not faster: {100 * share:.3g} % of a process's {what} involve another process"
+    return f"probably not faster: {100 * share:.3g} % of a process's events involve another process"
 
 
 def as_lines(facts: dict[str, Any]) -> list[str]:
-    """Return the result of `spread` as the lines of a table: the nodes, neighbours and traffic of each process.
-
-    For more than 16 ranks, the table only has the minimum and the maximum of each column. `facts["rows"]` counts nodes.
-    Synchronous methods count their traffic per "mixing", which the table calls a round.
-    """
-    columns = [facts["rows"], facts["neighbours"], facts["sent"]]
-    names = [str(rank) for rank in range(facts["ranks"])]
-    if facts["ranks"] > 16:
+    """Return a table of the nodes, neighbours and traffic of each process, from the result of `spread`."""
+    nodes_per_process = facts["rows"]
+    columns = [nodes_per_process, facts["neighbours"], facts["sent"]]
+    labels = [str(rank) for rank in range(facts["ranks"])]
+    if facts["ranks"] > 16:  # too many to list
         columns = [[min(column), max(column)] for column in columns]
-        names = ["least", "most"]
-    is_mixing = facts["per"] == "mixing"
-    what = "models sent" if is_mixing else "exchanges with others"
-    per = "round" if is_mixing else facts["per"]
-    head = f"  {'process':<8}{'nodes':>8}{'neighbours':>12}  {what} per {per}"
+        labels = ["least", "most"]
+    is_synchronous = facts["per"] == "mixing"
+    traffic_title = "models sent" if is_synchronous else "exchanges with others"
+    period = "round" if is_synchronous else facts["per"]
+    head = f"  {'process':<8}{'nodes':>8}{'neighbours':>12}  {traffic_title} per {period}"
     table = []
-    for name, nodes, neighbours, sent in zip(names, *columns, strict=True):
-        table.append(f"  {name:<8}{nodes:>8}{neighbours:>12}  {sent:>{len(what)}.6g}")
+    for label, nodes, neighbours, sent in zip(labels, *columns, strict=True):
+        table.append(f"  {label:<8}{nodes:>8}{neighbours:>12}  {sent:>{len(traffic_title)}.6g}")
     return [head, *table, f"  {facts['ranks']} processes: {facts['verdict']}"]

@@ -35,10 +35,15 @@ class _Queried(BaseException):
 
 
 def rehearse(p: Prepared) -> None:
-    """Raise the error with which the run would end in its first round with participants, or at its first gradient."""
+    """Try the start of a run without saving anything, to raise the errors that the real run would raise.
+
+    Large runs are skipped, because a check should take seconds. So are Flower apps, which keep their models to
+    themselves. A black box may be expensive, so its first evaluation deliberately ends the trial with `_Queried`.
+    Divergence ends it too, and is no error in the setup.
+    """
     if _is_too_large(p) or not p.kind.has_models:
         return
-    p = replace(p, problem=_without_queries(p.problem))
+    p = replace(p, problem=_aborting_at_evaluation(p.problem))
     with suppress(Diverged, _Queried):
         if p.kind.in_rounds:
             _try_until_first_active_round(p)
@@ -68,15 +73,15 @@ def _try_until_first_active_round(p: Prepared) -> None:
 
 
 def _try_first_gradient(p: Prepared) -> None:
-    """Compute one gradient or one loss of an asynchronous run. Starting its events would compile their loop.
+    """Call the problem as an asynchronous run first would: for a gradient, or else for the loss of default metrics.
 
-    The trial is a batch of two rows, both of the first node. A `DynamicsAlgorithm` whose nodes have no clocks for
-    gradient events (`node_clocks`) is tried with the loss instead.
+    The run itself is not started, because its event loop would first have to be compiled.
     """
-    x = start_rows(p.scenario, p.problem, p.layout)[[0, 0]]
-    nodes = p.layout.nodes[[0, 0]]
-    computes_gradients = not isinstance(p.algorithm, DynamicsAlgorithm) or p.algorithm.dynamics(p.setting).node_clocks
-    if computes_gradients:
+    first_node_twice = [0, 0]  # gives a batch of more than one model, whatever the number of nodes is
+    x = start_rows(p.scenario, p.problem, p.layout)[first_node_twice]
+    nodes = p.layout.nodes[first_node_twice]
+    only_communicates = isinstance(p.algorithm, DynamicsAlgorithm) and not p.algorithm.dynamics(p.setting).node_clocks
+    if not only_communicates:
         p.problem.gradient(x, nodes)
     elif p.scenario.record.get("metrics") is None:
         p.problem.loss(x, nodes)  # The default metrics include the loss.
@@ -88,18 +93,20 @@ def activity(runner: Runner, layout: Layout) -> int:
     return counts["gradients"] + counts["queries"] + counts["messages"]
 
 
-def _without_queries(problem: Problem) -> Problem:
+def _aborting_at_evaluation(problem: Problem) -> Problem:
     """Return the problem, or a copy of a black box that ends the rehearsal instead of evaluating its function."""
     if isinstance(problem, Regularised):
-        return Regularised(_without_queries(problem.smooth), problem.term)
+        return Regularised(_aborting_at_evaluation(problem.smooth), problem.term)
     if not isinstance(problem, BlackBox):
         return problem
 
     def end(*_: Any) -> NoReturn:
         raise _Queried
 
-    twin: Any = copy(problem)
-    twin.answers = end
-    # Gradients are computed from `values`, and are tried as for every other problem.
-    twin.values = twin.values if problem.has_gradient else end
-    return twin
+    stub: Any = copy(problem)
+    stub.answers = end
+    # `answers` only adds retries to `values`, which evaluates the function. A gradient differentiates `values`, and
+    # the rehearsal shall try gradients, so `values` stays if there are any.
+    if not problem.has_gradient:
+        stub.values = end
+    return stub
