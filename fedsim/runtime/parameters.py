@@ -228,15 +228,15 @@ def _with_schedule(algorithm: Any, saved: Mapping[str, Any]) -> Any:
     return algorithm.derived(_changing=schedules)
 
 
-def _saved_schedule(values: Sequence[Any], present_schedule: Any) -> Any:
+def _saved_schedule(values: Sequence[Any], current_schedule: Any) -> Any:
     """Return a function that gives a parameter's saved value in round k, or the last one in later rounds.
 
     `values` were read from JSON when the run was resumed, so they have lost types such as tuples. Each is cast back to
-    the type that `current_schedule(k)` has, if there is such a schedule.
+    the type of `current_schedule(k)`, if there is such a schedule.
     """
 
     def in_round(k: int) -> Any:
-        present = present_schedule(k) if present_schedule else None
-        return _restored(present, values[min(k, len(values) - 1)])
+        example_of_type = current_schedule(k) if current_schedule else None
+        return _restored(example_of_type, values[min(k, len(values) - 1)])
 
     return in_round

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from fedsim.engine.feature import Feature
     from fedsim.engine.runner import Runner
-    from fedsim.parallel.links import Links
+    from fedsim.parallel.transport import Links
     from fedsim.runtime.prepared import Prepared
     from fedsim.runtime.setting import RunSetting
     from fedsim.scenario.scenario import Scenario

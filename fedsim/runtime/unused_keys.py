@@ -28,17 +28,20 @@ NO_SERVER = "has no effect, because the run has used no server and no sum of all
 SERVER_KEYS = (("links", "server"), ("network", "server"), ("network", "sum"))
 
 # The keys of `problem.kind: module` that only describe built-in models, and these models.
-OF_MODELS = {"hidden": ("mlp",), "activation": ("mlp",), "initial": ("mlp", "softmax")}
+MODELS_BY_KEY = {"hidden": ("mlp",), "activation": ("mlp",), "initial": ("mlp", "softmax")}
 
 
 def unused_keys(p: Prepared) -> list[str]:
     """Return the notes that are known before the run."""
     notes = [f"{key} has no effect, because {reason}" for key, reason in _with_reasons(p)]
-    return [*notes, *_share_of_clients(p), *_equal_weights(p), *cluster_notes(p.topology, p.platform)]
+    return [*notes, *_note_on_single_participant(p), *_equal_weights(p), *cluster_notes(p.topology, p.platform)]
 
 
-def _share_of_clients(p: Prepared) -> list[str]:
-    """Return a note for `participants: 1.0`, which stands for all clients in papers and in other frameworks."""
+def _note_on_single_participant(p: Prepared) -> list[str]:
+    """Return a warning for `participants: 1.0`, which users may take for 100 % of the clients.
+
+    Papers and other frameworks give this setting as a fraction. In fedsim, 1.0 is a count, and means a single client.
+    """
     section = p.scenario.sections.get("algorithm")
     participants = section.get("participants") if isinstance(section, Mapping) else None
     if not (isinstance(participants, float) and participants == 1):
@@ -123,13 +126,17 @@ def _unused_diloco_keys(algorithm: DiLoCo) -> Iterator[tuple[str, str]]:
 
 def _unused_problem_keys(p: Prepared) -> Iterator[tuple[str, str]]:
     """Yield the keys of `problem` that its kind or its model does not use, with the reasons."""
-    keys = p.scenario.components.get("problem")
-    asks_for_unseen = isinstance(keys, OnRecords) and keys.partition and keys.partition.unseen
+    section = p.scenario.components.get("problem")
+    asks_for_unseen = isinstance(section, OnRecords) and section.partition and section.partition.unseen
     if asks_for_unseen and not p.problem.unseen_clients:
         yield "problem.partition.unseen", f"problem {p.problem.kind} uses all clients"
-    if not isinstance(keys, ModelKeys):
+    if not isinstance(section, ModelKeys):
         return
-    for key, models in OF_MODELS.items():
-        is_changed = vars(keys)[key] != vars(ModelKeys())[key]
-        if is_changed and keys.model not in models:
-            yield f"problem.{key}", f"it only applies to {' and '.join(models)}. Others take problem.arguments"
+    defaults = ModelKeys()
+    for key, models_using_key in MODELS_BY_KEY.items():
+        is_changed = getattr(section, key) != getattr(defaults, key)
+        if is_changed and section.model not in models_using_key:
+            yield (
+                f"problem.{key}",
+                f"it only applies to {' and '.join(models_using_key)}. Others take problem.arguments",
+            )

@@ -61,7 +61,11 @@ def _has_rounds(cls: type[Algorithm]) -> bool:
 
 
 def _reason_for_cluster(sections: dict[str, Any], cls: type[Algorithm]) -> str | None:
-    """Return a sentence on why the run needs the section `cluster`, or None if it does not."""
+    """Return the sentence that follows the error about a missing section `cluster`, or None if none is needed.
+
+    An asynchronous server needs the section. So do a schedule of the kind `cluster` and a limit on `cluster_seconds`;
+    the "It" in their sentence is the missing section.
+    """
     if issubclass(cls, ServerAlgorithm):
         return f"{_name_of(cls)} needs the speeds of its clients"
     stop = sections.get("stop") or {}
@@ -339,50 +343,49 @@ def _refuse_no_prox(problem: Problem, algorithm: Algorithm, base: Path) -> None:
 
 
 def _refuse_unsupported_layers(
-    problem: Problem, algorithm: Algorithm, privacy: Privacy | None, on_poisson_clocks: bool
+    problem: Problem, algorithm: Algorithm, privacy: Privacy | None, uses_virtual_time: bool
 ) -> None:
     """Raise an error if the algorithm does not support the model's local layers or running statistics.
 
-    Args:
-        problem: the problem with the model.
-        algorithm: the algorithm.
-        privacy: the privacy guarantee, if there is one.
-        on_poisson_clocks: whether asynchronous events follow Poisson clocks or a trace.
+    `uses_virtual_time` is true if asynchronous events are timed by Poisson clocks or read from a trace, and false if
+    they follow a cluster or real time.
     """
-    name = algorithm.called
-    sync = isinstance(algorithm, SyncAlgorithm)
     # Buffers are running statistics. Local ones stay on their nodes, and the others are sent.
     sends_statistics = problem.buffers > problem.local_buffers
-    # Asynchronous runs never send statistics. Only those on Poisson clocks can keep them on the nodes.
-    needs_rounds = sends_statistics if on_poisson_clocks else problem.buffers > 0
-    if needs_rounds and not sync:
-        if on_poisson_clocks:
-            way = "Keep them on their nodes (local: [BatchNorm2d]), or use"
-        else:
-            way = "Use"
-        raise InputError(
+    if not isinstance(algorithm, SyncAlgorithm):
+        # Asynchronous runs never send statistics. Only in virtual time can they keep them on the nodes.
+        mistake = (
             "problem.model: it has running statistics (batch norm), which only synchronous methods "
-            f"send, and {name} is asynchronous. {way} group or layer norm, or a synchronous method"
+            f"send, and {algorithm.called} is asynchronous"
         )
+        if uses_virtual_time and sends_statistics:
+            raise InputError(
+                f"{mistake}. Keep them on their nodes (local: [BatchNorm2d]), or use group or layer norm, or a"
+                " synchronous method"
+            )
+        if not uses_virtual_time and problem.buffers > 0:
+            raise InputError(f"{mistake}. Use group or layer norm, or a synchronous method")
     if sends_statistics and privacy is not None:
         raise InputError(
             "problem.model: it would send running statistics of the records (batch norm), which no "
             "noise protects. Use group or layer norm"
         )
-    refuse_local_layers(problem, algorithm, on_poisson_clocks, is_private=privacy is not None)
+    refuse_local_layers(problem, algorithm, uses_virtual_time, is_private=privacy is not None)
 
 
 def refuse_local_layers(problem: Problem, algorithm: Algorithm, virtual: bool, is_private: bool = False) -> None:
-    """Raise an error if the model has personal layers, but the run sends whole models, as private runs do.
+    """Raise an error if the model has local layers, which must stay on their nodes, but the run sends them.
 
-    A synchronous method that selects clients (`plays_in_cohorts`) must store their layers between rounds
-    (`keeps_layers`). An asynchronous one needs `virtual` time: Poisson clocks or a trace, not a cluster or real time.
+    `virtual` says whether asynchronous events are timed by Poisson clocks or a trace, and not by a cluster or real
+    time.
     """
     if isinstance(algorithm, SyncAlgorithm):
-        usable = algorithm.keeps_layers or not algorithm.plays_in_cohorts
+        # A method that selects clients in each round must store their local layers between rounds.
+        selects_clients = algorithm.plays_in_cohorts
+        sends_whole_models = is_private or (selects_clients and not algorithm.keeps_layers)
     else:
-        usable = virtual
-    if problem.local_dim and (not usable or is_private):
+        sends_whole_models = is_private or not virtual
+    if problem.local_dim and sends_whole_models:
         raise InputError(
             f"problem.local: {algorithm.called} always sends whole models. Local layers work with federated "
             "averaging (fedavg, scaffold, ...), synchronous decentralised methods "

@@ -162,21 +162,24 @@ def _unwrapped(section: Any) -> Any:
 
 
 def provided(name: str, given: Any) -> Provided | None:
-    """Wrap a Python object that is given for the key `name`, or return None if the value is to be plain data.
+    """Mark the value of the key `name` as a Python object that must be kept as it is, or return None for plain data.
 
-    Only the topology, the problem and the algorithm can be objects. A tuple or list under a key `data` is wrapped, too,
-    so that its arrays are not turned into lists.
+    Such objects are a topology, a problem or an algorithm in place of its section, and the arrays of a key `data`.
 
     Raises:
         InputError: the object cannot replace this section.
     """
     if isinstance(given, Provided):
         return given
-    if name.rpartition(".")[2] == "data" and isinstance(given, tuple | list):
-        return Provided(given)  # arrays stay arrays
-    if name not in _CONVERTER_BY_SECTION or isinstance(given, PLAIN):
-        return None
-    return Provided(_CONVERTER_BY_SECTION[name](given))
+    last_key = name.rpartition(".")[2]
+    is_group_of_arrays = last_key == "data" and isinstance(given, tuple | list)
+    if is_group_of_arrays:
+        return Provided(given)  # Otherwise, the arrays would be turned into lists.
+    accepts_object = name in _CONVERTER_BY_SECTION
+    could_be_from_file = isinstance(given, PLAIN)
+    if accepts_object and not could_be_from_file:
+        return Provided(_CONVERTER_BY_SECTION[name](given))
+    return None
 
 
 def _problem_on_arrays(section: Mapping[str, Any]) -> ProblemSpec:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -20,16 +20,21 @@ def section_at(merged: Mapping[str, Any], path: tuple[str, ...]) -> Mapping[str,
     return section if isinstance(section, Mapping) else {}
 
 
-def still_meaningful(before: Mapping[str, Any], now: Any, base: Path) -> dict[str, Any]:
-    """Return the kind of a replaced algorithm, and its keys for which the new method has a different default.
+def still_meaningful(old_section: Mapping[str, Any], new_section: Any, base: Path) -> dict[str, Any]:
+    """Return the settings of a replaced algorithm whose loss deserves a warning, together with its kind.
 
-    Defaults with the value `auto` do not count, because every method computes them differently.
+    These are the keys that the new method also has, but with a different default.
     """
-    cls = class_of(now, base)
-    defaults = {field.name: field.default for field in fields(cls)} if cls else {}
-    in_both = {key: value for key, value in before.items() if key in defaults}
-    differing = {key: value for key, value in in_both.items() if defaults[key] not in ("auto", value)}
-    return {"kind": before.get("kind"), **differing}
+    cls = class_of(new_section, base)
+    new_defaults = {field.name: field.default for field in fields(cls)} if cls else {}
+    lost = {"kind": old_section.get("kind")}
+    for key, old_value in old_section.items():
+        # The default `auto` does not count, because every method computes such a value differently.
+        if key not in new_defaults or new_defaults[key] == "auto":
+            continue
+        if new_defaults[key] != old_value:
+            lost[key] = old_value
+    return lost
 
 
 def dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Path) -> Iterator[str]:
@@ -48,47 +53,51 @@ def dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Path) -> Itera
             )
 
 
-def _renamed_step(before: Mapping[str, Any], now: Mapping[str, Any], base: Path) -> set[str | None]:
-    """Return the keys that may have held the old method's step size, if the new method has been given one.
-
-    These are the old method's own name for it, `lr`, and `optimiser` if that is plain SGD with only a step. The caller
-    subtracts them from the lost keys, so a None among them has no effect.
-    """
-    old = class_of(before, base)
-    new = class_of(now, base)
-    if old is None or new is None or not has_key(now, step_key(new) or ""):
+def _renamed_step(old_section: Mapping[str, Any], new_section: Mapping[str, Any], base: Path) -> set[str]:
+    """Return the keys that may have held the old method's step size, if the new method's section sets one, too."""
+    old_class = class_of(old_section, base)
+    new_class = class_of(new_section, base)
+    if old_class is None or new_class is None:
         return set()
-    optimiser = section_at(before, ("optimiser",))
-    has_only_step = optimiser.keys() == {"kind", "step"} and optimiser["kind"] == "sgd"
-    return {step_key(old), "lr", "optimiser" if has_only_step else None}
+    new_step_key = step_key(new_class)
+    if not new_step_key or not has_key(new_section, new_step_key):
+        return set()
+    keys = {"lr"}
+    if old_step_key := step_key(old_class):
+        keys.add(old_step_key)
+    optimiser = section_at(old_section, ("optimiser",))
+    optimiser_only_holds_step = optimiser.keys() == {"kind", "step"} and optimiser["kind"] == "sgd"
+    if optimiser_only_holds_step:
+        keys.add("optimiser")
+    return keys
 
 
 def replaced_by_axes(merged: Mapping[str, Any], origin: Origin, axes: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each override that has no effect, because the sweep replaces its value.
-
-    The override either lies inside a swept section, or is a swept key in `short`, the block for a scenario's short
-    version. `origin.changed` has the layer, such as a variant or `short`, that has set each key.
-    """
-    for path, (layer, _) in origin.changed.items():
+    """Yield a warning for each override that has no effect, because the sweep replaces its value."""
+    for path, (block, _) in origin.changed.items():  # A block of overrides is, for example, ("variants", "fast").
         changed_key = ".".join(path)
-        for swept_key, values in axes.items():
-            if changed_key.startswith(f"{swept_key}."):
+        for swept_key, swept_values in axes.items():
+            is_inside_swept_section = changed_key.startswith(f"{swept_key}.")
+            if is_inside_swept_section:
                 reason = f"since the sweep replaces {swept_key}"
-                yield f"{'.'.join(layer)}: {changed_key} has no effect, {reason}. Set it on that axis"
-            elif changed_key == swept_key and layer == ("short",):
-                short_value = section_at(merged, path[:-1]).get(path[-1])
-                if values != (short_value,):
-                    advice = f"To keep it, write sweep.{changed_key}: [VALUE] in short"
-                    yield f"short: the sweep replaces its value of {changed_key}. {advice}"
+                yield f"{'.'.join(block)}: {changed_key} has no effect, {reason}. Set it on that axis"
+            elif changed_key == swept_key and block == ("short",):
+                yield from _replaced_in_short(merged, path, swept_values)
+
+
+def _replaced_in_short(merged: Mapping[str, Any], path: tuple[str, ...], swept_values: Any) -> Iterator[str]:
+    """Yield a warning if the block `short` sets the swept key at `path`, unless the axis has only that same value."""
+    short_value = section_at(merged, path[:-1]).get(path[-1])
+    axis_keeps_value = swept_values == (short_value,)
+    if not axis_keeps_value:
+        key = ".".join(path)
+        yield f"short: the sweep replaces its value of {key}. To keep it, write sweep.{key}: [VALUE] in short"
 
 
 def lost_in_sweep(
     variant: str, changes: Mapping[str, Any], common: Any, merged: Mapping[str, Any], base: Path
 ) -> Iterator[str]:
     """Yield warnings if a variant's sweep replaces common axes, or a common axis replaces a variant's value.
-
-    Keys are compared by `own_name`, so that `lr` equals the method's own name of its step size. For a method without a
-    step size, that name is None, and the key is ignored.
 
     Args:
         variant: name of the variant.
@@ -100,17 +109,36 @@ def lost_in_sweep(
     variant_axes = merged.get("sweep")
     if not isinstance(common, Mapping) or not isinstance(variant_axes, Mapping) or not variant_axes:
         return
-    own_names = {key: own_name(key, merged.get("algorithm"), base) for key in (*common, *variant_axes, *changes)}
-    swept_names = {own_names[key] for key in variant_axes}
-    if "sweep" not in changes:
-        for key in changes:
-            if own_names[key] and own_names[key] in swept_names:
-                yield (
-                    f"{variant}: the sweep replaces its value of {key}. To keep it, write sweep.{key}: [VALUE] in the"
-                    " variant"
-                )
-    elif lost := [key for key in common if own_names[key] and own_names[key] not in swept_names]:
+    algorithm = merged.get("algorithm")
+    has_own_sweep = "sweep" in changes
+    if has_own_sweep:
+        is_swept = _is_swept_by_key(common, variant_axes, algorithm, base)
+        yield from _warning_on_lost_axes(variant, [key for key in is_swept if not is_swept[key]], variant_axes)
+    else:
+        is_swept = _is_swept_by_key(changes, variant_axes, algorithm, base)
+        yield from _warnings_on_replaced_values(variant, [key for key in is_swept if is_swept[key]])
+
+
+def _is_swept_by_key(keys: Iterable[str], axes: Iterable[str], algorithm: Any, base: Path) -> dict[str, bool]:
+    """Return for each key whether it is one of the axes. `lr` counts as the algorithm's parameter for the step size.
+
+    If the algorithm has no step size, `lr` resolves to None, and is left out.
+    """
+    resolved_keys = {key: own_name(key, algorithm, base) for key in keys}
+    resolved_axes = {own_name(axis, algorithm, base) for axis in axes}
+    return {key: resolved in resolved_axes for key, resolved in resolved_keys.items() if resolved}
+
+
+def _warning_on_lost_axes(variant: str, lost_axes: list[str], variant_axes: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a warning if a variant's own sweep lacks axes of the common one."""
+    if lost_axes:
         yield (
-            f"{variant}: its sweep replaces the common one, and so lacks the axes {', '.join(lost)}. To add an axis"
-            f" instead, write sweep.{next(iter(variant_axes))}: ... in the variant"
+            f"{variant}: its sweep replaces the common one, and so lacks the axes {', '.join(lost_axes)}. To add an"
+            f" axis instead, write sweep.{next(iter(variant_axes))}: ... in the variant"
         )
+
+
+def _warnings_on_replaced_values(variant: str, keys: Iterable[str]) -> Iterator[str]:
+    """Yield a warning for each of these keys, which a variant sets although they are swept."""
+    for key in keys:
+        yield f"{variant}: the sweep replaces its value of {key}. To keep it, write sweep.{key}: [VALUE] in the variant"

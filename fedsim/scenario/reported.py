@@ -64,33 +64,43 @@ def reported_keys(parts: Sequence[Part]) -> str:
 def for_each_value(parts: Sequence[Part], errors: ValidationErrors, base: Path) -> list[Part]:
     """Repeat every variant in `parts` for each combination of the values that the section `report` lists.
 
-    For example, `report: {topology.n: [8, 16]}` has one axis, and doubles the variants. If the section is empty or
-    invalid, the variants are returned unchanged. The context `errors.at` catches and records an error.
+    For example, `report: {topology.n: [8, 16]}` doubles the variants. If the section is empty or invalid, they are
+    returned unchanged.
     """
-    section = parts[0].merged.get("report")
-    if any(part.merged.get("report") != section for part in parts):
+    variants = list(parts)
+    section = variants[0].merged.get("report")
+    if any(variant.merged.get("report") != section for variant in variants):
         errors.add(("variants",), "report is for all variants. Give it once, outside of the variants")
-        return list(parts)
-    with errors.at("report"):
-        axes = _axes(section, parts, base) if section else {}
-        if axes and _check_reported_keys(parts, [*axes], errors, base):
-            expanded = []
-            for part in parts:
-                expanded += _for_each_combination(part, axes, replace(errors, origin=part.origin), base)
-            return expanded
-    return list(parts)
+        return variants
+    if not section:
+        return variants
+    with errors.at("report"):  # This records an `InputError` instead of raising it, and `variants` stays unchanged.
+        variants = _expanded(variants, _axes(section, variants, base), errors, base)
+    return variants
+
+
+def _expanded(
+    variants: list[Part], axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path
+) -> list[Part]:
+    """Return each variant once for each combination of reported values, or unchanged if a reported key is invalid."""
+    are_keys_valid = _check_reported_keys(variants, [*axes], errors, base)
+    if not are_keys_valid:
+        return variants
+    expanded = []
+    for variant in variants:
+        expanded += _for_each_combination(variant, axes, replace(errors, origin=variant.origin), base)
+    return expanded
 
 
 def _axes(section: Any, parts: Sequence[Part], base: Path) -> dict[str, dict[str, Any]]:
-    """Return the values that the section `report` lists for each key, by their titles in figures and tables.
-
-    A title omits the keys inside a value that a sweep replaces anyway.
-    """
+    """Return the values that the section `report` lists for each key, by their titles in figures and tables."""
     if not isinstance(section, Mapping):
         raise InputError(f"got {quoted(section)}. Give keys with lists of values, such as topology.n: [8, 16]")
     axes = {}
     for key, given in section.items():
-        axes[str(key)] = _labelled(str(key), given, partial(_without_swept_keys, str(key), parts, base))
+        # Titles omit swept keys: if `topology.n` is swept, the title of {kind: ring, n: 8} does not mention n.
+        remove_swept_keys = partial(_without_swept_keys, str(key), parts, base)
+        axes[str(key)] = _labelled(str(key), given, remove_swept_keys)
     count = math.prod(map(len, axes.values())) * len(parts)
     if count > MOST_RUNS:
         raise InputError(f"got {count:,} variants times values. Use at most {MOST_RUNS:,}")
@@ -102,25 +112,24 @@ def _for_each_combination(
 ) -> Iterator[Part]:
     """Yield a variant once for each combination of the values in the section `report`.
 
-    `axes` maps each key to its values by their labels. A new variant is named like `fedavg, n = 8`. It keeps the two
-    halves of that name as `method` and `value`.
+    `axes` looks like {"topology.n": {"n = 8": 8, "n = 16": 16}}. The variant `fedavg` then first gives `fedavg, n = 8`.
     """
-    # A title leaves out the keys with a single value, unless all keys have only one.
-    are_all_single = all(len(values) == 1 for values in axes.values())
-    shown = [len(values) > 1 or are_all_single for values in axes.values()]
+    # A name leaves out the keys with a single value, unless all keys have only one.
+    are_all_single = all(len(axis) == 1 for axis in axes.values())
+    is_axis_shown = [len(axis) > 1 or are_all_single for axis in axes.values()]
     for labels in itertools.product(*axes.values()):
-        merged = dict(part.merged)
-        changes = {key: values[label] for (key, values), label in zip(axes.items(), labels, strict=True)}
-        errors_with_origin = apply(merged, changes, ("report",), errors, base)
-        title = ", ".join(itertools.compress(labels, shown))
-        name = f"{part.variant}, {title}" if part.variant else title
+        changes = {key: axes[key][label] for key, label in zip(axes, labels, strict=True)}
+        sections = dict(part.merged)
+        origin = apply(sections, changes, ("report",), errors, base).origin  # This changes `sections` in place.
+        joined_labels = ", ".join(itertools.compress(labels, is_axis_shown))
+        name = f"{part.variant}, {joined_labels}" if part.variant else joined_labels
         yield replace(
             part,
             variant=name,
-            merged=merged,
-            origin=errors_with_origin.origin,
+            merged=sections,
+            origin=origin,
             method=part.variant,
-            value=title,
+            value=joined_labels,
             reported=changes,
         )
 
@@ -144,25 +153,32 @@ def _check_reported_keys(parts: Sequence[Part], keys: Sequence[str], errors: Val
 
 
 def _check_key(key: str, part: Part, errors: ValidationErrors, base: Path) -> None:
-    """Add an error for each override and each axis of a variant that conflicts with a key of `report`.
+    """Add an error for each override and each swept key of a variant that conflicts with a key of `report`."""
+    _check_not_overridden(key, part, errors, base)
+    _check_not_swept(key, part, errors, base)
 
-    An override conflicts if it lies inside what the key replaces; an axis, if the key lies inside it. Paths are dotted
-    keys split at their dots, with the method's own name for `lr`. The layer `("override",)` stands for the overrides of
-    the command line or the script.
-    """
-    path = _own_path(key, part, base)
+
+def _check_not_overridden(reported_key: str, variant: Part, errors: ValidationErrors, base: Path) -> None:
+    """Add an error for each override that a reported key would replace, as `topology` replaces `topology.n`."""
+    path = _own_path(reported_key, variant, base)
     # A reported kind replaces its whole section.
-    replaced = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
-    for changed_path, (layer, place_of_override) in part.origin.changed.items():
-        if _lies_in(changed_path, replaced):
-            advice = f"Use report.{key}=..." if layer == ("override",) else "Remove it here, or from report"
-            errors.add(place_of_override, f"{key} is in report, which gives its values. {advice}")
-    axes = part.merged.get("sweep")
+    replaced_path = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
+    for changed_path, (block, place_of_override) in variant.origin.changed.items():
+        if _lies_in(changed_path, replaced_path):
+            is_from_command_or_script = block == ("override",)
+            advice = f"Use report.{reported_key}=..." if is_from_command_or_script else "Remove it here, or from report"
+            errors.add(place_of_override, f"{reported_key} is in report, which gives its values. {advice}")
+
+
+def _check_not_swept(reported_key: str, variant: Part, errors: ValidationErrors, base: Path) -> None:
+    """Add an error for each swept key that would replace a reported key, as `topology` replaces `topology.n`."""
+    axes = variant.merged.get("sweep")
     if not isinstance(axes, Mapping):
         return
-    for axis in axes:
-        if _lies_in(path, _own_path(str(axis), part, base)):
-            errors.add(("report", key), "is in sweep as well. Tune over it, or report each value")
+    path = _own_path(reported_key, variant, base)
+    for swept_key in axes:
+        if _lies_in(path, _own_path(str(swept_key), variant, base)):
+            errors.add(("report", reported_key), "is in sweep as well. Tune over it, or report each value")
 
 
 def _own_path(key: str, part: Part, base: Path) -> tuple[str, ...]:
@@ -175,20 +191,20 @@ def _lies_in(path: tuple[str, ...], outer: tuple[str, ...]) -> bool:
     return path[: len(outer)] == outer
 
 
-def _without_swept_keys(key: str, parts: Sequence[Part], base: Path, value: Any) -> Any:
+def _without_swept_keys(key: str, variants: Sequence[Part], base: Path, value: Any) -> Any:
     """Return one of the values that `report` lists for `key`, without the inner keys that a sweep replaces.
 
     For example, if `key` is `topology` and a variant sweeps `topology.n`, `{kind: ring, n: 8}` becomes `{kind: ring}`.
+    A swept kind replaces its whole section, so with `topology.kind` nothing remains, and the result is None.
     """
-    for part in parts:
-        algorithm = value if key == "algorithm" else part.merged.get("algorithm")
-        for swept_key in _swept_keys(part, algorithm, base):
+    for variant in variants:
+        algorithm = value if key == "algorithm" else variant.merged.get("algorithm")
+        for swept_key in _swept_keys(variant, algorithm, base):
             if swept_key == f"{key}.kind":
-                return None  # The sweep replaces the whole value.
-            # A new kind removes the other keys of its section.
-            swept_part = swept_key.removesuffix(".kind")
-            if swept_part.startswith(f"{key}."):
-                value = _without(value, swept_part.removeprefix(f"{key}."))
+                return None
+            replaced_key = swept_key.removesuffix(".kind")  # An inner section is replaced whole by its kind, too.
+            if replaced_key.startswith(f"{key}."):
+                value = _without(value, replaced_key.removeprefix(f"{key}."))
     return value
 
 
@@ -217,27 +233,37 @@ def _without(section: Any, key: str) -> Any:
 def _labelled(key: str, given: Any, without_swept_keys: Callable[[Any], Any]) -> dict[str, Any]:
     """Return the values that the section `report` gives for `key`, by their titles in figures and tables.
 
-    They are a list, `{log: [a, b, n]}`, or a mapping that names them: `{small: {kind: ring, n: 8}, ...}`.
-    `without_swept_keys` removes from a value the keys that a sweep replaces, so that titles omit them.
-
     Raises:
-        InputError: `given` has none of these three forms, or a sweep makes two values equal.
+        InputError: the values are invalid, or a sweep makes two of them equal.
     """
-    if isinstance(given, Mapping) and any(isinstance(given.get(kind), list) for kind in RANGES):
-        raise InputError(f"{key}: got {quoted(given)}, a range for a search. List the values, or move it to sweep")
-    if isinstance(given, Mapping) and "log" not in given:
-        if not given:
-            raise InputError(f"{key}: got no values. Give at least one")
-        values = list(given.values())
-        titles = [printable(str(name)) for name in given]
-    else:
-        (values,) = axes_of({key: given}).values()
-        assert isinstance(values, tuple)
-        titles = _distinguishing_titles(key.rpartition(".")[2], [*map(without_swept_keys, values)])
-    # Values are counted by their texts, since sections are not hashable. Fewer remain if a sweep makes two equal.
-    if len({repr(without_swept_keys(value)) for value in values}) < len(set(map(repr, values))):
+    titles, values = _titles_and_values(key, given, without_swept_keys)
+    # Values are counted by their texts, since sections are not hashable.
+    n_distinct = len({repr(value) for value in values})
+    n_distinct_under_sweep = len({repr(without_swept_keys(value)) for value in values})
+    if n_distinct_under_sweep < n_distinct:
         raise InputError(f"{key}: its values only differ in keys that sweep replaces. Remove these keys from sweep")
     return dict(zip(titles, values, strict=True))
+
+
+def _titles_and_values(
+    key: str, given: Any, without_swept_keys: Callable[[Any], Any]
+) -> tuple[list[str], Sequence[Any]]:
+    """Read the values of a reported key: a list, `{log: [a, b, n]}`, or named values such as `{small: ..., big: ...}`.
+
+    Unnamed values get titles from their content, without the keys that a sweep replaces.
+    """
+    if isinstance(given, Mapping):
+        is_search_range = any(isinstance(given.get(kind), list) for kind in RANGES)
+        if is_search_range:
+            raise InputError(f"{key}: got {quoted(given)}, a range for a search. List the values, or move it to sweep")
+        if not given:
+            raise InputError(f"{key}: got no values. Give at least one")
+        has_named_values = "log" not in given
+        if has_named_values:
+            return [printable(str(name)) for name in given], list(given.values())
+    values = axes_of({key: given})[key]
+    assert isinstance(values, tuple)
+    return _distinguishing_titles(key.rpartition(".")[2], [*map(without_swept_keys, values)]), values
 
 
 def _distinguishing_titles(key: str, values: Sequence[Any]) -> list[str]:

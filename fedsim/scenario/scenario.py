@@ -144,12 +144,7 @@ class Scenario:
         return may_fail or "cluster_seconds" in (self.stop or {}) or self.schedule.get("kind") == "cluster"
 
     def identity(self) -> dict[str, Any]:
-        """Return the entries of `run.json` that distinguish this run from the others of its study.
-
-        `tuned_on` is the metric of `select`. In a sweep, `cell` has the swept values, and `of` names their variant.
-        `reported_as` has the method and its value of the section `report`. The default weights of the nodes are stored
-        for runs with Python objects, which have no section that could show them.
-        """
+        """Return the entries of `run.json` that distinguish this run from the others of its study."""
         entries: dict[str, Any] = {
             "name": self.name,
             "variant": self.variant,
@@ -157,17 +152,19 @@ class Scenario:
             "base": str(self.base),
         }
         if self.tuned_on:
-            entries["tuned_on"] = self.tuned_on
+            entries["tuned_on"] = self.tuned_on  # the metric by which the study selects its best run
         if self.cell:
+            # In a sweep, `cell` has this run's values of the swept keys, and `of` names the variant that is swept.
             entries |= {"of": self.of, "cell": dict(self.cell)}
         if self.is_tuning:
             entries["is_tuning"] = True
         if self.objects:
+            # Python objects have no section that could show the default weights of the nodes.
             entries |= {"objects": list(self.objects), "weights": self.weights}
         if self.warnings:
             entries["warnings"] = list(self.warnings)
         if self.reported_as:
-            entries["reported_as"] = dict(self.reported_as)
+            entries["reported_as"] = dict(self.reported_as)  # such as {"method": "fedavg", "value": "n = 8"}
         return entries
 
     def marks(self) -> dict[str, Any]:
@@ -281,14 +278,19 @@ def _graph_files(values: Any, base: Path) -> Iterator[str]:
     if not isinstance(values, Mapping):
         return
     for key, value in values.items():
-        yield from _graph_files(value, base)
-        if key not in OF_GRAPH_FILES or not isinstance(value, str):
-            continue
-        found = find(value, base)
-        # `find` also tries a suffix, a subfolder and fedsim's own graphs. Yield the relative name that it has
-        # matched in `base`. One of fedsim's own graphs matches none.
-        candidates = value, f"{value}.yaml", f"topologies/{value}", f"topologies/{value}.yaml"
-        yield from (name for name in candidates if base / name == found)
+        if key in OF_GRAPH_FILES and isinstance(value, str):
+            yield from _relative_graph_file(value, base)
+        else:
+            yield from _graph_files(value, base)
+
+
+def _relative_graph_file(name: str, base: Path) -> Iterator[str]:
+    """Yield the file, relative to `base`, that the name of a graph refers to. A built-in graph yields nothing."""
+    full_path = find(name, base)
+    # `find` only returns the full path. These are the relative names that it tries in `base`.
+    for candidate in (name, f"{name}.yaml", f"topologies/{name}", f"topologies/{name}.yaml"):
+        if base / candidate == full_path:
+            yield candidate
 
 
 def named_files(value: Any, base: Path) -> Iterator[str]:

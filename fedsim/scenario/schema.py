@@ -132,12 +132,17 @@ def _problem(definitions: dict[str, Any]) -> dict[str, Any]:
 
 
 def _for_all_methods() -> list[dict[str, Any]]:
-    """Return the forms of the section `algorithm` that are the same for every method."""
+    """Return two JSON schemas that the section `algorithm` may match instead of the schema of a specific method."""
     step = {"type": ["number", "array", "object"], "description": "step size, under whichever name the method has it"}
-    return [
-        {"type": "object", "patternProperties": {"^lr$": step}, "required": ["kind", "lr"]},
-        {"type": "object", "description": "keys for all baselines", "propertyNames": {"enum": list(COMMON)}},
-    ]
+    # Any method (`kind`) may give its step size as `lr`. The pattern matches exactly this key.
+    any_method_with_lr = {"type": "object", "patternProperties": {"^lr$": step}, "required": ["kind", "lr"]}
+    # In a study with baselines, the section may name no method, and only have keys that all share, such as `batch`.
+    only_shared_keys = {
+        "type": "object",
+        "description": "keys for all baselines",
+        "propertyNames": {"enum": list(COMMON)},
+    }
+    return [any_method_with_lr, only_shared_keys]
 
 
 def _log_range() -> dict[str, Any]:
@@ -164,10 +169,10 @@ def _search_range() -> dict[str, Any]:
 
 
 def _around() -> dict[str, Any]:
-    """Return the schema of an axis `{around: 0.1}`, whose value a search multiplies and divides as needed.
+    """Return the schema of an axis such as `{around: 0.1}`: a start value that a search scales up and down.
 
-    `low` and `high` limit the values. `neutral` is the value while the step size is searched. With `momentum: true`,
-    the search scales `1 - value` instead.
+    This search is called open, because it needs no range; `low` and `high` are optional limits. While it tunes the step
+    size, it holds this axis at `neutral`. With `momentum: true`, it scales `1 - value` instead of the value.
     """
     numbers = {name: {"type": "number"} for name in ("around", "low", "high", "neutral")}
     return {

@@ -68,20 +68,34 @@ class Select:
     _directions: ClassVar[Mapping[str, str | None]] = {}
 
     def __post_init__(self) -> None:
-        """Raise an error for keys that cannot be combined, and if `at` or `cost` is not a single cost."""
+        """Raise an error for keys that are invalid or cannot be combined."""
+        self._check_criterion()
+        self._check_budget()
+        self._check_search()
+
+    def _check_criterion(self) -> None:
+        """Raise an error unless the section compares either a `metric`, or the `cost` to reach a precision (`to`)."""
         if self.to is not None:
             self._check_goal()
         elif self.cost is not None:
             text = "is for a precision to reach, which is missing. Add one, such as to: distance=1e-10"
             raise refusal([(("cost",), text)])
         elif self.metric is None:
-            raise refusal([(("metric",), "missing. Name what is compared, such as metric: loss, or to and cost")])
-        if self.at != "end" and (len(self.at) != 1 or next(iter(self.at)) not in COSTS_OF_SELECTION):
+            text = "missing. Name what is compared, such as metric: loss, or to and cost"
+            raise refusal([(("metric",), text)])
+
+    def _check_budget(self) -> None:
+        """Raise an error unless `at` is "end", or one known cost with its amount, such as {"round": 100}."""
+        if self.at == "end":
+            return
+        is_one_known_cost = len(self.at) == 1 and next(iter(self.at)) in COSTS_OF_SELECTION
+        if not is_one_known_cost:
             text = f"got {self.at}. Use end, or one cost with a number: {KNOWN_COSTS}"
             raise refusal([(("at",), text)])
-        if self.at != "end" and self.at.get("round", 0) % 1:
-            raise refusal([(("at", "round"), f"got {self.at['round']:g}. Use a whole number of rounds")])
-        self._check_search()
+        has_fractional_rounds = self.at.get("round", 0) % 1 != 0
+        if has_fractional_rounds:
+            text = f"got {self.at['round']:g}. Use a whole number of rounds"
+            raise refusal([(("at", "round"), text)])
 
     def _check_search(self) -> None:
         """Raise an error if the keys of a search do not fit each other."""
@@ -193,7 +207,10 @@ class Select:
 
 
 def score_directions(record: Any) -> dict[str, str | None]:
-    """Return the key `best` of every score in the section `record`, or None if it has none."""
+    """Map the name of each score in the section `record` to its better direction: highest, lowest or None.
+
+    None means that the score does not declare a direction with its key `best`.
+    """
     scores = record.get("scores") if isinstance(record, Mapping) else None
     if not isinstance(scores, Mapping):
         return {}

@@ -44,8 +44,12 @@ class Origin:
     dropped: Mapping[Path_, Mapping[str, Any]] = field(default_factory=dict)
 
     def of(self, path: Sequence[str]) -> tuple[str, str]:
-        """Return the position of a key as FILE:LINE, and its name at this position."""
+        """Return where a key was set, and its full name there, for an error message.
+
+        For example, a key that the variant `fast` sets gives ("study.yaml:12", "variants.fast.algorithm.gamma").
+        """
         key_path = tuple(str(p) for p in path)
+        # The layer is the block that has set the key, such as ("variants", "fast"). It is empty for an unchanged key.
         layer, path_in_file = self._layer_and_file_path(key_path)
         if layer == ("override",):
             # The command line or the script has set the key, so it has no line in the file.
@@ -157,17 +161,18 @@ class ValidationErrors:
 
     @contextmanager
     def in_variant(self, variant: str | None) -> Iterator[None]:
-        """Name the variant in errors about unknown keys of overrides, since other variants may have these keys.
-
-        `found` maps the text of each error to a hint that the report prints after it. Errors are only stored as texts,
-        so these ones are recognised by their wording.
-        """
-        n_earlier_errors = len(self.found)
+        """Add the variant's name to the block's errors about unknown overridden keys, which other variants may have."""
+        hint_by_error = self.found  # The report prints each error directly followed by its hint.
+        n_earlier_errors = len(hint_by_error)
         yield
-        if variant:
-            for text in list(self.found)[n_earlier_errors:]:
-                if text.startswith("override: ") and ": unknown key" in text:
-                    self.found[text] = f". Overrides apply to all variants, and {variant!r} lacks this key"
+        if not variant:
+            return
+        new_errors = list(hint_by_error)[n_earlier_errors:]
+        for text in new_errors:
+            # Errors are only stored as texts, so they are recognised by their wording.
+            is_unknown_override = text.startswith("override: ") and ": unknown key" in text
+            if is_unknown_override:
+                hint_by_error[text] = f". Overrides apply to all variants, and {variant!r} lacks this key"
 
     def raise_if_any(self) -> None:
         """Raise one `InputError` that lists the first `MOST` errors, if there are any."""
@@ -188,27 +193,34 @@ def complete(
 ) -> tuple[dict[str, Any], Any | None]:
     """Build the dataclass `cls` from the section `key`. Return the values with their defaults, and the object.
 
-    Values that are None are left out. If there are errors, return the given values, and None as the object.
+    Invalid values are reported to `errors`, and are returned unchanged, with None as the object.
     """
-    with errors.collecting():
+    with errors.collecting():  # This records an `InputError` instead of raising it.
         section = make(cls, values, at=(key,))
-        # For `metrics`, None stands for the default metrics, and is kept.
-        top_level = {name: value for name, value in asdict(section).items() if value is not None or name == "metrics"}
-        # `_without_none` does the same inside nested sections.
-        return {name: _without_none(value) for name, value in top_level.items()}, section
-    return dict(values), None  # `collecting` has caught an error.
+        return _fields_with_values(section), section
+    return dict(values), None
+
+
+def _fields_with_values(section: Any) -> dict[str, Any]:
+    """Return a dataclass as a dictionary, without the keys whose value is None, at any depth.
+
+    The field `metrics` of the section `record` is always kept, since None there stands for the default metrics.
+    """
+    all_values = asdict(section)
+    return {name: _without_none(value) for name, value in all_values.items() if value is not None or name == "metrics"}
 
 
 def complete_cluster(
     values: Mapping[str, Any], base: Path, errors: ValidationErrors
 ) -> tuple[dict[str, Any], Cluster | None]:
-    """Return a `cluster` section with its defaults, and the cluster, which may come from a file."""
-    section, cluster = complete("cluster", Cluster, values, errors)
-    if cluster is not None and "file" in section:
-        cluster = None
-        with errors.collecting():
-            cluster = cluster_of(section, base)
-    return section, cluster
+    """Return a `cluster` section with its defaults, and the cluster, which is None if there are errors."""
+    section, written_cluster = complete("cluster", Cluster, values, errors)
+    if written_cluster is None or "file" not in section:
+        return section, written_cluster
+    # The section names a file, so the real cluster must still be read from it.
+    with errors.collecting():  # This records an error in the file instead of raising it.
+        return section, cluster_of(section, base)
+    return section, None
 
 
 def _without_none(value: Any) -> Any:
@@ -283,12 +295,13 @@ def _path_named_by(error: InputError) -> tuple[str, ...]:
     # A message may begin with a dotted key, as in `problem.data: ...`.
     head = re.match(r"(\w+(?:\.[\w-]+)*): ", str(error))
     if error.mistakes:
-        path = error.mistakes[0][0]
+        path, _message = error.mistakes[0]
     elif head:
         path = tuple(head[1].split("."))
     else:
         return ()
-    is_inside_problem = path[:1] in (("data",), ("partition",))
+    # Errors about `problem.data` and `problem.partition` may omit the name of their section.
+    is_inside_problem = bool(path) and path[0] in ("data", "partition")
     return ("problem", *path) if is_inside_problem else path
 
 
