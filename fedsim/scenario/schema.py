@@ -171,8 +171,8 @@ def _search_range() -> dict[str, Any]:
 def _around() -> dict[str, Any]:
     """Return the schema of an axis such as `{around: 0.1}`: a start value that a search scales up and down.
 
-    This search is called open, because it needs no range; `low` and `high` are optional limits. While it tunes the step
-    size, it holds this axis at `neutral`. With `momentum: true`, it scales `1 - value` instead of the value.
+    This search is called open, because it needs no range; `low` and `high` are optional limits. It tunes the step size
+    first, and holds this axis at `neutral` until its turn comes. With `momentum: true`, it scales `1 - value` instead.
     """
     numbers = {name: {"type": "number"} for name in ("around", "low", "high", "neutral")}
     return {

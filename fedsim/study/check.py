@@ -59,11 +59,12 @@ def check(
     prepare_machine()
     study = scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short)
     study = surveyed(study)  # This fits the search spaces to the problem, and drops baselines that do not apply.
-    if study.is_open:  # The open search tunes baselines and `around` axes. Print what it will try.
+    is_tuned_automatically = study.is_open  # fedsim's own search then chooses which values to try.
+    if is_tuned_automatically:
         announce(study, has_plan=True)
     # The privacy settings of the runs must be comparable.
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
-    return map_variants(study, lambda p: describe(p, precision, ranks), {})
+    return map_variants(study, lambda p: describe(p, precision, ranks), shared={})
 
 
 def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[str, Any]:
@@ -73,26 +74,23 @@ def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[st
 
 
 def _described(p: Prepared, precision: float, ranks: int | None) -> dict[str, Any]:
-    """Return the facts of a variant, after a rehearsal of its first round.
-
-    `spread` is the split over processes, and `cluster` the predicted times; both need models, which a Flower app hides.
-    `certified` is a rate that fedsim proves itself, with a sentence on what it covers. `guarantee` is the bound that
-    the method declares. Expected costs follow from it unless the run has `broken` some of its assumptions.
-    """
+    """Return the facts of a variant, after a rehearsal of its first round."""
     rehearse(p)
-    guarantee = guarantee_of(p)
+    guarantee = guarantee_of(p)  # the theoretical bound that the method declares
     facts = _basic_facts(p) | _communication_facts(p)
-    if ranks is not None and p.kind.has_models:
-        facts["spread"] = spread(p, ranks)
-    if p.platform is not None and p.kind.has_models:
+    is_flower_app = not p.kind.has_models  # It hides its models, which the two forecasts need.
+    if ranks is not None and not is_flower_app:
+        facts["spread"] = spread(p, ranks)  # the nodes and traffic of each process
+    if p.platform is not None and not is_flower_app:
         facts["cluster"] = on_cluster(p)
-    # `at_once` gives a proved rate if one is available without a long computation.
-    certified = at_once(p)
-    if certified is not None:
-        facts["certified"] = {**certified.as_dict(), "about": certified.about("every")}
+    quick_certificate = at_once(p)  # fedsim's own attempt to prove a rate, if that takes little time
+    if quick_certificate is not None:
+        scope = quick_certificate.about(which="every")  # a phrase of the form "for every ... problem"
+        facts["certified"] = {**quick_certificate.as_dict(), "about": scope}
     if guarantee is not None:
         facts["guarantee"] = asdict(guarantee)
-        if not guarantee.broken:
+        assumptions_hold = not guarantee.broken
+        if assumptions_hold:
             facts["expected"] = _expected(p, guarantee.rate, guarantee.prefactor, precision)
     return facts
 
@@ -189,16 +187,17 @@ def _warnings_on_problem(p: Prepared) -> list[str]:
     warnings = []
     if p.setting.mu == 0:
         warnings.append("mu = 0: the theory guarantees no linear convergence for this problem")
-    warning_on_intercept = p.problem.intercept
+    warning_on_intercept = p.problem.intercept  # The attribute is a text, and not a coefficient.
     if warning_on_intercept:
         warnings.append(warning_on_intercept)
     if rho := p.problem.weak_convexity:
         warnings.append(
             f"problem.composite is weakly convex, rho = {rho:g}: its prox needs steps below 1/rho = {1 / rho:g}"
         )
-    # This network cannot compute the models of several nodes together. Its fact `rows` describes that in words.
-    if p.problem.module is not None and p.problem.rows_alone:
-        warnings.append(f"nodes' models are computed {p.problem.facts()['rows']}")
+    network_cannot_batch_nodes = p.problem.module is not None and p.problem.rows_alone
+    if network_cannot_batch_nodes:
+        manner_of_computing = p.problem.facts()["rows"]
+        warnings.append(f"nodes' models are computed {manner_of_computing}")
     is_flower_app = not p.kind.has_models
     if is_flower_app:
         warnings.append("the costs and the simulated time of an app are only known after its run")

@@ -321,9 +321,11 @@ def _simulate_in_worker(folder: Path, objects: Mapping[str, Any], shared: dict[s
 
 
 def _set_up(task: Task) -> None:
-    """Set the task's variables. In a job of submitit, save a checkpoint when it announces the time limit."""
+    """Prepare this worker for a task: set its environment variables, and handle the time limit of submitit."""
     if "SUBMITIT_EXECUTOR" in os.environ and threading.current_thread() is threading.main_thread():
+        # submitit announces the time limit with SIGUSR2. As SIGTERM, it makes the run save a checkpoint and stop.
         signal.signal(signal.SIGUSR2, lambda *_: signal.raise_signal(signal.SIGTERM))
+    # These variables list the hooks, and the code that a copied folder may run. An earlier task's values must not stay.
     for name in (NAMED, UNTRUSTED):
         os.environ.pop(name, None)
     os.environ.update(task.environment)

@@ -96,10 +96,13 @@ def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> No
 
 def _check_same_schedules(old: Algorithm, new: Algorithm, steps: int) -> None:
     """Raise an error if a scheduled parameter differs between the old and the new horizon in the first steps."""
-    for name, old_schedule in old._changing.items():
-        last_planned = old._rounds_planned - 1
-        if any(old_schedule(min(k, last_planned)) != new._changing[name](k) for k in range(steps)):
-            raise InputError(f"algorithm.{name}: this schedule depends on the horizon. {ANEW}")
+    for name, old_schedule in old._changing.items():  # `_changing` maps parameters to functions of the round.
+        last_old_round = old._rounds_planned - 1
+        for k in range(steps):
+            old_value = old_schedule(min(k, last_old_round))  # After its last planned round, the value is held.
+            new_value = new._changing[name](k)
+            if old_value != new_value:
+                raise InputError(f"algorithm.{name}: this schedule depends on the horizon. {ANEW}")
 
 
 def _check_same_derived_values(old: Algorithm, new: Algorithm) -> None:
@@ -122,7 +125,11 @@ def _check_recorded_parameters(run: Result, algorithm: Algorithm) -> None:
 
 
 def _differences(recorded: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[tuple[str, Any, Any]]:
-    """Yield the dotted key and both values of public parameters that differ. A version may add keys or move classes."""
+    """Yield the dotted key, the recorded value and the current value of each public parameter that differs.
+
+    Two differences are ignored, because an update of fedsim may cause them without changing the results: parameters
+    that the run has not recorded, and the entry `CLASS`, which holds the module and name of a class.
+    """
     for name, value in now.items():
         if name == CLASS or name.startswith("_") or name not in recorded:
             continue
@@ -168,14 +175,20 @@ def _usable_checkpoints(short: Result, long: Scenario, files: RunFolder) -> list
     """Return the checkpoints of a finished run from which the longer run can continue.
 
     The short run has a last row of metrics at its horizon, which the longer run may not record. So only checkpoints
-    from before that row are usable; `saved["rows"]` counts the rows that a checkpoint has.
+    from before that row are usable. If the run keeps its best model, which may be from such an extra row, none is.
     """
-    # The last row of the short run only recurs in the longer run if it falls on a regular observation.
-    horizon_in_periods = short.settings["schedule"]["horizon"] / long.record["every"]
-    long_has_last_row = abs(horizon_in_periods - round(horizon_in_periods)) < 1e-9 and not long.record.get("intervals")
-    if long.keep is not None and not long_has_last_row:
-        return []  # The kept best model may be from a row that the longer run lacks.
-    return [saved for saved in files.checkpoints() if saved["rows"] < short.observations]
+    if long.keep is not None and not _observes_at(long, short.settings["schedule"]["horizon"]):
+        return []
+    n_rows_of_short_run = short.observations
+    return [checkpoint for checkpoint in files.checkpoints() if checkpoint["rows"] < n_rows_of_short_run]
+
+
+def _observes_at(scenario: Scenario, time: float) -> bool:
+    """Return whether a run is sure to record all its metrics at this round or time before its horizon."""
+    n_periods = time / scenario.record["every"]
+    is_regular_observation = abs(n_periods - round(n_periods)) < 1e-9
+    records_some_metrics_rarely = bool(scenario.record.get("intervals"))
+    return is_regular_observation and not records_some_metrics_rarely
 
 
 def _swap(folder: Path, copy: Path) -> None:
@@ -190,18 +203,22 @@ def _swap(folder: Path, copy: Path) -> None:
 
 
 def finish_swaps(folder: Path) -> None:
-    """Put the longer runs of a run or a study into place, also if a process was killed while it did that.
+    """Replace runs by their extended versions, also if a process was killed while it did that.
 
     A swap has three steps: rename the old run X to `X.shorter`, rename `X.longer` to X, and delete `X.shorter`. Any
-    `X.shorter` thus marks an unfinished swap. If the second step is done already, it renames X to itself, which is
-    harmless.
+    `X.shorter` thus marks an unfinished swap. `folder` is a run, or a study that contains runs.
     """
     folder = folder.resolve()
-    for shorter in (folder.with_name(folder.name + SHORTER), *folder.glob(f"*{SHORTER}")):
-        place = shorter.with_suffix("")
-        longer = shorter.with_suffix(LONGER)
-        # The longer run is already in its place, or still under its temporary name.
-        finished = place if place.exists() else longer
-        if (shorter / RUN).exists() and (finished / RUN).exists() and "extended_from" in Result(finished).facts:
-            finished.rename(place)
-            shutil.rmtree(shorter)
+    for old_run in (folder.with_name(folder.name + SHORTER), *folder.glob(f"*{SHORTER}")):
+        destination = old_run.with_suffix("")
+        is_renamed = destination.exists()
+        extended_run = destination if is_renamed else old_run.with_suffix(LONGER)
+        if (old_run / RUN).exists() and _is_extended_run(extended_run):
+            if not is_renamed:
+                extended_run.rename(destination)
+            shutil.rmtree(old_run)
+
+
+def _is_extended_run(folder: Path) -> bool:
+    """Return whether a folder has a run that records from which shorter run it was extended."""
+    return (folder / RUN).exists() and "extended_from" in Result(folder).facts

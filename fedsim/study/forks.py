@@ -44,20 +44,21 @@ class Fork:
     _pipes: ClassVar[list[IO[bytes]]] = []  # of all copies; one that stayed open in another copy would never end
 
     def __init__(self, main: Callable[[], None]) -> None:
-        # Each pipe is a pair of its reading and its writing end. The copy uses `questions` and `answers`.
-        questions, to_copy = os.pipe()
-        from_copy, answers = os.pipe()
-        self.stdin = os.fdopen(to_copy, "wb")
-        self.stdout = os.fdopen(from_copy, "rb")
+        """Fork a child process that calls `main`. The parent talks to it through `stdin` and `stdout`."""
+        child_input, to_child = os.pipe()
+        from_child, child_output = os.pipe()
+        self.stdin = os.fdopen(to_child, "wb")
+        self.stdout = os.fdopen(from_child, "rb")
         self.returncode: int | None = None
         self._waiting = threading.Lock()
+        # The class lists the parent's ends of all pipes. Each child closes them, or its siblings would never see an end.
         Fork._pipes = [pipe for pipe in (*Fork._pipes, self.stdin, self.stdout) if not pipe.closed]
         self.pid = os.fork()
-        is_copy = self.pid == 0
-        if is_copy:
-            self._serve(main, questions, answers)
-        os.close(questions)
-        os.close(answers)
+        is_child = self.pid == 0
+        if is_child:
+            self._serve(main, child_input, child_output)  # This exits the child, and never returns.
+        os.close(child_input)
+        os.close(child_output)
 
     def _serve(self, main: Callable[[], None], input_descriptor: int, output_descriptor: int) -> None:
         """Run `main` in the forked child, and exit without returning to the code of the parent process.

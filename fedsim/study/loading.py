@@ -33,11 +33,18 @@ def study_of(
         return scenario
     if isinstance(scenario, Mapping | None):
         return load_study({**(scenario or {}), **sections}, overrides=overrides, short=short)
-    if not isinstance(scenario, str | PathLike):
-        # This is no valid scenario, and `load_study` raises the error for its type.
-        return load_study(scenario, overrides=overrides, short=short)
-    changes = {**sections, **parsed(overrides)} if sections else overrides
-    return load_study(scenario, overrides=changes, short=short, base=_base_of(located(scenario)))
+    if isinstance(scenario, str | PathLike):
+        return _study_of_file(scenario, sections, overrides, short)
+    return load_study(scenario)  # This raises the usual error about a scenario of the wrong type.
+
+
+def _study_of_file(
+    file: str | PathLike[str], sections: Mapping[str, Any], overrides: Sequence[str] | Mapping[str, Any], short: bool
+) -> Study:
+    """Load a scenario file. `sections` replace those of the file, and `overrides` take precedence over both."""
+    if sections:
+        overrides = {**sections, **parsed(overrides)}
+    return load_study(file, overrides=overrides, short=short, base=_base_of(located(file)))
 
 
 def _base_of(scenario: Path) -> Path | None:

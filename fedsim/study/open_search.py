@@ -114,7 +114,7 @@ class _Search:
         return cells
 
     def _end_variant(self, variant: str | None, has_converged: bool) -> None:
-        """Select the best cell of a variant, and print it."""
+        """Select the best values that the search has found for a variant, and tell the user."""
         tuning = self.tunings[variant]
         name = variant or self.study.name
         # Only rank 0 reads the results. It sends the choice to the others as plain data.
@@ -122,11 +122,19 @@ class _Search:
         choice = Choice(**choice_fields)
         # If the data depend on the seed, the tuned step size is reduced, since it may diverge on other data.
         self.choices[variant] = _with_smaller_step(choice, self.reduced_steps.get(variant))
-        n_unused_trials = self.select.cells_of(tuning.axes) - len(tuning.history)
-        self.saved(n_unused_trials)  # This lowers the total in the display of progress.
-        values = ", ".join(f"{key.removeprefix('algorithm.')}={written(value)}" for key, value in choice.cell.items())
+        self._report_end(name, tuning, choice)
+
+    def _report_end(self, name: str, tuning: _Tuning, choice: Choice) -> None:
+        """Take a variant's unused trials off the total of the progress display, and print its best values."""
+        n_allowed_trials = self.select.cells_of(tuning.axes)
+        lower_progress_total = self.saved
+        lower_progress_total(n_allowed_trials - len(tuning.history))
+        best_values = ", ".join(
+            f"{key.removeprefix('algorithm.')}={written(value)}" for key, value in choice.cell.items()
+        )
+        n_tried = choice.cells
         progress = f"{len(self.choices)} of {len(self.tunings)}"
-        say("tuned", f"{progress}: {name} in {choice.cells} cells: {values or 'no keys'}")
+        say("tuned", f"{progress}: {name} in {n_tried} cells: {best_values or 'no keys'}")
 
     def add_runs(self, cells: Mapping[str | None, Cell]) -> list[Scenario]:
         """Add the tuning runs of each variant's new cell to the study, and return them."""
@@ -171,20 +179,18 @@ def _scores(
 
 
 def _choice(select: Select, name: str, tuning: _Tuning, folder: Path, has_converged: bool) -> dict[str, Any]:
-    """Return the fields of a variant's `Choice`: its best cell, or its first cell if all cells have failed.
-
-    `edges` lists the reasons why a better cell may exist; `UNSETTLED` adds that the search needed more trials.
-    `decided` says how a tie was broken, and is cleared with the ties.
-    """
+    """Return the fields of a variant's `Choice`: its best values, or the first ones if all trials have failed."""
     runs = [(dict(run.cell), Result(folder / run.folder)) for run in tuning.runs]
     try:
         (choice,) = choose(select, {name: runs}, {name: tuning.axes})
     except RunError:
         choice = _first_cell_as_choice(select, name, runs, n_cells=len(tuning.history))
     if not has_converged and _needs_more_trials(tuning):
-        choice = replace(choice, edges=[*choice.edges, UNSETTLED])
-    # Near the optimum, many cells have the same cost, so ties are not reported.
-    return asdict(replace(choice, ties=[], decided=""))
+        caveats = [*choice.edges, UNSETTLED]  # the reasons why better values may exist
+        choice = replace(choice, edges=caveats)
+    # Near the optimum, many trials have the same cost, so neither the ties nor their tie-breaker are reported.
+    without_ties = replace(choice, ties=[], decided="")
+    return asdict(without_ties)
 
 
 def _first_cell_as_choice(select: Select, name: str, runs: Sequence[tuple[Cell, Result]], n_cells: int) -> Choice:
@@ -206,23 +212,28 @@ def _needs_more_trials(tuning: _Tuning) -> bool:
 
 
 def _still_gains(scores: Sequence[list[float]]) -> bool:
-    """Return whether the last quarter of the trials has clearly improved the best score.
-
-    Lower scores are better. Without a target, a score is `[metric]`. With one, it is `[number of seeds that miss the
-    target, cost to reach it, metric]`.
-    """
+    """Return whether the last quarter of the trials has clearly improved the best score. Lower scores are better."""
     if len(scores) < 4:
         return True
     last_quarter = len(scores) // 4
-    before = min(scores[:-last_quarter])
-    now = min(scores)
-    has_target = len(now) > 1
-    if has_target and now[0] < before[0]:
+    earlier_best = min(scores[:-last_quarter])
+    best = min(scores)
+    has_target = len(best) > 1  # Without a target, a score only has the metric.
+    if not has_target:
+        return _is_clear_gain(earlier_best[-1], best[-1])
+    earlier_failed_seeds, earlier_cost, earlier_metric = earlier_best
+    failed_seeds, cost_to_target, metric = best
+    if failed_seeds < earlier_failed_seeds:
         return True  # More seeds reach the target.
-    # The cost decides if the target is reached, and otherwise the value of the metric; see `score_of`.
-    place = 1 if has_target and math.isfinite(now[1]) else -1
-    gain = before[place] - now[place]
-    return gain > 0 and gain >= GAIN * abs(before[place])
+    if math.isfinite(cost_to_target):
+        return _is_clear_gain(earlier_cost, cost_to_target)
+    return _is_clear_gain(earlier_metric, metric)
+
+
+def _is_clear_gain(before: float, now: float) -> bool:
+    """Return whether a value has fallen by at least the share `GAIN` of its earlier magnitude."""
+    gain = before - now
+    return gain > 0 and gain >= GAIN * abs(before)
 
 
 def _with_smaller_step(choice: Choice, key: str | None) -> Choice:

@@ -43,21 +43,21 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def note_failure(folder: Path, error: Exception) -> None:
-    """Write why a run has failed, with a traceback if the error is not one of fedsim's.
-
-    If the machine is to blame, such as by a lack of memory, the run only counts as interrupted. Any other failure is
-    the run's outcome (`is_result`). It is `refused` if the input was rejected before the run started.
-    """
+    """Write into `run.json` why a run has failed, with a traceback if the error is not one of fedsim's."""
     files = RunFolder(folder)
     facts = files.read_run()
+    is_unexpected = not isinstance(error, FedsimError)
+    error_text = f"{type(error).__name__}: {error}" if is_unexpected else str(error)
     if is_of_machine(error):
-        facts |= {"status": "interrupted", "error": str(error)}
+        # The machine is to blame, for example by a lack of memory, so a later command continues the run.
+        facts |= {"status": "interrupted", "error": error_text}
     else:
-        had_started = facts["status"] == "failed"  # A run that fails after its start writes this status itself.
-        is_refused = isinstance(error, InputError) and not had_started
-        facts |= {"status": "failed", "error": str(error), "is_result": True, "refused": is_refused}
-    if not isinstance(error, FedsimError):
-        facts |= {"error": f"{type(error).__name__}: {error}", "traceback": traceback.format_exception(error)}
+        failed_while_running = facts["status"] == "failed"  # A run that has started writes this status itself.
+        was_rejected_before_start = isinstance(error, InputError) and not failed_while_running
+        # `is_result` says that the failure is the run's own outcome.
+        facts |= {"status": "failed", "error": error_text, "is_result": True, "refused": was_rejected_before_start}
+    if is_unexpected:
+        facts["traceback"] = traceback.format_exception(error)
     files.write_run(facts)
 
 

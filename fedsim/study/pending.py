@@ -69,22 +69,24 @@ class Waiting(Generic[T]):
         return run in self._runs
 
     def take(self, preferred: Iterable[T] = (), avoided: Container[T] = ()) -> T:
-        """Remove and return the next run: if possible a preferred one, or else one that is not avoided.
-
-        `note` counts how many runs in a row were locked by other commands. After a locked run, the runs are taken in
-        strict order, so once this count reaches their number, all have been tried. Then this method pauses first.
-        """
-        if self._n_locked_in_a_row >= len(self._runs):
-            time.sleep(PAUSE)
-            self._n_locked_in_a_row = 0
-        # After a locked run, the order must be kept, so that all others are tried before the pause.
-        candidates: Iterable[T] = self._runs
-        if not self._n_locked_in_a_row:
+        """Remove and return the next run: if possible a preferred one, or else one that is not avoided."""
+        self._pause_if_all_are_locked()
+        last_run_was_locked = self._n_locked_in_a_row > 0
+        candidates: Iterable[T]
+        if last_run_was_locked:
+            candidates = self._runs  # in strict order, so that every run is tried before the next pause
+        else:
             not_avoided = (run for run in self._runs if run not in avoided)
             candidates = chain(preferred, not_avoided, self._runs)
         run = next(run for run in candidates if run in self._runs)
         del self._runs[run]
         return run
+
+    def _pause_if_all_are_locked(self) -> None:
+        """Sleep briefly if every waiting run has just been tried, and was locked by another command."""
+        if self._n_locked_in_a_row >= len(self._runs):
+            time.sleep(PAUSE)
+            self._n_locked_in_a_row = 0
 
     def note(self, run: T, state: State) -> None:
         """Put a run from `take` back at the end of the queue if another command has locked it (`State.HELD`).
@@ -129,26 +131,24 @@ def start_again(scenario: Scenario, folder: Path) -> None:
         write_pending_run(scenario, folder)
 
 
-def _changed_part(mark: str, before: Any, now: Any) -> str:
-    """Return the words that name what has changed since a run started: some files, or a part of its scenario.
+def _changed_part(fact_key: str, before: Any, now: Any) -> str:
+    """Return the words for what has changed since a run started, given an entry of `run.json` that differs.
 
-    `mark` is an entry of `run.json` that a resumed run must keep. `files` and `modules` map names to hashes. If no such
-    name is to blame, the words refer to the scenario.
+    These are the names of changed files if the entry shows any, and otherwise a part of the scenario.
     """
-    if mark in ("files", "modules"):
-        names = [name for name in {**before, **now} if before.get(name) != now.get(name)]
-        if names:
-            return ", ".join(names)
-    part = "record section" if mark == "record" else "content"
+    has_hashes_by_name = fact_key in ("files", "modules")
+    if has_hashes_by_name:
+        changed_names = [name for name in {**before, **now} if before.get(name) != now.get(name)]
+        if changed_names:
+            return ", ".join(changed_names)
+    part = "record section" if fact_key == "record" else "content"
     return f"{SCENARIO} (its {part})"
 
 
 def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
-    """Return the scenario that `write_pending_run`, or a run, has written to a folder.
+    """Return the scenario that is stored in a run's folder, after checking that the run can continue with it.
 
-    Nothing that the run has recorded may have changed: neither the files that its custom code has `loaded`, nor its
-    marks, which are its digest, the hashes of its files, and its recorded metrics. Marks may differ if they only come
-    from an earlier version of fedsim. `started_as` makes the scenario keep the recorded digest.
+    Its settings, recorded metrics, data files and custom code must be as they were when the folder was written.
 
     Args:
         folder: folder of the run.
@@ -161,31 +161,34 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
 
     facts = RunFolder(folder).read_run()
     study = load_study(folder / SCENARIO, overrides=objects or {}, base=Result(folder).base)
-    scenario = _with_recorded_identity(study.runs[0], facts)
-    if changed := user_code.changed(facts.get("loaded", {}), scenario.base):
+    scenario = _with_facts_of_study(study.runs[0], facts)
+    files_loaded_by_custom_code = facts.get("loaded", {})
+    if changed := user_code.changed(files_loaded_by_custom_code, scenario.base):
         raise _error_on_change(folder, ", ".join(changed))
-    current_marks = from_json(to_json(scenario.marks()))
-    if all(facts.get(name) == now for name, now in current_marks.items()):
-        return replace(scenario, started_as=facts["scenario_digest"])
+    if _matches_recorded_facts(scenario, facts):
+        return replace(scenario, started_as=facts["scenario_digest"])  # The run keeps its original digest.
+    # The difference may be harmless, if an earlier version of fedsim has started the run.
     return _as_of_earlier_version(scenario, folder, facts)
 
 
-def _with_recorded_identity(scenario: Scenario, facts: Mapping[str, Any]) -> Scenario:
-    """Return the scenario with its variant, its cell and its role in the study, which only `run.json` records.
+def _matches_recorded_facts(scenario: Scenario, facts: Mapping[str, Any]) -> bool:
+    """Return whether a scenario has the digest, the file hashes and the metrics that `run.json` has recorded."""
+    current_facts = from_json(to_json(scenario.marks()))  # The round trip gives them the types of recorded values.
+    return all(facts.get(name) == value for name, value in current_facts.items())
 
-    In a sweep, `of` names the variant to which the cell belongs.
-    """
+
+def _with_facts_of_study(scenario: Scenario, facts: Mapping[str, Any]) -> Scenario:
+    """Return a run's scenario with the fields that its study has set. `run.json` has them, but not `scenario.yaml`."""
     return replace(
         scenario,
         variant=facts["variant"],
-        of=facts.get("of"),
-        cell=facts.get("cell", {}),
+        of=facts.get("of"),  # in a sweep, the name of the variant that is swept
+        cell=facts.get("cell", {}),  # this run's values of the swept keys
         warnings=tuple(facts.get("warnings", ())),
-        reported_as=facts.get("reported_as", {}),
+        reported_as=facts.get("reported_as", {}),  # its titles in tables, such as {"method": ..., "value": "n = 8"}
         is_tuning=facts.get("is_tuning", False),
         tuned_on=facts.get("tuned_on", ""),
-        # The default weights of the nodes in the objective depend on all variants. If the problem is a Python
-        # object, `scenario.yaml` has no section that could store them.
+        # The default weights of the nodes depend on all variants. They are recorded for runs with Python objects.
         weights=facts.get("weights", scenario.weights),
     )
 
@@ -193,9 +196,7 @@ def _with_recorded_identity(scenario: Scenario, facts: Mapping[str, Any]) -> Sce
 def _as_of_earlier_version(scenario: Scenario, folder: Path, facts: Mapping[str, Any]) -> Scenario:
     """Return the scenario of a run that an earlier version, with fewer defaults or checks, may have started.
 
-    Marks are the entries of `run.json` that must not change, such as the digest and the hashes of files. If the
-    sections as written, without today's defaults, give the recorded digest, the run keeps that digest (`started_as`).
-    Otherwise the marks must match the scenario with its defaults; a digest that still differs raises the error.
+    Defaults that were added since then change the digest, but not the run, which then keeps its old digest.
 
     Raises:
         Unavailable: the run has really changed.
@@ -203,11 +204,12 @@ def _as_of_earlier_version(scenario: Scenario, folder: Path, facts: Mapping[str,
     written, _ = read_yaml(folder / SCENARIO)
     sections = {name: written.get(name, section) for name, section in scenario.sections.items()}
     without_new_defaults = replace(scenario, sections=sections)
-    if without_new_defaults.digest() != facts.get("scenario_digest"):
-        _check_recorded_marks(scenario, _recorded_files(scenario, facts), folder, facts)
-        return scenario
-    _check_recorded_marks(without_new_defaults, _recorded_files(scenario, facts), folder, facts)
-    return replace(scenario, started_as=without_new_defaults.digest())
+    old_style_digest = without_new_defaults.digest()
+    matches_old_digest = old_style_digest == facts.get("scenario_digest")
+    compared = without_new_defaults if matches_old_digest else scenario
+    # This raises the error if the digest, the files or the metrics differ from the recorded ones.
+    _check_recorded_marks(compared, _files_to_compare(scenario, facts), folder, facts)
+    return replace(scenario, started_as=old_style_digest) if matches_old_digest else scenario
 
 
 def _check_recorded_marks(scenario: Scenario, files: set[str], folder: Path, facts: Mapping[str, Any]) -> None:
@@ -222,19 +224,21 @@ def _check_recorded_marks(scenario: Scenario, files: set[str], folder: Path, fac
             raise _error_on_change(folder, _changed_part(name, facts[name], current_value))
 
 
-def _recorded_files(scenario: Scenario, facts: Mapping[str, Any]) -> set[str]:
-    """Return the files that a run has recorded, and those that have been added to its folders of data since.
+def _files_to_compare(scenario: Scenario, facts: Mapping[str, Any]) -> set[str]:
+    """Return the files that must be unchanged for a run to continue: the recorded ones, and new ones next to them.
 
-    Earlier versions did not record every file, such as those in the home folder or in a folder of texts. So an
-    unrecorded file only counts as added if it has the folder and the suffix of a recorded one. `with_stem("*")` reduces
-    a path to these two.
+    An unrecorded file counts as new if it has the folder and the suffix of a recorded one. Other unrecorded files are
+    ignored, since an earlier version may have used them without recording them, as it did in the home folder.
     """
     from fedsim.scenario.scenario import named_files
 
+    def folder_and_suffix(name: str) -> tuple[Path, str]:
+        return Path(name).parent, Path(name).suffix
+
     recorded = set(facts.get("files", ()))
-    folders_and_suffixes = {Path(name).with_stem("*") for name in recorded}
-    named = named_files(scenario.sections, scenario.base)
-    return recorded | {name for name in named if Path(name).with_stem("*") in folders_and_suffixes}
+    recorded_places = {folder_and_suffix(name) for name in recorded}
+    used_now = named_files(scenario.sections, scenario.base)
+    return recorded | {name for name in used_now if folder_and_suffix(name) in recorded_places}
 
 
 def _error_on_change(folder: Path, what: str) -> Unavailable:
@@ -325,11 +329,8 @@ def simulate_folder(
 ) -> State:
     """Simulate or continue the run of a folder, unless it has ended or another command has locked it.
 
-    The result is the state in which the run was found, so FREE means that this call has simulated it.
-
-    Errors are not raised, but written to `run.json` (see `outcomes`), and appended to `errors`. There are two
-    exceptions: `Stopped` after a signal, and, in a job of several processes, errors that may have hit only some of
-    them.
+    Errors are written to `run.json`, and appended to `errors`. Only these are raised: `Stopped` after a signal, and, in
+    a job of several processes, errors that may have hit only some of them.
 
     Args:
         folder: folder of the run.
@@ -340,11 +341,15 @@ def simulate_folder(
         until: the budget at which the run pauses.
         objects: without `scenario`, the Python objects of the run.
         siblings: the cells of a sweep with which the run may share its rounds.
+
+    Returns:
+        FREE if this call has got the lock and simulated the run, HELD if another command has the lock, and ENDED if
+        the run had ended before.
     """
     from fedsim.study.single_run import run_one
 
     def attempt() -> Exception | None:
-        """Run from the last checkpoint (`again`), possibly together with similar `siblings`. Return any error."""
+        """Simulate the run from its last checkpoint, if it has one. Return the error, if there is one."""
         # With several processes, other errors may have hit only this one, so they must end the whole job.
         caught = Exception if connected().size == 1 else (Diverged, InputError)
         try:
@@ -358,18 +363,26 @@ def simulate_folder(
         if state is not State.FREE:
             return state
         error = attempt()
-        # An error in other code may be temporary, so the run gets a second attempt. This does not apply to errors of
-        # the machine, such as a lack of memory, which leave the run to a later command.
-        if error and not isinstance(error, Diverged | InputError) and not is_of_machine(error):
+        if error and _deserves_second_attempt(error):
             error = attempt()
         if error:
             _report_failure(error, folder, scenario, errors)
     return state
 
 
+def _deserves_second_attempt(error: Exception) -> bool:
+    """Return whether an error may be temporary, so that the run should be tried again at once.
+
+    Divergence and invalid input would recur. An error of the machine, such as a lack of memory, leaves the run to a
+    later command.
+    """
+    return not isinstance(error, Diverged | InputError) and not is_of_machine(error)
+
+
 def _report_failure(error: Exception, folder: Path, scenario: Scenario | None, errors: list[Exception] | None) -> None:
     """Write the error of a run into its folder, and append it to `errors` unless the run has diverged."""
-    # An input error that comes from changed files is no result of the scenario, so the run stays missing.
+    # If files have changed since the folder was written, the scenario may not be at fault. `Unavailable` is recorded
+    # as an interruption instead of a failure, so that a later command tries the run again.
     if isinstance(error, InputError) and scenario and not _has_unchanged_files(scenario, folder):
         error = Unavailable(str(error))
     if connected().rank == 0:

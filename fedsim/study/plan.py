@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from fedsim.algorithms.private import PrivateAlgorithm
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
 
 # The best step size is next to one that diverges. Other data may move this border, so they get a smaller step size.
 SAFETY = 0.9
-LOCAL_WORK = ("gradients", "samples", "dual_gradients", "hessian_products", "queries")
+COMPUTATION_COSTS = ("gradients", "samples", "dual_gradients", "hessian_products", "queries")
 TRAFFIC = ("communications", "messages", "bytes", "bytes_up", "bytes_down", "exchanges")
 LISTED = 40  # variants that the plan shows
 
@@ -41,27 +40,37 @@ LISTED = 40  # variants that the plan shows
 def surveyed(study: Study) -> Study:
     """Return the study with search spaces that fit its problem, and without the baselines that do not apply.
 
-    The study is loaded twice more: with the constants of its problems, to try the baselines, and then without those
-    that failed. `study.baselines` has the user's request (`asked`), the variants that are baselines (`kinds`), and the
-    reasons for those that are `left_out`.
-
     Raises:
         InputError: the problem cannot be built, no method applies, or a baseline that the user has named does not.
     """
-    if not study.baselines or "survey" in study.source:
+    is_surveyed_already = "survey" in study.source
+    if not study.baselines or is_surveyed_already:
         return study
-    shared: dict[str, Any] = {}
-    scales = {variant: as_facts(_scales(run, shared)) for variant, run in _first_runs(study).items()}
+    object_cache: dict[str, Any] = {}
+    constants = {variant: as_facts(_scales(run, object_cache)) for variant, run in _first_runs(study).items()}
     left_out = dict(study.baselines["left_out"])
-    # Baselines can only be tried with their search spaces, so the study is loaded with these first.
-    study = load_study(**study.source, survey={"scales": scales, "left_out": left_out})
-    asked = study.baselines["asked"]
+    # Baselines can only be tried with their search spaces, which depend on the constants of the problems.
+    with_spaces = _reloaded(study, constants, left_out)
+    left_out.update(_unsuitable_baselines(with_spaces, object_cache))
+    has_remaining_methods = bool(with_spaces.axes.keys() - left_out.keys())
+    refuse_left_out(with_spaces.baselines["asked"], left_out, has_remaining_methods)
+    remaining_constants = {variant: values for variant, values in constants.items() if variant not in left_out}
+    return _reloaded(with_spaces, remaining_constants, left_out)
+
+
+def _reloaded(study: Study, constants: dict[str | None, Any], left_out: dict[Any, str]) -> Study:
+    """Load a study again, with the constants of each variant's problem, and without the baselines in `left_out`."""
+    return load_study(**{**study.source, "survey": {"scales": constants, "left_out": left_out}})
+
+
+def _unsuitable_baselines(study: Study, object_cache: dict[str, Any]) -> dict[str | None, str]:
+    """Try the first run of each baseline, and return the reason for each one that does not apply."""
+    reasons = {}
     for variant, run in _first_runs(study).items():
-        if variant in study.baselines["kinds"] and (reason := _obstacle(study, run, shared)):
-            left_out[variant] = reason
-    refuse_left_out(asked, left_out, has_others=bool(study.axes.keys() - left_out.keys()))
-    scales = {variant: variant_scales for variant, variant_scales in scales.items() if variant not in left_out}
-    return load_study(**{**study.source, "survey": {"scales": scales, "left_out": left_out}})
+        is_baseline = variant in study.baselines["kinds"]
+        if is_baseline and (reason := _obstacle(study, run, object_cache)):
+            reasons[variant] = reason
+    return reasons
 
 
 def _first_runs(study: Study) -> dict[str | None, Scenario]:
@@ -72,40 +81,49 @@ def _first_runs(study: Study) -> dict[str | None, Scenario]:
     return firsts
 
 
-def _scales(run: Scenario, shared: dict[str, Any]) -> Scales:
+def _scales(run: Scenario, object_cache: dict[str, Any]) -> Scales:
     """Return the constants of a run's problem and graph, around which the search spaces are placed.
 
-    Unknown constants get the defaults of the class `Scales`. Without a positive mu, a condition number of 10,000 is
-    assumed. The cache `shared` is cleared beyond `KEPT` entries, to limit its memory.
+    An unknown L gets a default. Without a positive mu, a condition number of 10,000 is assumed.
     """
-    if len(shared) > KEPT:
-        shared.clear()
-    topology, _, problem = prepare_problem(run, shared)
+    if len(object_cache) > KEPT:  # This limits its memory.
+        object_cache.clear()
+    topology, _, problem = prepare_problem(run, object_cache)
     setting = RunSetting(problem, topology)
     L = setting.L or Scales.L
-    laplacian = Scales.laplacian
-    # Servers and directed graphs have no such eigenvalues.
-    with suppress(InputError):
-        laplacian = setting.laplacian_eigenvalues if topology.m else laplacian
-
-    # With few digits, the values that a search tries do not depend on the rounding errors of a machine.
-    def rounded(value: float) -> float:
-        return float(f"{value:.6g}")
-
+    eigenvalue_range = _laplacian_range(setting)
     mu = setting.mu or L / 10_000
-    low, high = map(rounded, laplacian)
-    return Scales(rounded(L), rounded(mu), (low, high) if low > 0 else Scales.laplacian)
+    return Scales(_rounded(L), _rounded(mu), eigenvalue_range)
+
+
+def _laplacian_range(setting: RunSetting) -> tuple[float, float]:
+    """Return the smallest positive and the largest eigenvalue of the graph's Laplacian, or defaults if it has none."""
+    default_range = Scales.laplacian
+    has_edges = setting.topology.m > 0
+    if not has_edges:
+        return default_range
+    try:
+        low, high = map(_rounded, setting.laplacian_eigenvalues)
+    except InputError:  # Servers and directed graphs have no such eigenvalues.
+        return default_range
+    return (low, high) if low > 0 else default_range
+
+
+def _rounded(value: float) -> float:
+    """Round to six digits, so that the values that a search tries do not depend on a machine's rounding errors."""
+    return float(f"{value:.6g}")
 
 
 def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
-    """Return the reason why the baseline of this run does not apply, or an empty text. `run.of` is its variant.
+    """Return the reason why the baseline of this run does not apply, or an empty text.
 
-    The checks are, in order: the method fits the topology; it is meant for such scenarios; a trial of its start raises
-    no error; and the compared cost, by the name of its total count, covers its work.
+    A baseline must fit the topology, be meant for such scenarios, and start without an error. The cost by which the
+    study compares methods must also count its work.
     """
     assert study.select
     question = Question.of(study.select)
-    kind = study.baselines["kinds"][run.of]
+    variant_name = run.of
+    kind = study.baselines["kinds"][variant_name]
     topology, _, problem = prepare_problem(run, shared)
     algorithm = run.provided.algorithm or run.make_algorithm()
     if reason := _topology_mismatch(algorithm, has_server=topology.is_server):
@@ -121,7 +139,9 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
         if str(error).startswith("select"):
             raise
         return without_place(str(error), run.origin.file)
-    return _uncounted_cost(prepared, kind, count_of(question.cost) or recorded_as(question.cost))
+    total_of_cost_per_node = count_of(question.cost)  # "gradients" for "gradients_per_node", or None
+    cost_column = total_of_cost_per_node or recorded_as(question.cost)
+    return _uncounted_cost(prepared, kind, cost_column)
 
 
 def _topology_mismatch(algorithm: Any, has_server: bool) -> str:
@@ -166,12 +186,12 @@ def _other_purpose(run: Scenario, algorithm: Any, kind: str, question: Question,
 def _uncounted_cost(prepared: Prepared, method: str, cost: str) -> str:
     """Return a reason if a baseline would win only because `cost` ignores its effort, or else an empty text.
 
-    `LOCAL_WORK` lists the counts of computation, and `WORK` names the one that a method spends instead of gradients.
+    For example, a method that only queries function values would need 0 gradients.
     """
-    work = WORK.get(method, "gradients")
-    counted_work = "gradients" if cost == "samples" else cost  # Samples are the records that gradients read.
-    if cost in LOCAL_WORK and counted_work != work:
-        return f"{cost} do not count its work, which are {work}"
+    unit_of_method = WORK.get(method, "gradients")  # the unit in which this method computes, such as "queries"
+    unit_of_cost = "gradients" if cost == "samples" else cost  # Samples are the records that gradients read.
+    if cost in COMPUTATION_COSTS and unit_of_cost != unit_of_method:
+        return f"{cost} do not count its work, which are {unit_of_method}"
     if cost in TRAFFIC and not prepared.algorithm.communicates:
         return f"it spends no {cost}"
     if cost in CLOCKS and cost != prepared.kind.clock:
@@ -180,28 +200,32 @@ def _uncounted_cost(prepared: Prepared, method: str, cost: str) -> str:
 
 
 def reduced_steps(study: Study) -> dict[str | None, str]:
-    """Return, by variant, the key of the step size that the search must reduce after tuning it.
+    """Return the swept key of the step size for each variant whose tuned step must be reduced for safety.
 
-    The best step size is close to one that diverges. If a variant's runs (`run.of` names it) have different data, the
-    caller therefore multiplies it by `SAFETY`. Only axes `{around: ...}` without a lower limit are reduced, so that the
-    result stays valid.
+    The best step size is close to one that diverges, and may diverge on other data. So it is reduced if the variant's
+    runs have different data, and its axis is `{around: ...}` without a lower limit that a smaller step could violate.
     """
     keys = {}
     for variant, run in _first_runs(study).items():
-        data_seeds = {other.data_seed for other in (*study.tuning, *study.runs) if other.of == variant}
-        step = step_key(type(run.provided.algorithm or run.components["algorithm"]))
-        if len(data_seeds) > 1:
-            for key in (LR, f"algorithm.{step}"):
-                axis = study.axes[variant].get(key)
-                if isinstance(axis, Around) and not axis.low:
-                    keys[variant] = key
+        runs_of_variant = [other for other in (*study.tuning, *study.runs) if other.of == variant]
+        has_varying_data = len({other.data_seed for other in runs_of_variant}) > 1
+        algorithm = run.provided.algorithm or run.components["algorithm"]  # a script's object, or one from a section
+        spellings_of_step = (LR, f"algorithm.{step_key(type(algorithm))}")  # such as algorithm.lr, algorithm.gamma
+        if not has_varying_data:
+            continue
+        for key in spellings_of_step:
+            axis = study.axes[variant].get(key)
+            if isinstance(axis, Around) and not axis.low:
+                keys[variant] = key
     return keys
 
 
 def study_notes(study: Study) -> list[str]:
-    """Return the warnings of a study, and what else its results must say."""
+    """Return the warnings of a study, and a note if its tuned step sizes are reduced for seed-dependent data."""
     notes = list(study.warnings)
-    if study.is_open and reduced_steps(study):
+    # fedsim's own search (`is_open`) multiplies such step sizes by `SAFETY`, since they may diverge on other data.
+    has_reduced_steps = study.is_open and reduced_steps(study)
+    if has_reduced_steps:
         notes.append(f"the data depend on the seed, so the reported runs have {SAFETY} times the tuned step sizes")
     return notes
 

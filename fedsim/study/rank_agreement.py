@@ -51,12 +51,27 @@ def _description_of_rank(runs: Sequence[Scenario]) -> dict[str, Any]:
     """Return this process's host, the hashes of its files, and the settings that must be the `same` on all ranks."""
     settings = {
         "versions": {"fedsim": __version__, **{name: version(name) for name in PACKAGES}},
-        "runs": {run.folder: {**run.content(), "name": "", "objects": list(run.objects)} for run in runs},
+        "runs": {run.folder: _compared_settings(run) for run in runs},
     }
-    files = {name: place for run in runs for name, place in run.files().items()}
-    hashes = {name: sha256_of(place) for name, place in files.items()}
-    hashes |= {str(run.problem["app"]): run.app_code() for run in runs if run.problem and "app" in run.problem}
-    return {"host": platform.node(), "files": hashes, "same": settings}
+    return {"host": platform.node(), "files": _hashes_of_files(runs), "same": settings}
+
+
+def _compared_settings(run: Scenario) -> dict[str, Any]:
+    """Return the settings of a run on which all ranks must agree."""
+    settings = run.content()
+    settings["name"] = ""  # The study's name does not affect the results, so it may differ.
+    settings["objects"] = list(run.objects)  # Of the sections that are Python objects, only the names are compared.
+    return settings
+
+
+def _hashes_of_files(runs: Sequence[Scenario]) -> dict[str, str]:
+    """Return the hash of each file that the runs name, and one hash for the whole code of each Flower app."""
+    paths = {name: path for run in runs for name, path in run.files().items()}
+    hashes = {name: sha256_of(path) for name, path in paths.items()}
+    for run in runs:
+        if run.problem and "app" in run.problem:
+            hashes[str(run.problem["app"])] = run.app_code()
+    return hashes
 
 
 def _check_same_files(root_hashes: dict[str, str], other_hashes: dict[str, str], place: str) -> None:

@@ -113,31 +113,33 @@ def _restricting_custom_code(folder: str | Path, changes: Mapping[str, Any]) -> 
 def _run(
     study: Study, folder: str | Path | None, progress: Progress | None, earlier: Mapping[str, Result]
 ) -> Result | StudyResult:
-    """Run a loaded study. `earlier` has finished runs from which it may take the results.
-
-    If a run differs from an earlier one only in its cluster, `retimed` computes its new times. If that returns None,
-    the run is simulated. `own` says that fedsim has chosen the folder. A single run prints its warnings, but no plan.
-    """
+    """Run a loaded study. `earlier` has finished runs from which it may take the results."""
     transport = connected()
     refuse_disagreement((*study.tuning, *study.runs), transport)
     _refuse_missing_ranks(study, transport.size)
     if study.is_sweep:
         return run_sweep(study, folder, progress)
-    if len(study.runs) == 1:
-        single_scenario_yaml = study.runs[0].to_yaml()
-    else:
-        single_scenario_yaml = None
-    root = Path(on_root(lambda: str(usable_folder(folder, study.name, single_scenario_yaml))))
-    with attach_folder_to_errors(root, own=not folder), using_threads(_idle_cores()):
+    root = _folder_for_results(study, folder)
+    is_chosen_by_fedsim = not folder
+    with attach_folder_to_errors(root, own=is_chosen_by_fedsim), using_threads(_idle_cores()):
         if len(study.runs) > 1:
             return run_study(study, root, progress, earlier=earlier)
-        announce(study, has_plan=False)
-        single = next(iter(study.runs))
-        if single.folder in earlier:
-            result = retimed(single, earlier[single.folder], root)
-        else:
-            result = None
-        return result or run_one(single, root, progress=progress)
+        return _run_single(study, root, progress, earlier)
+
+
+def _folder_for_results(study: Study, requested_folder: str | Path | None) -> Path:
+    """Return the folder for a study's results, which rank 0 checks, or chooses if the user has requested none."""
+    single_scenario_yaml = study.runs[0].to_yaml() if len(study.runs) == 1 else None
+    return Path(on_root(lambda: str(usable_folder(requested_folder, study.name, single_scenario_yaml))))
+
+
+def _run_single(study: Study, root: Path, progress: Progress | None, earlier: Mapping[str, Result]) -> Result:
+    """Simulate a study's only run. If an earlier run differs only in its cluster, just compute the new times."""
+    announce(study, has_plan=False)  # prints only the warnings
+    scenario = next(iter(study.runs))
+    if scenario.folder in earlier and (result := retimed(scenario, earlier[scenario.folder], root)):
+        return result
+    return run_one(scenario, root, progress=progress)
 
 
 def _idle_cores() -> int:
@@ -167,10 +169,7 @@ def _refuse_missing_ranks(study: Study, size: int) -> None:
 def _changed_study_and_old_runs(
     folder: Path, overrides: dict[str, Any], short: bool
 ) -> tuple[Study, dict[str, Result]]:
-    """Return the study of a result folder with overrides, and its finished runs by the names of their folders.
-
-    `refuse_traps` rejects a copied folder that would be unsafe to run. The study keeps the keys of its section `report`
-    (`reported`), and what it compares.
+    """Return the study of a result folder with overrides, and all its old runs by the names of their folders.
 
     Raises:
         InputError: there are no overrides, the folder is not trusted, or its tuning has not ended. Also if an
@@ -181,14 +180,15 @@ def _changed_study_and_old_runs(
             f"{folder}: this folder contains results. To compute them for another cluster, add a "
             "setting such as cluster.file=phones; to continue, use `fedsim resume`"
         )
-    refuse_traps(folder, plays=True)
+    refuse_traps(folder, plays=True)  # A copied folder may have links or code that would be unsafe in a simulation.
     results = load(folder)
     if not results.runs:
         command = f"fedsim resume {shell_word(folder)}"
         raise InputError(f"{folder}: the tuning has not selected any cells yet. Continue with `{command}`")
     runs = tuple(_changed_scenario(result, overrides, short, folder) for result in results.runs)
-    reported = results.facts.get("reported") or ""
-    study = Study(runs[0].name, runs, runs[0].claim, reported=reported, question=_question_of(results))
+    # The new figures and tables are to be split by the same keys, and to compare the same metric, as the old ones.
+    keys_of_report = results.facts.get("reported") or ""
+    study = Study(runs[0].name, runs, runs[0].claim, reported=keys_of_report, question=_question_of(results))
     return study, {result.folder.name: result for result in results.runs}
 
 
@@ -268,33 +268,50 @@ def _resume(
     variant_objects: dict[str, Any],
     progress: Progress | None,
 ) -> Result | StudyResult:
-    """Resume a folder: extend its runs if there are `changes`, or else continue its sweep or its unfinished runs.
-
-    `root` is the real folder, and `readable` the same or, on a rank that cannot see it, a temporary copy. Folders store
-    no Python objects, so `needed_again` picks each variant's from those that the script passes again. `sweep_source`
-    has the arguments that load a sweep again. `own=False` says that fedsim has not chosen the folder.
-    """
+    """Resume a folder: extend its runs if there are `changes`, or else continue its sweep or its unfinished runs."""
+    # A rank that cannot see the folder reads a temporary copy. `own=False` keeps the folder even after an error.
     with attach_folder_to_errors(root, own=False), readable_everywhere(root, connected()) as readable:
-        results = load(readable)
-        _check_sweep_can_resume(results, changes)
-        is_unfinished = any(run.status != "finished" for run in results.runs)
-        needs_objects = bool(common_objects or variant_objects or changes or is_unfinished)
-        saved = _SavedRuns(
-            results, root, readable, needed_again(results, common_objects, variant_objects) if needs_objects else {}
-        )
+        saved = _load_saved_runs(root, readable, changes, common_objects, variant_objects)
         if changes:
             return saved.extend(changes, progress)
-        if isinstance(results, Result) and results.status == "finished":
+        if isinstance(saved.results, Result) and saved.results.status == "finished":
             return Result(root)
-        sweep_source = saved.sweep_source()
-        waiting = [] if sweep_source else saved.pending()
-    # The runs continue outside of the block above, which may only have a temporary copy of the folder.
-    if sweep_source:
-        return continue_sweep(sweep_source, root, progress)
+        sweep_arguments = saved.sweep_source()
+        waiting = [] if sweep_arguments else saved.pending()
+    # The runs continue in the real folder, after the temporary copy has been removed.
+    if sweep_arguments:
+        return continue_sweep(sweep_arguments, root, progress)
+    return _continue_runs(waiting, root, progress, is_single_run=isinstance(saved.results, Result))
+
+
+def _load_saved_runs(
+    root: Path,
+    readable: Path,
+    changes: dict[str, Any],
+    common_objects: dict[str, Any],
+    variant_objects: dict[str, Any],
+) -> _SavedRuns:
+    """Read the runs of the folder `root` from `readable`, which is the folder itself or a copy.
+
+    Folders store no Python objects, so each variant gets its objects from those that the script has passed again.
+    """
+    results = load(readable)
+    _check_sweep_can_resume(results, changes)
+    is_unfinished = any(run.status != "finished" for run in results.runs)
+    needs_objects = bool(common_objects or variant_objects or changes or is_unfinished)
+    objects_by_variant = needed_again(results, common_objects, variant_objects) if needs_objects else {}
+    return _SavedRuns(results, root, readable, objects_by_variant)
+
+
+def _continue_runs(
+    waiting: list[tuple[Scenario, Path]], root: Path, progress: Progress | None, is_single_run: bool
+) -> Result | StudyResult:
+    """Continue a single run, or the waiting runs of a study, from their last checkpoints."""
     refuse_disagreement([scenario for scenario, _ in waiting], connected())
     with attach_folder_to_errors(root, own=False), using_threads(_idle_cores()):
-        if isinstance(results, Result):
-            return run_one(*waiting[0], progress=progress, again=True)
+        if is_single_run:
+            scenario, folder = waiting[0]
+            return run_one(scenario, folder, progress=progress, again=True)
         return end_study(root, simulate(waiting, report_to(progress), progress))
 
 
@@ -330,10 +347,10 @@ class _SavedRuns:
         return self.results.facts["source"] | {"base": str(self.results.cells[0].base)}
 
     def pending(self) -> list[tuple[Scenario, Path]]:
-        """Return the scenario and the folder of each run to continue. The folder is in `root`, not in a rank's copy.
+        """Return the scenario and the real folder of each run to continue.
 
-        A study leaves out the runs that have ended. A single run is always returned: the caller has dealt with a
-        finished one. `objects` has the Python objects that replace sections in each variant.
+        For a study, these are the runs that have not ended. A single run is always returned, so only call this if it is
+        unfinished. Each scenario gets the Python objects that `self.objects` has for its variant.
         """
         is_single_run = isinstance(self.results, Result)
         runs = [run for run in self.results.runs if is_single_run or not has_ended(run.folder)]
