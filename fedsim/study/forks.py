@@ -51,7 +51,7 @@ class Fork:
         self.stdout = os.fdopen(from_child, "rb")
         self.returncode: int | None = None
         self._waiting = threading.Lock()
-        # The class lists the parent's ends of all pipes. Each child closes them, or its siblings would never see an end.
+        # The class lists the parent's ends of all pipes. A child closes them, or its siblings would never end.
         Fork._pipes = [pipe for pipe in (*Fork._pipes, self.stdin, self.stdout) if not pipe.closed]
         self.pid = os.fork()
         is_child = self.pid == 0
