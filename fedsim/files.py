@@ -145,15 +145,24 @@ def usable(place: Path) -> bool:
 
 
 def keep_kernels() -> None:
-    """Point environment variables to writable folders where libraries would not start without them.
+    """Make sure that libraries find a home folder, and a writable folder in which to keep compiled kernels."""
+    _ensure_home()
+    _ensure_writable_caches()
 
-    Open MPI needs a home folder. numba needs a folder for its compiled kernels, in the package or in the home folder.
-    If neither is writable, the caches of numba and matplotlib move to a temporary folder.
-    """
+
+def _ensure_home() -> None:
+    """Set `HOME` to the cache folder if there is no home folder, because Open MPI does not start without one."""
     # `expanduser` leaves the tilde if there is no home folder.
     lacks_home = os.path.expanduser("~").startswith("~")
     if lacks_home:
         os.environ["HOME"] = str(cache_folder())
+
+
+def _ensure_writable_caches() -> None:
+    """Move the caches of numba and matplotlib to a temporary folder if necessary, and then print a note.
+
+    numba needs a writable folder for its compiled kernels, and only looks in the package and in the home folder.
+    """
     if "NUMBA_CACHE_DIR" in os.environ or os.access(Path(__file__).parent, os.W_OK):
         return
     cache = cache_folder()

@@ -9,7 +9,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
@@ -128,21 +127,30 @@ class RowBlocks:
     def total(self, layout: Layout) -> NDArray:
         """Return the sum over the nodes of all ranks, `[d]`, added in pairs along a fixed binary tree.
 
-        Each rank sums the subtrees (tiles) that cover its rows, and `finish` adds the tiles of all ranks. Only the sums
-        of tiles leave a device.
+        Each rank sums the subtrees that cover its rows. Only these sums leave a device.
         """
-        tiles_by_rank = [intervals(lo, hi, layout.n) for lo, hi in pairwise(layout.ranges)]
-        # A tile `(height, index)` has the `2^height` positions from `index 2^height` on.
-        first_rows = [index * 2**height - layout.lo for height, index in tiles_by_rank[layout.rank]]
-        cached_sums: dict[tuple[int, int], torch.Tensor] = {}
-        tile_sums = [self._sum(begin, end, cached_sums) for begin, end in pairwise([*first_rows, len(self)])]
-        own_sums = np.stack([tile_sum.numpy(force=True) for tile_sum in tile_sums])
+        subtrees_by_rank = [intervals(lo, hi, layout.n) for lo, hi in pairwise(layout.ranges)]
+        own_sums = self._subtree_sums(subtrees_by_rank[layout.rank], first_position=layout.lo)
+        all_subtrees = [subtree for subtrees in subtrees_by_rank for subtree in subtrees]
 
-        all_tiles = [tile for tiles in tiles_by_rank for tile in tiles]
-        add_tile_sums = partial(finish, all_tiles, n=layout.n)
+        def add_up_to_root(sums_of_all_subtrees: Sequence[NDArray] | NDArray) -> NDArray:
+            return finish(all_subtrees, sums_of_all_subtrees, layout.n)
+
         if layout.size == 1:
-            return add_tile_sums(own_sums)
-        return over_ranks(own_sums, [len(tiles) for tiles in tiles_by_rank], add_tile_sums, layout.transport)
+            return add_up_to_root(own_sums)
+        n_subtrees_by_rank = [len(subtrees) for subtrees in subtrees_by_rank]
+        return over_ranks(own_sums, n_subtrees_by_rank, add_up_to_root, layout.transport)
+
+    def _subtree_sums(self, subtrees: list[tuple[int, int]], first_position: int) -> NDArray:
+        """Return the sum of the rows in each of the consecutive subtrees that cover them, `[subtrees, d]`.
+
+        A subtree `(height, index)` of the binary tree over all nodes begins at node position `index * 2^height`. Row 0
+        is at `first_position`.
+        """
+        first_rows = [index * 2**height - first_position for height, index in subtrees]
+        cached_sums: dict[tuple[int, int], torch.Tensor] = {}  # so that repetitions of one row are only summed once
+        sums = [self._sum(begin, end, cached_sums) for begin, end in pairwise([*first_rows, len(self)])]
+        return np.stack([subtree_sum.numpy(force=True) for subtree_sum in sums])
 
     def _sum(self, begin: int, end: int, cached_sums: dict[tuple[int, int], torch.Tensor]) -> torch.Tensor:
         """Return the sum of the rows `begin:end`, added in pairs along a binary tree, whatever the blocks are.

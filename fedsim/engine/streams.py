@@ -175,11 +175,11 @@ class RoundDraws:
         self.step = step
         self._device = device
         self._dtype = dtype
-        # A call without a name gets its random stream from the scope, the number of requests so far, and a count.
-        self._scope = scope
-        self._n_requests = 0
-        # Keys are (scope, number of requests, kind of call), or (name,) for the calls of `fresh`.
-        self._call_counts: dict[tuple[Any, ...], int] = {}
+        # A draw such as `normal(3)` names no random stream, so it gets a generated name: "round, request 2, rows 1".
+        self._scope = scope  # the prefix of generated names
+        self._n_requests = 0  # the algorithm's requests to the network so far in this round
+        self._n_generated_names: dict[tuple[str, int, str], int] = {}  # by (prefix, number of requests, kind of draw)
+        self._n_fresh_calls: dict[str, int] = {}  # by name: how many numbered variants of it `fresh` has returned
         self._used_names: set[tuple[str, bool]] = set()  # (name of a stream, whether all nodes share it)
 
     def uniform(self, purpose: Any = None, count: Any = None, *, dtype: torch.dtype | None = None) -> torch.Tensor:
@@ -212,15 +212,15 @@ class RoundDraws:
         return self._next_numbered_name("shared" if is_shared else "rows")
 
     def fresh(self, name: str) -> str:
-        self._call_counts[name,] = self._call_counts.get((name,), 0) + 1
-        return f"{name}, call {self._call_counts[name,]}"
+        self._n_fresh_calls[name] = self._n_fresh_calls.get(name, 0) + 1
+        return f"{name}, call {self._n_fresh_calls[name]}"
 
     @contextmanager
     def section(self) -> Iterator[None]:
-        """Number the draws without a name separately inside this context.
+        """Give the unnamed draws inside this context their own counter, so that they do not affect later draws.
 
-        The scope is part of the name of their random streams. With a scope of their own, the number of draws inside
-        does not affect the draws that follow.
+        A draw that names no random stream gets a generated name, which consists of the prefix `_scope` and counters.
+        Each prefix has its own counters.
         """
         outer = self._scope
         self._scope = self._next_numbered_name("section")
@@ -235,17 +235,17 @@ class RoundDraws:
 
     def _next_numbered_name(self, kind: str) -> str:
         key = self._scope, self._n_requests, kind
-        self._call_counts[key] = self._call_counts.get(key, 0) + 1
-        return f"{self._scope}, request {self._n_requests}, {kind} {self._call_counts[key]}"
+        self._n_generated_names[key] = self._n_generated_names.get(key, 0) + 1
+        return f"{self._scope}, request {self._n_requests}, {kind} {self._n_generated_names[key]}"
 
-    def _stream_name_and_arguments(self, purpose: Any, *numbers: Any) -> tuple[Any, ...]:
+    def _stream_name_and_arguments(self, name_or_number: Any, *numbers: Any) -> tuple[Any, ...]:
         """Return the name of the random stream for a call such as `normal`, followed by its numeric arguments.
 
-        The caller may omit the name, so that `purpose` holds the first number. A new name is then generated. The name
-        is recorded, so that a second use in this round can be reported.
+        `normal("noise", 3)` gives `("noise", 3)`, and `normal(3)` gives a newly generated name and 3. The name is
+        recorded, so that a second use in this round can be reported.
         """
-        name, *arguments = name_and_numbers(purpose, *numbers)
-        name = self.new_name() if name is None else name
+        given_name, *arguments = name_and_numbers(name_or_number, *numbers)
+        name = self.new_name() if given_name is None else given_name
         self._report_if_repeated(name, is_shared=False)
         return name, *arguments
 

@@ -95,18 +95,19 @@ class _StackedOracle(BlockOracle):
     """Samples the minibatch of a node once for all cells."""
 
     def sample(self, sampling: Sampling | None, rng: Draws | None = None) -> Minibatch | None:
-        """Draw one minibatch for each node, and repeat it for all runs of the sweep (cells).
+        """Draw one minibatch for each node, and repeat it for all runs of the sweep.
 
-        The rows are ordered by node and then by cell, so `[::cells]` has one row of each node. As in the base class,
-        the batch depends on the seed and on the count of draws, and not on `rng`.
+        As in the base class, the batch depends on the seed and on the count of draws, and not on `rng`.
         """
         if sampling is None:
             return None
-        cells = len(self.nodes) // self.n
-        nodes = self.nodes[::cells].copy()
-        steps = self.next_draws()
-        batch = draw(sampling, self.streams.seed, nodes, steps[::cells], self.problem.records)
-        return Minibatch(batch.indices.repeat(cells, axis=0), batch.weights.repeat(cells, axis=0), steps)
+        # Each node has one row for every run. With two runs, `self.nodes` is 0, 0, 1, 1, ...
+        n_runs = len(self.nodes) // self.n
+        first_run = slice(None, None, n_runs)
+        nodes = self.nodes[first_run].copy()
+        draw_indices = self.next_draws()
+        batch = draw(sampling, self.streams.seed, nodes, draw_indices[first_run], self.problem.records)
+        return Minibatch(batch.indices.repeat(n_runs, axis=0), batch.weights.repeat(n_runs, axis=0), draw_indices)
 
 
 class Stack:
@@ -120,7 +121,7 @@ class Stack:
         self._rounds = rounds
         self._played = list[Played]()
 
-    def after(self, k: int) -> Played | None:
+    def result_of_round(self, k: int) -> Played | None:
         """Return the result of round k for all stacked runs, and compute any rounds that are still missing.
 
         Return None if the stack cannot compute the round. Each run must then continue alone.
@@ -149,49 +150,60 @@ def play_together(
 ) -> Iterator[Played]:
     """Run several algorithms that differ only in numbers as a single one, and yield the result of each round.
 
-    Each algorithm is one cell of a sweep, and every node has one row for each cell. `algorithms()` returns the resolved
-    algorithms. See `Rounds` for the other arguments.
+    `algorithms()` returns the algorithm of each run of a sweep, and every node has one row for each run. See `Rounds`
+    for the other arguments. The caller keeps all results, so the rounds end when these would need too much memory.
     """
-    cells = algorithms()
-    n = layout.n
+    runs = algorithms()
+    n_runs = len(runs)
     counts = Counts()
     streams = Streams(seed)
-    f = _StackedOracle(problem, layout.nodes.repeat(len(cells)), streams, counts)
-    network = _StackedNetwork(layout, matrices, counts, len(cells))
-    sent = _record_exchanges(network, len(cells))
-    algorithm = merged([cell.in_round(0) for cell in cells], n)
-    x0 = x0.repeat_interleave(len(cells), dim=0)
+    f = _StackedOracle(problem, layout.nodes.repeat(n_runs), streams, counts)
+    network = _StackedNetwork(layout, matrices, counts, n_runs)
+    sent = _record_exchanges(network, n_runs)
+
+    algorithm = merged([run.in_round(0) for run in runs], layout.n)
+    x0 = x0.repeat_interleave(n_runs, dim=0)
     state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
-    has_schedules = any(cell._changing for cell in cells)
-    # The caller keeps every round for the other cells, so stop when these copies have used up `free_bytes`. They may
-    # take an eighth of the memory per core, and at most `MOST_BYTES`.
-    free_bytes = min(MOST_BYTES, memory() // (8 * free_cores()))
-    totals = _of_one_cell(counts, len(cells))
+    has_schedules = any(run._changing for run in runs)
+    free_bytes = _memory_budget()
+    totals = _of_one_cell(counts, n_runs)
     for k in itertools.count():
         begun = time.perf_counter()
         if has_schedules:
-            algorithm = merged([cell.in_round(k) for cell in cells], n)
+            algorithm = merged([run.in_round(k) for run in runs], layout.n)
         sent.clear()
         network.at_round(k)
         state = drive_one(algorithm.round(state, k, f, RoundDraws(streams, f.nodes, k)), network)
-        by_cell, stored = _by_cell(state, len(cells), n)
-        # Each cell has its own view of a stored tensor, which takes `VIEW` bytes.
-        free_bytes -= sum(rows.nbytes + VIEW * len(cells) for rows in stored)
+        state_by_run, stored = _split_by_run(state, n_runs, layout.n)
+        free_bytes -= _bytes_to_keep(stored, n_runs)
         if free_bytes < 0:
             return
         totals_before = totals
-        totals = _of_one_cell(counts, len(cells))
-        costs = {name: count - totals_before[name] for name, count in totals.items() if count > totals_before[name]}
-        is_finite = all(map(states.is_finite, stored))
+        totals = _of_one_cell(counts, n_runs)
         yield Played(
-            states=by_cell,
+            states=state_by_run,
             counts=totals,
-            costs=costs,
+            costs=_increases(totals_before, totals),
             draws=f.draws,
             exchanges=[*sent],
-            is_finite=is_finite,
-            seconds=(time.perf_counter() - begun) / len(cells),
+            is_finite=all(map(states.is_finite, stored)),
+            seconds=(time.perf_counter() - begun) / n_runs,
         )
+
+
+def _memory_budget() -> int:
+    """Return the bytes that stored rounds may take: an eighth of the memory per core, and at most `MOST_BYTES`."""
+    return min(MOST_BYTES, memory() // (8 * free_cores()))
+
+
+def _bytes_to_keep(tensors: Sequence[torch.Tensor], n_runs: int) -> int:
+    """Return the memory of some tensors, and of one view of each for every run. A view takes `VIEW` bytes."""
+    return sum(tensor.nbytes + VIEW * n_runs for tensor in tensors)
+
+
+def _increases(before: dict[str, int], after: dict[str, int]) -> dict[str, int]:
+    """Return the increase of each count that has grown."""
+    return {name: count - before[name] for name, count in after.items() if count > before[name]}
 
 
 def _record_exchanges(network: LocalNetwork, n_runs: int) -> list[tuple[Any, Any]]:
@@ -215,27 +227,32 @@ def _of_one_cell(counts: Counts, cells: int) -> dict[str, int]:
     return {name: count if name in PER_EXCHANGE else count // cells for name, count in vars(counts).items()}
 
 
-def _by_cell(state: Any, cells: int, n: int) -> tuple[list[Any], list[torch.Tensor]]:
-    """Split the joint state of `cells` runs of a sweep, with n nodes each, into one state for each run.
+def _split_by_run(state: Any, n_runs: int, n: int) -> tuple[list[Any], list[torch.Tensor]]:
+    """Split the joint state of several runs of a sweep, with n nodes each, into one state for each run.
 
-    Also return the tensors that hold the rows of these states. They are copies, which no later round can change.
+    The new states are views of copies, which no later round can change. These copies are returned too, so that the
+    caller can measure their memory and check their values.
     """
-    cell_states = [object.__new__(type(state)) for _ in range(cells)]
-    # For the id of each original tensor: its copy `[cells, n, ...]`, and each cell's view of this copy. So fields that
-    # are the same tensor remain so.
-    copies = dict[int, torch.Tensor]()
-    views = dict[int, Sequence[torch.Tensor]]()
-    for name, value, is_rows in states.parts_of(state):
-        if isinstance(value, torch.Tensor) and is_rows:
-            if id(value) not in copies:
-                copies[id(value)] = _copy_by_cell(value, cells, n)
-                views[id(value)] = copies[id(value)].unbind()
-            value_by_cell = views[id(value)]
+    run_states = [object.__new__(type(state)) for _ in range(n_runs)]
+    copies = []
+    views_by_tensor_id = dict[int, Sequence[torch.Tensor]]()  # so that fields that are the same tensor remain so
+
+    def view_of_each_run(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+        """Return each run's rows of a tensor, as views of one copy that is made at the first call."""
+        if id(tensor) not in views_by_tensor_id:
+            copy = _copy_by_cell(tensor, n_runs, n)
+            copies.append(copy)
+            views_by_tensor_id[id(tensor)] = copy.unbind()
+        return views_by_tensor_id[id(tensor)]
+
+    for name, value, is_per_node in states.parts_of(state):
+        if isinstance(value, torch.Tensor) and is_per_node:
+            value_by_run = view_of_each_run(value)
         else:
-            value_by_cell = _shared_value_by_cell(value, cells)
-        for cell_state, value_of_cell in zip(cell_states, value_by_cell, strict=True):
-            object.__setattr__(cell_state, name, value_of_cell)
-    return cell_states, list(copies.values())
+            value_by_run = _shared_value_by_cell(value, n_runs)
+        for run_state, value_of_run in zip(run_states, value_by_run, strict=True):
+            object.__setattr__(run_state, name, value_of_run)
+    return run_states, copies
 
 
 def _copy_by_cell(rows: torch.Tensor, cells: int, n: int) -> torch.Tensor:

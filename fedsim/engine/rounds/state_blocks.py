@@ -18,12 +18,19 @@ from fedsim.engine.row_blocks import RowBlocks, are_large, rows_of_piece
 
 
 def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Kept | RowBlocks]:
-    """Return the fields of a state with this number of rows, which is given by block. Large ones stay in blocks."""
+    """Return the fields of a state by name. Small ones become single arrays, and large ones are not copied.
+
+    Args:
+        blocks: the state of each block of nodes.
+        rows: the number of nodes in all blocks together.
+    """
     large: dict[str, RowBlocks] = {}
-    for name, value, is_rows in states.parts_of(blocks[0]):
+    for name, value, is_per_node in states.parts_of(blocks[0]):
         if isinstance(value, ClientRows) and are_large(rows, value.row_bytes):
+            # A run with a server has a single state, in which this field stores the rows of all clients.
             large[name] = RowBlocks(value.blocks())
-        elif is_rows and isinstance(value, torch.Tensor) and are_large(rows, value[:1].nbytes):
+        elif is_per_node and isinstance(value, torch.Tensor) and are_large(rows, value[:1].nbytes):
+            # Each block's state has a tensor with its own rows.
             large[name] = RowBlocks([getattr(state, name) for state in blocks])
     without_large = [replace(state, **dict.fromkeys(large, None)) for state in blocks]
     return states.fields_of(without_large) | large
@@ -32,27 +39,39 @@ def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Ke
 def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> Iterator[tuple[slice, Any]]:
     """Yield consecutive ranges of clients with their state, so that a caller never needs all models at once.
 
-    The clients of a range have all taken part, or none of them. The first range is the first client alone.
+    The first range is the first client alone. It often shows that all clients have the server's model, and the caller
+    then needs no others.
 
     Args:
+        rows: the number of clients.
         row_bytes: the size of a model.
         copies: whether to copy the rows, because the caller may write to them. The first range is a lazy view of the
             state in either case.
     """
-    # The first client often shows that all have the server's model, and the caller then needs no others.
     yield slice(0, 1), states.View(state, np.arange(1))
-    of_clients = {name: value for name, value, _ in states.parts_of(state) if isinstance(value, ClientRows)}
-    fields = {name: RowBlocks(value.blocks()) for name, value in of_clients.items()}
-    # The other ranges begin at row 1. They have a limited length, and also end wherever a stored block of a field ends.
-    most_rows = rows_of_piece(row_bytes)
-    borders = {rows, *range(1, rows, most_rows)}
-    for field in fields.values():
-        borders.update(field.ends[1:])  # `ends` starts with 0, but row 0 is done.
-    for begin, end in pairwise(sorted(borders)):
-        values = {name: moved(field.between(begin, end), of_clients[name].device) for name, field in fields.items()}
+    client_fields = {name: value for name, value, _ in states.parts_of(state) if isinstance(value, ClientRows)}
+    stored_blocks = {name: RowBlocks(field.blocks()) for name, field in client_fields.items()}
+    borders = _borders_after_first_client(list(stored_blocks.values()), rows, row_bytes)
+    for begin, end in pairwise(borders):
+        rows_by_field = {
+            name: moved(blocks.between(begin, end), client_fields[name].device)
+            for name, blocks in stored_blocks.items()
+        }
         if copies:
-            values = {name: _copy_of(value) for name, value in values.items()}
-        yield slice(begin, end), replace(state, **values)
+            rows_by_field = {name: _copy_of(value) for name, value in rows_by_field.items()}
+        yield slice(begin, end), replace(state, **rows_by_field)
+
+
+def _borders_after_first_client(fields: Sequence[RowBlocks], n_clients: int, row_bytes: int) -> list[int]:
+    """Return sorted borders that cut the clients from 1 on into ranges of a limited size.
+
+    A range also ends wherever a stored block of a field ends. Clients that have never taken part are stored in blocks
+    of their own, so no range mixes them with the others.
+    """
+    borders = {n_clients, *range(1, n_clients, rows_of_piece(row_bytes))}
+    for field in fields:
+        borders.update(field.ends[1:])  # `ends` starts with 0, but client 0 is left out.
+    return sorted(borders)
 
 
 def _copy_of(rows: torch.Tensor) -> torch.Tensor:
