@@ -43,6 +43,11 @@ class Call(NamedTuple):
     rehearsal: bool = False
     repeated: bool = False
 
+    @property
+    def identity(self) -> tuple[int, str, int]:
+        """The client, the kind and the position among the client's messages, which identify a call within a run."""
+        return self.client, self.kind, self.earlier
+
 
 class Reply(NamedTuple):
     """The reply of a client.
@@ -107,57 +112,68 @@ class FirstCalls:
         self._made: set[tuple[int, str]] = set()
 
     def missing(self, call: Call, openers: Sequence[Call], silent: Container[tuple[int, str]] = ()) -> list[Call]:
-        """Return the past calls that this process must repeat before `call`, and record them as made.
+        """Return the past calls that this process must repeat as a warm-up before `call`, and record them as made.
 
-        Repeating them lets the app load its data into global variables, in the same way in every process.
+        Many apps load their data into global variables in their first call. After the warm-up, every process has the same
+        data. It repeats the run's first call of each kind of message, and then the first calls of this client. The latter
+        are only rehearsals: they end at the first step of an optimiser.
 
         Args:
             call: the next call.
             openers: the run's first call of each kind of message, followed by substitutes in case it gets no reply.
             silent: the pairs (client, kind) whose calls get no reply. They are not repeated.
         """
-        answering = [opener for opener in openers if (opener.client, opener.kind) not in silent]
-        # In reverse order, the earliest opener of a kind overwrites the later ones.
-        opener_by_kind = {opener.kind: opener for opener in reversed(answering)}
-        chosen_openers = list(reversed(opener_by_kind.values()))
-        to_repeat = self._take_openers(chosen_openers, call)
-        # A rehearsal repeats a first call of this client, but only up to the first step of an optimiser.
-        to_repeat += self._take_rehearsals(call, opener_by_kind, silent)
-        return [past_call._replace(repeated=True) for past_call in to_repeat]
+        first_of_run_by_kind = _first_answered_by_kind(openers, unanswered=silent)
+        warm_up = self._take_first_calls_of_run(list(first_of_run_by_kind.values()), call)
+        warm_up += self._take_rehearsals(call, first_of_run_by_kind, unanswered=silent)
+        return [past_call._replace(repeated=True) for past_call in warm_up]
 
-    def _take_openers(self, openers: Sequence[Call], next_call: Call) -> list[Call]:
-        """Return the openers that this process must still repeat, and record all openers as made.
+    def _take_first_calls_of_run(self, first_calls: Sequence[Call], next_call: Call) -> list[Call]:
+        """Return those of the run's first calls that this process has not made yet, and record all as made.
 
-        An opener is the run's first call with a kind of message. If `next_call` is an opener, it needs no repetition.
+        The caller then makes them, so that the app loads the same data as in other processes. `next_call` is left out,
+        because it is about to be made anyway.
         """
-        unmade = [opener for opener in openers if (opener.client, opener.kind) not in self._made]
-        self._made |= {(opener.client, opener.kind) for opener in openers}
-        # To identify one call, add `earlier`: the number of messages that its client has received before it.
-        next_identity = (next_call.client, next_call.kind, next_call.earlier)
-        return [opener for opener in unmade if (opener.client, opener.kind, opener.earlier) != next_identity]
+        unmade = [call for call in first_calls if (call.client, call.kind) not in self._made]
+        self._made |= {(call.client, call.kind) for call in first_calls}
+        return [call for call in unmade if call.identity != next_call.identity]
 
     def _take_rehearsals(
-        self, call: Call, opener_by_kind: Mapping[str, Call], silent: Container[tuple[int, str]]
+        self, call: Call, template_by_kind: Mapping[str, Call], unanswered: Container[tuple[int, str]]
     ) -> list[Call]:
-        """Return a rehearsal for each first call of this client that the process has missed. Record all as made.
+        """Return a rehearsal for each kind of message that the client has only received in other processes.
 
-        A rehearsal repeats a call up to the first step of an optimiser, so that the client loads its data.
+        A rehearsal is a call that ends at the first step of an optimiser, and only lets the client load its data. All the
+        client's kinds of message are then recorded as made in this process.
 
         Args:
             call: the next call of the client.
-            opener_by_kind: the whole run's first call of each kind. Rehearsals reuse its message.
-            silent: the pairs (client, kind) whose calls get no reply. They are not rehearsed.
+            template_by_kind: for each kind, a call whose message the rehearsal reuses.
+            unanswered: the pairs (client, kind) whose calls get no reply. They are not rehearsed.
         """
         rehearsals = []
         # A position counts the messages that this client had received before.
         current_position = call.earlier
-        for kind, first_position in call.firsts.items():
-            is_new = (call.client, kind) not in self._made and (call.client, kind) not in silent
-            is_past = first_position < current_position
-            if is_new and is_past and kind in opener_by_kind:
-                rehearsals.append(_rehearsal(opener_by_kind[kind], call, first_position))
-            self._made.add((call.client, kind))
+        first_position_by_kind = call.firsts
+        for kind, first_position in first_position_by_kind.items():
+            client_and_kind = call.client, kind
+            was_missed = first_position < current_position and client_and_kind not in self._made
+            if was_missed and client_and_kind not in unanswered and kind in template_by_kind:
+                rehearsals.append(_rehearsal(template_by_kind[kind], call, first_position))
+            self._made.add(client_and_kind)
         return rehearsals
+
+
+def _first_answered_by_kind(calls: Sequence[Call], unanswered: Container[tuple[int, str]]) -> dict[str, Call]:
+    """Return the earliest call of each kind whose pair (client, kind) is not in `unanswered`.
+
+    The kinds are ordered by the last such call of each.
+    """
+    earliest: dict[str, Call] = {}
+    for call in calls:
+        if (call.client, call.kind) not in unanswered:
+            earliest[call.kind] = earliest.pop(call.kind, call)  # keeps the call, but moves its kind to the end
+    return earliest
 
 
 def _rehearsal(opener: Call, call: Call, earlier: int) -> Call:
@@ -192,7 +208,7 @@ class ClientCalls(Caller):
         self._seed = seed
         self._steps = 0
         self._stops_at_first_step = False
-        self._n_open_steps = 0  # above 1 while the step of one optimiser calls that of another
+        self._step_depth = 0  # above 1 while the step of one optimiser calls that of another
         self._hooks = (
             register_optimizer_step_pre_hook(self._begin_step),
             register_optimizer_step_post_hook(self._count_step),
@@ -203,13 +219,14 @@ class ClientCalls(Caller):
     def replies(self, calls: Sequence[Call], openers: Sequence[Call]) -> list[tuple[Reply, str]]:
         """Return for each call its reply, and the traceback if the client has failed.
 
-        `openers` are the run's first calls of each kind. The process repeats the first calls that it has missed, only
-        so that the app loads its data as in every other process. Their replies are not needed.
+        Before a call, the process may repeat past calls as a warm-up, so that the app loads the same data as in every
+        other process. `openers`, the run's first call with each kind of message, are the source of the warm-up calls.
         """
         replies = []
         for call in calls:
-            for missed_call in self._first_calls.missing(call, openers):
-                self.reply(missed_call)
+            warm_up_calls = self._first_calls.missing(call, openers)
+            for warm_up_call in warm_up_calls:
+                self.reply(warm_up_call)  # Only its effect on the app's global variables matters.
             replies.append(self.reply(call))
         return replies
 
@@ -224,39 +241,38 @@ class ClientCalls(Caller):
     def _reply(self, call: Call) -> Reply:
         """Run the ClientApp on one message. If it fails, the reply contains the error.
 
-        The random numbers depend on the client and on `call.earlier`, the number of messages that it has received
-        before. A rehearsal is a call that only lets the client load its data.
+        The random numbers depend on the client and on `call.earlier`, the number of messages that it has received before.
         """
         message = internals.decoded(call.message)
-        node = FIRST + call.client  # Flower's node ids start at `FIRST`.
         context = self._context_of(call)
-        self._steps = 0
-        self._failure_traceback = ""
+        self._reset_for(call)
         state = call.state
         error = ""
-        self._stops_at_first_step = call.rehearsal
-        self._n_open_steps = 0
-        # Flower must know which node creates the reply.
-        internals.act_as(node)
+        # Flower must know which node creates the reply. Its node ids start at `FIRST`.
+        internals.act_as(FIRST + call.client)
         try:
             with seeded(seed_of(self._seed, "client", call.client, call.earlier)):
                 reply = self._component.app(message, context)
                 state = internals.packed(context.state)
         except _Rehearsed:
-            # `_count_step` ends a rehearsal at the first step of an optimiser. Its reply is not used.
+            # The call was only meant to load the client's data, so `_count_step` has ended it. The reply is not used.
             return Reply(message=b"", state=b"", size=0, steps=0, samples=0, error="")
-        # Flower reports it to the strategy, which continues without this client.
         except (Exception, SystemExit) as failure:
+            # The error becomes the reply. Flower passes it to the strategy, which continues without this client.
             error = f"{type(failure).__name__}: {failure}"
             self._failure_traceback = traceback.format_exc()
             reply = internals.decoded(internals.failure(message, error))
         finally:
             internals.act_as(internals.SERVER)
-        size = samples = 0
-        if reply.has_content():
-            size = len(internals.packed(reply.content))
-            samples = internals.examples_in(reply.content)
+        size, samples = _bytes_and_examples(reply)
         return Reply(internals.encoded(reply), state, size, self._steps, samples, error)
+
+    def _reset_for(self, call: Call) -> None:
+        """Forget the optimiser steps and the failure of the last call, and note whether `call` ends at its first step."""
+        self._steps = 0
+        self._step_depth = 0
+        self._failure_traceback = ""
+        self._stops_at_first_step = call.rehearsal
 
     def _context_of(self, call: Call) -> Any:
         """Return Flower's context for a call, with the client's state and the configuration of the node and the run."""
@@ -272,15 +288,27 @@ class ClientCalls(Caller):
             hook.remove()
 
     def _begin_step(self, *_: Any) -> None:
-        self._n_open_steps += 1
+        self._step_depth += 1
 
     def _count_step(self, *_: Any) -> None:
-        # An optimiser may call the step of its base class, or of another optimiser. That is one step.
-        self._n_open_steps -= 1
-        if self._n_open_steps == 0:
+        """Count a step of an optimiser. torch calls this hook after every step.
+
+        Raises:
+            _Rehearsed: the current call was only meant to load the client's data, and ends here.
+        """
+        # An optimiser may call the step of its base class, or of another optimiser. Only the outermost step counts.
+        self._step_depth -= 1  # `_begin_step` has increased it
+        if self._step_depth == 0:
             self._steps += 1
         if self._stops_at_first_step:
             raise _Rehearsed
+
+
+def _bytes_and_examples(reply: Any) -> tuple[int, int]:
+    """Return the length of a reply's content and the number of examples that it reports, or zeros without content."""
+    if not reply.has_content():
+        return 0, 0
+    return len(internals.packed(reply.content)), internals.examples_in(reply.content)
 
 
 def seed_of(*parts: str | int) -> int:

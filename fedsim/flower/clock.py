@@ -47,22 +47,33 @@ class AppClock:
         The app continues without the late replies.
         """
         server_time_before = self._clocks.server
-        # Messages that the app has sent together may form several exchanges. All of them begin at the same time, so
-        # the server's clock is rewound for those that follow the first.
-        if not exchange.follows:
-            self._begun = server_time_before
-        self._clocks.server = self._begun
+        self._set_server_to_sending_time(was_sent_with_previous=exchange.follows)
         arrivals = self._simulate(exchange, replies)
+        is_late = self._apply_timeout(arrivals, exchange.timeout)
+        self._clocks.server = max(self._clocks.server, server_time_before)
+        if exchange.is_polled:
+            # The app could use an early reply at once, but it gets all replies together. A note reports this.
+            arrive_at_different_times = bool(np.ptp(arrivals))
+            self.has_waited |= arrive_at_different_times
+        return is_late
 
-        timeout = math.inf if exchange.timeout is None else exchange.timeout
-        is_late = arrivals - self._begun > timeout
+    def _set_server_to_sending_time(self, was_sent_with_previous: bool) -> None:
+        """Store in `_begun` when the next exchange begins, and set the server's clock to that time.
+
+        Messages that the app has sent together may form several exchanges. All of them begin at the same time, so the
+        clock is rewound for all but the first.
+        """
+        if not was_sent_with_previous:
+            self._begun = self._clocks.server
+        self._clocks.server = self._begun
+
+    def _apply_timeout(self, arrivals: NDArray[np.float64], timeout: float | None) -> NDArray[np.bool_]:
+        """Count and return which replies arrive too late. If any does, the server stops waiting at the timeout."""
+        seconds_allowed = math.inf if timeout is None else timeout
+        is_late = arrivals - self._begun > seconds_allowed
         self.late += int(is_late.sum())
-        end_of_wait = self._begun + timeout if is_late.any() else self._clocks.server
-        self._clocks.server = max(end_of_wait, server_time_before)
-
-        # An app that polls could use an early reply at once, but it gets all replies together. A note reports this.
-        spread_of_arrivals = np.ptp(arrivals) if exchange.is_polled else 0.0
-        self.has_waited |= bool(spread_of_arrivals)
+        if is_late.any():
+            self._clocks.server = self._begun + seconds_allowed
         return is_late
 
     def _simulate(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.float64]:

@@ -89,23 +89,25 @@ class SimulatedGrid(internals.Grid):
 
     def __init__(self, clients: int, answer: Callable[[Exchange], Sequence[Reply]], results: Sequence[Any]) -> None:
         self._answer = answer
-        self._results = results  # one for each start of a strategy
-        self._n_started_strategies = 0
+        # The list grows by one object with metrics whenever the app starts a strategy.
+        self._strategy_results = results
+        self._n_started_strategies = 0  # its length at the last message
 
         # The clients. Flower's node ids start at `FIRST`.
         self._nodes = {FIRST + client: client for client in range(clients)}
         self._states = [internals.packed(internals.RecordDict())] * clients
         self._n_received = [0] * clients
-        # For each client and kind of message: the number of messages that came before the first of this kind.
+        # For each client, such as {"train": 0, "evaluate": 1}: the index of its first message of each kind.
         self._first_position_by_kind: list[dict[str, int]] = [{} for _ in range(clients)]
 
+        # The progress of the run.
         self._n_exchanges = 0
         self._round = 0
         self._app_round_label = ""  # the app's own number of the round, if it gives one
         self._replies: dict[str, Any] = {}  # those that the app has not pulled yet, by the id of the message
 
         # To detect an app that waits for more clients.
-        self._server = threading.current_thread()
+        self._server_thread = threading.current_thread()
         self._n_node_queries = 0
         self._last_query_time = 0.0
 
@@ -117,7 +119,7 @@ class SimulatedGrid(internals.Grid):
 
         # Hashes of all messages and replies. The public one omits the random keys of secure aggregation.
         self._full_hash = hashlib.sha256()
-        self.public = hashlib.sha256()
+        self.public = hashlib.sha256()  # the hash that goes into the result
         self.averages: dict[str, float] = {}  # the latest metrics of the clients, by column name
         self.answered: dict[str, bool] = {}  # by type of message: whether any client has returned a result
 
@@ -141,7 +143,7 @@ class SimulatedGrid(internals.Grid):
         """
         now = time.monotonic()
         # The older strategies also ask regularly from a thread of their own.
-        if threading.current_thread() is self._server and now - self._last_query_time > PAUSE_SECONDS:
+        if threading.current_thread() is self._server_thread and now - self._last_query_time > PAUSE_SECONDS:
             self._n_node_queries = self._n_node_queries + 1
             self._last_query_time = now
         if self._n_node_queries > MAX_NODE_QUERIES:
@@ -219,24 +221,23 @@ class SimulatedGrid(internals.Grid):
         return [replies[identifier] for identifier in identifiers if identifier in replies]
 
     def _send_wave(self, messages: list[Any], timeout: float | None, follows: bool, is_polled: bool) -> dict[str, Any]:
-        """Send messages to different clients, and return the replies that come in time, by the id of the message.
+        """Send at most one message to each client, and return the replies that come in time, by the id of the message.
 
         Args:
-            follows: whether the app has sent these messages together with those of the previous wave.
+            follows: whether the app has sent these messages together with those of the previous call.
             is_polled: whether the app fetches the replies later instead of waiting for them.
         """
         calls, sizes = self._prepare_calls(messages)
         message_type = messages[0].metadata.message_type
-        # The app files its metrics under its own number of the round. If it gives none, fedsim's number is used.
-        app_round = int(self._app_round_label) if self._app_round_label.isdigit() else self._round
+        hash_of_all_messages = self._full_hash.hexdigest()  # A resumed run recognises the messages by this hash.
         exchange = Exchange(
             round=self._round,
-            label=app_round,
+            label=self._round_as_the_app_counts(),
             calls=calls,
             sizes=sizes,
             trains=message_type.startswith("train"),
             timeout=timeout,
-            asked=self._full_hash.hexdigest(),  # A resumed run recognises the messages by this hash.
+            asked=hash_of_all_messages,
             strategies=self._n_started_strategies,
             follows=follows,
             is_polled=is_polled,
@@ -245,6 +246,10 @@ class SimulatedGrid(internals.Grid):
         replies = self._accept_replies(messages, calls, self._answer(exchange))
         self._update_averages(message_type, replies.values())
         return replies
+
+    def _round_as_the_app_counts(self) -> int:
+        """Return the number under which the app files this round's metrics. If it gives none, return fedsim's number."""
+        return int(self._app_round_label) if self._app_round_label.isdigit() else self._round
 
     def _prepare_calls(self, messages: list[Any]) -> tuple[list[Call], list[int]]:
         """Address, hash and count the messages. Return their calls, and the bytes of their contents."""
@@ -274,25 +279,30 @@ class SimulatedGrid(internals.Grid):
             self._n_received[client] += 1
         return calls, sizes
 
-    def _accept_replies(self, messages: list[Any], calls: Sequence[Call], replies: Sequence[Reply]) -> dict[str, Any]:
-        """Store each client's new state and hash its reply. Return the punctual replies by the id of their message.
-
-        `answered` records for each kind of message whether any client has returned a result. The hash of a reply
-        includes its outcome: "late", the text of its error, or an empty text after a success.
-        """
+    def _accept_replies(self, requests: list[Any], calls: Sequence[Call], replies: Sequence[Reply]) -> dict[str, Any]:
+        """Store each client's new state, and return the replies that came in time, by the id of the server's request."""
         punctual = {}
-        for call, message, reply in zip(calls, messages, replies, strict=True):
+        for call, request, reply in zip(calls, requests, replies, strict=True):
             self._states[call.client] = reply.state
-            decoded = internals.decoded(reply.message)
-            kind = call.kind.partition(".")[0]
-            self.answered[kind] = self.answered.get(kind, False) or decoded.has_content()
-            if reply.late:
-                self._add_to_hashes("late", message, b"")
-                continue
-            punctual[message.metadata.message_id] = decoded
-            content = internals.packed(decoded.content) if decoded.has_content() else b""
-            self._add_to_hashes(reply.error, message, content)
+            response = internals.decoded(reply.message)
+            self._note_success(call.kind, has_result=response.has_content())
+            self._hash_reply(request, reply, response)
+            if not reply.late:
+                punctual[request.metadata.message_id] = response
         return punctual
+
+    def _note_success(self, message_type: str, has_result: bool) -> None:
+        """Record in `answered` whether any client has returned a result for this kind of message."""
+        kind = message_type.partition(".")[0]  # "train.finetune" counts as "train"
+        self.answered[kind] = self.answered.get(kind, False) or has_result
+
+    def _hash_reply(self, request: Any, reply: Reply, decoded_reply: Any) -> None:
+        """Add a reply's error text and content to the run's hashes. A late reply only adds the word "late"."""
+        if reply.late:
+            self._add_to_hashes("late", request, b"")
+            return
+        content = internals.packed(decoded_reply.content) if decoded_reply.has_content() else b""
+        self._add_to_hashes(reply.error, request, content)
 
     def _update_averages(self, message_type: str, replies: Iterable[Any]) -> None:
         """Average the metrics in the replies to a training or an evaluation."""
@@ -320,8 +330,8 @@ class SimulatedGrid(internals.Grid):
         A strategy that is started again counts from 1 again.
         """
         # Every start of a strategy creates one result.
-        has_new_strategy = self._n_started_strategies < len(self._results)
-        self._n_started_strategies = len(self._results)
+        has_new_strategy = self._n_started_strategies < len(self._strategy_results)
+        self._n_started_strategies = len(self._strategy_results)
 
         label = _round_label(message)
         if label:

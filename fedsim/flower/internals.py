@@ -128,45 +128,55 @@ def run_facts() -> Any:
 
 @contextmanager
 def in_order(gather: Callable[[int], None], clients: int) -> Iterator[None]:
-    """Make the older strategies reproducible.
+    """Patch Flower's older API, `flwr.server`, so that runs are reproducible and never wait for missing clients.
 
-    They send every message from a separate thread, and sort the results by their addresses in memory. They also wait
-    for a day if there are fewer clients than they need.
+    Its server sends every message from a separate thread, and sorts the results by their addresses in memory. It also
+    waits for a day if there are fewer clients than a strategy needs.
 
     Args:
         gather: called with the number of messages that several threads are about to send.
         clients: number of clients.
     """
+    with _ordering_results(gather), _refusing_to_wait(clients):
+        yield
+
+
+def _ordering_results(gather: Callable[[int], None]) -> AbstractContextManager[Any]:
+    """Return a patch that gives the results of Flower's `fit_clients` and `evaluate_clients` a reproducible order."""
     originals = {name: _first(f"flwr.server.server:{name}") for name in ("fit_clients", "evaluate_clients")}
-    server = importlib.import_module("flwr.server.server")
+    replacements: dict[str, Any] = {name: _with_ordered_results(call, gather) for name, call in originals.items()}
+    return patch.multiple(importlib.import_module("flwr.server.server"), **replacements)
+
+
+def _with_ordered_results(original: Callable[..., Any], gather: Callable[[int], None]) -> Callable[..., Any]:
+    """Wrap Flower's `fit_clients` or `evaluate_clients`. `gather` is told how many messages each call sends."""
+
+    @wraps(original)
+    def call(client_instructions: Any, max_workers: Any = None, **options: Any) -> Any:
+        """Call the clients, and return their (client, result) pairs in the order of the instructions.
+
+        The simulated network holds each message back until all have been sent. Every client therefore needs its own
+        thread, and `max_workers` is ignored.
+        """
+        positions = {id(client): number for number, (client, _) in enumerate(client_instructions)}
+        n_messages = len(positions)
+        gather(n_messages)  # tells the network how many messages to wait for
+        pairs, failures = original(client_instructions, max_workers=max(1, n_messages), **options)
+        return sorted(pairs, key=lambda pair: positions[id(pair[0])]), sorted(failures, key=str)
+
+    return call
+
+
+def _refusing_to_wait(n_clients: int) -> AbstractContextManager[Any]:
+    """Return a patch that makes Flower's client manager raise an InputError instead of waiting for more clients."""
     manager = _first("flwr.server:SimpleClientManager")
-    wait_for = manager.wait_for
-
-    def ordered(original: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap Flower's `fit_clients` or `evaluate_clients`, so that its results have a reproducible order."""
-
-        @wraps(original)
-        def call(client_instructions: Any, max_workers: Any = None, **options: Any) -> Any:
-            """Call the clients, and return their (client, result) pairs in the order of the instructions.
-
-            The grid holds each message back until all have been sent. Every client therefore needs its own thread,
-            and `max_workers` is ignored.
-            """
-            positions = {id(client): number for number, (client, _) in enumerate(client_instructions)}
-            n_messages = len(positions)
-            gather(n_messages)  # tells the grid how many messages to wait for
-            pairs, failures = original(client_instructions, max_workers=max(1, n_messages), **options)
-            return sorted(pairs, key=lambda pair: positions[id(pair[0])]), sorted(failures, key=str)
-
-        return call
+    original_wait = manager.wait_for
 
     def wait(self: Any, num_clients: int, timeout: int = 86400) -> bool:
-        refuse_too_few(num_clients, clients)
-        return wait_for(self, num_clients, timeout)
+        refuse_too_few(num_clients, n_clients)
+        return original_wait(self, num_clients, timeout)
 
-    replaced: dict[str, Any] = {name: ordered(original) for name, original in originals.items()}
-    with patch.multiple(server, **replaced), patch.object(manager, "wait_for", wait):
-        yield
+    return patch.object(manager, "wait_for", wait)
 
 
 def refuse_too_few(needed: int | None, clients: int) -> None:

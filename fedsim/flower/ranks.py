@@ -16,6 +16,8 @@ from fedsim.errors import FedsimError
 from fedsim.flower.client_calls import Call, Caller, Reply
 from fedsim.parallel.transport import Transport, pickled
 
+ReplyAndTraceback = tuple[Reply, str]  # The traceback is empty unless the client has failed.
+
 
 class _CallsAnnouncement(NamedTuple):
     """Announces messages of rank 0: their length for each rank, and the first calls of the run if they have changed."""
@@ -35,38 +37,43 @@ class Ranks(Caller):
     def __init__(self, transport: Transport, local: Caller) -> None:
         self._transport = transport
         self._local = local
-        self._openers: list[Call] = []  # as all ranks know them
+        self._warm_up_calls: list[Call] = []  # as all ranks know them
 
     def replies(self, calls: Sequence[Call], openers: Sequence[Call]) -> list[tuple[Reply, str]]:
-        """Return the reply to each call on rank 0. The other ranks must be in `follow`."""
-        size = self._transport.size
-        if size == 1:
-            return self._local.replies(calls, openers)
-        calls_by_rank = [[call for call in calls if call.client % size == rank] for rank in range(size)]
-        self._send_calls(calls_by_rank, openers)
-        own_answer = self._replies_or_error(calls_by_rank[0], openers)
-        answers = [own_answer, *self._receive_answers()]
-        # Each rank has answered its calls in their order.
-        remaining_by_rank = []
-        for answer in answers:
-            if isinstance(answer, FedsimError):
-                raise answer
-            remaining_by_rank.append(iter(answer))
-        return [next(remaining_by_rank[call.client % size]) for call in calls]
+        """Return for each call its reply, and the traceback if the client has failed. Only rank 0 calls this.
 
-    def _send_calls(self, calls_by_rank: Sequence[Sequence[Call]], openers: Sequence[Call]) -> None:
-        """Send each other rank its calls, after an announcement of their lengths in bytes.
-
-        `openers` are the run's first calls of each kind, which every process repeats to load the app's data. The
-        other ranks remember them, so the announcement only includes them if they have changed.
+        The other ranks must be in `follow`. `openers` are the run's first call with each kind of message. Every process
+        repeats them as a warm-up, because many apps load their data in their first call.
         """
+        n_ranks = self._transport.size
+        if n_ranks == 1:
+            return self._local.replies(calls, openers)
+        calls_by_rank = [[call for call in calls if call.client % n_ranks == rank] for rank in range(n_ranks)]
+        self._send_calls(calls_by_rank, openers)
+        own_outcome = self._replies_or_error(calls_by_rank[0], openers)
+        outcome_by_rank = [own_outcome, *self._receive_answers()]
+        # Each rank has either failed, or replied to its calls in their order.
+        replies_by_rank = []
+        for replies_or_error in outcome_by_rank:
+            if isinstance(replies_or_error, FedsimError):
+                raise replies_or_error
+            replies_by_rank.append(iter(replies_or_error))
+        return [next(replies_by_rank[call.client % n_ranks]) for call in calls]
+
+    def _send_calls(self, calls_by_rank: Sequence[Sequence[Call]], warm_up_calls: Sequence[Call]) -> None:
+        """Send each other rank its calls, after announcing their lengths in bytes and any new warm-up calls."""
         pickled_calls = {rank: pickled(calls_by_rank[rank]) for rank in range(1, self._transport.size)}
-        # Comparing identities avoids comparing the long messages.
-        have_changed = [id(opener) for opener in openers] != [id(opener) for opener in self._openers]
-        self._openers = list(openers)
         bytes_by_rank = [0, *map(len, pickled_calls.values())]  # Rank 0 sends nothing to itself.
-        self.tell(_CallsAnnouncement(lengths=bytes_by_rank, openers=self._openers if have_changed else None))
+        self.tell(_CallsAnnouncement(lengths=bytes_by_rank, openers=self._store_if_changed(warm_up_calls)))
         self._transport.exchange(sends=pickled_calls, receives={})
+
+    def _store_if_changed(self, warm_up_calls: Sequence[Call]) -> list[Call] | None:
+        """Store and return the calls that every process makes first. Return None if all ranks know them already."""
+        # Comparing identities avoids comparing the long messages.
+        if [id(call) for call in warm_up_calls] == [id(call) for call in self._warm_up_calls]:
+            return None
+        self._warm_up_calls = list(warm_up_calls)
+        return self._warm_up_calls
 
     def _receive_answers(self) -> list[list[tuple[Reply, str]] | FedsimError]:
         """Return the answer of each other rank: its error, or the reply and the traceback for each of its calls.
@@ -92,25 +99,25 @@ class Ranks(Caller):
 
             # The openers are the run's first calls of each kind. Rank 0 only sends them when they change.
             if content.openers is not None:
-                self._openers = content.openers
+                self._warm_up_calls = content.openers
             pickled_calls = np.empty(content.lengths[self._transport.rank], np.uint8)
             self._transport.exchange(sends={}, receives={0: pickled_calls})
 
-            replies = pickled(self._replies_or_error(pickle.loads(pickled_calls.data), self._openers))
+            replies = pickled(self._replies_or_error(pickle.loads(pickled_calls.data), self._warm_up_calls))
             # Only rank 0 uses the gathered lengths, to allocate its buffers.
             self._transport.gather_objects(len(replies))
             self._transport.exchange(sends={0: replies}, receives={})
 
     def _replies_or_error(
-        self, calls: Sequence[Call], openers: Sequence[Call]
-    ) -> list[tuple[Reply, str]] | FedsimError:
-        """Return (reply, traceback of a failed client) for each call of this rank, or the rank's error.
+        self, calls: Sequence[Call], warm_up_calls: Sequence[Call]
+    ) -> list[ReplyAndTraceback] | FedsimError:
+        """Make the calls of this rank, and return their replies. An error is returned instead of being raised.
 
-        Rank 0 raises the error after all ranks have answered. `openers` are the run's first calls of each kind, which
-        every process repeats to load the app's data.
+        Rank 0 raises the error after all ranks have answered. Many apps load their data in their first call, so every
+        process begins with the same `warm_up_calls`.
         """
         try:
-            return self._local.replies(calls, openers)
+            return self._local.replies(calls, warm_up_calls)
         except FedsimError as error:
             return error
 

@@ -100,24 +100,35 @@ class ReplyLog:
 
 
 def _entries(data: bytes) -> tuple[list[tuple[str, list[Reply]]], int]:
-    """Return all complete entries, and their length in bytes."""
-    # An entry has the length of its head, the head as JSON, and then the message and the state of each reply.
+    """Return the complete entries of a log, and their total length in bytes. An incomplete last entry is ignored.
+
+    Each entry is a pair: the hash of the server's messages, and the clients' replies to them.
+    """
     entries = []
-    end = 0
-    while end + LENGTH <= len(data):
-        head_begin = end + LENGTH
-        offset = head_begin + int.from_bytes(data[end:head_begin], "little")
-        if offset > len(data):
-            break
-        request_hash, sizes = json.loads(data[head_begin:offset])
-        replies = []
-        for message_size, state_size, *other_fields in sizes:
-            state_begin = offset + message_size
-            state_end = state_begin + state_size
-            replies.append(Reply(data[offset:state_begin], data[state_begin:state_end], *other_fields))
-            offset = state_end
-        if offset > len(data):
-            break
+    n_bytes_read = 0
+    while (entry := _read_entry(data, begin=n_bytes_read)) is not None:
+        request_hash, replies, n_bytes_read = entry
         entries.append((request_hash, replies))
-        end = offset
-    return entries, end
+    return entries, n_bytes_read
+
+
+def _read_entry(data: bytes, begin: int) -> tuple[str, list[Reply], int] | None:
+    """Return the hash, the replies and the end of the entry at the offset `begin`, or None if it is incomplete.
+
+    An entry has the size of its head in `LENGTH` bytes, the head as JSON, and then each reply's message and state.
+    """
+    head_begin = begin + LENGTH
+    head_end = head_begin + int.from_bytes(data[begin:head_begin], "little")
+    if head_end > len(data):
+        return None
+    request_hash, fields_by_reply = json.loads(data[head_begin:head_end])
+    replies = []
+    position = head_end
+    for message_size, state_size, *other_fields in fields_by_reply:
+        state_begin = position + message_size
+        state_end = state_begin + state_size
+        replies.append(Reply(data[position:state_begin], data[state_begin:state_end], *other_fields))
+        position = state_end
+    if position > len(data):
+        return None
+    return request_hash, replies, position

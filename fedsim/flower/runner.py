@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -58,6 +58,14 @@ def _clock_notes(clock: AppClock) -> list[str]:
     return notes
 
 
+class _RoundOutcome(NamedTuple):
+    """What rank 0 tells the other ranks after a round."""
+
+    stop_reason: str | None  # None while the run continues
+    metrics: dict[str, float | None]
+    why_no_result: str  # empty if the run has a result
+
+
 class AppRunner(Runner):
     """Runs the rounds of an app.
 
@@ -94,23 +102,30 @@ class AppRunner(Runner):
         self._exchanges: SimpleQueue[Exchange | BaseException | None] = SimpleQueue()
         # To the server's thread: the replies, or None to make it stop.
         self._replies: SimpleQueue[Sequence[Reply] | None] = SimpleQueue()
-        self._postponed_exchange: Exchange | None = None
-        self._round = 0
-        self._resumed_round = 0
+        self._postponed_exchange: Exchange | None = None  # messages that were received early, for a later round
+
+        # The progress of the run.
+        self._round = 0  # as fedsim counts
+        self._resumed_round = 0  # the round of the checkpoint, up to which a resumed run replays the app
         self._app_round = 0  # the app's own number of the round, under which it files its metrics
-        self._n_started_strategies = 0
+        self._n_strategies_at_last_exchange = 0
+
+        # What the result reports.
         self._no_result_reason = ""  # why the run has achieved nothing so far, if this is so
         self._overdue_note = ""  # note on a client that took longer than the app's timeout
-        self._results: list[Any] = []
-        self._metric_names: dict[str, None] = {}
-        self._metrics: dict[str, float | None] = {}
-        self._openers: dict[str, Call] = {}  # the first call of the run for each kind of message
+        self._strategy_results: list[Any] = []  # the metrics of each strategy that the app has started
+        self._metric_names: dict[str, None] = {}  # an ordered set of all columns so far
+        self._metrics: dict[str, float | None] = {}  # of the latest round
         self._failures: Counter[tuple[int, str]] = Counter()  # by client and text of the error
-        self._not_finite: set[str] = set()
+        self._non_finite_metric_names: set[str] = set()
+
+        # The server's thread, the clients and the files.
+        self._first_call_by_kind: dict[str, Call] = {}  # the first answered call of the run for each kind of message
         self._thread: threading.Thread | None = None
         self._log: ReplyLog | None = None  # only on rank 0
         self._resources = ExitStack()
-        self._finished = self._abandoned = False
+        self._finished = False  # whether the run is complete, so that the log of replies can be removed
+        self._abandoned = False  # whether the server's thread must stop, because the run was closed
 
     @property
     def row_names(self) -> frozenset[str]:
@@ -206,19 +221,22 @@ class AppRunner(Runner):
         return {"messages": np.frombuffer(self._grid.public.digest(), np.uint8)}
 
     def logs(self, finished: bool) -> Mapping[str, Mapping[str, np.ndarray]]:
-        """Return the tables for the run's folder, of which an app has none, and note whether the run is finished.
-
-        The engine tells a runner here that the run is finished. `close` then removes the log of replies.
+        """Return no tables, since an app has none. Through `finished`, the engine also reports the end of the run.
 
         Raises:
             RunError: the run has finished without any result of a client.
         """
-        if finished and self._no_result_reason:
+        if finished:
+            self._refuse_run_without_result()
+        self._finished = finished  # `close` removes the log of replies of a finished run.
+        return {}
+
+    def _refuse_run_without_result(self) -> None:
+        """Raise a RunError if the run has achieved nothing. Every rank knows the reason, so all raise the error."""
+        if self._no_result_reason:
             error = RunError(f"problem.app: {self._no_result_reason}")
             error.on_all_ranks = True
             raise error
-        self._finished = finished
-        return {}
 
     def notes(self) -> list[str]:
         """Return notes on failed clients, on metrics that were not finite, and on the simulated and the real time."""
@@ -226,7 +244,10 @@ class AppRunner(Runner):
         for (client, error), count in self._failures.most_common(3):
             times = "times" if count > 1 else "time"
             notes.append(f"client {client} failed {count} {times}: {error} (see {LOG})")
-        notes += [f"{name} was not finite in some rounds, which have no value" for name in sorted(self._not_finite)]
+        notes += [
+            f"{name} was not finite in some rounds, which have no value"
+            for name in sorted(self._non_finite_metric_names)
+        ]
         if self._clock is not None:
             notes += _clock_notes(self._clock)
         if self._overdue_note:
@@ -248,7 +269,7 @@ class AppRunner(Runner):
     def _serve(self, server: Any) -> None:
         """Run the ServerApp in its thread. At the end, pass None to the main thread, or the app's error."""
         try:
-            self._grid = SimulatedGrid(self._layout.n, self._answer, self._results)
+            self._grid = SimulatedGrid(self._layout.n, self._answer, self._strategy_results)
             node_id = 0
             node_config: dict[str, Any] = {}
             state = internals.RecordDict()
@@ -256,7 +277,7 @@ class AppRunner(Runner):
             with (
                 # Flower's older strategies send from many threads, in an order that is not reproducible.
                 internals.in_order(self._grid.gather, self._layout.n),
-                internals.collected_results(self._results),
+                internals.collected_results(self._strategy_results),
                 seeded(seed_of(self._seed, "server")),
             ):
                 server(self._grid, context)
@@ -286,32 +307,36 @@ class AppRunner(Runner):
         else:
             try:
                 self._answer_messages()
-                outcome = self.reason, self._collected_metrics(), self._why_no_result()
+                outcome = _RoundOutcome(self.reason, self._record_metrics(), self._why_no_result())
             except FedsimError as error:
                 error.on_all_ranks = True
                 self._calls.tell(error)
                 raise
             self._calls.tell(outcome)
-        # `reason` says why the run ends, and is None while it continues.
-        self.reason, self._metrics, self._no_result_reason = outcome
+        self.reason = outcome.stop_reason
+        self._metrics = outcome.metrics
+        self._no_result_reason = outcome.why_no_result
 
     def _answer_messages(self) -> None:
-        """Answer the messages of the current round."""
-        while True:
-            # A postponed exchange was received during an earlier round, but belongs to a later one.
-            exchange = self._postponed_exchange or self._exchanges.get()
-            self._postponed_exchange = None
-            if exchange is None:
-                self.reason = ENDED
-                return
-            if isinstance(exchange, BaseException):
-                raise self._explained(exchange) from exchange
+        """Answer the server's messages until it sends some of a later round, or until the app returns."""
+        while (exchange := self._next_exchange()) is not None:
             if exchange.round > self._round:
                 self._postponed_exchange = exchange
                 return
+            # `round` is fedsim's count. `label` is the app's own number of the round, under which it files its metrics.
             self._app_round = exchange.label
-            self._n_started_strategies = exchange.strategies
+            self._n_strategies_at_last_exchange = exchange.strategies
             self._replies.put(self._call(exchange))
+        self.reason = ENDED
+
+    def _next_exchange(self) -> Exchange | None:
+        """Wait for the next messages of the server's thread. Return None if the app has returned, or raise its error."""
+        # A postponed exchange was received during an earlier round, but belongs to a later one.
+        received = self._postponed_exchange or self._exchanges.get()
+        self._postponed_exchange = None
+        if isinstance(received, BaseException):
+            raise self._explained(received) from received
+        return received
 
     def _call(self, exchange: Exchange) -> list[Reply]:
         """Return the replies of the clients, or those that they gave before an interruption."""
@@ -340,21 +365,26 @@ class AppRunner(Runner):
         return replies
 
     def _note_replies(self, exchange: Exchange, replies: Sequence[Reply]) -> None:
-        """Remember the first answered call of each kind, the errors of clients, and a client that took too long.
-
-        These first calls are the openers, which every process repeats to load the app's data. A `silent` reply only
-        stands in for a client that has timed out or crashed, so its call cannot be an opener.
-        """
+        """Remember what later calls and the notes of the result need to know about these replies."""
         for call, reply in zip(exchange.calls, replies, strict=True):
-            if not reply.silent:
-                self._openers.setdefault(call.kind, call)
+            self._remember_if_first_of_kind(call, reply)
             if reply.error:
                 self._failures[call.client, reply.error] += 1
             if exchange.timeout is not None and reply.seconds > exchange.timeout:
-                self._overdue_note = (
-                    f"client {call.client} took longer than the app's timeout of {exchange.timeout:g} s, which refers"
-                    " to simulated time, so fedsim has waited for it. To limit the real time, use --client-timeout"
-                )
+                self._note_overdue(call.client, exchange.timeout)
+
+    def _remember_if_first_of_kind(self, call: Call, reply: Reply) -> None:
+        """Keep the run's first answered call of each kind. Every process repeats these calls to load the app's data."""
+        is_placeholder = reply.silent  # The client has timed out or crashed, and never answered.
+        if not is_placeholder:
+            self._first_call_by_kind.setdefault(call.kind, call)
+
+    def _note_overdue(self, client: int, timeout: float) -> None:
+        """Store the note that a client took more real seconds than the app's timeout."""
+        self._overdue_note = (
+            f"client {client} took longer than the app's timeout of {timeout:g} s, which refers"
+            " to simulated time, so fedsim has waited for it. To limit the real time, use --client-timeout"
+        )
 
     def _charge_exchange(self, exchange: Exchange, replies: Sequence[Reply]) -> None:
         """Count the messages, bytes, steps and failures of an exchange."""
@@ -371,45 +401,56 @@ class AppRunner(Runner):
         Every process repeats the openers to load the app's data, and discards their replies. For a new kind, all its
         `calls` are candidates, because it is not yet known which client will reply.
         """
-        openers = list(self._openers.values())
+        openers = list(self._first_call_by_kind.values())
         first_messages: dict[str, bytes] = {}
         for call in calls:
-            if call.kind not in self._openers:
+            if call.kind not in self._first_call_by_kind:
                 # Only the candidates share the first message, so that other processes receive it only once.
                 # The real calls keep their own messages.
                 message = first_messages.setdefault(call.kind, call.message)
                 openers.append(call._replace(message=message))
         return openers
 
-    def _collected_metrics(self) -> dict[str, float | None]:
-        """Return the app's metrics of the current round. Columns that have existed once remain.
+    def _record_metrics(self) -> dict[str, float | None]:
+        """Record the app's metrics of the current round, and return a value for every column that has existed so far.
 
-        The metrics also enter the run's hash, since the server may evaluate without sending a message. On a simulated
-        cluster, the column `late` counts the replies that have missed the app's timeout.
+        Missing and non-finite values are None. On a simulated cluster, the column `late` counts the replies that have
+        missed the app's timeout.
         """
-        uses_strategy = bool(self._results)
-        row = self._metrics_of_strategy() if uses_strategy else self._take_client_averages()
-        numbers = {name: float(value) for name, value in row.items() if isinstance(value, int | float | np.number)}
+        numbers = self._take_numeric_metrics()
         finite = {name: value for name, value in numbers.items() if math.isfinite(value)}
-        self._not_finite |= numbers.keys() - finite.keys()
+        self._non_finite_metric_names |= numbers.keys() - finite.keys()
         self._metric_names |= dict.fromkeys(numbers)
-        run_hash = self._grid.public
-        run_hash.update(repr(sorted(numbers.items())).encode())
-
+        self._add_to_run_hash(numbers)
         metrics = {name: finite.get(name) for name in self._metric_names}
         if self._clock is None:
             return metrics
         return {**metrics, "cluster_seconds": self._clock.seconds, "late": self._clock.late}
 
+    def _take_numeric_metrics(self) -> dict[str, float]:
+        """Return this round's numeric metrics: those of the app's strategy, or without one the clients' averages."""
+        uses_strategy = len(self._strategy_results) > 0
+        row = self._metrics_of_strategy() if uses_strategy else self._take_client_averages()
+        return {name: float(value) for name, value in row.items() if isinstance(value, int | float | np.number)}
+
+    def _add_to_run_hash(self, metrics: dict[str, float]) -> None:
+        """Add metrics to the hash of the run's messages, since the server may evaluate without sending a message."""
+        run_hash = self._grid.public
+        run_hash.update(repr(sorted(metrics.items())).encode())
+
     def _metrics_of_strategy(self) -> dict[str, Any]:
-        """Return the metrics of this round from the newest strategy that has some."""
-        results = self._results
-        has_ended = bool(self.reason)
+        """Return the metrics of this round from the newest strategy that has some.
+
+        A round only ends when the app sends the messages of the next one. By then, the app may have started another
+        strategy, which must not count yet.
+        """
+        results = self._strategy_results
+        has_ended = bool(self.reason)  # A run only has a reason once it stops.
         is_between_rounds = self._round > 0 and not has_ended
-        if is_between_rounds and self._n_started_strategies:
-            # A strategy that has started since the last messages belongs to the next round.
-            results = results[: self._n_started_strategies]
+        if is_between_rounds and self._n_strategies_at_last_exchange:
+            results = results[: self._n_strategies_at_last_exchange]
         for result in reversed(results):
+            # A strategy files its metrics under its own number of the round, which may differ from fedsim's.
             if row := internals.metrics_of(result, self._app_round):
                 return row
         return {}
@@ -446,11 +487,13 @@ class AppRunner(Runner):
 
         Flower itself raises no error, even if every client fails.
         """
-        succeeded_by_kind = self._grid.answered
+        succeeded_by_kind = self._grid.answered  # has an entry for each kind of message that was sent
+        was_any_client_called = bool(succeeded_by_kind)
         any_succeeded = any(succeeded_by_kind.values())
         # If the app trains, only its training counts. Otherwise, any call does.
-        has_result = succeeded_by_kind.get("train", any_succeeded)
-        if succeeded_by_kind and not has_result:
+        app_trains = "train" in succeeded_by_kind
+        has_result = succeeded_by_kind["train"] if app_trains else any_succeeded
+        if was_any_client_called and not has_result:
             # If calls of another kind have succeeded, then only the training has failed.
             what_failed = "training" if any_succeeded else "call"
             details = self._commonest_failure() or f" (see {LOG})"
@@ -472,5 +515,5 @@ class AppRunner(Runner):
     def _refuse_incomplete_installation(self, replies: Sequence[Reply]) -> None:
         """Raise an error if all clients lack a package, a file or a data set. The app would continue without them."""
         advice = self._app.advice(replies[0].error)
-        if advice and not self._openers and all(reply.error for reply in replies):
+        if advice and not self._first_call_by_kind and all(reply.error for reply in replies):
             raise RunError(f"problem.app: all clients failed (see {LOG}). {replies[0].error}{advice}")

@@ -24,7 +24,11 @@ CACHES = {".cache", "Caches"}
 
 @contextmanager
 def writing_to_copies() -> Iterator[None]:
-    """Let `open` and `torch.save` write to temporary copies. Within the context, `open` also reads these."""
+    """Protect the files that an app writes, by redirecting `open` and `torch.save` to temporary copies of them.
+
+    Within the context, `open` also reads a file from its copy once that exists. At the end, the copies are deleted.
+    Streams that are still open then, such as logs, are reconnected to the real files.
+    """
     with ExitStack() as contexts:
         folder = contexts.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         copies = _Copies(Path(folder))
@@ -50,13 +54,15 @@ class _Copies:
         self.written: list[tuple[IO[Any], Path]] = []
 
     def open(self, file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
-        """Open the copy of a file if it is written or has been, and otherwise the file itself."""
-        # A function that opens the file itself, as that of `tempfile` does, knows its place.
+        """Open a file as the built-in `open` does, but send writes to a temporary copy, which later reads use too."""
+        # A custom opener, such as that of `tempfile`, chooses the file itself, so it is not redirected.
         if options.get("opener"):
             return self._real_open(file, mode, *arguments, **options)
         target = self._target(file, writes=any(letter in mode for letter in "wax+"))
         stream = self._real_open(target, mode, *arguments, **options)
-        if target is not file and stream.writable():
+        is_redirected = target is not file
+        if is_redirected and stream.writable():
+            # If the stream is still open when the copies are deleted, it must be reconnected to the real file.
             self.written.append((stream, Path(file).resolve()))
         return stream
 

@@ -48,6 +48,12 @@ class Setup:
         return ClientCalls(client, self.clients, self.app, self.seed)
 
 
+def _is_first_of_its_kind(call: Call) -> bool:
+    """Return whether the client has never received a message of this kind before."""
+    # Both numbers are positions among the messages to this client.
+    return call.firsts[call.kind] == call.earlier
+
+
 class Workers(Caller):
     """Processes that call clients. Which of them makes a call does not affect its result.
 
@@ -65,7 +71,7 @@ class Workers(Caller):
         self._timeout = timeout
         self._workers = [_Worker(setup) for _ in range(count)]
         self._threads = ThreadPoolExecutor(count)
-        self._silent: set[tuple[int, str]] = set()  # clients and kinds of messages without a reply in time
+        self._unanswered: set[tuple[int, str]] = set()  # clients and kinds of messages without a reply in time
 
     def replies(self, calls: Sequence[Call], openers: Sequence[Call]) -> list[tuple[Reply, str]]:
         """Return for each call its reply, and the traceback if the client has failed. The workers run in parallel.
@@ -89,35 +95,35 @@ class Workers(Caller):
             replies |= of_one_worker
         return [replies[k] for k in range(len(calls))]
 
-    def _reply(self, worker: _Worker, call: Call, openers: Sequence[Call]) -> tuple[Reply, str]:
-        """Return the reply to a call and its traceback, after the worker has repeated the calls that prepare it.
+    def _reply(self, worker: _Worker, call: Call, first_calls_of_run: Sequence[Call]) -> tuple[Reply, str]:
+        """Warm a worker up, and return its reply to a call, with the traceback if the client has failed.
 
-        These include the `openers`, the run's first calls of each kind. A call is silent if it times out or crashes.
+        The warm-up repeats past calls, such as `first_calls_of_run`, because many apps load their data in their first call.
         """
-        # After a silent call, a new process starts the preparation again. The loop ends, because each failed attempt
-        # excludes one more call from the next ones.
-        is_prepared = False
-        while not is_prepared:
-            is_prepared = self._try_to_prepare(worker, call, openers)
-
+        # If a warm-up call times out or crashes, a new process starts the warm-up again, but skips that call. So the
+        # attempts cannot fail for ever.
+        is_warm = False
+        while not is_warm:
+            is_warm = self._try_to_warm_up(worker, call, first_calls_of_run)
         reply, trace = worker.reply(call, self._timeout)
-        # Both numbers are positions among the messages to this client.
-        is_first_of_kind = call.firsts[call.kind] == call.earlier
-        if reply.silent and is_first_of_kind:
-            # No process may wait for this call again as a preparation.
-            self._silent.add((call.client, call.kind))
+        has_timed_out_or_crashed = reply.silent
+        if has_timed_out_or_crashed and _is_first_of_its_kind(call):
+            # Later warm-ups would repeat this call, and must not wait for it again.
+            self._unanswered.add((call.client, call.kind))
         return reply, trace
 
-    def _try_to_prepare(self, worker: _Worker, call: Call, openers: Sequence[Call]) -> bool:
-        """Let a worker repeat the first calls that it has missed, so that it loads the app's data for `call`.
+    def _try_to_warm_up(self, worker: _Worker, call: Call, first_calls_of_run: Sequence[Call]) -> bool:
+        """Let a worker make the warm-up calls that it still lacks for `call`. Return False if one times out or crashes.
 
-        `openers` are the run's first calls of each kind. Return False if a repeated call is silent, which means that it
-        times out or crashes. Later attempts skip that call.
+        Many apps load their data into global variables in their first call, so each process repeats such past calls.
+        Later attempts skip a call that has got no answer.
         """
-        for past_call in worker.first_calls.missing(call, openers, self._silent):
-            reply, _ = worker.reply(past_call, self._timeout)
-            if reply.silent:
-                self._silent.add((past_call.client, past_call.kind))
+        warm_up_calls = worker.first_calls.missing(call, first_calls_of_run, self._unanswered)
+        for warm_up_call in warm_up_calls:
+            reply, _ = worker.reply(warm_up_call, self._timeout)
+            has_timed_out_or_crashed = reply.silent
+            if has_timed_out_or_crashed:
+                self._unanswered.add((warm_up_call.client, warm_up_call.kind))
                 return False
         return True
 

@@ -25,6 +25,7 @@ NO_COMMENT = rf"(?<=\S)#|(?<=\s)#(?=\d)|{'|'.join(map(re.escape, ERRORS))}"
 COMMENT = re.compile(rf'((?:[^"#]|"[^"]*"|{NO_COMMENT})*+)#.*')
 NUMBER = re.compile(r"[-+]?(\d{1,3}([.,' ]\d{3})+|\d+)([.,]\d*)?([eE][-+]?\d+)?")
 
+AMBIGUOUS_NUMBER = re.compile(r"[-+]?[1-9]\d{0,2}[.,]\d{3}")  # The mark in 1,234 may start decimals or group digits.
 Row = tuple[int, list[str]]  # line number and cells
 
 
@@ -159,17 +160,26 @@ def separator(lines: Sequence[str], other: str = "") -> str | None:
     return best if 2 * lines_with[best] >= len(lines) else None
 
 
-def split_row(where: str, line: str, between: str | None) -> list[str]:
-    """Return the cells of a line.
+def split_row(where: str, line: str, delimiter: str | None) -> list[str]:
+    """Return the cells of a line, which `delimiter` separates, or blanks if it is None.
+
+    `where` names the file and the line in errors.
 
     Raises:
         InputError: a quote that is not closed.
     """
-    if between:
-        return [cell.strip() for cell in next(csv.reader([line], delimiter=between, skipinitialspace=True))]
-    if not re.search(r'["{(]', line):
-        stripped = [part.strip(",") for part in line.split()]
-        return [cell for cell in stripped if cell]
+    if delimiter:
+        return [cell.strip() for cell in next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))]
+    # A name in quotes, a dictionary or a tuple may contain blanks.
+    may_have_blanks_in_cells = any(opening in line for opening in '"{(')
+    if may_have_blanks_in_cells:
+        return _split_with_enclosed_cells(where, line)
+    words = [word.strip(",") for word in line.split()]
+    return [word for word in words if word]
+
+
+def _split_with_enclosed_cells(where: str, line: str) -> list[str]:
+    """Split a line at blanks and commas, but keep a name in quotes, a dictionary or a tuple as one cell."""
     cells = []
     unread = line
     while unread:
@@ -217,28 +227,32 @@ def _evidence_of_decimal_marks(cells: Iterable[str]) -> tuple[set[str], dict[str
     doubtful = dict[str, str]()
     for cell in cells:
         if ("," in cell or "." in cell) and NUMBER.fullmatch(cell):
-            last_mark = max(",.", key=cell.rfind)
-            if re.fullmatch(r"[-+]?[1-9]\d{0,2}[.,]\d{3}", cell):
+            last_mark = "," if cell.rfind(",") > cell.rfind(".") else "."
+            if AMBIGUOUS_NUMBER.fullmatch(cell):
                 doubtful[last_mark] = cell
             elif cell.count(last_mark) == 1:
                 certain.add(last_mark)
             elif last_mark == ",":
-                # Several commas separate thousands, so the decimal separator is the point.
+                # Several commas separate thousands, so the decimal mark is the point. Several points are not taken as
+                # evidence: a cell such as 192.168.100.200 need not be a number.
                 certain.add(".")
     return certain, doubtful
 
 
-def _plain_number(cell: str, point: str) -> str:
-    """Return a number in Python's format. Other cells stay unchanged."""
+def _plain_number(cell: str, decimal_mark: str) -> str:
+    """Return a number in Python's format: with the decimal mark ",", "1.234,5" becomes "1234.5". Other cells stay."""
     if not NUMBER.fullmatch(cell):
         return cell
-    thousands = "." if point == "," else ","
-    integer_part = rf"[-+]?(?:\d{{1,3}}(?:[{thousands}' ]\d{{3}})+|\d+)"
-    parts = re.fullmatch(rf"({integer_part})(?:[{point}](\d*))?([eE].*)?", cell)
+    thousands_marks = "[.' ]" if decimal_mark == "," else "[,' ]"
+    grouped_digits = r"\d{1,3}(?:" + thousands_marks + r"\d{3})+"
+    integer_pattern = rf"([-+]?(?:{grouped_digits}|\d+))"
+    decimals_pattern = rf"(?:[{decimal_mark}](\d*))?"
+    exponent_pattern = "([eE].*)?"
+    parts = re.fullmatch(integer_pattern + decimals_pattern + exponent_pattern, cell)
     if parts is None:
         return cell
-    digits, decimals, exponent = parts.groups()
-    number = re.sub(r"[^-+\d]", "", digits)
+    integer, decimals, exponent = parts.groups()
+    number = re.sub(r"[^-+\d]", "", integer)  # without the thousands marks
     if decimals is not None:
         number += f".{decimals}"
     return number + (exponent or "")

@@ -82,32 +82,38 @@ class _Trials:
         return replace(prepared, algorithm=algorithm, kind=kind_of(algorithm, prepared.scenario))
 
     def runner(self, **engine: Any) -> Runner:
-        """Create a runner with these `engine` options, start it, and return it.
-
-        `self.start` is the kind of the starting points. With "normal", each node has its own random point.
-        """
+        """Create a runner with these `engine` options, prepare it for the checks, and start it."""
         self.prepared = self._prepared(engine)
         runner = self.prepared.runner()
         if isinstance(runner, Rounds):
             self._expose_violations(runner)
-        x0: Any = vars(runner)["_x0"]
-        # Scale the runner's own starting points in place. Rows of different sizes reveal results that depend on
-        # other rows.
-        if self.start == "normal":
-            x0.mul_(torch.from_numpy(_row_scales(len(self.nodes))[self.nodes]).to(x0))
-        before = _bits(x0)
-        with _guarded():
-            runner.start()
-        if self._is_strict and _bits(x0) != before:
-            raise AssertionError("start modified the points x0 that it was given; they are read-only")
+        starting_points: Any = vars(runner)["_x0"]  # the runner's own tensor, not a copy
+        has_random_points = self.start == "normal"  # Each node draws its point from a normal distribution.
+        if has_random_points:
+            self._scale_rows_in_place(starting_points)
+        self._start_and_check(runner, starting_points)
         return runner
 
+    def _scale_rows_in_place(self, points: torch.Tensor) -> None:
+        """Give the nodes' points very different norms, which reveals results that depend on other rows."""
+        points.mul_(torch.from_numpy(_row_scales(len(self.nodes))[self.nodes]).to(points))
+
+    def _start_and_check(self, runner: Runner, starting_points: torch.Tensor) -> None:
+        """Start a runner. In strict trials, raise AssertionError if that modifies its starting points."""
+        before = _bits(starting_points)
+        with _guarded():
+            runner.start()
+        if self._is_strict and _bits(starting_points) != before:
+            raise AssertionError("start modified the points x0 that it was given; they are read-only")
+
     def _expose_violations(self, rounds: Rounds) -> None:
-        """Let a run show whether it uses the global generators and, in strict trials, whether it changes tensors."""
-        global_generators = rounds.feature("global_generators")
-        if global_generators:
-            global_generators.is_active = False  # Seeding them would hide their use.
+        """Set a run up so that the checks can see if the algorithm uses global random generators or writes to its inputs."""
+        # This feature seeds the global generators. Their numbers would then be reproducible, which would hide their use.
+        seeding = rounds.feature("global_generators")
+        if seeding:
+            seeding.is_active = False
         if self._is_strict:
+            # Changing a tensor of the state, or one received from the network, in place becomes an error.
             _watch_for_changes(rounds.player)
 
     def states(self, length: int, **engine: Any) -> list[State]:
@@ -167,38 +173,48 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
     """Run a scenario up to `length` in all ways that must give identical results. See `fedsim.testing.check`.
 
     Args:
-        load: returns the scenario with these overrides.
+        load: takes a dictionary of overrides, and returns the scenario with them.
         length: rounds, or units of time.
-        starts: kinds of starting points, in the order of preference. None stands for those of the scenario.
+        starts: values of `start.kind`, where None keeps the scenario's. The checks use the first that the algorithm
+            accepts without diverging. The last is the fallback, and also gets a short comparison of its own, because
+            its nodes usually share one point.
     """
     trials = _Trials(load)
     prepared = trials.prepared
     algorithm = prepared.algorithm
     if not prepared.kind.has_models:
         raise InputError("testing.check: a Flower app has no rules to check. Use fedsim.check")
-
-    with generators(1):
+    with generators(seed=1):
         reference = trials.states_from_best_start(starts, length)
     report = Report(f"algorithm {algorithm.called} on {prepared.problem.kind}", notes=list(trials.notes))
     unit = "rounds" if prepared.kind.in_rounds else "units of time"
-    length = _finite_length(reference, length, unit, report)
-    report.subject += f", {length} {unit}"
-
-    # The last start is the scenario's own, at which the nodes usually share one point.
+    completed_length = _finite_length(reference, length, unit, report)
+    report.subject += f", {completed_length} {unit}"
     common_start = starts[-1]
     if isinstance(algorithm, SyncAlgorithm):
-        _check_blocks(trials, reference, report, length, common_start)
+        _check_blocks(trials, reference, report, completed_length, common_start)
+        _report_unchanged_inputs(report)
     elif isinstance(algorithm, EventAlgorithm):
         _check_event_functions(algorithm, prepared.problem, prepared.scenario.seed, report)
     elif prepared.kind.gossips and prepared.platform is None:
         # Gossip without a simulated cluster has two implementations ("players"), a plain and a fast one.
-        _check_players(trials, reference, report, length, common_start)
-    _check_global_generators(trials, reference, report, length)
-    _check_observing_and_resuming(trials, reference[-1], report, length)
-
-    quick_certificate = at_once(trials.prepared)
-    report.certificate = "" if quick_certificate is None else quick_certificate.text()
+        _check_players(trials, reference, report, completed_length, common_start)
+    _check_global_generators(trials, reference, report, completed_length)
+    _check_observing_and_resuming(trials, reference[-1], report, completed_length)
+    report.certificate = _quick_certificate(trials.prepared)
     return report
+
+
+def _quick_certificate(prepared: Prepared) -> str:
+    """Return the text of a quick attempt to prove the method's convergence. It is empty if the question stays open."""
+    answer = at_once(prepared)
+    return "" if answer is None else answer.text()
+
+
+def _report_unchanged_inputs(report: Report) -> None:
+    """List that rounds do not modify their inputs. The trial runs would have raised an error otherwise."""
+    report.held.append("rounds do not change the answers to requests")
+    report.held.append("rounds do not change the state that they receive")
 
 
 def _finite_length(states: list[State], length: int, unit: str, report: Report) -> int:
@@ -248,18 +264,16 @@ def _check_observing_and_resuming(trials: _Trials, final: State, report: Report,
 def _check_blocks(
     trials: _Trials, reference: list[State], report: Report, length: int, common_start: str | None
 ) -> None:
-    """Check that small blocks of rows give the `reference` states, which one block of all rows has given.
+    """Check that computing a few nodes at a time gives the `reference` states, for which all were computed together.
 
-    Each run has `length` rounds. `common_start` is the kind of starting points for a second, short comparison. Every
-    trial run also raises an error if a round modifies its state or an answer, so the report lists that, too.
+    Each run has `length` rounds. A second, short comparison uses `common_start` as the scenario's `start.kind`, under
+    which all nodes usually start at one point.
     """
     for block in BLOCKS:
-        how = f"in blocks of {block} rows than in one of all rows{HINT}"
-        _assert_same_states(trials, reference, trials.states(length, block=block), how)
-    _compare_from_start(common_start, trials, length, f"in blocks of 1 row{HINT}", block=1)
+        end_of_error_message = f"in blocks of {block} rows than in one of all rows{HINT}"
+        _assert_same_states(trials, reference, trials.states(length, block=block), end_of_error_message)
+    _compare_from_start(common_start, trials, length, how=f"in blocks of 1 row{HINT}", block=1)
     report.held.append(f"blocks of {', '.join(map(str, BLOCKS))} and all rows give identical results and counts")
-    report.held.append("rounds do not change the answers to requests")
-    report.held.append("rounds do not change the state that they receive")
 
 
 def _check_players(
@@ -276,19 +290,22 @@ def _check_players(
     report.held.append("the plain loop and the fast runner give identical results and counts")
 
 
-def _compare_from_start(common_start: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
-    """Check that the `engine` options do not change the first steps from another kind of starting points.
+def _compare_from_start(start_kind: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
+    """Check that the `engine` options do not change the first steps, with `start_kind` as the scenario's `start.kind`.
 
-    Some algorithms omit an exchange if all nodes start at one point, so this case needs its own comparison. `how`
-    describes the options in the error message.
+    None keeps the scenario's own kind. The main comparison usually gives each node a random point. But some algorithms
+    omit an exchange if all nodes start at one point, so that case needs its own comparison. `how` describes the options
+    in the error message.
     """
-    main_start = trials.start
-    if common_start == main_start:
+    main_start_kind = trials.start
+    if start_kind == main_start_kind:
         return  # The main comparison has covered this start.
-    trials.start = common_start
-    length = min(length, FIRST_STEPS)
-    _assert_same_states(trials, trials.states(length), trials.states(length, **engine), how)
-    trials.start = main_start
+    n_steps = min(length, FIRST_STEPS)
+    trials.start = start_kind  # only for the next two runs
+    with_defaults = trials.states(n_steps)
+    with_options = trials.states(n_steps, **engine)
+    _assert_same_states(trials, with_defaults, with_options, how)
+    trials.start = main_start_kind
 
 
 def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int, blocks: Sequence[int] = BLOCKS[:3]) -> None:
@@ -315,29 +332,33 @@ def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows
 def _random_arguments(
     algorithm: EventAlgorithm, problem: Problem, seed: int, rows: int
 ) -> dict[str, tuple[Argument, ...]]:
-    """Return arguments for each function of the algorithm, by its name. Their rows have very different sizes."""
+    """Return random positional arguments for each method of an asynchronous algorithm, by the name of the method.
+
+    The rows have very different magnitudes.
+    """
     draws = RoundDraws(Streams(seed), np.arange(rows), 0)
-    sizes = torch.from_numpy(_row_scales(rows))
+    magnitudes = torch.from_numpy(_row_scales(rows))
 
     def drawn(name: str) -> torch.Tensor:
-        return (sizes * draws.normal(name, problem.dim)).to(problem.dtype)
+        return (magnitudes * draws.normal(name, problem.dim)).to(problem.dtype)
 
-    v = {name: drawn(name) for name in algorithm.variables}
+    variables = {name: drawn(name) for name in algorithm.variables}
     x0 = drawn("start")
-    g = drawn("gradient")
-    other = drawn("message")
-    mean = drawn("mean")[:1]
-    time = draws.uniform("elapsed", 1)
-    count = draws.integers("count", 1, 100)
-    gradients = {"gradient": g, "mean_gradient": mean}
+    gradient = drawn("gradient")
+    own_message = gradient  # Any random rows will do.
+    received_message = drawn("message")
+    mean_gradient = drawn("mean")[:1]
+    elapsed_time = draws.uniform("elapsed", 1)
+    n_earlier_gradients = draws.integers("count", 1, 100)
+    optional_at_start = {"gradient": gradient, "mean_gradient": mean_gradient}
     return {
-        "start": (x0, *(gradients[name] for name in gradients_taken(algorithm))),
-        "flow": (v, time),
-        "point": (v,),
-        "gradient": (v, g, count),
-        "message": (v,),
-        "gossip": (v, g, other),
-        "local_model": (v,),
+        "start": (x0, *(optional_at_start[name] for name in gradients_taken(algorithm))),
+        "flow": (variables, elapsed_time),
+        "point": (variables,),
+        "gradient": (variables, gradient, n_earlier_gradients),
+        "message": (variables,),
+        "gossip": (variables, own_message, received_message),
+        "local_model": (variables,),
     }
 
 
@@ -459,21 +480,23 @@ class _ChangeWatch:
             self._watch(f"the answer to {type(requests[0]).__name__}", answer)
         return answers
 
-    def play(self, step: int, begin: Any, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
-        """Run a step with the engine's own `play`. Raise AssertionError if it modifies its states or an answer.
+    def play(self, step: int, step_function: Any, inputs: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
+        """Run a step with the engine's own `play`. Raise AssertionError if the algorithm modifies a tensor that it gets.
+
+        Snapshots of its states are taken here. During the step, `self.answer` adds those of all that the network returns.
 
         Args:
             step: number of the round, or `START` for the creation of the first states.
-            begin: the algorithm's function for this step, which is passed on unchanged.
-            given: its input for each block of rows. In a round, this is the block's state.
+            step_function: the algorithm's start or round, which is passed on unchanged.
+            inputs: its input for each block of rows. In a round, this is the block's state.
             oracles: the oracle of each block. They must not reuse the memory of the watched tensors.
         """
         self._snapshots.clear()
         for oracle in oracles:
             oracle.may_overwrite = False
         if step != START:
-            self._watch_states(given)
-        states = self._play(step, begin, given, oracles)
+            self._watch_states(inputs)
+        states = self._play(step, step_function, inputs, oracles)
         self._refuse_changes("at the start" if step == START else f"in round {step}")
         return states
 

@@ -41,10 +41,10 @@ SMALL = 100_000  # largest state (in numbers) of a problem for checking an algor
 
 
 def broken_bits(p: Prepared) -> str | None:
-    """Return a warning if the results of the prepared run `p` may depend on the number of rows in a call, or None.
+    """Return a warning if the results of the run `p` may depend on how many nodes are computed together, or None.
 
-    Even a difference in the last bits counts. Only custom problems and algorithms are checked, because the built-in
-    ones have tests.
+    That number changes with `engine.block` and with the number of processes. Even a difference in the last bits counts.
+    Only custom problems and algorithms are checked, because the built-in ones have tests.
     """
     with unseen():  # hides the prints, logs and warnings of these trials
         findings = {

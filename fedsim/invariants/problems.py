@@ -59,11 +59,12 @@ def check_problem(problem: Problem, seed: int) -> Report:
 
 
 def _check_with_other_generators(subject: _Subject, reference: dict[str, torch.Tensor]) -> None:
-    """Check that every quantity has the bits of the reference if the global generators have another seed."""
-    with generators(2):
+    """Check that gradients, losses and so on are bit-identical to `reference` if the global generators are reseeded."""
+    all_nodes = subject.all
+    how = "when global generators are in another state"
+    with generators(seed=2):  # any seed but that of the reference
         for name, compute in subject.quantities().items():
-            how = "when global generators are in another state"
-            _assert_same_bits(name, compute(subject.all), reference[name], subject.all, how)
+            _assert_same_bits(name, got=compute(all_nodes), expected=reference[name], nodes=all_nodes, how=how)
 
 
 def _check_in_blocks(subject: _Subject, reference: dict[str, torch.Tensor]) -> None:
@@ -273,14 +274,16 @@ def _check_derivative(s: _Subject) -> str | None:
     # The operator of an equilibrium is not a gradient.
     if s.problem.dtype != torch.float64 or goal_of(s.problem) == "equilibrium":
         return None
-    d = s.y / s.y.norm(dim=1, keepdim=True)
-    h = 1e-5 * (1 + s.x.norm(dim=1, keepdim=True))
-    ahead = s.problem.loss(s.x + h * d, s.all)
-    behind = s.problem.loss(s.x - h * d, s.all)
-    expected = (s.gradients * d).sum(dim=1)
-    # The central difference of the loss along the unit vector d must equal the slope `gradient . d`.
-    scale = s.gradients.norm(dim=1) + (ahead - behind).abs()
-    _assert_close("the gradient is not that of the loss", (ahead - behind) / (2 * h[:, 0]), expected, 1e-5, scale)
+    all_nodes = s.all
+    random_vectors = s.y
+    direction = random_vectors / random_vectors.norm(dim=1, keepdim=True)
+    step = 1e-5 * (1 + s.x.norm(dim=1, keepdim=True))
+    loss_change = s.problem.loss(s.x + step * direction, all_nodes) - s.problem.loss(s.x - step * direction, all_nodes)
+    measured_slope = loss_change / (2 * step[:, 0])
+    expected_slope = (s.gradients * direction).sum(dim=1)
+    # The tolerance is relative to the gradient's norm. Adding the change of the loss leaves some where that norm is 0.
+    scale = s.gradients.norm(dim=1) + loss_change.abs()
+    _assert_close("the gradient is not that of the loss", measured_slope, expected_slope, tolerance=1e-5, scale=scale)
     return "the gradient is that of the loss (central differences)"
 
 

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 Ints = NDArray[np.int64]
-LOOK = 0.25  # seconds between checks whether the rank's other thread has failed
+MAX_WAIT_SECONDS = 0.25  # between checks whether the rank's other thread has failed
+SHUTDOWN_POLL_SECONDS = 0.05  # the longest wait for a message once the time is up
 
 
 def starts(layout: Layout, ends: Ints) -> Ints:
@@ -84,7 +85,8 @@ class Gossip:
     def serve(self, ticks: Batch, now: Callable[[], float], until: float, unit: float) -> None:
         """Exchange messages until the time is up, and then until no node waits for another one.
 
-        If `given_up` is set, stop at once.
+        After the time `until`, a rank becomes quiet: it has no exchange in progress, starts none, and tells its peers so.
+        It still answers their offers until all of them are quiet, too. If `given_up` is set, stop at once.
 
         Args:
             ticks: clock ticks of the edges that start on this rank, ordered by time.
@@ -96,23 +98,25 @@ class Gossip:
         next_tick = 0
         is_quiet = False
         while not self.given_up:
+            # The clock is read once for all due ticks. Later ones must wait, because other ranks wait for answers.
             t = now()
-            # Ticks that become due during this loop come later, because other ranks wait for answers.
             while next_tick < len(ticks.time) and ticks.time[next_tick] <= t < until:
                 self._tick(int(ticks.edge[next_tick]))
                 next_tick += 1
+
             t = now()
-            if not is_quiet and t >= until:
+            is_time_up = t >= until
+            if is_time_up and not is_quiet:
                 is_quiet = self._try_to_become_quiet()
-            # A quiet rank still answers the offers of its peers until all of them are quiet, too.
             if is_quiet and quiet_peers >= set(self._mesh.peers):
                 return
-            if t >= until:
-                wait = 0.05
+
+            if is_time_up:
+                wait_seconds = SHUTDOWN_POLL_SECONDS
             else:
                 next_time = ticks.time[next_tick] if next_tick < len(ticks.time) else until
-                wait = (min(next_time, until) - t) * unit
-            for rank, frame in self._mesh.arrived(min(wait, LOOK)):
+                wait_seconds = (min(next_time, until) - t) * unit
+            for rank, frame in self._mesh.arrived(min(wait_seconds, MAX_WAIT_SECONDS)):
                 if frame.kind == mesh.QUIET:
                     quiet_peers.add(rank)
                 elif frame.kind == mesh.OFFER:
@@ -185,46 +189,47 @@ class Gossip:
         else:
             self._accept(row, frame)
 
-    def _accept(self, row: int, frame: Frame) -> None:
+    def _accept(self, row: int, offer: Frame) -> None:
         """Complete the exchange at the node that has received an offer, and send its message as the answer."""
-        edge = frame.edge
-        offering_side = self._starting_side[edge]
-        # This node is end 0 of the edge if the offer has come from end 1.
-        is_first = bool(offering_side == 1)
+        edge = offer.edge
+        offering_end = self._starting_side[edge]  # 0 or 1
+        is_end_0 = bool(offering_end == 1)  # This node is the other end.
+        received = offer.m
         with self._lock:
             t = self._now()
             message = self._outgoing_buffer(row, edge)
-            # `tell` fills the buffer, and `end` updates the row with both messages.
-            # A depth is the length of the longest chain of exchanges that led to a message.
+            # Write this node's message into the buffer. Its depth is the longest chain of exchanges that led to it.
             depth = self._moves.tell(row, t, message)
-            self.finite &= self._moves.end(row, t, edge, first=is_first, own=message, theirs=frame.m, depth=frame.depth)
-            self._log.add(int(self._nodes[row]), ACCEPT, t, edge, frame.number)
-        if is_first:
-            self.done[edge] += 1
-
-        answer = Frame(mesh.ANSWER, edge, frame.number, depth, message)
-        offering_node = self._ends[edge, offering_side]
+            # Update the node with both messages.
+            is_finite = self._moves.end(row, t, edge, first=is_end_0, own=message, theirs=received, depth=offer.depth)
+            self.finite &= is_finite
+            self._log.add(int(self._nodes[row]), ACCEPT, t, edge, offer.number)
+        if is_end_0:
+            self.done[edge] += 1  # Only one end counts the exchange, so that it does not count twice.
+        answer = Frame(mesh.ANSWER, edge, offer.number, depth, message)
+        offering_node = self._ends[edge, offering_end]
         is_on_this_rank = self._row[offering_node] >= 0
         if is_on_this_rank:
             self._receive_answer(answer)
         else:
-            self._mesh.send(int(self._owner[edge, offering_side]), answer)
+            self._mesh.send(int(self._owner[edge, offering_end]), answer)
 
-    def _receive_answer(self, frame: Frame) -> None:
+    def _receive_answer(self, answer: Frame) -> None:
         """Complete an exchange that a node has offered, and let the node catch up with what was queued meanwhile."""
-        edge = frame.edge
-        own_side = self._starting_side[edge]
-        is_first = bool(own_side == 0)
-        node = self._ends[edge, own_side]
-        row = int(self._row[node])
+        edge = answer.edge
+        own_end = self._starting_side[edge]  # 0 or 1: the end of the edge that makes the offers
+        is_end_0 = bool(own_end == 0)
+        row = int(self._row[self._ends[edge, own_end]])
+        received = answer.m
         with self._lock:
             t = self._now()
             offered = self._outgoing_buffer(row, edge)
-            is_finite = self._moves.end(row, t, edge, first=is_first, own=offered, theirs=frame.m, depth=frame.depth)
+            # Update the node with both messages. A depth is the longest chain of exchanges that led to a message.
+            is_finite = self._moves.end(row, t, edge, first=is_end_0, own=offered, theirs=received, depth=answer.depth)
             self.finite &= is_finite
-            self._log.add(int(self._nodes[row]), ANSWER, t, edge, frame.number)
-        if is_first:
-            self.done[edge] += 1
+            self._log.add(int(self._nodes[row]), ANSWER, t, edge, answer.number)
+        if is_end_0:
+            self.done[edge] += 1  # Only one end counts the exchange, so that it does not count twice.
 
         # First answer the offers of other nodes, then make the node's own next offer. An answer within this rank is
         # handled at once and may set off further exchanges, so `_awaits_answer` is checked again each time.

@@ -169,29 +169,32 @@ class Mesh:
     def _frames(self, rank: int) -> Iterator[Frame]:
         """Yield the complete frames in the bytes received from a rank. Their messages are views, and not copies.
 
-        A frame is only a header if its message is in shared memory, or if it says that the rank has finished (`QUIET`).
+        Two kinds of frame consist only of a header: one whose message is in shared memory, and one that says that the
+        rank has finished (`QUIET`).
         """
         header_bytes = FRAME.size
-        buffer, filled = self._inbox[rank]
-        while filled >= header_bytes:
+        buffer, n_received = self._inbox[rank]
+        while n_received >= header_bytes:
             kind, edge, number, depth = FRAME.unpack_from(buffer.data)
             if kind not in (OFFER, ANSWER, QUIET):
                 raise RunError(f"rank {rank} sent bytes that are not a message of a live run")
             frame_bytes = header_bytes if self._is_header_only(kind, edge) else self._full_frame_bytes
-            if filled < frame_bytes:
+            if n_received < frame_bytes:
                 return
 
-            # The frame keeps the buffer, so the remaining bytes move to a new one.
+            # The frame keeps the buffer, so the bytes after the frame move to a new one.
+            n_left = n_received - frame_bytes
             next_buffer = np.empty(self._full_frame_bytes, np.uint8)
-            next_buffer[: filled - frame_bytes] = buffer[frame_bytes:filled]
-            self._inbox[rank] = next_buffer, filled - frame_bytes
-            if edge in self.slots:
-                # In shared memory, an edge has one buffer for outgoing messages and one for incoming messages.
-                _, message = self.slots[edge]
+            next_buffer[:n_left] = buffer[frame_bytes:n_received]
+            self._inbox[rank] = next_buffer, n_left
+
+            is_in_shared_memory = edge in self.slots
+            if is_in_shared_memory:
+                _outgoing, message = self.slots[edge]
             else:
                 message = buffer[header_bytes:frame_bytes].view(self._dtype)
             yield Frame(kind, edge, number, depth, message)
-            buffer, filled = self._inbox[rank]
+            buffer, n_received = self._inbox[rank]  # More bytes may have arrived while the caller handled the frame.
 
     def _is_header_only(self, kind: bytes, edge: int) -> bool:
         """Whether the connection only carries the header of a message."""

@@ -55,19 +55,25 @@ class Underway(NamedTuple):
     answered: Ints
 
     @classmethod
-    def empty(cls, rows: int, places: int, dim: int, dtype: np.dtype[Any]) -> Underway:
-        """Return the state in which nothing has started. `places` is the number of nodes that may start an exchange."""
+    def empty(cls, rows: int, n_starters: int, dim: int, dtype: np.dtype[Any]) -> Underway:
+        """Return the state in which no gradient and no exchange has started.
+
+        `n_starters` is the number of nodes that may start an exchange. The depth of a message is the length of the longest
+        chain of exchanges that led to it.
+        """
+        is_gradient_known = np.ones(rows, np.bool_)  # only False while a row waits for its gradient to be computed
+        n_records_applied = np.zeros(1, np.int64)
+        offer_depths = np.zeros(n_starters, np.int64)
+        answer_depths = np.zeros(n_starters, np.int64)
         return cls(
             gradients=np.zeros(rows * dim, dtype),
-            known=np.ones(rows, np.bool_),  # only False while a row waits for its gradient to be computed
+            known=is_gradient_known,
             records=np.zeros(rows, np.int64),
-            spent=np.zeros(1, np.int64),  # total of the records in all applied gradients
-            # The two messages of each exchange.
-            offers=np.zeros(places * dim, dtype),
-            answers=np.zeros(places * dim, dtype),
-            # The depths of their senders: the lengths of their longest chains of exchanges.
-            offered=np.zeros(places, np.int64),
-            answered=np.zeros(places, np.int64),
+            spent=n_records_applied,
+            offers=np.zeros(n_starters * dim, dtype),
+            answers=np.zeros(n_starters * dim, dtype),
+            offered=offer_depths,
+            answered=answer_depths,
         )
 
 
@@ -125,43 +131,48 @@ def _causal_order(trace: Trace, n_nodes: int, n_edges: int) -> Ints:
 
 
 def _move_table(trace: Trace, order: Ints, row_of_node: Ints, ends: Ints) -> MoveTable:
-    """Return the entries of a trace in this order, as a table. `ends [m, 2]` has the two nodes of each edge."""
+    """Return the events of a trace in this order, as a table. `ends [m, 2]` has the two nodes of each edge.
+
+    An event, or move, is one node's step in a gradient or in an exchange.
+    """
     node = trace.node[order]
     kind = trace.kind[order].astype(np.int64)
     # Gradients have no edge. They get edge 0, so that they can be used as indices.
     edge = np.maximum(trace.edge[order], 0).astype(np.int64)
     is_first_end = ends[edge, 0] == node
     other_end = np.where(is_first_end, ends[edge, 1], ends[edge, 0])
-    # Both messages of an exchange are stored at the row of the node that has started it, which is its `place`.
-    # A node accepts an exchange that the other end has started. All other moves belong to its own exchange.
+    # Only in an ACCEPT has the other end started the exchange.
     starter = np.where(kind == ACCEPT, other_end, node)
-    place = row_of_node[starter]
+    starter_row = row_of_node[starter]  # where both messages of the exchange are stored
     return MoveTable(
-        time=trace.time[order], kind=kind, row=row_of_node[node], edge=edge, place=place, first=is_first_end
+        time=trace.time[order], kind=kind, row=row_of_node[node], edge=edge, place=starter_row, first=is_first_end
     )
 
 
-def _play_table(move_table: MoveTable, nodes: Moves, gradients: RowGradients, n_rows: int) -> None:
-    """Replay all moves in the compiled loop, which pauses whenever it needs a gradient from Python.
+def _play_table(events: MoveTable, moves: Moves, gradients: RowGradients, n_rows: int) -> None:
+    """Replay all events in the compiled loop, which pauses whenever it needs a gradient from Python.
 
-    `nodes` has the state of the rows, the algorithm's coefficients (`table`) and working memory (`room`).
+    `moves` holds the state of the nodes, which the replay changes.
     """
-    dim = len(nodes.room.x)
-    in_progress = Underway.empty(rows=n_rows, places=n_rows, dim=dim, dtype=nodes.state.v.dtype)
+    coefficients = moves.table
+    scratch = moves.room
+    dim = len(scratch.x)
+    in_progress = Underway.empty(rows=n_rows, n_starters=n_rows, dim=dim, dtype=moves.state.v.dtype)
     # The loop writes a row's point into this view, and expects the gradient at that point in its place.
     point_or_gradient = in_progress.gradients.reshape(-1, dim)
-    n_moves = len(move_table.time)
-    position = 0
-    while position < n_moves:
-        position, is_finite = play_on(nodes.state, nodes.table, nodes.room, in_progress, move_table, position)
+    is_gradient_known = in_progress.known
+    n_events = len(events.time)
+    next_event = 0
+    while next_event < n_events:
+        next_event, is_finite = play_on(moves.state, coefficients, scratch, in_progress, events, next_event)
         if not is_finite:
             # A live run does not stop at a value that is not finite, but at its next observation. So continue, too.
-            position += 1
-        elif position < n_moves:
+            next_event += 1
+        elif next_event < n_events:
             # The live run computed this gradient alone, and several at once may differ in their last bits.
-            row = int(move_table.row[position])
-            point_or_gradient[row] = gradient_of(gradients, row, point_or_gradient[row].copy(), nodes)
-            in_progress.known[row] = True
+            row = int(events.row[next_event])
+            point_or_gradient[row] = gradient_of(gradients, row, point_or_gradient[row].copy(), moves)
+            is_gradient_known[row] = True
 
 
 @njit(cache=True)
@@ -219,6 +230,9 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
 def play(gradient, state, table, room, data, underway, moves):  # pragma: no cover - compiled
     """Replay all moves with a compiled gradient. Return the first one with a value that is not finite, or -1.
 
+    A move is one event of a node. In a READ, the node computes the gradient at its current point, and keeps it for
+    later. In the other moves, it applies that gradient, or takes a step in an exchange of messages.
+
     Args:
         gradient, data: the compiled gradient, and the problem's data for it.
         state, table, room: the state of the rows, the algorithm's coefficients, and working memory.
@@ -244,8 +258,12 @@ def play(gradient, state, table, room, data, underway, moves):  # pragma: no cov
 def play_on(state, table, room, underway, moves, m):  # pragma: no cover - compiled
     """Replay moves from number m on, until one needs an unknown gradient or gives a value that is not finite.
 
-    Return the number of this move, and whether all values are finite. `table` has the algorithm's coefficients, `room`
-    is working memory, and `underway` has the gradients and exchanges that have started and not ended.
+    Return the number of this move, and whether all values are finite. A move is one event of a node: READ takes the
+    point for a gradient, APPLY uses that gradient later, and the others are steps in an exchange of messages.
+
+    Args:
+        state, table, room: the state of the rows, the algorithm's coefficients, and working memory.
+        underway: the gradients and exchanges that have started and not ended.
     """
     dim = len(room.x)
     while m < len(moves.time):
@@ -258,6 +276,7 @@ def play_on(state, table, room, underway, moves, m):  # pragma: no cover - compi
                 underway.gradients[i * dim + c] = room.x[c]
         elif moves.kind[m] == APPLY and not underway.known[i]:
             return m, True
+        # `_move` performs every other move, and returns whether its result is finite.
         elif not _move(state, table, room, underway, moves, m):
             return m, False
         m += 1
@@ -269,16 +288,17 @@ def _move(state, table, room, underway, moves, m):  # pragma: no cover - compile
     """Perform move number m: apply a gradient, or do one side of an exchange. Return whether the result is finite.
 
     `table` has the algorithm's coefficients, and `room` is working memory. `underway` holds the gradients and messages
-    between two moves. An exchange has its messages at one `place` there, with the depths of their senders in `offered`
-    and `answered`. `finish_remote_exchange` takes the node's own message first, and then the other node's.
+    between two moves. Its `offered` and `answered` are the depths of the messages: the lengths of the longest chains of
+    exchanges that led to them. The last arguments of `finish_remote_exchange` are the node's own message and its
+    offset, and then the other node's message, offset and depth.
     """
     dim = len(room.x)
     i = moves.row[m]
     t = moves.time[m]
     edge = moves.edge[m]
-    place = moves.place[m]
-    # Offers and answers are flat arrays, in which the message of this exchange starts at `at`.
-    at = place * dim
+    starter_row = moves.place[m]
+    # Offers and answers are flat arrays, in which the message of this exchange starts at `offset`.
+    offset = starter_row * dim
     sign = 1.0 if moves.first[m] else -1.0
     if moves.kind[m] == APPLY:
         to_time(state, table, room, i, t)
@@ -287,19 +307,39 @@ def _move(state, table, room, underway, moves, m):  # pragma: no cover - compile
             room.g[c] = underway.gradients[i * dim + c]
         return apply(state, table, room, i)
     if moves.kind[m] == OFFER:
-        start_remote_exchange(state, table, room, i, t, underway.offers, at)
-        underway.offered[place] = state.depth[i]
+        start_remote_exchange(state, table, room, i, t, underway.offers, offset)
+        underway.offered[starter_row] = state.depth[i]
         return True
     if moves.kind[m] == ACCEPT:
-        start_remote_exchange(state, table, room, i, t, underway.answers, at)
-        underway.answered[place] = state.depth[i]
+        start_remote_exchange(state, table, room, i, t, underway.answers, offset)
+        underway.answered[starter_row] = state.depth[i]
         return finish_remote_exchange(
-            state, table, room, i, edge, sign, underway.answers, at, underway.offers, at, underway.offered[place]
+            state,
+            table,
+            room,
+            i,
+            edge,
+            sign,
+            underway.answers,
+            offset,
+            underway.offers,
+            offset,
+            underway.offered[starter_row],
         )
     # The answer to this node's offer has arrived.
     to_time(state, table, room, i, t)
     return finish_remote_exchange(
-        state, table, room, i, edge, sign, underway.offers, at, underway.answers, at, underway.answered[place]
+        state,
+        table,
+        room,
+        i,
+        edge,
+        sign,
+        underway.offers,
+        offset,
+        underway.answers,
+        offset,
+        underway.answered[starter_row],
     )
 
 
@@ -307,8 +347,9 @@ def _move(state, table, room, underway, moves, m):  # pragma: no cover - compile
 def passes(node, kind, edge, start, other, owner, node_pass, arrival_pass):  # pragma: no cover - compiled
     """Return the pass in which each entry of a trace can be computed. Ranks exchange messages between two passes.
 
-    An entry is one event of a node. READ and APPLY belong to a gradient, and need no message. OFFER sends a message.
-    The other two kinds receive one, so they must wait for the pass in which it arrives.
+    An entry is one event of a node. READ and APPLY belong to a gradient, and need no message. In an exchange, OFFER
+    sends a message, ACCEPT receives it and sends a reply, and ANSWER receives the reply. The last two must wait for the
+    pass in which their message arrives.
 
     Args:
         node, kind, edge: node, kind and edge of each entry.
@@ -328,6 +369,7 @@ def passes(node, kind, edge, start, other, owner, node_pass, arrival_pass):  # p
         if kind[entry] != OFFER:
             node_pass[i] = max(node_pass[i], arrival_pass[e])
         pass_of[entry] = node_pass[i]
-        # A message to another rank arrives in the next pass.
+        # OFFER and ACCEPT send a message. If it goes to another rank, it arrives in the next pass. After an ANSWER, the
+        # value is not used, because the edge's next OFFER overwrites it.
         arrival_pass[e] = node_pass[i] + (owner[start[e]] != owner[other[e]])
     return pass_of

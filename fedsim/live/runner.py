@@ -35,6 +35,20 @@ ENOUGH = 200
 SUSTAINED = 0.9
 
 
+def _compile_gradient_steps(trial: Moves, gradient: NDArray) -> None:
+    """Read a point and apply a gradient once, so that both functions are compiled before the clocks run."""
+    trial.read(row=0, t=0.0)
+    trial.apply(row=0, t=0.0, gradient=gradient)
+
+
+def _seconds_of_update(trial: Moves, received: NDArray) -> float:
+    """Return the seconds in which row 0 writes its message (`tell`), and updates itself with both messages (`end`)."""
+    begun = time.perf_counter()
+    trial.tell(row=0, t=0.0, m=trial.message(0))
+    trial.end(row=0, t=0.0, edge=0, first=True, own=trial.message(0), theirs=received, depth=0)
+    return time.perf_counter() - begun
+
+
 class LiveEvents(Events):
     """A `Runner` on real clocks: `advance` takes as long in reality as in the run.
 
@@ -67,18 +81,23 @@ class LiveEvents(Events):
     def start(self) -> None:
         """Set the state, connect to the neighbours' ranks, and choose the unit of time."""
         super().start()
-        layout = self._layout
-        # `_ends` has the two nodes of each edge, and `_row` the row of each node. One end of an edge starts its
-        # exchanges, so this rank only needs the clocks of the edges that its own nodes start.
-        self._starting_side = starts(layout, self._ends)
-        edges = self._own_edges()
-        self._clocks = Clocks(self._seed, layout.nodes, edges, self._ends, self._rates, self._row, node_clocks=False)
-
-        message_buffers = np.zeros(layout.rows * self._problem.dim, self.state.v.dtype)
-        state, coefficients, scratch = self._arrays()
-        self.moves = Moves(state=state, table=coefficients, room=scratch, messages=message_buffers)
+        self._starting_side = starts(self._layout, self._ends)  # for each edge, which of its two nodes starts exchanges
+        self._clocks = self._clocks_of_own_edges()
+        self.moves = self._moves_on_state()
         self._connect()
         self._choose_unit()
+
+    def _clocks_of_own_edges(self) -> Clocks:
+        """Return the clocks of the edges whose exchanges a node of this rank starts. The rank needs no others."""
+        edges = self._own_edges()
+        return Clocks(self._seed, self._layout.nodes, edges, self._ends, self._rates, self._row, node_clocks=False)
+
+    def _moves_on_state(self) -> Moves:
+        """Return the object that applies gradients and exchanges to the state, with a message buffer for each row."""
+        variables = self.state.v
+        message_buffers = np.zeros(self._layout.rows * self._problem.dim, variables.dtype)
+        state, coefficients, scratch = self._arrays()
+        return Moves(state=state, table=coefficients, room=scratch, messages=message_buffers)
 
     def _own_edges(self) -> NDArray[np.int64]:
         return np.flatnonzero(self._row[self._ends[np.arange(len(self._ends)), self._starting_side]] >= 0)
@@ -105,23 +124,30 @@ class LiveEvents(Events):
         return {int(peer): crossing[peers == peer].tolist() for peer in np.unique(peers)}
 
     def _choose_unit(self) -> None:
-        """Measure a gradient and an exchange on copies of the state, and choose the seconds of one unit of time."""
-        gradient_seconds = self._gradient_seconds() if self._node_clocks else 0.0
+        """Choose the real seconds of one unit of time, unless the scenario gives them.
+
+        A unit is as long as one gradient of every node takes on an average rank, or longer if gossip needs more time.
+        """
+        computing_by_rank, gossiping_by_rank = self._measure_seconds_per_unit()
+        needed_for_gradients = float(computing_by_rank.mean()) or 1e-3  # one millisecond for a method without gradients
+        # Gossip may take at most the share `BUSY` of the time of any rank.
+        needed_for_gossip = float(gossiping_by_rank.max()) / BUSY
+        if not self._is_unit_given:
+            self._unit = max(needed_for_gradients, needed_for_gossip)
+        # The result reports how much longer the unit is than the gradients alone would need.
+        self.stretched = self._unit / needed_for_gradients
+
+    def _measure_seconds_per_unit(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+        """Return the seconds `[ranks]` that each rank needs in a unit of time: for its gradients, and for its exchanges."""
+        has_gradient_events = self._node_clocks
+        gradient_seconds = self._gradient_seconds() if has_gradient_events else 0.0
         exchange_seconds = self._exchange_seconds()
         # Nodes of other ranks have negative rows.
         has_own_end = (self._row[self._ends] >= 0).any(axis=1)
-        own_rate = self._rates[has_own_end].sum()
-        # Seconds that this rank needs per unit of time, for one gradient of each row and for its exchanges.
-        own_seconds = np.array([gradient_seconds * self._layout.rows, exchange_seconds * own_rate])
-        computing, gossiping = np.stack(self._layout.transport.gather(own_seconds), axis=1)
-
-        unit_of_gradients = float(computing.mean()) or 1e-3  # one millisecond for a method without gradients
-        # With a shorter unit, gossip would take more than the share `BUSY` of the time of some rank.
-        shortest_unit = float(gossiping.max()) / BUSY
-        if not self._is_unit_given:
-            self._unit = max(unit_of_gradients, shortest_unit)
-        # The result reports how much longer the unit is than the gradients alone would need.
-        self.stretched = self._unit / unit_of_gradients
+        exchanges_per_unit = self._rates[has_own_end].sum()
+        own_seconds = np.array([gradient_seconds * self._layout.rows, exchange_seconds * exchanges_per_unit])
+        computing_by_rank, gossiping_by_rank = np.stack(self._layout.transport.gather(own_seconds), axis=1)
+        return computing_by_rank, gossiping_by_rank
 
     def _gradient_seconds(self) -> float:
         """Return the duration of one gradient on this rank, but at least the minimum `pace.seconds` of all ranks.
@@ -146,40 +172,37 @@ class LiveEvents(Events):
         return Moves(state, self.moves.table, kernel.scratch(self.state.v), self.moves.messages.copy())
 
     def _exchange_seconds(self) -> float:
-        """Return the duration of an exchange: two updates of a copy of the state, and the transfer.
+        """Return the duration of an exchange: a node's own work, measured on a copy of the state, plus the transfer.
 
-        Row 0 exchanges with a message of zeros. The fastest of six measurements counts, which excludes compilation.
+        The fastest of six measurements counts, which excludes compilation.
         """
-        copy = self._copy_of_moves()
+        trial = self._copy_of_moves()
         zeros = np.zeros(self._problem.dim, self.state.v.dtype)
-        transport = self._layout.transport
-        # Compile the two functions of a gradient now, too, before the clocks run.
-        copy.read(row=0, t=0.0)
-        copy.apply(row=0, t=0.0, gradient=zeros)
-
-        update_seconds, transfer_seconds = [], []
+        _compile_gradient_steps(trial, zeros)
         assert self._mesh is not None
         # Messages in shared memory need no transfer, so a single byte stands for their header.
         uses_shared_memory = bool(self._mesh.slots)
         body = as_bytes(zeros)[:1] if uses_shared_memory else as_bytes(zeros)
+        update_seconds, transfer_seconds = [], []
         for _ in range(6):
-            clock = time.perf_counter()
-            # `tell` writes the row's message, and `end` updates the row with both messages.
-            copy.tell(row=0, t=0.0, m=copy.message(0))
-            copy.end(row=0, t=0.0, edge=0, first=True, own=copy.message(0), theirs=zeros, depth=0)
-            update_seconds.append(time.perf_counter() - clock)
-            transport.barrier()
-            clock = time.perf_counter()
-            transport.all_gather(body)
-            transfer_seconds.append(time.perf_counter() - clock)
-        return min(update_seconds) + (min(transfer_seconds) if transport.size > 1 else 0.0)
+            update_seconds.append(_seconds_of_update(trial, received=zeros))
+            transfer_seconds.append(self._seconds_of_transfer(body))
+        return min(update_seconds) + (min(transfer_seconds) if self._layout.transport.size > 1 else 0.0)
+
+    def _seconds_of_transfer(self, body: NDArray[np.uint8]) -> float:
+        """Return the seconds in which all ranks send each other these bytes. All ranks call this."""
+        transport = self._layout.transport
+        transport.barrier()
+        begun = time.perf_counter()
+        transport.all_gather(body)
+        return time.perf_counter() - begun
 
     @property
     def seconds_per_unit(self) -> float:  # pyright: ignore[reportIncompatibleVariableOverride]
         return self._unit
 
     def advance(self, until: float) -> None:
-        """Run until the time `until`, and then until no node waits for another one.
+        """Run until the run's time `until`, and then until no node waits for another one.
 
         Raises:
             Diverged: a value is not finite.
@@ -187,22 +210,24 @@ class LiveEvents(Events):
         if until <= self._now:
             return
         ticks = self._clocks.until(until)
-        begin = self._now
-        self._layout.transport.barrier()
-        origin = time.perf_counter()
+        run_time_at_start = self._now
+        transport = self._layout.transport
+        transport.barrier()
+        wall_time_at_start = time.perf_counter()
 
-        def now() -> float:
-            return min(begin + (time.perf_counter() - origin) / self._unit, until)
+        def run_time() -> float:
+            """Return the run's time, in which one unit lasts `_unit` real seconds. It stops at `until`."""
+            return min(run_time_at_start + (time.perf_counter() - wall_time_at_start) / self._unit, until)
 
         with ThreadPoolExecutor(1, "fedsim gossip") as thread:
-            gossip = thread.submit(self._gossip.serve, ticks, now, until, self._unit)
+            gossip = thread.submit(self._gossip.serve, ticks, run_time, until, self._unit)
             try:
-                self._compute_gradients(now, until, gossip)
-                self._layout.transport.waiting = True
+                self._compute_gradients(run_time, until, gossip)
+                transport.waiting = True  # lets the watch for deadlocks see that this rank waits for others
                 gossip.result()
-                self._layout.transport.waiting = False
+                transport.waiting = False
             except BaseException:
-                self._gossip.given_up = True
+                self._gossip.given_up = True  # stops the gossip thread, for which the executor would wait
                 raise
         self._finish_interval(until)
 

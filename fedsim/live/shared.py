@@ -40,23 +40,31 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
         edges: the edges to each rank on this host, in ascending order.
     """
     message_bytes = dim * dtype.itemsize
-    # Each message starts at a new cache line.
-    width = math.ceil(message_bytes / LINE) * LINE
-    # The file of a pair has one line for its random id, and then two messages for each edge, the lower rank's first.
-    sizes = {rank: LINE + 2 * width * len(of_pair) for rank, of_pair in edges.items()}
     # A connection is as fast for messages of up to `SHORT` bytes.
-    wanted_sizes = {rank: size for rank, size in sizes.items() if message_bytes > SHORT and size <= MAX_SHARED_BYTES}
+    is_worth_sharing = message_bytes > SHORT
+    # Each edge has two buffers, and the file of a pair of ranks ends where a further one would begin.
+    file_sizes = {peer: _offset_of_buffer(2 * len(of_pair), message_bytes) for peer, of_pair in edges.items()}
+    wanted_sizes = {peer: size for peer, size in file_sizes.items() if is_worth_sharing and size <= MAX_SHARED_BYTES}
+
     slots: Slots = {}
-    for rank, memory in _memory_by_peer(transport, wanted_sizes).items():
-        for place, edge in enumerate(edges[rank]):
-            offset = LINE + 2 * width * place
-            of_lower = np.frombuffer(memory, dtype, dim, offset)
-            of_higher = np.frombuffer(memory, dtype, dim, offset + width)
-            is_higher_rank = rank < transport.rank
-            outgoing = of_higher if is_higher_rank else of_lower
-            incoming = of_lower if is_higher_rank else of_higher
-            slots[edge] = (outgoing, incoming)
+    for peer, memory in _memory_by_peer(transport, wanted_sizes).items():
+        for index, edge in enumerate(edges[peer]):
+            from_lower_rank = np.frombuffer(memory, dtype, dim, _offset_of_buffer(2 * index, message_bytes))
+            from_higher_rank = np.frombuffer(memory, dtype, dim, _offset_of_buffer(2 * index + 1, message_bytes))
+            if transport.rank > peer:
+                slots[edge] = from_higher_rank, from_lower_rank
+            else:
+                slots[edge] = from_lower_rank, from_higher_rank
     return slots
+
+
+def _offset_of_buffer(index: int, message_bytes: int) -> int:
+    """Return the byte at which a message buffer begins in a shared file.
+
+    The first cache line, of `LINE` bytes, has the file's random id. Each buffer then starts at a new line.
+    """
+    padded_bytes = math.ceil(message_bytes / LINE) * LINE
+    return LINE + index * padded_bytes
 
 
 def _memory_by_peer(transport: Transport, sizes: dict[int, int]) -> dict[int, mmap.mmap]:
