@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 Ints = NDArray[np.int64]
-MAX_WAIT_SECONDS = 0.25  # between checks whether the rank's other thread has failed
+LOOK = 0.25  # seconds between checks whether the rank's other thread has failed
 SHUTDOWN_POLL_SECONDS = 0.05  # the longest wait for a message once the time is up
 
 
@@ -116,7 +116,8 @@ class Gossip:
             else:
                 next_time = ticks.time[next_tick] if next_tick < len(ticks.time) else until
                 wait_seconds = (min(next_time, until) - t) * unit
-            for rank, frame in self._mesh.arrived(min(wait_seconds, MAX_WAIT_SECONDS)):
+            # Wake up at least every `LOOK` seconds to check `given_up`.
+            for rank, frame in self._mesh.arrived(min(wait_seconds, LOOK)):
                 if frame.kind == mesh.QUIET:
                     quiet_peers.add(rank)
                 elif frame.kind == mesh.OFFER:

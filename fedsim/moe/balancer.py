@@ -221,24 +221,27 @@ class LoadBalancer(torch.nn.Module):
             self.bias.copy_(bias)
             self.velocity.copy_(velocity)
 
-    def _follow_quantiles(self, processes: int) -> None:
-        """Move the biases towards those that would have balanced the stored scores, averaged over the processes.
+    def _follow_quantiles(self, n_processes: int) -> None:
+        """Move the biases towards those that would have balanced the stored scores, averaged over the processes."""
+        summed_targets = self._balancing_bias()
+        if n_processes > 1:
+            torch.distributed.all_reduce(summed_targets)
+        if self._is_update_scheduled():
+            old_weight = self.rule.ema
+            self.bias.copy_(old_weight * self.bias + (1 - old_weight) * summed_targets / n_processes)
+        self._scores = None
 
-        `rule_rounds` is the number of iterations that compute these biases, and `ema` is the weight of the old ones.
-        This rule has no step size: a rate of 0 only marks a step without an update.
-        """
+    def _balancing_bias(self) -> torch.Tensor:
+        """Return the biases that would have balanced the stored scores. Without tokens, these are the current ones."""
         assert self._scores is not None
         bias = self.bias.cpu().numpy()
         if len(self._scores):
-            bias = quantile_bias(self._scores.cpu().numpy(), bias, self.top_k, self.rule.rule_rounds)
-        proposal = torch.from_numpy(bias).to(self.bias)
-        if processes > 1:
-            torch.distributed.all_reduce(proposal)
-        # `proposal` is now the sum over the processes.
-        is_update_due = self.rule.rate(int(self.steps)) > 0
-        if is_update_due:
-            self.bias.copy_(self.rule.ema * self.bias + (1 - self.rule.ema) * proposal / processes)
-        self._scores = None
+            bias = quantile_bias(self._scores.cpu().numpy(), bias, self.top_k, rounds=self.rule.rule_rounds)
+        return torch.from_numpy(bias).to(self.bias)
+
+    def _is_update_scheduled(self) -> bool:
+        """Return whether this step updates the biases. The schedule gives all other steps the rate 0."""
+        return self.rule.rate(int(self.steps)) > 0
 
     @property
     def maxvio(self) -> float:

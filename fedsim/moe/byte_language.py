@@ -202,7 +202,10 @@ class ByteLanguage(Problem):
         return torch.tensor(losses, dtype=torch.float64).expand(len(nodes))
 
     def facts(self) -> dict[str, Any]:
-        """Return the corpus, its hash (Python's own text differs between versions), and the sizes."""
+        """Return the name and the hash of the corpus, and the sizes of the model.
+
+        The default corpus comes from the Python installation, so its name alone does not identify the text.
+        """
         return {
             "corpus": self.p.corpus,
             "bytes": len(self.text),

@@ -55,17 +55,18 @@ class Host:
         weights: Weights,
         experts: list[list[Weights]],
         bias: NDArray[np.float64],
-        rule: str,
+        routing_rule: str,
         capacity: int | None,
-        policy: str,
+        drop_policy: str,
     ) -> None:
         self.shape = shape
         self.weights = weights
         self.experts = experts
-        self.bias = bias
-        self.rule = rule
-        self._capacity = capacity
-        self._policy = policy
+        self.bias = bias  # `[layers, E]`: shifts the scores by which tokens select their experts
+        self.rule = routing_rule
+        self._capacity = capacity  # the most tokens of this host that an expert accepts, or None for all
+        self._drop_policy = drop_policy  # decides which tokens a full expert drops
+        # How often this host's tokens have selected each expert: in total, and without the dropped selections.
         self.loads = np.zeros((shape.layers, shape.experts), np.int64)
         self.sent = np.zeros_like(self.loads)
 
@@ -89,22 +90,29 @@ class Host:
         slots, counts = self._slots_to_send(gating)  # a slot is `token * top_k + choice`
         self.sent[layer] += counts
         rows = expert_inputs[slots // self.shape.top_k]
-        self._pending = residual, rows, gating, slots  # `combine` continues from these values
+        self._dispatched = residual, rows, gating, slots  # `combine` continues from these values
         return rows.detach(), counts
 
-    def combine(self, returned: torch.Tensor) -> None:
-        """Add the experts' results for the tokens that `dispatch` has sent to the residual.
+    def combine(self, expert_results: torch.Tensor) -> None:
+        """Add the experts' results, weighted by the gates, to the residual that the last `dispatch` has kept.
 
-        Autograd cannot follow tensors to other hosts. So the computation continues from detached copies, and a `Cut`
-        keeps both sides. `back` later passes the gradients from the copies to the originals.
+        Autograd cannot follow tensors to other hosts. So the computation continues from detached copies (leaves), and a
+        `Cut` keeps both sides. `back` later passes the gradients from the leaves to the originals.
         """
-        residual, sent_rows, gating, slots = self._pending
-        x_leaf, gates_leaf, returned_leaf = (t.detach().requires_grad_() for t in (residual, gating.gates, returned))
+        residual, sent_rows, gating, sent_slots = self._dispatched
+        residual_leaf = residual.detach().requires_grad_()
+        gates_leaf = gating.gates.detach().requires_grad_()
+        results_leaf = expert_results.detach().requires_grad_()
         cut = Cut(
-            sent=sent_rows, x=residual, gating=gating, x_leaf=x_leaf, gates_leaf=gates_leaf, returned=returned_leaf
+            sent=sent_rows,
+            x=residual,
+            gating=gating,
+            x_leaf=residual_leaf,
+            gates_leaf=gates_leaf,
+            returned=results_leaf,
         )
         self._cuts.append(cut)
-        self._x = model.combined(x_leaf, gates_leaf, slots, returned_leaf)
+        self._x = model.combined(residual_leaf, gates_leaf, sent_slots, results_leaf)
 
     def loss(self, share: float) -> float:
         """Run the backward pass of the last piece, and return the loss in nats.
@@ -120,29 +128,32 @@ class Host:
         """Return the gradient of the experts' results, which is sent to their hosts."""
         return _gradient(self._cuts[layer].returned)
 
-    def back(self, layer: int, sent: torch.Tensor, aux: torch.Tensor, losses: Losses, share: float) -> None:
+    def back(
+        self, layer: int, sent_gradient: torch.Tensor, mean_score_gradient: torch.Tensor, losses: Losses, share: float
+    ) -> None:
         """Run the backward pass of a layer's attention and router, which precede the sending of its tokens.
 
         The forward pass continued from detached copies of the residual and the gates: `x_leaf` and `gates_leaf`. Their
         gradients are known by now, and are passed to the originals.
 
         Args:
-            sent: gradient of the sent tokens.
-            aux: gradient of the mean scores `[E]`.
+            sent_gradient: gradient of the tokens that were sent to the experts.
+            mean_score_gradient: gradient of the auxiliary loss by each expert's mean router score, `[E]`.
             losses: balancing losses of this host's tokens.
             share: weight of this micro-batch.
         """
-        cut = self._cuts[layer]
+        forward = self._cuts[layer]  # the tensors that the forward pass has kept
         outputs_with_gradients = [
-            (cut.sent, sent),
-            (cut.x, _gradient(cut.x_leaf)),
-            (cut.gating.gates, _gradient(cut.gates_leaf)),
+            (forward.sent, sent_gradient),
+            (forward.x, _gradient(forward.x_leaf)),
+            (forward.gating.gates, _gradient(forward.gates_leaf)),
         ]
-        if bool(aux.any()):
-            outputs_with_gradients.append((cut.gating.mean, aux.to(cut.gating.mean)))
+        if bool(mean_score_gradient.any()):
+            mean_scores = forward.gating.mean
+            outputs_with_gradients.append((mean_scores, mean_score_gradient.to(mean_scores)))
         block = layer + 1  # block 0 is dense
         router = self.weights[f"{block}.router"]
-        balancing_loss = losses.of(self.shape, cut.gating, router, sequences=len(self._targets))
+        balancing_loss = losses.of(self.shape, forward.gating, router, sequences=len(self._targets))
         if balancing_loss is not None:
             outputs_with_gradients.append((balancing_loss, torch.full_like(balancing_loss, share)))
         outputs, gradients = zip(*outputs_with_gradients, strict=True)
@@ -173,17 +184,23 @@ class Host:
         return _gradient(self._away[layer].received)
 
     def _slots_to_send(self, gating: Gating) -> tuple[torch.Tensor, NDArray[np.int64]]:
-        """Return the slots to send, ordered by expert, and their number for each expert."""
+        """Return the slots to send, ordered by expert, and their number for each expert.
+
+        A slot is one of a token's K choices of an expert, and has the number `token * K + choice`. Slots beyond the
+        capacity of their expert are dropped.
+        """
         if self._capacity is None:
             return torch.argsort(gating.experts.reshape(-1), stable=True), gating.loads
-        experts = gating.experts.numpy(force=True)
-        gates = np.zeros((len(experts), self.shape.experts))
-        np.put_along_axis(gates, experts, gating.gates.numpy(force=True), axis=1)
-        # A slot is `token * top_k + choice`. Slots beyond the capacity of their expert are dropped.
-        slots = np.flatnonzero(kept(experts, gates, self._capacity, self._policy))
-        chosen = experts.ravel()[slots]
-        order = torch.from_numpy(slots[np.argsort(chosen, kind="stable")]).to(gating.experts.device)
-        return order, np.bincount(chosen, minlength=self.shape.experts)
+        n_experts = self.shape.experts
+        chosen_experts = gating.experts.numpy(force=True)  # `[tokens, K]`
+        dense_gates = np.zeros((len(chosen_experts), n_experts))  # 0 for the experts that a token has not chosen
+        np.put_along_axis(dense_gates, chosen_experts, gating.gates.numpy(force=True), axis=1)
+        kept_slots = np.flatnonzero(kept(chosen_experts, dense_gates, self._capacity, self._drop_policy))
+        expert_of_slot = chosen_experts.ravel()[kept_slots]
+        sorted_slots = kept_slots[np.argsort(expert_of_slot, kind="stable")]
+        return torch.from_numpy(sorted_slots).to(gating.experts.device), np.bincount(
+            expert_of_slot, minlength=n_experts
+        )
 
 
 def _gradient(leaf: torch.Tensor) -> torch.Tensor:

@@ -24,6 +24,9 @@ from fedsim.system.kernels import njit
 Floats = NDArray[np.float64]
 MOST = 2000  # largest number of ways to select M of G groups
 STEPS = 300  # number of subgradient steps
+FIRST_RELATIVE_SLACK = 1e-3  # in standard deviations of the scores
+MAX_SLACK_GROWTH = 8  # from one integer program to the next
+ROUNDING_MARGIN = 1e-9
 
 
 class Choices(NamedTuple):
@@ -39,36 +42,45 @@ class Choices(NamedTuple):
 
 
 def limited_assignment(scores: NDArray, top_k: int, groups: int, limited: int) -> Assignment:
-    """Return the assignment `[T, E]` with the largest total score, balanced loads and `limited` groups per token.
+    """Return the assignment `[T, E]` of tokens to experts that has balanced loads and the largest total score.
 
-    Prices are biases `[E]` that nearly balance the loads, and give an upper `bound` of the total score. An integer
-    program then solves the problem among each token's nearly best experts at these prices.
-
-    The result is exact to 1e-6. Its `bound` is slightly larger than the optimum, because under group limits no prices
-    reach the optimum.
+    The experts form `groups` groups, and each token may use at most `limited` of them. The result is exact to 1e-6. Its
+    `bound` is slightly larger than the optimum, because under group limits no biases reach the optimum.
 
     Raises:
         InputError: there are too many ways to select groups.
     """
     group_sets = _group_sets(groups, limited)
     scores64 = np.ascontiguousarray(scores, dtype=np.float64)
-    prices, bound = _prices(scores64, top_k, groups, group_sets)
-    choices = _choices(scores64 + prices, group_sets, groups, top_k)
+    # These biases nearly balance the loads, and give an upper bound of the total score.
+    biases, upper_bound = _prices(scores64, top_k, groups, group_sets)
+    is_chosen = _search_with_growing_slack(scores64, biases, upper_bound, top_k, groups, group_sets)
+    return Assignment(float(scores64[is_chosen].sum()), upper_bound, biases, is_chosen, loads=is_chosen.sum(axis=0))
 
-    # The program only gets the choices within `slack` of each token's best one. If its result is within `slack` of
-    # the bound, no other choice can be part of a better one. Otherwise, the slack grows.
-    slack = 1e-3 * float(scores64.std())
+
+def _search_with_growing_slack(
+    scores: Floats, biases: Floats, upper_bound: float, top_k: int, n_groups: int, group_sets: NDArray[np.int64]
+) -> NDArray[np.bool_]:
+    """Return the best balanced assignment `[T, E]`, by solving integer programs over more and more candidates.
+
+    An expert is a candidate for a token if using it costs at most `slack` of the token's best biased total. If the
+    program's result is within `slack` of `upper_bound`, no other expert can be part of a better one. Each row of
+    `group_sets` lists groups of experts that a token may use together.
+    """
+    groups_per_token = group_sets.shape[1]
+    best_by_set = _choices(scores + biases, group_sets, n_groups, top_k)
+    slack = FIRST_RELATIVE_SLACK * float(scores.std())
     while True:
-        allowed = _allowed(scores64 + prices, choices, group_sets, groups, slack)
-        chosen = _solve_integer_program(scores64, top_k, groups, limited, allowed)
-        value = -np.inf if chosen is None else float(scores64[chosen].sum())
-        gap = bound - value
-        if chosen is not None and gap <= slack + 1e-9:
-            return Assignment(value, bound, prices, chosen, loads=chosen.sum(axis=0))
-        allowed_every_choice = slack > 2 * np.ptp(scores64) * top_k
-        if allowed_every_choice:
+        is_candidate = _allowed(scores + biases, best_by_set, group_sets, n_groups, slack)
+        is_chosen = _solve_integer_program(scores, top_k, n_groups, groups_per_token, is_candidate)
+        total = -np.inf if is_chosen is None else float(scores[is_chosen].sum())
+        gap = upper_bound - total
+        if is_chosen is not None and gap <= slack + ROUNDING_MARGIN:
+            return is_chosen
+        were_all_candidates = slack > 2 * np.ptp(scores) * top_k
+        if were_all_candidates:
             raise RunError("exact assignment: no balanced one within the group limits was found")
-        slack = min(gap + 1e-9, 8 * slack)
+        slack = min(gap + ROUNDING_MARGIN, MAX_SLACK_GROWTH * slack)
 
 
 def _group_sets(groups: int, limited: int) -> NDArray[np.int64]:
@@ -126,24 +138,24 @@ def _loads_of_best_choices(
 
 
 def _allowed(
-    biased: Floats, choices: Choices, group_sets: NDArray[np.int64], groups: int, slack: float
+    biased_scores: Floats, best_by_set: Choices, group_sets: NDArray[np.int64], n_groups: int, slack: float
 ) -> NDArray[np.bool_]:
     """Return which experts `[T, E]` a token can use while its total stays within `slack` of its best total.
 
-    A total is the sum of K scores plus prices (`biased`). Each row of `group_sets` is a set of groups that a token may
-    use together. For each token and set, `choices.value` is the best total, and `choices.least` its smallest term.
+    A total is the sum of the biased scores of a token's K experts. Each row of `group_sets` lists groups of experts
+    that a token may use together. `best_by_set` describes each token's best K experts within each such set.
     """
-    best = choices.value.max(axis=1, keepdims=True)
-    is_allowed = np.zeros(biased.shape, np.bool_)
-    width = biased.shape[1] // groups
-    for place, chosen in enumerate(group_sets):
-        value = choices.value[:, place, None]
-        least = choices.least[:, place, None]
-        for group in chosen:
-            part = slice(group * width, (group + 1) * width)
-            # To use an expert outside its top K, a token gives up the K-th best one, whose score is `least`.
-            total_with_expert = value + np.minimum(0.0, biased[:, part] - least)
-            is_allowed[:, part] |= total_with_expert >= best - slack
+    best_total = best_by_set.value.max(axis=1, keepdims=True)
+    is_allowed = np.zeros(biased_scores.shape, np.bool_)
+    group_size = biased_scores.shape[1] // n_groups
+    for set_index, group_set in enumerate(group_sets):
+        best_total_in_set = best_by_set.value[:, set_index, None]
+        kth_score = best_by_set.least[:, set_index, None]
+        for group in group_set:
+            experts = slice(group * group_size, (group + 1) * group_size)
+            # To use an expert outside its top K, a token gives up the K-th best one.
+            total_with_expert = best_total_in_set + np.minimum(0.0, biased_scores[:, experts] - kth_score)
+            is_allowed[:, experts] |= total_with_expert >= best_total - slack
     return is_allowed
 
 
@@ -239,27 +251,29 @@ def _choices(biased: Floats, group_sets: NDArray[np.int64], groups: int, top_k: 
 
 
 @njit(cache=True)
-def _merge(ordered, group_sets, top_k, value, least):  # pragma: no cover - compiled
+def _merge(ranked, group_sets, top_k, totals, kth_scores):  # pragma: no cover - compiled
     """Find each token's K best scores within each set of groups, by merging the groups' sorted scores.
 
-    `ordered [T, groups, width + 1]` has each group's scores in descending order, followed by -inf. `group_sets [sets,
-    limited]` has group numbers. The sum of the K scores is written to `value [T, sets]`, and the smallest of them to
-    `least [T, sets]`.
+    Args:
+        ranked: `[tokens, groups, experts per group + 1]`, each group's scores in descending order, followed by -inf.
+        group_sets: `[sets, groups per set]`, group numbers.
+        totals, kth_scores: `[tokens, sets]`, the outputs: the sum of the K scores, and the smallest of them.
     """
-    # `n_taken` counts the scores that each group has contributed. Each step takes the largest next score.
-    n_taken = np.zeros(ordered.shape[1], np.int64)
-    for token in range(ordered.shape[0]):
+    # `n_taken` counts the scores that each group has contributed, and so is the index of its next score.
+    n_taken = np.zeros(ranked.shape[1], np.int64)
+    for token in range(ranked.shape[0]):
         for set_index in range(group_sets.shape[0]):
             n_taken[:] = 0
-            total, last = 0.0, 0.0
+            total, taken_score = 0.0, 0.0
             for _ in range(top_k):
+                # Find the group of this set whose next score is the largest, and take that score.
                 best_group = group_sets[set_index, 0]
                 for place in range(1, group_sets.shape[1]):
                     group = group_sets[set_index, place]
-                    if ordered[token, group, n_taken[group]] > ordered[token, best_group, n_taken[best_group]]:
+                    if ranked[token, group, n_taken[group]] > ranked[token, best_group, n_taken[best_group]]:
                         best_group = group
-                last = ordered[token, best_group, n_taken[best_group]]
-                total += last
+                taken_score = ranked[token, best_group, n_taken[best_group]]
+                total += taken_score
                 n_taken[best_group] += 1
-            value[token, set_index] = total
-            least[token, set_index] = last
+            totals[token, set_index] = total
+            kth_scores[token, set_index] = taken_score

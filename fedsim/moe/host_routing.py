@@ -25,15 +25,15 @@ class Part:
     """Routing of one host's tokens in one layer."""
 
     def __init__(
-        self, rule: Balancing, s: RouterScores, batch: Batch, node: int, layer: int, bias: NDArray[np.float64]
+        self, rule: Balancing, problem: RouterScores, batch: Batch, node: int, layer: int, bias: NDArray[np.float64]
     ) -> None:
         """Take the scores of one host's tokens in one layer from the batch, and select their experts.
 
-        `s` is the routing problem. `batch.hosts` has the token indices of each host, and `s.records` their numbers.
+        `node` is the number of the host.
         """
         token_indices = batch.hosts[node]
         self.rule = rule
-        self.s = s
+        self.problem = problem
         self.layer = layer
         self.bias = bias
         self.scores = batch.scores[layer][token_indices]
@@ -42,44 +42,44 @@ class Part:
         else:
             self.logits = batch.logits[layer][token_indices]
         self._routed = len(self.scores)  # number of tokens with at least one expert
-        tokens_on_earlier_hosts = int(s.records[:node].sum())
+        token_count_by_host = problem.records
+        tokens_on_earlier_hosts = int(token_count_by_host[:node].sum())
         self.selected = self._select(tokens_on_earlier_hosts)
 
-    def _select(self, first: int) -> Selected:
-        """Return the experts under the balancing rule. `first` is the number of tokens on the earlier hosts.
+    def _select(self, n_earlier_tokens: int) -> Selected:
+        """Return each token's experts under the balancing rule. `n_earlier_tokens` counts those of the earlier hosts.
 
-        Some rules select without the scores, or by other values, such as logits. `_selection_of` then computes the
-        totals from the real scores. The rule bip gets its bias from an integer program, and mult selects by `scores *
-        (1 + bias)`.
+        If a rule selects by other values than the scores, `_selection_of` adds up the real scores of its experts.
         """
-        problem = self.s
+        problem = self.problem
         scores = self.scores
         match self.rule.bias_rule:
-            case "force_balanced":
-                return self._selection_of(rules.forced(len(scores), first, problem.experts, problem.top_k, problem.n))
-            case "bip":
-                return problem.select(
-                    scores, rules.integer_programme_bias(scores, problem.top_k, self.rule.rule_rounds)
-                )
-            case "sinkhorn":
+            case "force_balanced":  # The tokens take the experts in turn, whatever their scores.
+                experts = rules.forced(len(scores), n_earlier_tokens, problem.experts, problem.top_k, problem.n)
+                return self._selection_of(experts)
+            case "bip":  # The bias comes from an integer program for this batch.
+                bias = rules.integer_programme_bias(scores, problem.top_k, self.rule.rule_rounds)
+                return problem.select(scores, bias)
+            case "sinkhorn":  # The bias comes from Sinkhorn's iteration, on the logits if there are any.
                 values = scores if self.logits is None else self.logits
                 bias = rules.sinkhorn_bias(values, self.rule.rule_rounds)
                 return self._selection_of(problem.select(values, bias).experts)
             case "expert_choice":
                 return self._let_experts_choose()
-            case "aux_loss":
-                return self._selection_of(
-                    problem.select(self._shifted_scores(), bias=np.zeros(problem.experts)).experts
-                )
-            case _:
-                return problem.select(scores, self.bias, multiply=self.rule.bias_rule == "mult")
+            case "aux_loss":  # The stored bias shifts the logits, and not the scores.
+                experts = problem.select(self._shifted_scores(), bias=np.zeros(problem.experts)).experts
+                return self._selection_of(experts)
+            case "mult":  # by `scores * (1 + bias)`
+                return problem.select(scores, self.bias, multiply=True)
+            case _:  # by `scores + bias`
+                return problem.select(scores, self.bias, multiply=False)
 
     def _let_experts_choose(self) -> Selected:
         """Return the selection in which each expert takes its best tokens.
 
         Some tokens may get no expert, so `_routed` is set to the number of those that get one.
         """
-        problem = self.s
+        problem = self.problem
         is_taken = rules.expert_choice(self.scores, problem.top_k)
         self._routed = int(is_taken.any(axis=1).sum())
         score = float(self.scores[is_taken].sum())
@@ -90,12 +90,12 @@ class Part:
 
     def _selection_of(self, experts: NDArray[np.int64]) -> Selected:
         chosen = np.take_along_axis(self.scores, experts, axis=1).sum()
-        loads = np.bincount(experts.ravel(), minlength=self.s.experts)
+        loads = np.bincount(experts.ravel(), minlength=self.problem.experts)
         return Selected(experts, loads, float(chosen), float(chosen))
 
     def _shifted_scores(self) -> NDArray[np.float64]:
         assert self.logits is not None
-        return to_scores(self.logits + self.bias, self.s.p.score_func)
+        return to_scores(self.logits + self.bias, self.problem.p.score_func)
 
     def proposal(self) -> NDArray[np.float64]:
         """Return this host's input `[E]` to the next update of the bias. Its meaning depends on the rule.
@@ -103,77 +103,80 @@ class Part:
         For quantile balancing (qb), it is the bias that would balance these tokens. For aux_loss, it is the gradient of
         the auxiliary loss with respect to the bias. The other rules need none, and get zeros.
         """
-        problem = self.s
+        problem = self.problem
         if self.rule.bias_rule == "qb":
             return rules.quantile_bias(self.scores, self.bias, problem.top_k, self.rule.rule_rounds)
         if self.rule.bias_rule == "aux_loss":
-            return _aux_slope(self._shifted_scores(), self.logits, self.bias, self.selected.loads, problem)
+            return _aux_loss_gradient(self._shifted_scores(), self.logits, self.bias, self.selected.loads, problem)
         return np.zeros(problem.experts)
 
-    def sums(self, best: NDArray[np.float64] | None) -> dict[str, float]:
-        """Return this host's contribution to every sum over tokens.
+    def sums(self, best_bias: NDArray[np.float64] | None) -> dict[str, float]:
+        """Return totals over this host's tokens, by name. Totals that do not apply to the rule are left out.
 
-        `score` and `biased` add up the selected scores without and with biases, and `gate` the gates. `kept` is the
-        score that remains after full experts have dropped tokens: without a capacity, all of it. `best` is the best
-        fixed bias `[layers, E]`, or None if no regret is recorded.
+        - score, biased: the selected scores, without and with the biases.
+        - gate: the weights with which the outputs of the selected experts count.
+        - dropped, kept: the number of selections that full experts drop, and the score of the remaining ones.
+        - aux: the auxiliary loss.
+        - regret: against `best_bias [layers, E]`, the best fixed bias, unless that is None.
         """
         selected = self.selected
         sums = {"score": selected.score, "biased": selected.biased, "kept": selected.score, "gate": self._gate_sum()}
         if self.rule.capacity_factor is not None:
-            sums["dropped"], sums["kept"] = self._dropped_slots_and_kept_score(self.rule.capacity_factor)
+            sums["dropped"], sums["kept"] = self._dropped_count_and_kept_score(self.rule.capacity_factor)
         if self.rule.bias_rule == "aux_loss":
-            mean_loss, _ = rules.aux_loss(self._shifted_scores(), selected.loads, self.s.top_k)
+            mean_loss, _ = rules.aux_loss(self._shifted_scores(), selected.loads, self.problem.top_k)
             sums["aux"] = mean_loss * len(self.scores)
-        if best is not None:
-            sums["regret"] = self._regret(best_bias=best[self.layer])
+        if best_bias is not None:
+            sums["regret"] = self._regret(best_bias[self.layer])
         return sums
 
     def _gate_sum(self) -> float:
         """Return the sum of all gates. Normalised gates add up to 1 for each token that has an expert."""
-        options = self.s.p
-        are_normalised = options.route_norm and self.s.top_k > 1
+        options = self.problem.p
+        are_normalised = options.route_norm and self.problem.top_k > 1
         return options.route_scale * (self._routed if are_normalised else self.selected.score)
 
-    def _dropped_slots_and_kept_score(self, capacity_factor: float) -> tuple[float, float]:
-        """Return the number of slots beyond the capacity of their experts, and the total score of the others."""
-        experts = self.selected.experts
-        capacity = math.ceil(capacity_factor * self.s.top_k * len(self.scores) / self.s.experts)
-        fits = kept(experts, self.scores, capacity, self.rule.drop_policy)
-        chosen_scores = np.take_along_axis(self.scores, experts, axis=1)
-        return float((~fits).sum()), float((chosen_scores * fits).sum())
+    def _dropped_count_and_kept_score(self, capacity_factor: float) -> tuple[float, float]:
+        """Return how many selected (token, expert) pairs exceed their expert's capacity, and the score of the others."""
+        chosen_experts = self.selected.experts  # `[tokens, top_k]`
+        n_experts = self.problem.experts
+        capacity = math.ceil(capacity_factor * self.problem.top_k * len(self.scores) / n_experts)
+        is_kept = kept(chosen_experts, self.scores, capacity, self.rule.drop_policy)
+        chosen_scores = np.take_along_axis(self.scores, chosen_experts, axis=1)
+        return float((~is_kept).sum()), float((chosen_scores * is_kept).sum())
 
     def _regret(self, best_bias: NDArray[np.float64]) -> float:
         """Return the dual value of these tokens at the host's bias, minus that at the best fixed bias.
 
         The dual value is the sum of the selected biased scores, minus the target load times the sum of the biases.
         """
-        problem = self.s
+        problem = self.problem
         target_load = len(self.scores) * problem.top_k / problem.experts
         at_own_bias = self.selected.biased - target_load * self.bias.sum()
         at_best_bias = problem.select(self.scores, best_bias).biased - target_load * best_bias.sum()
         return at_own_bias - at_best_bias
 
 
-def _aux_slope(
+def _aux_loss_gradient(
     scores: NDArray, logits: NDArray | None, bias: NDArray, loads: NDArray[np.int64], problem: RouterScores
 ) -> NDArray[np.float64]:
-    """Return the gradient of the auxiliary loss `E sum_k f_k P_k` with respect to the bias that shifts the logits.
+    """Return the gradient of the auxiliary loss with respect to the bias that shifts the logits, `[experts]`.
 
-    f_k is expert k's share of all selections, and counts as constant. P_k is its mean score, after each token's scores
-    are normalised to the sum 1.
+    A token with the scores s has the loss `sum_k r_k s_k / sum_k s_k`, and the result is a mean over the tokens. r_k is
+    expert k's load divided by the mean load, and counts as constant.
     """
     assert logits is not None
     score_func = problem.p.score_func
-    share = problem.experts * loads / (len(scores) * problem.top_k)  # E f
+    relative_loads = problem.experts * loads / (len(scores) * problem.top_k)
     if score_func == "softmax":
-        # Softmax scores are coupled, and already normalised.
-        return ((scores * share) - scores * (scores @ share)[:, None]).mean(axis=0)
-    # `slope` is the derivative of a score by its own logit.
+        # Softmax scores are coupled, and already add up to 1.
+        return ((scores * relative_loads) - scores * (scores @ relative_loads)[:, None]).mean(axis=0)
     if score_func == "sigmoid":
-        slope = scores * (1 - scores)
+        score_derivative = scores * (1 - scores)
     else:
         # The derivative of sqrt(softplus) is sigmoid / (2 sqrt(softplus)). The sigmoid is computed from tanh.
-        slope = 0.5 * (1 + np.tanh((logits + bias) / 2)) / (2 * scores)
-    total = scores.sum(axis=1, keepdims=True)
-    weighted = (scores @ share)[:, None] / total
-    return (slope / total * (share - weighted)).mean(axis=0)
+        score_derivative = 0.5 * (1 + np.tanh((logits + bias) / 2)) / (2 * scores)
+    # By the quotient rule, d loss / d s_k = (r_k - loss) / sum(s).
+    score_sum = scores.sum(axis=1, keepdims=True)
+    token_loss = (scores @ relative_loads)[:, None] / score_sum
+    return (score_derivative / score_sum * (relative_loads - token_loss)).mean(axis=0)

@@ -30,17 +30,19 @@ class Losses:
     def of(self, shape: Shape, gating: Gating, router: torch.Tensor, sequences: int) -> torch.Tensor | None:
         """Return the weighted sum of the auxiliary losses of one layer, or None if all weights are 0.
 
-        The fields of `self` are the weights. `gating.z` is the z-loss, the mean squared log-sum-exp of the logits.
         `sequences` is the number of sequences in the micro-batch.
         """
-        parts = [self.z * gating.z] if self.z else []
-        if self.sequence:
-            parts.append(self.sequence * sequence_loss(shape, gating.scores, sequences))
-        if self.importance:
-            parts.append(self.importance * importance_loss(gating.scores))
-        if self.similarity:
-            parts.append(self.similarity * similarity_loss(router))
-        return torch.stack(parts).sum() if parts else None
+        terms = []
+        if z_weight := self.z:
+            z_loss = gating.z  # the mean squared log-sum-exp of the logits
+            terms.append(z_weight * z_loss)
+        if sequence_weight := self.sequence:
+            terms.append(sequence_weight * sequence_loss(shape, gating.scores, sequences))
+        if importance_weight := self.importance:
+            terms.append(importance_weight * importance_loss(gating.scores))
+        if similarity_weight := self.similarity:
+            terms.append(similarity_weight * similarity_loss(router))
+        return torch.stack(terms).sum() if terms else None
 
 
 def sequence_loss(shape: Shape, scores: torch.Tensor, sequences: int) -> torch.Tensor:

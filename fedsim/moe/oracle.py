@@ -51,11 +51,10 @@ def dual_value(biased: float, bias: Floats, tokens: int, top_k: int) -> float:
 
 
 def exact_assignment(scores: NDArray, top_k: int, rounds: int = 200) -> Assignment:
-    """Return the assignment with the largest total score and balanced loads.
+    """Return the assignment of tokens to experts with the largest total score and balanced loads.
 
-    Subgradient steps find biases that nearly balance the loads. Then tokens move from overloaded to underloaded experts
-    along the cheapest chains of experts (paths). This also gives the optimal biases, called prices. Their dual value
-    bounds every total score, and so proves the result optimal.
+    It starts from a nearly balanced assignment. Tokens then move from overloaded to underloaded experts along the
+    cheapest chains of experts (paths). This also gives the optimal biases, which prove the result optimal.
 
     Args:
         scores: `[T, E]`.
@@ -65,21 +64,36 @@ def exact_assignment(scores: NDArray, top_k: int, rounds: int = 200) -> Assignme
         RunError: the bound differs from the value by more than 1e-9, because of rounding errors.
     """
     scores64 = np.ascontiguousarray(scores, dtype=np.float64)
-    bias = _subgradient_biases(scores64, top_k, rounds)
-    base_load, n_extra = divmod(len(scores64) * top_k, scores64.shape[1])
-    chosen = np.zeros(scores64.shape, np.bool_)
-    np.put_along_axis(chosen, select(scores64, bias, top_k).experts, True, axis=1)
-    # If the load is no whole number, `n_extra` experts get one more token. The most popular ones start with it.
-    has_extra_token = np.zeros(scores64.shape[1], np.bool_)
-    has_extra_token[np.argsort(bias, kind="stable")[:n_extra]] = True
-    prices = _balance_by_paths(scores64, chosen, has_extra_token, base_load)  # changes `chosen` in place
-    prices -= prices.mean()
+    chosen, has_permit, base_load = _nearly_balanced_start(scores64, top_k, rounds)
+    optimal_biases = _balance_by_paths(scores64, chosen, has_permit, base_load)  # changes `chosen` in place
+    optimal_biases -= optimal_biases.mean()
     value = float(scores64[chosen].sum())
-    total_with_prices = select(scores64, prices, top_k).biased
-    bound = dual_value(total_with_prices, prices, len(scores64), top_k)
+    bound = _checked_upper_bound(scores64, optimal_biases, top_k, value)
+    return Assignment(value, bound, prices=optimal_biases, chosen=chosen, loads=chosen.sum(axis=0))
+
+
+def _nearly_balanced_start(scores: Floats, top_k: int, rounds: int) -> tuple[NDArray[np.bool_], NDArray[np.bool_], int]:
+    """Return a nearly balanced assignment `[T, E]`, the experts that may take one extra token, and the base load.
+
+    The base load is the mean load, rounded down. The most popular experts, which have the smallest biases, get the
+    tokens that remain.
+    """
+    bias = _subgradient_biases(scores, top_k, rounds)
+    base_load, n_extra = divmod(len(scores) * top_k, scores.shape[1])
+    chosen = np.zeros(scores.shape, np.bool_)
+    np.put_along_axis(chosen, select(scores, bias, top_k).experts, True, axis=1)
+    has_permit = np.zeros(scores.shape[1], np.bool_)
+    has_permit[np.argsort(bias, kind="stable")[:n_extra]] = True
+    return chosen, has_permit, base_load
+
+
+def _checked_upper_bound(scores: Floats, biases: Floats, top_k: int, value: float) -> float:
+    """Return the bound that `biases` give for any balanced total score. Raise a RunError unless `value` reaches it."""
+    total_biased_score = select(scores, biases, top_k).biased
+    bound = dual_value(total_biased_score, biases, len(scores), top_k)
     if not abs(bound - value) <= 1e-9 * max(1.0, abs(value)):
         raise RunError(f"exact assignment: value {value!r} and bound {bound!r} differ; this is a bug in fedsim")
-    return Assignment(value, bound, prices, chosen, chosen.sum(axis=0))
+    return bound
 
 
 def exact_prices(scores: NDArray, top_k: int) -> Floats:
@@ -87,19 +101,19 @@ def exact_prices(scores: NDArray, top_k: int) -> Floats:
     return exact_assignment(scores, top_k, rounds=25).prices
 
 
-def _subgradient_biases(gamma: Floats, top_k: int, rounds: int) -> Floats:
-    """Return biases `[E]` that nearly balance the loads for the scores `gamma [T, E]`.
+def _subgradient_biases(scores: Floats, top_k: int, rounds: int) -> Floats:
+    """Return biases `[E]` that nearly balance the loads for the `scores [T, E]`.
 
     A subgradient method minimises the dual value: the sum of the selected biased scores, minus the target load times
-    the sum of the biases. Step n has the size `0.5 std(gamma) / sqrt(n)`. The best point is returned.
+    the sum of the biases. Step n has the size `0.5 std(scores) / sqrt(n)`. The best point is returned.
     """
-    bias = np.zeros(gamma.shape[1])
-    best_bias = np.zeros(gamma.shape[1])
+    bias = np.zeros(scores.shape[1])
+    best_bias = np.zeros(scores.shape[1])
     lowest_value = np.inf
-    target = len(gamma) * top_k / gamma.shape[1]
-    step = 0.5 * float(gamma.std())
+    target = len(scores) * top_k / scores.shape[1]
+    step = 0.5 * float(scores.std())
     for n in range(1, rounds + 1):
-        selected = select(gamma, bias, top_k)
+        selected = select(scores, bias, top_k)
         value = selected.biased - target * bias.sum()
         if value < lowest_value:
             best_bias = bias.copy()
@@ -111,57 +125,62 @@ def _subgradient_biases(gamma: Floats, top_k: int, rounds: int) -> Floats:
 
 
 @njit(cache=True)
-def _write_cheapest_moves(gamma, chosen, k, cost, token):  # pragma: no cover - compiled
-    """Write the smallest loss from moving one token from k to each other expert, and the number of that token."""
-    experts = gamma.shape[1]
-    for other in range(experts):
-        cost[k, other] = np.inf
-        token[k, other] = -1
-    for i in range(gamma.shape[0]):
-        if chosen[i, k]:
-            for other in range(experts):
-                loss = gamma[i, k] - gamma[i, other]
-                if loss < cost[k, other] and not chosen[i, other]:
-                    cost[k, other] = loss
-                    token[k, other] = i
+def _write_cheapest_moves(scores, chosen, expert, cost, cheapest_token):  # pragma: no cover - compiled
+    """Find the token that loses the least score by moving from `expert` to each other expert.
+
+    `scores` and the assignment `chosen` have the shape `[tokens, experts]`. The loss is written to
+    `cost[expert, other]`, and the token to `cheapest_token[expert, other]`. They are inf and -1 if no token can move.
+    """
+    n_experts = scores.shape[1]
+    for other in range(n_experts):
+        cost[expert, other] = np.inf
+        cheapest_token[expert, other] = -1
+    for token in range(scores.shape[0]):
+        if chosen[token, expert]:
+            for other in range(n_experts):
+                loss = scores[token, expert] - scores[token, other]
+                if loss < cost[expert, other] and not chosen[token, other]:
+                    cost[expert, other] = loss
+                    cheapest_token[expert, other] = token
 
 
 @njit(cache=True)
-def _add_moves_of_token(gamma, chosen, i, k, cost, token):  # pragma: no cover - compiled
+def _add_moves_of_token(scores, chosen, i, k, cost, token):  # pragma: no cover - compiled
     """Update the cheapest moves away from expert k, which now has token i.
 
-    Moving a token to another expert loses the difference of its scores `gamma [T, E]`. `cost[k, other]` is the smallest
+    Moving a token to another expert loses the difference of its `scores [T, E]`. `cost[k, other]` is the smallest
     such loss, and `token[k, other]` is the token that has it. Both tables are changed in place.
     """
-    for other in range(gamma.shape[1]):
-        loss = gamma[i, k] - gamma[i, other]
+    for other in range(scores.shape[1]):
+        loss = scores[i, k] - scores[i, other]
         if not chosen[i, other] and loss < cost[k, other]:
             cost[k, other] = loss
             token[k, other] = i
 
 
 @njit(cache=True)
-def _edge_cost(cost, pooled, start, end):  # pragma: no cover - compiled
-    """Return the cost of an edge between two experts, or between an expert and the pool, which is node E.
+def _edge_cost(cost, has_permit, start, end):  # pragma: no cover - compiled
+    """Return the cost of an edge in the graph along which surplus tokens move. Infinity means that there is no edge.
 
-    If the mean load is no whole number, some experts may take one token more than the rounded-down mean. The pool lends
-    these permits, and `pooled` marks the experts that hold one. Such an expert can be reached from the pool, to return
-    its permit. Any other one can reach the pool, to borrow a permit. Both are free.
+    The nodes are the experts, and an edge between two of them costs the score that moving a token loses. If the mean
+    load is no whole number, some experts hold a permit to take one extra token. A last node, the pool, passes permits
+    on for free: an expert without one takes it by the edge to the pool, and a holder gives its own up by the edge from
+    the pool.
     """
-    pool = len(pooled)
+    pool = len(has_permit)
     if start == pool:
-        return 0.0 if pooled[end] else np.inf
+        return 0.0 if has_permit[end] else np.inf
     if end == pool:
-        return np.inf if pooled[start] else 0.0
+        return np.inf if has_permit[start] else 0.0
     return cost[start, end]
 
 
 @njit(cache=True)
-def _relax_edges(cost, pooled, distance, before):  # pragma: no cover - compiled
-    """Make one sweep of Bellman-Ford over all edges. Return whether a distance has become shorter.
+def _relax_edges(cost, has_permit, distance, before):  # pragma: no cover - compiled
+    """Make one sweep of Bellman-Ford over all edges of a graph. Return whether a distance has become shorter.
 
-    `distance` and `before`, the predecessor of each node, are updated in place. The nodes are the experts and a pool
-    that permits one extra token. `pooled` marks the experts with such a permit, which decides the pool's edges.
+    `distance` and `before`, the predecessor of each node, are updated in place. `cost` and `has_permit` describe the
+    graph, and are only passed to `_edge_cost`, which gives the length of each edge.
     """
     has_changed = False
     for start in range(len(distance)):
@@ -170,7 +189,7 @@ def _relax_edges(cost, pooled, distance, before):  # pragma: no cover - compiled
         for end in range(len(distance)):
             if end == start:
                 continue
-            through_start = distance[start] + _edge_cost(cost, pooled, start, end)
+            through_start = distance[start] + _edge_cost(cost, has_permit, start, end)
             if through_start < distance[end] - 1e-15:
                 distance[end] = through_start
                 before[end] = start
@@ -179,14 +198,19 @@ def _relax_edges(cost, pooled, distance, before):  # pragma: no cover - compiled
 
 
 @njit(cache=True)
-def _write_shortest_paths(cost, pooled, sources, distance, before):  # pragma: no cover - compiled
-    """Write the shortest distance of each node from the sources, and its predecessor or -1, by Bellman and Ford."""
+def _write_shortest_paths(cost, has_permit, sources, distance, before):  # pragma: no cover - compiled
+    """Write the shortest distance of each node from the sources, and its predecessor or -1, by Bellman and Ford.
+
+    The graph has a node for each expert, and one more. `cost` and `has_permit [experts]` determine its edges, see
+    `_edge_cost`.
+    """
     for node in range(len(distance)):
         distance[node] = 0.0 if sources[node] else np.inf
         before[node] = -1
-    # Without negative cycles, E sweeps suffice. The limit ends cycles that rounding errors cause.
-    for _ in range(2 * len(pooled) + 1):
-        if not _relax_edges(cost, pooled, distance, before):
+    # Without negative cycles, one sweep for each expert suffices. Rounding errors can cause such cycles, so the loop
+    # gives up after about twice as many.
+    for _ in range(2 * len(has_permit) + 1):
+        if not _relax_edges(cost, has_permit, distance, before):
             break
 
 
@@ -217,58 +241,60 @@ def _path_to(end, before):  # pragma: no cover - compiled
 
 
 @njit(cache=True)
-def _balance_by_paths(gamma, chosen, pooled, low):  # pragma: no cover - compiled
-    """Move tokens along shortest paths until the loads are balanced. Return the prices: the optimal biases `[E]`.
+def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cover - compiled
+    """Move tokens along shortest paths until the loads are balanced. Return the optimal biases `[experts]`.
 
-    `gamma [T, E]` has the scores. Each expert must get `low` tokens, or one more if `pooled [E]` marks it. A path can
-    hand such a mark to another expert through an extra node, the pool. The assignment `chosen [T, E]` and `pooled` are
-    changed in place. `cost[a, b]` is the least score that is lost by moving a token from expert a to b.
+    Args:
+        scores: `[tokens, experts]`.
+        chosen: the assignment, bool `[tokens, experts]`. It is changed in place.
+        has_permit: the experts that get one token more than the others. A path may pass a permit from one expert to
+            another instead of moving a token, so this is changed in place, too.
+        base_load: the number of tokens of an expert without a permit.
     """
-    experts = gamma.shape[1]
+    experts = scores.shape[1]
+    # `cost[a, b]` is the least score that is lost by moving a token from expert a to b.
     cost = np.full((experts, experts), np.inf)
     cheapest_token = np.full((experts, experts), -1)
     for k in range(experts):
-        _write_cheapest_moves(gamma, chosen, k, cost, cheapest_token)
+        _write_cheapest_moves(scores, chosen, k, cost, cheapest_token)
     loads = chosen.sum(axis=0)
     excess = np.empty(experts, np.int64)
-    # The graph has a node for each expert, and a last one for the pool.
+    # The graph has a node for each expert, and a last one through which permits pass.
     distance = np.empty(experts + 1)
     predecessor = np.empty(experts + 1, np.int64)
     is_overloaded = np.zeros(experts + 1, np.bool_)
-
     while True:
         for k in range(experts):
-            excess[k] = loads[k] - low - pooled[k]
+            excess[k] = loads[k] - base_load - has_permit[k]
             is_overloaded[k] = excess[k] > 0
         if not is_overloaded.any():
             break
-        _write_shortest_paths(cost, pooled, is_overloaded, distance, predecessor)
+        _write_shortest_paths(cost, has_permit, is_overloaded, distance, predecessor)
         path = _path_to(_nearest_underloaded(excess, distance), predecessor)
-        moves = _move_along(path, chosen, pooled, loads, cheapest_token)
-        _update_cheapest_moves(gamma, chosen, moves, cost, cheapest_token)
-
-    # The distances from all nodes are prices at which no move gains anything.
+        moves = _move_along(path, chosen, has_permit, loads, cheapest_token)
+        _update_cheapest_moves(scores, chosen, moves, cost, cheapest_token)
+    # The distances from all nodes are biases at which no move gains anything.
     all_nodes = np.ones(experts + 1, np.bool_)
-    _write_shortest_paths(cost, pooled, all_nodes, distance, predecessor)
+    _write_shortest_paths(cost, has_permit, all_nodes, distance, predecessor)
     return distance[:experts].copy()
 
 
 @njit(cache=True)
-def _move_along(path, chosen, pooled, loads, token):  # pragma: no cover - compiled
+def _move_along(path, chosen, has_permit, loads, token):  # pragma: no cover - compiled
     """Move the cheapest token along each edge of a path. Return the moves as rows (token, old expert, new expert).
 
-    `token[a, b]` is the cheapest token to move from expert a to b. `pooled` marks the experts that may have one token
+    `token[a, b]` is the cheapest token to move from expert a to b. `has_permit` marks the experts that may have one token
     more than the others. The last node, the pool, lends these extra places, so its edges move no token.
     """
-    pool = len(pooled)
+    pool = len(has_permit)
     moves = np.empty((len(path), 3), np.int64)
     n_moves = 0
     for edge in range(len(path)):
         old, new = path[edge]
         if new == pool:
-            pooled[old] = True  # the expert borrows a place
+            has_permit[old] = True  # the expert borrows a place
         elif old == pool:
-            pooled[new] = False  # the expert returns its place
+            has_permit[new] = False  # the expert returns its place
         else:
             mover = token[old, new]
             chosen[mover, old] = False
@@ -283,25 +309,29 @@ def _move_along(path, chosen, pooled, loads, token):  # pragma: no cover - compi
 
 
 @njit(cache=True)
-def _update_cheapest_moves(gamma, chosen, moves, cost, token):  # pragma: no cover - compiled
-    """Update the tables of the cheapest possible moves after `moves` were made: rows (token, old expert, new expert).
+def _update_cheapest_moves(scores, chosen, transfers, cost, cheapest_token):  # pragma: no cover - compiled
+    """Update the tables of the cheapest possible moves after some tokens have changed their expert.
 
-    `gamma [T, E]` has the scores, and `chosen [T, E]` the new assignment. `cost[a, b]` is the least score that is lost
-    by moving a token from expert a to b, and `token[a, b]` is that token.
+    Args:
+        scores, chosen: `[tokens, experts]`, the scores and the new assignment.
+        transfers: the changes that were made, as rows (token, old expert, new expert).
+        cost: at `[a, b]`, the least score that would be lost by moving a token from expert a to b.
+        cheapest_token: at `[a, b]`, that token.
     """
-    experts = gamma.shape[1]
+    n_experts = scores.shape[1]
     # The cheapest moves of a stale expert must be computed again from all its tokens.
-    is_stale = np.zeros(experts, np.bool_)
-    for move in range(len(moves)):
-        mover, old, new = moves[move]
-        is_stale[old] = True
-        for k in range(experts):  # moves of this token may have disappeared or become possible
-            if not chosen[mover, k] or is_stale[k]:
+    is_stale = np.zeros(n_experts, np.bool_)
+    for index in range(len(transfers)):
+        token, old_expert, new_expert = transfers[index]
+        is_stale[old_expert] = True
+        # At each expert that the token uses now, moves of the token may have disappeared or become possible.
+        for expert in range(n_experts):
+            if not chosen[token, expert] or is_stale[expert]:
                 continue
-            if token[k, new] == mover:  # this move has become impossible, because the token already uses `new`
-                is_stale[k] = True
+            if cheapest_token[expert, new_expert] == token:  # impossible now, since the token already uses `new_expert`
+                is_stale[expert] = True
             else:
-                _add_moves_of_token(gamma, chosen, mover, k, cost, token)
-    for k in range(experts):
-        if is_stale[k]:
-            _write_cheapest_moves(gamma, chosen, k, cost, token)
+                _add_moves_of_token(scores, chosen, token, expert, cost, cheapest_token)
+    for expert in range(n_experts):
+        if is_stale[expert]:
+            _write_cheapest_moves(scores, chosen, expert, cost, cheapest_token)

@@ -50,6 +50,16 @@ class ReplayState:
     optimum: Shared
 
 
+def _switching_benefit(new_biased_total: float, bias: torch.Tensor, last: ReplayState, row: int, layer: int) -> float:
+    """Return the biased score that one host's tokens gain in one layer by switching experts under a new `bias [E]`.
+
+    Had they kept their last experts, they would have their last total score, plus the new bias of each of these.
+    """
+    last_loads = last.own[row, layer]
+    last_score = float(last.sums[row].reshape(len(SUMS), -1)[SUMS.index("score"), layer])
+    return new_biased_total - float((bias * last_loads).sum()) - last_score
+
+
 @dataclass(frozen=True)
 class RouterReplay(Balancing, SyncAlgorithm):
     """Balances the experts' loads on recorded or random router scores, without training a model.
@@ -148,11 +158,10 @@ class RouterReplay(Balancing, SyncAlgorithm):
             )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return the theoretical values for this problem: the target load L, and the imbalance that sampling causes.
+        """Return the theoretical values for this problem: the target load, the imbalance from sampling, and so on.
 
-        `maxvio_floor` is the mean of `max load / L - 1` at the best fixed bias p*. Its factor kappa_E is the expected
-        maximum of E standard normals. If `problem.bends` has estimates of the dual function's curvature, the
-        curvatures, the stable rate and the predicted growth of the regret follow.
+        The texts are for the user. In them, each of T tokens selects K of E experts, p* is the best fixed bias, and
+        kappa_E is the expected maximum of E standard normals. MaxVio is `max load / target load - 1`.
         """
         problem = self._problem
         floor = theory.sampling_floor(problem.tokens, problem.experts, problem.top_k)
@@ -160,52 +169,72 @@ class RouterReplay(Balancing, SyncAlgorithm):
             Constant("L", problem.tokens * problem.top_k / problem.experts, "K T / E, tokens per expert"),
             Constant("maxvio_floor", floor, "kappa_E sqrt((1 - K/E)/L E/(E - 1)), mean MaxVio of i.i.d. batches at p*"),
         ]
-        if self._selects_by_common_added_bias and problem.bends:
+        if self._is_curvature_known:
             constants += self._curvature_constants()
             growth = self._regret_growth
             if growth is not None:
-                # The law `N^power` is described by its exponent, and the other laws by their factor for all layers.
-                value = growth.power if growth.rate is None else growth.rate * problem.layers
-                constants.append(Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}"))
+                constants.append(self._regret_constant(growth))
         return tuple(constants)
+
+    @property
+    def _is_curvature_known(self) -> bool:
+        """Whether the theory of the dual function applies to this rule, and its curvature could be estimated."""
+        return self._selects_by_common_added_bias and bool(self._problem.bends)
+
+    def _regret_constant(self, growth: theory.Growth) -> Constant:
+        """Describe one layer's predicted `growth` of the regret by its factor for all layers, or else by its exponent."""
+        # Only the law `N^power` has no factor (`rate`).
+        value = growth.power if growth.rate is None else growth.rate * self._problem.layers
+        return Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}")
 
     def _curvature_constants(self) -> list[Constant]:
         """Return the extreme curvatures of the dual function, the stable rate, and the range of the optimal biases.
 
-        `bends` has the optimal biases and the curvature of each layer. The curvature is the Laplacian matrix of how
-        often two experts tie for a token's last place. `prop_limit` is the largest rate u at which the rule `prop`,
-        with steps in proportion to the load error, does not oscillate. In its formula, d is `bias_delay`.
+        The curvature is the Laplacian matrix of how often two experts tie for a token's last place. In the texts for the
+        user, u is `bias_update_rate`, and `sign` is the rule that takes steps of this fixed size.
         """
-        by_layer = self._problem.bends
-        smallest = min(curvature.smallest for _, curvature in by_layer)
-        spread = max(float(np.ptp(prices)) for prices, _ in by_layer)
-        unit = {"relative": "K/(E lambda_max)", "fraction": "1/lambda_max", "tokens": "1/(T lambda_max)"}
-        formula = f"{self.error_unit} u below 2 sin(pi/(2(2d+1))) {unit[self.error_unit]} is stable"
+        bias_and_curvature_by_layer = self._problem.bends
+        smallest = min(curvature.smallest for _, curvature in bias_and_curvature_by_layer)
+        spread = max(float(np.ptp(optimal_bias)) for optimal_bias, _ in bias_and_curvature_by_layer)
         return [
             Constant("lambda_2", smallest, "smallest positive eigenvalue of the tie-density Laplacian (estimate)"),
             Constant("lambda_max", self._largest_curvature, "its largest eigenvalue (estimate)"),
-            Constant("prop_limit", self._stable_rate, formula),
+            Constant("prop_limit", self._stable_rate, self._text_of_stable_rate()),
             Constant("spread", spread, "range of the optimal biases; sign needs u >= spread/steps"),
         ]
 
-    def notes(self, setting: Setting) -> tuple[str, ...]:
-        """Return warnings about a rate that makes the loads oscillate, and about an optimum that is not computed.
+    def _text_of_stable_rate(self) -> str:
+        """Return the formula for the largest rate u at which steps in proportion to the load error do not oscillate.
 
-        The rule `prop` takes steps in proportion to the load error. Its stable rate is known if `problem.bends` has
-        estimates of the curvature. The second note tells the user that the setting `oracle: each` forces the optimum.
+        The text begins with the unit of that error. Each of T tokens selects K of E experts, and d is `bias_delay`.
         """
-        problem = self._problem
+        factor_by_unit = {"relative": "K/(E lambda_max)", "fraction": "1/lambda_max", "tokens": "1/(T lambda_max)"}
+        return f"{self.error_unit} u below 2 sin(pi/(2(2d+1))) {factor_by_unit[self.error_unit]} is stable"
+
+    def notes(self, setting: Setting) -> tuple[str, ...]:
+        """Return warnings about the rule, about a rate that makes the loads oscillate, and about a missing optimum."""
+        about_rule = rules.notes(self, self._problem.p.score_func)
+        return *about_rule, *self._oscillation_notes(), *self._missing_optimum_notes()
+
+    def _oscillation_notes(self) -> list[str]:
+        """Return a warning if constant steps in proportion to the load error (the rule `prop`) are too large."""
         rate = self.bias_update_rate
-        notes = [*rules.notes(self, problem.p.score_func)]
         is_constant_prop = self.bias_rule == "prop" and self.bias_schedule == "const"
-        knows_stable_rate = is_constant_prop and self._selects_by_common_added_bias and bool(problem.bends)
-        if knows_stable_rate and rate > self._stable_rate:
-            notes.append(f"bias_update_rate {rate:g} is above prop_limit {self._stable_rate:.3g}: loads will swing")
-        if self.oracle == "auto" and not self._has_optimum:
-            size = f"{problem.layers} x {problem.tokens} x {problem.experts} scores"
-            why = "with group limits are a long integer program" if problem.limited_groups else "are new in every step"
-            notes.append(f"no optimum: {size} {why}; oracle: each computes it")
-        return tuple(notes)
+        if is_constant_prop and self._is_curvature_known and rate > self._stable_rate:
+            return [f"bias_update_rate {rate:g} is above prop_limit {self._stable_rate:.3g}: loads will swing"]
+        return []
+
+    def _missing_optimum_notes(self) -> list[str]:
+        """Return a note if the exact optimum is left out as too slow. The setting `oracle: each` would force it."""
+        if self.oracle != "auto" or self._has_optimum:
+            return []
+        problem = self._problem
+        size = f"{problem.layers} x {problem.tokens} x {problem.experts} scores"
+        if problem.limited_groups:
+            reason = f"{size} with group limits are a long integer program"
+        else:
+            reason = f"{size} are new in every step"
+        return [f"no optimum: {reason}; oracle: each computes it"]
 
     @property
     def _largest_curvature(self) -> float:
@@ -213,11 +242,13 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
     @property
     def _stable_rate(self) -> float:
-        """Largest stable rate of `prop`, in the unit of its error."""
-        s = self._problem
-        target = s.tokens * s.top_k / s.experts
-        unit = {"relative": 1.0, "fraction": s.experts / s.top_k, "tokens": 1 / target}[self.error_unit]
-        return unit * rules.stable_rate(s.top_k, s.experts, self._largest_curvature, self.bias_delay)
+        """The largest `bias_update_rate` at which steps in proportion to the load error do not oscillate."""
+        problem = self._problem
+        mean_load = problem.tokens * problem.top_k / problem.experts
+        # The formula is for errors relative to the mean load. Other units need another rate for the same step.
+        relative_limit = rules.stable_rate(problem.top_k, problem.experts, self._largest_curvature, self.bias_delay)
+        factor_by_unit = {"relative": 1.0, "fraction": problem.experts / problem.top_k, "tokens": 1 / mean_load}
+        return factor_by_unit[self.error_unit] * relative_limit
 
     @property
     def _regret_growth(self) -> theory.Growth | None:
@@ -252,18 +283,20 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return await self._route(self._problem.batch(k + 1, rng.shared("router scores")), bias, velocity, s, f)
 
     def local_model(self, s: ReplayState, f: Oracle) -> torch.Tensor:
-        """Return one vector for each host. It is no model: the metrics are computed from the mean of these vectors.
+        """Return one vector for each host, from whose mean over the hosts the metrics are computed.
 
-        The vector has one block of biases for each of the n hosts, the loads of this host's tokens (`own`), its sums
-        over tokens such as the total score, and the batch's largest possible total score.
+        The engine calls this hook to get models. This algorithm has none, and reports its measurements instead.
         """
+        n_local_hosts = len(s.bias)
         # Each host fills only its own place, so that the mean over hosts still contains every host's biases.
-        placed_biases = torch.zeros(len(s.bias), f.n, s.bias[0].numel(), dtype=torch.float64)
-        rows = torch.arange(len(s.bias))
-        host_of_row = torch.from_numpy(f.nodes)
-        placed_biases[rows, host_of_row] = s.bias.flatten(1)
-        optimum = s.optimum.expand(len(s.bias), 1)
-        return torch.cat([placed_biases.flatten(1), s.own.flatten(1).double(), s.sums, optimum], dim=1)
+        biases_by_host = torch.zeros(n_local_hosts, f.n, s.bias[0].numel(), dtype=torch.float64)
+        biases_by_host[torch.arange(n_local_hosts), torch.from_numpy(f.nodes)] = s.bias.flatten(1)
+        loads_of_own_tokens = s.own.flatten(1).double()
+        totals_over_tokens = s.sums  # such as the total score
+        best_possible_score = s.optimum.expand(n_local_hosts, 1)
+        return torch.cat(
+            [biases_by_host.flatten(1), loads_of_own_tokens, totals_over_tokens, best_possible_score], dim=1
+        )
 
     def metrics(self, setting: Setting) -> dict[str, Callable[[torch.Tensor], float]]:
         """Return all metrics that have a meaning for this rule and these scores."""
@@ -274,28 +307,28 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return {name: partial(self._metric, name) for name in names}
 
     def _whether_metrics_apply(self) -> dict[str, bool]:
-        """Map each metric other than the load metrics to whether it applies. The order is that of the result's columns.
-
-        A `stationary` problem repeats one batch, and a `moving` one changes its distribution. `maxvio_global`, the
-        worst relative overload on the whole stream, needs neither: new batches from a fixed distribution. It also needs
-        a stored bias, which quantile balancing (qb) and the rules that use loads have.
-        """
+        """Map each metric other than the load metrics to whether it applies, in the order of the result's columns."""
         problem = self._problem
-        selects_by_common_bias = self.bias_rule in ("none", "qb", *rules.BY_LOADS) and self.bias_sync == "global"
+        repeats_one_batch = problem.stationary
+        has_new_batches_of_one_distribution = not repeats_one_batch and not problem.moving
+        # The dual function only describes a selection by `scores + bias`, with the same bias on all hosts.
+        dual_applies = self._selects_by_common_added_bias
+        # These rules keep their bias between steps (`none` never changes it), so it can be tried on other tokens.
+        keeps_one_global_bias = self.bias_rule in ("none", "qb", *rules.BY_LOADS) and self.bias_sync == "global"
         return {
             "score_ratio": self._has_optimum,
-            "gap": self._selects_by_common_added_bias and self._has_optimum,
-            "lagrangian": self._selects_by_common_added_bias,
-            "benefit": self._selects_by_common_added_bias and problem.stationary,
-            "penalty": self._selects_by_common_added_bias and problem.stationary,
+            "gap": dual_applies and self._has_optimum,
+            "lagrangian": dual_applies,
+            "benefit": dual_applies and repeats_one_batch,
+            "penalty": dual_applies and repeats_one_batch,
             "bias_spread": True,
             "bias_range": True,
-            "maxvio_floor": not problem.stationary,
+            "maxvio_floor": not repeats_one_batch,
             "dropped": self.capacity_factor is not None,
             "gate": True,
             "aux": self.bias_rule == "aux_loss",
             "regret": self.regret,
-            "maxvio_global": selects_by_common_bias and not problem.stationary and not problem.moving,
+            "maxvio_global": keeps_one_global_bias and has_new_batches_of_one_distribution,
         }
 
     def _metric(self, name: str, mean: torch.Tensor) -> float:
@@ -329,27 +362,28 @@ class RouterReplay(Balancing, SyncAlgorithm):
             return biases
         return s.best_fixed
 
-    async def _next_biases(self, s: ReplayState, n: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the biases and velocities after step n.
+    async def _next_biases(self, s: ReplayState, step: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the biases and their momentum (velocity) after a step, according to the balancing rule."""
+        if self.bias_rule == "aux_loss":
+            gradient = await self._synchronised_proposal(s)
+            return s.bias - self.rate(step) * gradient, s.velocity
+        if self.bias_rule == "qb":  # quantile balancing
+            balancing_bias = await self._synchronised_proposal(s)
+            is_update_due = self.rate(step) > 0  # This rule has no step size, but skips the steps with the rate 0.
+            if is_update_due:
+                return self.ema * s.bias + (1 - self.ema) * balancing_bias, s.velocity
+            return s.bias, s.velocity
+        load_history = s.known  # `[hosts, bias_delay + 1, layers, experts]`, the newest first
+        delayed_loads = load_history[:, -1]
+        return rules.updated(self, s.bias, s.velocity, delayed_loads, self._problem.top_k, step)
 
-        Most rules use the loads of `bias_delay` steps ago. Two use what the hosts computed from their last scores, the
-        `proposal`: a gradient for aux_loss, and a new bias for quantile balancing (qb).
-        """
-        if self.bias_rule not in ("qb", "aux_loss"):
-            delayed_loads = s.known[:, -1]  # the oldest in the history
-            return rules.updated(self, s.bias, s.velocity, delayed_loads, self._problem.top_k, n)
+    async def _synchronised_proposal(self, s: ReplayState) -> torch.Tensor:
+        """Return the hosts' inputs to the update of the bias. With `bias_sync: global`, return their mean."""
         if self.bias_sync == "global":
             proposal = await Mean(s.proposal.flatten(1))
         else:
             proposal = s.proposal
-        proposal = proposal.reshape(-1, *s.bias.shape[1:])
-        rate = self.rate(n)
-        if self.bias_rule == "aux_loss":
-            return s.bias - rate * proposal, s.velocity
-        is_update_due = rate > 0  # qb has no step size
-        if is_update_due:
-            return self.ema * s.bias + (1 - self.ema) * proposal, s.velocity
-        return s.bias, s.velocity
+        return proposal.reshape(-1, *s.bias.shape[1:])
 
     def _penalty(self, s: ReplayState, bias: torch.Tensor) -> torch.Tensor:
         """Return each host's n-th part of `sum_k eps_k (A_k - L)^2 = -sum_k dp_k (A_k - L)` `[rows, layers]`."""
@@ -362,32 +396,37 @@ class RouterReplay(Balancing, SyncAlgorithm):
     ) -> ReplayState:
         """Route the hosts' tokens, and return the state that follows `last`, which is None for the first batch.
 
-        `bias`, the hosts' loads and their proposals for the next update have the shape `[rows, layers, E]`, with one
-        row for each local host. `velocity`, the momentum of the bias, is only passed on. `sums` has totals over tokens
-        for the metrics, and `optimum` is the largest total score under balanced loads.
+        `bias [rows, layers, E]` has one row for each local host. `velocity`, its momentum, is only passed on.
         """
         problem: RouterScores = self._problem
-        host_loads, proposal, sums = self._route_on_hosts(batch, bias, last, f.nodes)
-        loads = (await Sum(host_loads.flatten(1))).reshape(1, problem.layers, problem.experts)
-
-        # `known` has the loads of the last `bias_delay + 1` batches, the newest first.
-        visible = host_loads if self.bias_sync == "local" else loads.expand_as(host_loads)
-        if last is None:
-            known = visible[:, None].repeat(1, self.bias_delay + 1, 1, 1)
-        else:
-            known = torch.cat([visible[:, None], last.known[:, :-1]], dim=1)
-            self._continue_sums(sums, last, bias)
-        optimum = bias.new_full((1, 1), problem.optimum_of(batch) if self._has_optimum else 0.0)
+        loads_by_host, proposal, totals = self._route_on_hosts(batch, bias, last, f.nodes)
+        global_loads = (await Sum(loads_by_host.flatten(1))).reshape(1, problem.layers, problem.experts)
+        load_history = self._load_history(last, loads_by_host, global_loads)
+        if last is not None:
+            self._add_terms_of_last_step(totals, last, bias)
+        best_balanced_score = problem.optimum_of(batch) if self._has_optimum else 0.0
         return ReplayState(
             bias=bias,
             velocity=velocity,
             proposal=proposal,
-            own=host_loads,
-            known=known,
-            sums=sums.flatten(1),
-            loads=loads,
-            optimum=optimum,
+            own=loads_by_host,
+            known=load_history,
+            sums=totals.flatten(1),
+            loads=global_loads,
+            optimum=bias.new_full((1, 1), best_balanced_score),
         )
+
+    def _load_history(
+        self, last: ReplayState | None, loads_by_host: torch.Tensor, global_loads: torch.Tensor
+    ) -> torch.Tensor:
+        """Return the loads that each host has seen in the last `bias_delay + 1` batches, the newest first.
+
+        With `bias_sync: local`, a host only sees its own loads. At the start, the first batch fills the whole history.
+        """
+        newest = loads_by_host if self.bias_sync == "local" else global_loads.expand_as(loads_by_host)
+        if last is None:
+            return newest[:, None].repeat(1, self.bias_delay + 1, 1, 1)
+        return torch.cat([newest[:, None], last.known[:, :-1]], dim=1)
 
     def _route_on_hosts(
         self, batch: Batch, bias: torch.Tensor, last: ReplayState | None, nodes: NDArray[np.int64]
@@ -395,33 +434,33 @@ class RouterReplay(Balancing, SyncAlgorithm):
         """Route each host's tokens. Return the loads, the proposals for the next update, and the totals over tokens.
 
         Loads and proposals have the shape `[rows, layers, E]`. The totals are named in `SUMS`, and have the shape
-        `[rows, SUMS, layers]`. `_best` is the best fixed bias, which only the regret needs.
+        `[rows, SUMS, layers]`.
         """
         problem: RouterScores = self._problem
+        best_fixed_bias = self._best
         loads = torch.zeros_like(bias, dtype=torch.int64)
         proposal = torch.zeros_like(bias)
-        sums = bias.new_zeros(len(bias), len(SUMS), problem.layers)
+        totals = bias.new_zeros(len(bias), len(SUMS), problem.layers)
         for row, layer in np.ndindex(len(bias), problem.layers):
-            part = Part(self, problem, batch, int(nodes[row]), layer, bias[row, layer].numpy())
-            loads.numpy()[row, layer] = part.selected.loads
-            proposal.numpy()[row, layer] = part.proposal()
-            values = part.sums(self._best)
+            routing = Part(self, problem, batch, int(nodes[row]), layer, bias[row, layer].numpy())
+            loads.numpy()[row, layer] = routing.selected.loads
+            proposal.numpy()[row, layer] = routing.proposal()
+            total_by_name = routing.sums(best_fixed_bias)
             if last is not None:
-                # benefit = new biased total - new bias * last loads - last total score.
-                # `_continue_sums` subtracts the third term later.
-                last_loads = last.own[row, layer]
-                values["benefit"] = values["biased"] - float((bias[row, layer] * last_loads).sum())
-            sums.numpy()[row, :, layer] = [values.get(name, 0.0) for name in SUMS]
-        return loads, proposal, sums
+                total_by_name["benefit"] = _switching_benefit(
+                    total_by_name["biased"], bias[row, layer], last, row, layer
+                )
+            totals.numpy()[row, :, layer] = [total_by_name.get(name, 0.0) for name in SUMS]
+        return loads, proposal, totals
 
-    def _continue_sums(self, sums: torch.Tensor, last: ReplayState, bias: torch.Tensor) -> None:
-        """Complete in place the sums `[rows, SUMS, layers]` that depend on the last step.
+    def _add_terms_of_last_step(self, totals: torch.Tensor, last: ReplayState, bias: torch.Tensor) -> None:
+        """Fill in the two `totals [rows, SUMS, layers]` that still depend on the last step, in place.
 
-        The benefit is what the tokens gain by switching experts under the new bias. So far, it lacks one term: the
-        total score of the last selection, which they give up. The penalty is the step of the bias times the last load
-        error. The regret adds up over all steps.
+        - penalty = sum over experts of (new bias - last bias) * (target load - last load)
+        - regret = this step's regret + that of all earlier steps
         """
-        last_sums = last.sums.reshape(sums.shape)
-        sums[:, SUMS.index("benefit")] -= last_sums[:, SUMS.index("score")]
-        sums[:, SUMS.index("penalty")] = self._penalty(last, bias)
-        sums[:, SUMS.index("regret")] += last_sums[:, SUMS.index("regret")]
+        penalty_column = SUMS.index("penalty")
+        regret_column = SUMS.index("regret")
+        last_totals = last.sums.reshape(totals.shape)
+        totals[:, penalty_column] = self._penalty(last, bias)
+        totals[:, regret_column] += last_totals[:, regret_column]

@@ -18,33 +18,33 @@ if TYPE_CHECKING:
 class View:
     """Parts of the mean of all hosts' output vectors."""
 
-    def __init__(self, mean: NDArray[np.float64], s: RouterScores) -> None:
-        """Unpack the mean of the vectors that the hosts report, for the routing problem `s`.
+    def __init__(self, mean: NDArray[np.float64], problem: RouterScores) -> None:
+        """Unpack the mean of the vectors that the hosts report.
 
-        Each host reports only its own part, so n times the mean restores all biases and the totals. `SUMS` names the
-        totals over tokens. `first_bias` is the bias of host 0, and `optimum` the largest total score under balanced
-        loads.
+        A vector has a place for the biases of every host, then the loads, the totals over tokens that `SUMS` names, and
+        last the optimum. Each host reports only its own biases and its own part of the loads and totals.
         """
-        self.s = s
-        n = s.n
-        size = s.layers * s.experts
-        total = mean * n
-        # The vector has the biases of all hosts, the loads, the sums over tokens, and last the optimum.
-        parts = np.split(total, np.cumsum([n * size, size, len(SUMS) * s.layers]))
-        self.bias = parts[0].reshape(n, s.layers, s.experts)
-        self.first_bias = self.bias[0]
-        self.loads = np.round(parts[1]).reshape(s.layers, s.experts)
-        self.sums: dict[str, NDArray[np.float64]] = dict(zip(SUMS, parts[2].reshape(len(SUMS), s.layers), strict=True))
-        # Every host reports the same optimum, so it is read from the mean and not from the total.
+        self.problem = problem
+        n_hosts = problem.n
+        n_loads = problem.layers * problem.experts
+        sum_over_hosts = mean * n_hosts
+        lengths = [n_hosts * n_loads, n_loads, len(SUMS) * problem.layers]
+        biases, loads, totals, _ = np.split(sum_over_hosts, np.cumsum(lengths))
+        self.biases_by_host = biases.reshape(n_hosts, problem.layers, problem.experts)
+        self.bias_of_host_0 = self.biases_by_host[0]
+        self.loads = np.round(loads).reshape(problem.layers, problem.experts)
+        totals_by_layer = totals.reshape(len(SUMS), problem.layers)
+        self.sums: dict[str, NDArray[np.float64]] = dict(zip(SUMS, totals_by_layer, strict=True))
+        # The largest total score under balanced loads. Every host reports the same, so it is read from the mean.
         self.optimum = float(mean[-1])
 
     def metric(self, name: str, multiply: bool = False) -> float:
-        """Return one metric by its name.
+        """Return one metric by its name. `multiply` says whether tokens select by `scores * (1 + bias)`.
 
-        `score_ratio` divides the score that was kept after dropping tokens by the optimum. Maxvio is the largest load
-        over the mean load, minus 1. Only `maxvio_global` routes tokens anew, and needs `multiply`: whether the rule
-        selects by `scores * (1 + bias)`. `self.bias` has the biases of all hosts, `first_bias` those of host 0, and
-        `self.s` is the problem.
+        - score_ratio: the score that remains after dropping tokens, divided by the optimum.
+        - lagrangian, gap: the Lagrangian at the current bias, and the dual value minus the optimum.
+        - maxvio_global: `max load / mean load - 1` if held-out tokens are routed with the current bias.
+        - maxvio_floor: the mean of that imbalance which random sampling alone causes in a batch.
         """
         if name in self.sums:
             return self._metric_of_sum(name)
@@ -58,9 +58,9 @@ class View:
             case "maxvio_global":
                 return self._maxvio_of_held_out(multiply)
             case "maxvio_floor":
-                return theory.sampling_floor(self.s.tokens, self.s.experts, self.s.top_k)
+                return theory.sampling_floor(self.problem.tokens, self.problem.experts, self.problem.top_k)
             case _:
-                return theory.balance_metric(name, self.loads, self.first_bias, self.bias)
+                return theory.balance_metric(name, self.loads, self.bias_of_host_0, self.biases_by_host)
 
     def _metric_of_sum(self, name: str) -> float:
         """Return a sum over tokens as a metric.
@@ -68,7 +68,7 @@ class View:
         The gates and the auxiliary loss (aux) are averaged over tokens and layers. `dropped` is a share of all
         selections, of which each token makes `top_k` in each layer. Other sums stay totals.
         """
-        problem = self.s
+        problem = self.problem
         by_layer = self.sums[name]
         if name in ("gate", "aux"):
             return float(by_layer.mean() / problem.tokens)
@@ -77,12 +77,12 @@ class View:
         return float(by_layer.sum())
 
     def _lagrangian(self) -> float:
-        target_load = self.s.tokens * self.s.top_k / self.s.experts
-        return float(self.sums["biased"].sum() - target_load * self.first_bias.sum())
+        target_load = self.problem.tokens * self.problem.top_k / self.problem.experts
+        return float(self.sums["biased"].sum() - target_load * self.bias_of_host_0.sum())
 
     def _dual_value(self) -> float:
-        layers = zip(self.sums["biased"], self.first_bias, strict=True)
-        return sum(dual_value(biased, bias, self.s.tokens, self.s.top_k) for biased, bias in layers)
+        layers = zip(self.sums["biased"], self.bias_of_host_0, strict=True)
+        return sum(dual_value(biased, bias, self.problem.tokens, self.problem.top_k) for biased, bias in layers)
 
     def _maxvio_of_held_out(self, multiply: bool) -> float:
         """Return the largest load over the mean load, minus 1, on tokens that represent the whole stream.
@@ -90,7 +90,7 @@ class View:
         The tokens are routed with the current bias of host 0, which all hosts share. With `multiply`, experts are
         selected by `scores * (1 + bias)` instead of `scores + bias`.
         """
-        problem = self.s
-        layers = zip(problem.held_out, self.first_bias, strict=True)
+        problem = self.problem
+        layers = zip(problem.held_out, self.bias_of_host_0, strict=True)
         loads = np.stack([problem.select(scores, bias, multiply).loads for scores, bias in layers])
         return theory.load_metrics(loads.astype(float), problem.n)["maxvio"]

@@ -180,26 +180,29 @@ class RouterScores(Problem):
         """Whether the distribution of the scores changes from step to step."""
         return self._recorded is None and self.p.workload in MOVING
 
-    def batch(self, step: int, fresh: np.random.Generator) -> Batch:
+    def batch(self, step: int, rng: np.random.Generator) -> Batch:
         """Return the global batch of a step. The last batch is cached.
 
-        `fresh` is this step's random generator. It is only used if the option `p.fresh` asks for a new sample in every
-        step. The cache key is whatever identifies the batch: the generator's Philox key, or the step, or 0 if all steps
-        have the same batch.
+        `rng` is this step's random generator. It is only used if the options ask for new noise in every step.
         """
-        is_sampled = self._recorded is None and self.p.fresh
-        if is_sampled:
-            # The generator of each step has its own key, so equal keys give equal batches.
-            key = tuple(fresh.bit_generator.state["state"]["key"])
-        else:
-            key = 0 if self.stationary else step
+        has_new_noise = self._recorded is None and self.p.fresh
+        noise_rng = rng if has_new_noise else None
+        key = self._cache_key(step, noise_rng)
         if self._last is not None:
             last_key, last_batch = self._last
             if key == last_key:
                 return last_batch
-        batch = self._make_batch(step, fresh if is_sampled else None)
+        batch = self._make_batch(step, noise_rng)
         self._last = key, batch
         return batch
+
+    def _cache_key(self, step: int, noise_rng: np.random.Generator | None) -> tuple[Any, ...] | int:
+        """Return a value that identifies the batch of a step. Equal values mean equal batches."""
+        if noise_rng is not None:
+            # The Philox generator of each step has its own key, which determines all its numbers.
+            return tuple(noise_rng.bit_generator.state["state"]["key"])
+        all_steps_have_one_batch = self.stationary
+        return 0 if all_steps_have_one_batch else step
 
     def select(self, scores: NDArray, bias: NDArray, multiply: bool = False) -> Selected:
         """Return the selection of tokens `[T, E]` under a bias `[E]`, within the group limits."""
@@ -237,21 +240,32 @@ class RouterScores(Problem):
         steps = np.unique(np.linspace(0, self.steps - 1, n_batches).round().astype(int))
         return np.concatenate([self._make_batch(int(step), fresh=None).scores for step in steps], axis=1)
 
-    def _sample_of_random_stream(self, tokens: int) -> NDArray:
-        """Return the scores of about this number of tokens, from random batches that are spread over one period."""
-        p = self.p
+    def _sample_of_random_stream(self, n_wanted: int) -> NDArray:
+        """Return the scores of about `n_wanted` tokens, from random batches.
+
+        The workload may vary with a period of some steps, so the batches are spread evenly over one period.
+        """
+        options = self.p
+        n_batches = self._n_batches_for_sample(n_wanted)
+        has_new_noise = options.fresh
+        rngs = generators(self._seed, "router sample", range(n_batches)) if has_new_noise else [None] * n_batches
+        batches = [self._draw_logits(step=k * options.period // n_batches, rng=rng) for k, rng in enumerate(rngs)]
+        tokens_per_batch = math.ceil(n_wanted / n_batches)
+        logits = np.concatenate([batch[:, :tokens_per_batch] for batch in batches], axis=1)
+        return to_scores(logits, options.score_func)
+
+    def _n_batches_for_sample(self, n_wanted: int) -> int:
+        """Return the number of random batches from which a sample of `n_wanted` tokens is taken."""
         batch_size = self.tokens
-        n_batches = math.ceil(tokens / batch_size)
-        if self.moving and p.fresh:
+        n_needed = math.ceil(n_wanted / batch_size)
+        varies_periodically = self.moving
+        if not varies_periodically:
+            return n_needed
+        if self.p.fresh:
             # Every batch has new noise. Cover the period with at least 32 of its steps, or all if it has fewer.
-            n_batches = max(n_batches, min(p.period, 32))
-        elif self.moving:
-            # All batches have the same noise, so there are only `period` different ones.
-            n_batches = min(n_batches, p.period)
-        streams = generators(self._seed, "router sample", range(n_batches)) if p.fresh else [None] * n_batches
-        batches = [self._draw_logits(step=k * p.period // n_batches, rng=rng) for k, rng in enumerate(streams)]
-        tokens_per_batch = math.ceil(tokens / n_batches)
-        return to_scores(np.concatenate([logits[:, :tokens_per_batch] for logits in batches], axis=1), p.score_func)
+            return max(n_needed, min(self.p.period, 32))
+        # All batches have the same noise, so there are only `period` different ones.
+        return min(n_needed, self.p.period)
 
     @cached_property
     def held_out(self) -> NDArray:
@@ -273,26 +287,24 @@ class RouterScores(Problem):
 
     @cached_property
     def bends(self) -> list[tuple[NDArray[np.float64], Curvature]]:
-        """For each layer, the optimal biases `[E]` (prices), and the curvature of the dual function at these biases.
+        """For each layer, the pair of the optimal bias `[E]` and the curvature of the dual function at this bias.
 
-        Random layers all have the same distribution, so only the first one gets an entry. The list is empty if every
-        token uses all experts, if all scores are equal, or if there are fewer than 40 tokens per expert, which are too
-        few for the estimate.
+        The list is empty if there is no estimate: every token uses all experts, there are fewer than 40 tokens per
+        expert, or all scores are equal.
         """
         from fedsim.moe.oracle import exact_prices
         from fedsim.moe.theory import curvature
 
-        if self._recorded is not None:
-            layers = self.held_out
-        else:
-            layers = self.held_out[:1]
-        if self.top_k == self.experts or layers.shape[1] < 40 * self.experts:
+        # Random layers all have the same distribution, so only the first one gets an entry.
+        scores_by_layer = self.held_out[:1] if self._recorded is None else self.held_out
+        n_tokens = scores_by_layer.shape[1]
+        if self.top_k == self.experts or n_tokens < 40 * self.experts:
             return []
-        prices = [exact_prices(part, self.top_k) for part in layers]
-        by_layer = [(p, curvature(part, p, self.top_k)) for p, part in zip(prices, layers, strict=True)]
-        if any(bend.largest == 0 for _, bend in by_layer):
+        biases = [exact_prices(scores, self.top_k) for scores in scores_by_layer]
+        curvatures = [curvature(scores, bias, self.top_k) for scores, bias in zip(scores_by_layer, biases, strict=True)]
+        if any(estimate.largest == 0 for estimate in curvatures):
             return []
-        return by_layer
+        return list(zip(biases, curvatures, strict=True))
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         """Raise an error, because biases follow loads, not gradients."""
@@ -313,21 +325,23 @@ class RouterScores(Problem):
             source["sha256"] = hashlib.sha256((self._base / self.p.file).read_bytes()).hexdigest()
         return {**names, **source, "maxvio_floor": floor}
 
-    def _make_batch(self, step: int, fresh: np.random.Generator | None) -> Batch:
+    def _make_batch(self, step: int, noise_rng: np.random.Generator | None) -> Batch:
         """Return the batch of a step: from the recording, which repeats, or from random logits.
 
-        `fresh` is the generator of this step's noise. With None, every step has the same noise. `self.p` has the
-        problem's options.
+        Without `noise_rng`, the random logits of every step have the same noise.
         """
+        options = self.p
         if self._recorded is None:
-            logits = self._draw_logits(step, fresh)
-        elif self.p.file_holds == "logits":
+            logits = self._draw_logits(step, noise_rng)
+            scores = to_scores(logits, options.score_func)
+        elif options.file_holds == "logits":
             logits = self._recorded[step % self.steps]
+            scores = to_scores(logits, options.score_func)
         else:
+            logits = None
             scores = self._recorded[step % self.steps]
-            return Batch(logits=None, scores=scores, hosts=self._tokens_of_hosts(scores))
-        scores = to_scores(logits, self.p.score_func)
-        return Batch(logits, scores, self._tokens_of_hosts(scores))
+        token_indices_by_host = self._tokens_of_hosts(scores)
+        return Batch(logits, scores, token_indices_by_host)
 
     def _draw_logits(self, step: int, rng: np.random.Generator | None) -> NDArray[np.float64]:
         """Return random logits `[layers, T, E]`. Without a generator, every step has the same noise."""

@@ -105,24 +105,27 @@ def notes(rule: Balancing, score_func: str) -> tuple[str, ...]:
 
 
 def updated(
-    rule: Balancing, bias: torch.Tensor, velocity: torch.Tensor, loads: torch.Tensor, top_k: int, n: int
+    rule: Balancing, bias: torch.Tensor, velocity: torch.Tensor, loads: torch.Tensor, top_k: int, step_number: int
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return bias and velocity after step n (dual step of Han & Zhong; Wang et al., Algorithm 1).
+    """Return the experts' biases and their momentum (velocity) after one step that favours underloaded experts.
+
+    The load error is the mean load minus an expert's load. Rules that do not use loads change nothing here. This is the
+    dual step of Han & Zhong, and Algorithm 1 of Wang et al.
 
     Args:
-        bias, velocity: `[..., E]`. Their data type is used for the computation.
-        loads: int64, broadcastable to the biases. They add up to K T over the E experts.
+        bias, velocity: `[..., experts]`. Their data type is used for the computation.
+        loads: int64, broadcastable to the biases. Each token counts for `top_k` experts.
     """
-    rate = rule.rate(n)
+    rate = rule.rate(step_number)
     if rule.bias_rule not in BY_LOADS or rate == 0.0:
         return bias, velocity
     error = _load_error(loads.to(bias.dtype), top_k, rule.error_unit)
-    if rule.bias_rule == "tanh":
+    if rule.bias_rule == "tanh":  # a bounded step with momentum; `kappa` scales the error
         velocity = rule.momentum * velocity + torch.tanh(rule.kappa * error)
         direction = velocity
-    elif rule.bias_rule == "prop":
+    elif rule.bias_rule == "prop":  # a step in proportion to the error
         direction = error
-    else:
+    else:  # "sign" and "mult": a step of fixed size
         direction = torch.sign(error)
     return _after_step(rule, bias, step=(rate * direction).expand_as(bias)), velocity
 

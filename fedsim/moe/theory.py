@@ -19,6 +19,13 @@ from fedsim.moe.oracle import exact_prices
 from fedsim.moe.selection import select
 
 Floats = NDArray[np.float64]
+# The gaps between scores from which the density of ties is estimated.
+WANTED_GAPS_PER_EXPERT = 20
+MIN_SHARE_OF_GAPS = 0.05
+MAX_SHARE_OF_GAPS = 0.3
+# The search for the best fixed bias.
+TOKENS_FOR_FIRST_GUESS = 32768
+NEWTON_STEPS = 8
 
 
 def load_metrics(loads: Floats, hosts: int) -> dict[str, float]:
@@ -51,21 +58,21 @@ def names_by_expert(layers: int, experts: int) -> list[str]:
     return [f"{what}.{layer}.{e}" for layer, e in np.ndindex(layers, experts) for what in ("load", "bias")]
 
 
-def balance_metric(name: str, loads: Floats, bias: Floats, biases: Floats) -> float:
-    """Return a metric of the loads `[layers, E]` or of the biases.
+def balance_metric(name: str, loads: Floats, reported_bias: Floats, biases_by_host: Floats) -> float:
+    """Return a metric of the experts' loads `[layers, E]` or of their biases.
 
-    `bias [layers, E]` is the one bias that `bias.LAYER.EXPERT` reports. `biases [n, layers, E]` has those of all hosts.
+    Hosts may have different biases, `[n, layers, E]`. A metric of a single expert's bias reads `reported_bias`.
     """
-    # Names such as `load.0.3` ask for the value of one layer and expert.
-    what, *place = name.split(".")
-    if place:
-        values = loads if what == "load" else bias
-        return float(values[tuple(map(int, place))])
+    # Names such as `load.0.3` or `bias.0.3` ask for the value of one layer and expert.
+    quantity, *layer_and_expert = name.split(".")
+    if layer_and_expert:
+        values = loads if quantity == "load" else reported_bias
+        return float(values[tuple(map(int, layer_and_expert))])
     if name == "bias_spread":  # the largest difference between hosts
-        return float(np.ptp(biases, axis=0).max())
+        return float(np.ptp(biases_by_host, axis=0).max())
     if name == "bias_range":  # the largest difference between experts
-        return float(np.ptp(biases, axis=2).max())
-    return load_metrics(loads, len(biases))[name]
+        return float(np.ptp(biases_by_host, axis=2).max())
+    return load_metrics(loads, hosts=len(biases_by_host))[name]
 
 
 def starts(experts: int, hosts: int) -> list[int]:
@@ -89,15 +96,16 @@ def largest_normal(count: int) -> float:
 def sampling_floor(tokens: int, experts: int, top_k: int) -> float:
     """Return the mean MaxVio, `max load / mean load - 1`, of a batch of i.i.d. tokens at the best fixed bias.
 
-    No rule that only uses earlier loads can have a smaller mean. Each load is binomial, with the relative variance `(1
-    - share) / (tokens * share)`. The factor `E / (E - 1)` accounts for the fixed sum of the loads. In the normal
-    approximation, the largest load lies `largest_normal(E)` deviations above the mean: the expected maximum of E
-    standard normals.
+    No rule that only uses earlier loads can have a smaller mean. The result is a normal approximation.
     """
     if experts == 1 or top_k == experts:
         return 0.0
-    share = top_k / experts
-    return largest_normal(experts) * math.sqrt((1 - share) / (tokens * share) * experts / (experts - 1))
+    # Each load is binomial: a token selects a given expert with this probability.
+    probability = top_k / experts
+    relative_variance = (1 - probability) / (tokens * probability)
+    corrected_variance = relative_variance * experts / (experts - 1)  # because the sum of the loads is fixed
+    deviations_of_largest_load = largest_normal(experts)  # the expected maximum of this many standard normals
+    return deviations_of_largest_load * math.sqrt(corrected_variance)
 
 
 class Curvature(NamedTuple):
@@ -137,40 +145,47 @@ def curvature(scores: NDArray, bias: Floats, top_k: int) -> Curvature:
     return Curvature(float(eigenvalues[1]), float(eigenvalues[-1]), eigenvalues[1:], variances[1:], laplacian)
 
 
-def _tie_density(biased: Floats, weakest_chosen: NDArray[np.int64], runner_up: NDArray[np.int64]) -> Floats:
-    """Estimate how often two experts tie for a token's last place, per token and unit of the gap, `[E, E]`."""
-    tokens, experts = biased.shape
-    rows = np.arange(tokens)
-    gap = biased[rows, weakest_chosen] - biased[rows, runner_up]
-    is_positive = gap > 1e-12  # exact prices cause exact ties, which do not belong to the density
-    share = min(0.3, max(0.05, 20 * experts / tokens))
-    window = float(np.quantile(gap[is_positive], share)) if is_positive.any() else 1.0
-    is_close = is_positive & (gap <= window)
+def _tie_density(biased_scores: Floats, weakest_chosen: NDArray[np.int64], runner_up: NDArray[np.int64]) -> Floats:
+    """Estimate how often two experts tie for a token's last place, per token and unit of the gap, `[E, E]`.
 
+    The gap is the score of a token's weakest chosen expert minus that of the next one. Its density at 0 is estimated
+    by counting the gaps within a small window, whose width is a quantile of all gaps.
+    """
+    tokens, experts = biased_scores.shape
+    rows = np.arange(tokens)
+    gap = biased_scores[rows, weakest_chosen] - biased_scores[rows, runner_up]
+    # A bias that was fitted exactly to these tokens causes exact ties, which do not belong to the density.
+    is_positive = gap > 1e-12
+    share_for_enough_gaps = WANTED_GAPS_PER_EXPERT * experts / tokens
+    share_in_window = min(MAX_SHARE_OF_GAPS, max(MIN_SHARE_OF_GAPS, share_for_enough_gaps))
+    window = float(np.quantile(gap[is_positive], share_in_window)) if is_positive.any() else 1.0
+    is_close = is_positive & (gap <= window)
     ties = np.zeros((experts, experts))
     np.add.at(ties, (weakest_chosen[is_close], runner_up[is_close]), 1.0)
     return (ties + ties.T) / (2 * tokens * window)
 
 
 def best_fixed(scores: NDArray, top_k: int) -> Floats:
-    """Return the bias that balances many tokens `[T, E]` on average.
+    """Return the bias that balances the loads of a large sample, `scores [tokens, experts]`.
 
-    The exactly balancing bias of the first 32,768 tokens is cheap to compute. Eight Newton steps on all tokens improve
-    it. T must be much larger than the number of tokens that a run simulates, because each simulated token adds an error
-    of about `E / (2 T)` to the regret against this bias.
+    The bias that exactly balances the first tokens is cheap to compute. Newton steps on all tokens improve it. A run
+    measures its regret against the result, so the sample must be much larger than the run: each token of the run adds
+    an error of about `experts / (2 * tokens)` to the regret.
     """
-    first = scores[:32768]
-    bias = exact_prices(first, top_k)
-    inverse = np.linalg.pinv(curvature(first, bias, top_k).laplacian, rcond=1e-6)
-    best = bias
-    least = math.inf
-    for _ in range(8):
-        excess = select(scores, bias, top_k).loads / len(scores) - top_k / scores.shape[1]
-        if np.abs(excess).max() < least:
-            best = bias
-            least = float(np.abs(excess).max())
-        bias = bias - inverse @ excess
-    return best - best.mean()
+    subsample = scores[:TOKENS_FOR_FIRST_GUESS]
+    bias = exact_prices(subsample, top_k)
+    inverse_hessian = np.linalg.pinv(curvature(subsample, bias, top_k).laplacian, rcond=1e-6)
+    target_share = top_k / scores.shape[1]  # of the tokens that select each expert
+    best_bias = bias
+    smallest_error = math.inf
+    for _ in range(NEWTON_STEPS):
+        load_error = select(scores, bias, top_k).loads / len(scores) - target_share
+        worst_error = float(np.abs(load_error).max())
+        if worst_error < smallest_error:
+            best_bias = bias
+            smallest_error = worst_error
+        bias = bias - inverse_hessian @ load_error
+    return best_bias - best_bias.mean()
 
 
 class Growth(NamedTuple):
@@ -182,68 +197,71 @@ class Growth(NamedTuple):
 
 
 def predicted_regret(
-    rule: str, schedule: str, rate: float, unit: str, tokens: int, top_k: int, found: Curvature
+    rule: str, schedule: str, rate: float, unit: str, tokens: int, top_k: int, curvature: Curvature
 ) -> Growth | None:
-    """Return how the regret grows with the number of steps for i.i.d. batches, or None if this is unknown.
+    """Return the law by which a balancing rule's regret grows over the steps for i.i.d. batches, or None if unknown.
 
-    `found` is the estimated curvature of the dual function. Laws are known for the rules `sign` and `prop`, whose steps
-    are proportional to the load error in the given `unit`. There is none if a constant step of `prop` makes the bias
-    oscillate: if the step times the largest curvature is at least 2.
+    The rule `sign` moves the experts' biases by steps of a fixed size. The rule `prop` takes steps in proportion to the
+    load error, measured in `unit`, and has no law if a constant step is so large that the loads oscillate. `curvature`
+    is that of the dual function, which these rules minimise.
     """
-    experts = len(found.eigenvalues) + 1
-    share = top_k / experts
+    experts = len(curvature.eigenvalues) + 1
+    share = top_k / experts  # the probability that a token selects a given expert
     if rule == "prop":
         # The law needs the step for an error that is measured as a fraction of all tokens.
         units_per_fraction = {"relative": 1 / share, "fraction": 1.0, "tokens": tokens}
         step = rate * units_per_fraction[unit]
-        choice_variance = top_k * (1 - share)  # E choices, each with the variance share (1 - share)
-        return _regret_of_prop(schedule, step, choice_variance, found)
+        total_variance = top_k * (1 - share)  # of a token's selection: `share * (1 - share)` for each expert
+        return _regret_of_prop(schedule, step, total_variance, curvature)
     if rule == "sign":
-        return _regret_of_sign(schedule, rate, tokens, share, found)
+        return _regret_of_sign(schedule, rate, tokens, share, curvature)
     return None
 
 
-def _regret_of_prop(schedule: str, step: float, noise: float, curvature: Curvature) -> Growth | None:
-    """Return how the regret grows over N steps that are proportional to the load error.
+def _regret_of_prop(schedule: str, step: float, total_variance: float, curvature: Curvature) -> Growth | None:
+    """Return the growth of the regret over N steps that are proportional to the load error, as `rate * law(N)`.
 
-    The schedule is `const`, `inv_sqrt`, or else `inv_n`. The result is None if a constant step makes the bias
-    oscillate. `noise` is the total variance of a token's choices. The formulas are asymptotic, and were derived for
-    fedsim by adding up the regret along each eigenvector of the curvature.
+    Near the optimum, the rule is stochastic gradient descent on a quadratic. Each eigenvector of the curvature is a
+    separate problem in one dimension, and their regrets add up. The formulas are asymptotic, and were derived for
+    fedsim. `total_variance` is that of a token's selection in all directions together.
     """
     eigenvalues = curvature.eigenvalues
-    variances = curvature.variances
+    variance_by_direction = curvature.variances
     if schedule == "const":
-        if step * curvature.largest >= 2:
+        oscillates = step * curvature.largest >= 2
+        if oscillates:
             return None
-        by_direction = step * variances / 4 / (1 - step * eigenvalues / 2)
-        return Growth("N", float(by_direction.sum()))
+        regret_per_step = step * variance_by_direction / 4 / (1 - step * eigenvalues / 2)
+        return Growth(law="N", rate=float(regret_per_step.sum()))
     if schedule == "inv_sqrt":
-        return Growth("sqrt N", step * noise / 2)
-    # Steps of `step / n` are too short for a logarithmic regret if the flattest direction is too flat.
+        return Growth(law="sqrt N", rate=step * total_variance / 2)
+    # The schedule is `inv_n`. Steps of `step / n` are too short for a logarithmic regret if a direction is too flat.
     if step * curvature.smallest <= 0.5:
-        return Growth("N^power", rate=None, power=1 - 2 * step * curvature.smallest)
-    by_direction = eigenvalues * variances * step**2 / (2 * (2 * step * eigenvalues - 1))
-    return Growth("ln N", float(by_direction.sum()))
+        return Growth(law="N^power", rate=None, power=1 - 2 * step * curvature.smallest)
+    regret_per_log_step = eigenvalues * variance_by_direction * step**2 / (2 * (2 * step * eigenvalues - 1))
+    return Growth(law="ln N", rate=float(regret_per_log_step.sum()))
 
 
-def _regret_of_sign(schedule: str, rate: float, tokens: int, share: float, curvature: Curvature) -> Growth:
-    """Return how the regret grows over N steps by the sign of the load error: a function of N, and its factor.
+def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, curvature: Curvature) -> Growth:
+    """Return the growth of the regret over N steps by the sign of the load error, as `rate * law(N)`.
 
-    The schedule is `const`, `inv_sqrt`, or else `inv_n`. `share` is K / E. `per_step` is the regret of one step of the
-    size `rate`, derived for fedsim with normal load errors. Their mean absolute value, `sqrt(2 / pi)` deviations, gives
-    the constants with pi. For `N^power`, only the exponent is known.
+    `share` is the probability that a token selects a given expert. The formulas were derived for fedsim with normal
+    load errors. Their mean absolute value, `sqrt(2 / pi)` deviations, gives the constants with pi.
     """
-    experts = len(curvature.eigenvalues) + 1
+    n_directions = len(curvature.eigenvalues)  # one less than the experts
     deviation = math.sqrt(share * (1 - share))  # of one token's choice of one expert
-    # The errors of two experts have the correlation -1 / (E - 1), which the arcsine converts to that of their signs.
-    correlation_factor = 1 + (2 / math.pi) * math.asin(1 / (experts - 1))
-    per_step = rate * math.sqrt(tokens) * (experts - 1) * deviation * math.sqrt(math.pi / 2) / 4 * correlation_factor
+    # Two experts' errors have the correlation -1 / n_directions, which the arcsine converts to that of their signs.
+    correlation_factor = 1 + (2 / math.pi) * math.asin(1 / n_directions)
+    step_times_noise = step_size * math.sqrt(tokens) * n_directions * deviation
+    regret_per_step = step_times_noise * math.sqrt(math.pi / 2) / 4 * correlation_factor
     if schedule == "const":
-        return Growth("N", per_step)
+        return Growth(law="N", rate=regret_per_step)
     if schedule == "inv_sqrt":
-        return Growth("sqrt N", 2 * per_step)
-    # Near the optimum, the mean sign is linear in the error, so the rule acts like `prop` with this step.
-    step = rate * math.sqrt(2 / math.pi * tokens) / deviation
-    if step * curvature.smallest <= 0.5:
-        return Growth("N^power", rate=None, power=1 - 2 * step * curvature.smallest)
-    return Growth("ln N", per_step)
+        return Growth(law="sqrt N", rate=2 * regret_per_step)
+    # The schedule is `inv_n`. Near the optimum, the mean sign is linear in the error, as with gradient steps.
+    gradient_step = step_size * math.sqrt(2 / math.pi * tokens) / deviation
+    # The squared distance of the start from the optimum shrinks as `n^-decay`. Its sum only converges if decay > 1.
+    decay = 2 * gradient_step * curvature.smallest
+    if decay <= 1:
+        return Growth(law="N^power", rate=None, power=1 - decay)
+    return Growth(law="ln N", rate=regret_per_step)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, ClassVar, Literal, NamedTuple
@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.ranges import Fraction, NonNegativeFloat, NonNegativeInt, Positive
-from fedsim.api.requests import Mean, Route, Rows, Shared, Sum
+from fedsim.api.requests import Mean, Route, Routed, Rows, Shared, Sum
 from fedsim.errors import InputError
 from fedsim.moe import model, rules, theory
 from fedsim.moe.byte_language import ByteLanguage
@@ -51,6 +51,13 @@ class TrainingState:
     sent: Rows
     known: Rows
     loss: Rows
+
+
+class _Addresses(NamedTuple):
+    """For each item of a `Route`: the host that receives it, and the index of its sender among the local hosts."""
+
+    destinations: Any
+    senders: Any
 
 
 class _Ways(NamedTuple):
@@ -167,18 +174,20 @@ class MoETraining(Step, SyncAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the number of parameters, the target load L, the imbalance from sampling, and the traffic.
 
-        The traffic is that of one all-to-all exchange: T tokens go to K experts each, as d numbers of `width` bytes.
-        With balanced loads, the share 1/n stays on its host.
+        In the texts for the user, each of T tokens selects K of E experts on n hosts, and has d numbers of `width` bytes.
         """
         problem = self._problem
         shape = problem.shape
-        tokens = self.tokens(problem)
-        bytes_per_token = shape.d * (4 if problem.p.dtype == "float32" else 8)
-        crossing_bytes = tokens / self.accumulation * shape.top_k * bytes_per_token * (1 - 1 / problem.n)
-        floor = theory.sampling_floor(tokens, shape.experts, shape.top_k)
+        tokens_per_step = self.tokens(problem)
+        tokens_per_exchange = tokens_per_step / self.accumulation  # Each micro-batch has its own exchanges.
+        bytes_per_number = 4 if problem.p.dtype == "float32" else 8
+        bytes_per_token = shape.d * bytes_per_number
+        share_to_other_hosts = 1 - 1 / problem.n  # with balanced loads
+        crossing_bytes = tokens_per_exchange * shape.top_k * bytes_per_token * share_to_other_hosts
+        floor = theory.sampling_floor(tokens_per_step, shape.experts, shape.top_k)
         return (
             Constant("parameters", problem.dim, "common weights and all experts"),
-            Constant("L", tokens * shape.top_k / shape.experts, "K T / E, tokens per expert and step"),
+            Constant("L", tokens_per_step * shape.top_k / shape.experts, "K T / E, tokens per expert and step"),
             Constant("maxvio_floor", floor, "of a batch, i.i.d. tokens"),
             Constant("bytes_per_route", crossing_bytes, "T K d width (1 - 1/n), one all-to-all of balanced rows"),
         )
@@ -186,9 +195,8 @@ class MoETraining(Step, SyncAlgorithm):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrainingState:
         """Start from the problem's initial weights, with biases of 0. The scenario's `start` is not used.
 
-        The first `problem.common` weights are common to all hosts, and the experts follow. `own` and `sent` count the
-        last step's selections before and after dropping, and `known` is the history of loads. Fields can share a tensor
-        of zeros, because rounds never change a state in place.
+        The first `problem.common` weights are common to all hosts, and the experts follow. Fields can share a tensor of
+        zeros, because rounds never change a state in place.
         """
         problem: ByteLanguage = self._problem
         shape = problem.shape
@@ -198,8 +206,9 @@ class MoETraining(Step, SyncAlgorithm):
         zero_moment = torch.zeros_like(weights)
         zero_expert_moment = torch.zeros_like(experts)
         zero_bias = torch.zeros(rows, shape.layers, shape.experts, dtype=torch.float64)
-        zero_loads = torch.zeros(rows, self.bias_delay + 1, shape.layers, shape.experts, dtype=torch.int64)
-        last_loads = zero_loads[:, 0]
+        n_remembered_steps = self.bias_delay + 1  # The biases follow the loads of `bias_delay` steps ago.
+        load_history = torch.zeros(rows, n_remembered_steps, shape.layers, shape.experts, dtype=torch.int64)
+        zero_loads = load_history[:, 0]
         return TrainingState(
             weights=weights,
             m=zero_moment,
@@ -209,37 +218,46 @@ class MoETraining(Step, SyncAlgorithm):
             v_experts=zero_expert_moment,
             bias=zero_bias,
             velocity=zero_bias,
-            own=last_loads,
-            sent=last_loads,
-            known=zero_loads,
+            own=zero_loads,  # how often the host's tokens selected each expert in the last step
+            sent=zero_loads,  # the same without the selections that full experts dropped
+            known=load_history,
             loss=torch.zeros(rows, 1, dtype=torch.float64),
         )
 
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
-        """Take one step of AdamW, and update the biases from the loads of `bias_delay` steps ago.
-
-        `known` is the history of loads, the newest first. `own` and `sent` count each host's selections of experts
-        before and after dropping.
-        """
+        """Take one step of AdamW, and update the biases from the loads of `bias_delay` steps ago."""
         shape = self._problem.shape
         hosts = [self._host(s, row) for row in range(len(f.nodes))]
         losses = await self._accumulate_gradients(hosts, f, rng)
 
-        # One clipped AdamW step for the common weights, and one for each host's experts.
+        # One clipped AdamW step for the common weights, and one for each host's experts. m and v are AdamW's moments.
         common_gradient, expert_gradients = await self._mean_gradients(hosts)
         scale = await self._clipping_factor(common_gradient, expert_gradients)
-        common = self._adamw(s.weights, s.m, s.v, common_gradient * scale, k, shape.common())
-        experts = self._adamw(s.experts, s.m_experts, s.v_experts, expert_gradients * scale, k, shape.one_expert())
+        weights, m, v = self._adamw(s.weights, s.m, s.v, common_gradient * scale, k, shape.common())
+        experts, m_experts, v_experts = self._adamw(
+            s.experts, s.m_experts, s.v_experts, expert_gradients * scale, k, shape.one_expert()
+        )
 
-        host_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
-        known = await self._with_newest_loads(s.known, host_loads)
+        selected_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
+        load_history = await self._with_newest_loads(s.known, selected_loads)  # `[hosts, age, layers, experts]`
         # Before round `bias_delay`, no loads are old enough. Equal loads stand in, which leave the biases unchanged.
-        delayed_loads = known[:, -1] if k >= self.bias_delay else torch.ones_like(host_loads)
+        delayed_loads = load_history[:, -1] if k >= self.bias_delay else torch.ones_like(selected_loads)
         bias, velocity = rules.updated(self, s.bias, s.velocity, delayed_loads, shape.top_k, k + 1)
-
-        sent = torch.from_numpy(np.stack([host.sent for host in hosts]))
-        loss = torch.from_numpy(losses)[:, None]
-        return TrainingState(*common, *experts, bias, velocity, own=host_loads, sent=sent, known=known, loss=loss)
+        loads_after_dropping = torch.from_numpy(np.stack([host.sent for host in hosts]))
+        return TrainingState(
+            weights=weights,
+            m=m,
+            v=v,
+            experts=experts,
+            m_experts=m_experts,
+            v_experts=v_experts,
+            bias=bias,
+            velocity=velocity,
+            own=selected_loads,
+            sent=loads_after_dropping,
+            known=load_history,
+            loss=torch.from_numpy(losses)[:, None],
+        )
 
     async def _accumulate_gradients(self, hosts: list[Host], f: Oracle, rng: Draws) -> NDArray[np.float64]:
         """Run all micro-batches of a step, whose gradients add up in the hosts. Return each host's mean loss."""
@@ -268,22 +286,15 @@ class MoETraining(Step, SyncAlgorithm):
         return torch.cat([newest[:, None], known[:, :-1]], dim=1)
 
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:
-        """Return one vector for each host, such that their mean has the whole model and all data for the metrics.
-
-        After the common weights come the experts, the biases, and the selections before and after dropping (`own` and
-        `sent`). Each of the four has n blocks. A host fills only its own block, with n times its values, which the mean
-        over the n hosts restores. The last entry is the host's training loss.
-        """
-        rows = len(s.experts)
+        """Return one vector for each host, such that their mean has the whole model and all data for the metrics."""
+        n_local_hosts = len(s.experts)
         device = s.experts.device
-        parts = [s.weights.expand(rows, -1).double()]
-        for value in (s.experts, s.bias, s.own, s.sent):
-            flat = value.flatten(1).to(device, torch.float64)
-            # The mean over the n hosts is then the model with every host's part.
-            placed = flat.new_zeros(rows, f.n, flat.shape[1])
-            placed[torch.arange(rows), torch.from_numpy(f.nodes)] = flat * f.n
-            parts.append(placed.flatten(1))
-        return torch.cat([*parts, s.loss.to(device)], dim=1)
+        common_weights = s.weights.expand(n_local_hosts, -1).double()
+        selected_loads = s.own
+        loads_after_dropping = s.sent
+        values_of_hosts = s.experts, s.bias, selected_loads, loads_after_dropping
+        placed = [_in_place_of_host(values, f, device) for values in values_of_hosts]
+        return torch.cat([common_weights, *placed, s.loss.to(device)], dim=1)
 
     def metrics(self, setting: Setting) -> Mapping[str, Callable[[torch.Tensor], float | None]]:
         shape = self._problem.shape
@@ -320,17 +331,18 @@ class MoETraining(Step, SyncAlgorithm):
     async def _micro_batch(self, hosts: list[Host], f: Oracle) -> NDArray[np.float64]:
         """Run the forward and backward pass, and return each host's weighted loss.
 
-        The gradients add up in `.grad` of the hosts' weights. They travel to the same addresses as the tokens did.
+        The gradients add up in `.grad` of the hosts' weights.
         """
         share = 1.0 / self.accumulation
         layers = range(self._problem.shape.layers)
-        addresses = [await self._forward(hosts, layer, f) for layer in layers]
-        # `loss` weights only the gradients by `share`, and returns the unweighted value.
-        losses = np.array([host.loss(share) * share for host in hosts])
+        # For each layer: between which hosts the tokens have travelled. Their gradients take the same routes.
+        routes = [await self._forward(hosts, layer, f) for layer in layers]
+        # `loss` also starts the backward pass, with gradients that are weighted by `share`.
+        unweighted_losses = np.array([host.loss(share) for host in hosts])
         aux_gradients = await self._aux_gradients(hosts)
         for layer in reversed(layers):
-            await self._backward(hosts, layer, addresses[layer], aux_gradients[:, layer])
-        return losses
+            await self._backward(hosts, layer, routes[layer], aux_gradients[:, layer])
+        return unweighted_losses * share
 
     async def _backward(self, hosts: list[Host], layer: int, ways: _Ways, aux_gradients: torch.Tensor) -> None:
         """Run the backward pass of a layer. The gradients take the same ways as the tokens in the forward pass."""
@@ -344,32 +356,38 @@ class MoETraining(Step, SyncAlgorithm):
     async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> _Ways:
         """Send the tokens of a layer to their experts and back. Return the addresses of both directions.
 
-        `hosts` are the hosts of this process, out of `f.n` in total. `Route(rows, destinations, senders)` sends each
-        row from a local host to any host. `by_row()` of its result has the rows that each local host received.
+        `hosts` are the hosts of this process, out of `f.n` in total. `Route(items, destinations, senders)` sends each
+        item from a local host to any host. `by_row()` of its result has the items that each local host received.
         """
         tokens, counts = zip(*(host.dispatch(layer) for host in hosts), strict=True)
-        # There is one table `[experts of a host]` for each pair of a local sender and a destination host.
-        tables = np.stack(counts).reshape(len(hosts) * f.n, -1)
-        destinations = np.tile(np.arange(f.n), len(hosts))
-        senders = np.arange(len(hosts)).repeat(f.n)
-        # The hosts first learn how many tokens each of their experts gets from each host.
-        announced = await Route(torch.from_numpy(tables).to(self._problem.text.device), destinations, senders)
-
-        tokens_per_pair = tables.sum(axis=1)
-        to_experts = destinations.repeat(tokens_per_pair), senders.repeat(tokens_per_pair)
+        announced, to_experts = await self._announce_counts(counts, n_hosts=f.n)
         arrived = await Route(torch.cat(tokens), *to_experts)
         results = [
-            host.play_experts(layer, rows, table.numpy(force=True))
-            for host, rows, table in zip(hosts, arrived.by_row(), announced.by_row(), strict=True)
+            host.play_experts(layer, its_tokens, its_counts.numpy(force=True))
+            for host, its_tokens, its_counts in zip(hosts, arrived.by_row(), announced.by_row(), strict=True)
         ]
-
         # Each result goes back to the source of its token, from the host that received the token.
-        n_received = np.diff(arrived.offsets)
-        to_owners = arrived.source, np.arange(len(hosts)).repeat(n_received)
+        n_received_by_host = np.diff(arrived.offsets)
+        to_owners = _Addresses(destinations=arrived.source, senders=np.arange(len(hosts)).repeat(n_received_by_host))
         returned = await Route(torch.cat(results), *to_owners)
-        for host, rows in zip(hosts, returned.by_row(), strict=True):
-            host.combine(rows)
+        for host, its_results in zip(hosts, returned.by_row(), strict=True):
+            host.combine(its_results)
         return _Ways(to_experts, to_owners)
+
+    async def _announce_counts(self, counts: Sequence[NDArray[np.int64]], n_hosts: int) -> tuple[Routed, _Addresses]:
+        """Tell every host how many tokens each of its experts will get from each local host.
+
+        `counts` has each local host's number of tokens for every expert. Return the counts that the local hosts have
+        received, and the addresses of the tokens that they must send.
+        """
+        n_senders = len(counts)
+        # There is one message for each pair of a local sender and a destination host.
+        counts_by_pair = np.stack(counts).reshape(n_senders * n_hosts, -1)
+        destinations = np.tile(np.arange(n_hosts), n_senders)
+        senders = np.arange(n_senders).repeat(n_hosts)
+        announced = await Route(torch.from_numpy(counts_by_pair).to(self._problem.text.device), destinations, senders)
+        tokens_per_pair = counts_by_pair.sum(axis=1)
+        return announced, _Addresses(destinations.repeat(tokens_per_pair), senders.repeat(tokens_per_pair))
 
     async def _total_loads(self, own: torch.Tensor) -> torch.Tensor:
         """Return the sum `[1, layers, E]` of the hosts' loads. Messages start on the device of the run."""
@@ -438,6 +456,17 @@ class MoETraining(Step, SyncAlgorithm):
         v = self.beta2 * v + (1 - self.beta2) * g * g
         step = (m / (1 - self.beta1 ** (k + 1))) / ((v / (1 - self.beta2 ** (k + 1))).sqrt() + self.epsilon)
         return x - rate * (step + self.weight_decay * is_decayed * x), m, v
+
+
+def _in_place_of_host(values: torch.Tensor, f: Oracle, device: torch.device) -> torch.Tensor:
+    """Return a vector for each local host, such that the mean over all n hosts lists the `values` of every host.
+
+    A vector has one place for each host. A host fills its own with n times its values, and leaves the others at 0.
+    """
+    flat = values.flatten(1).to(device, torch.float64)
+    placed = flat.new_zeros(len(flat), f.n, flat.shape[1])
+    placed[torch.arange(len(flat)), torch.from_numpy(f.nodes)] = flat * f.n
+    return placed.flatten(1)
 
 
 def _flat_gradients(groups: list[model.Weights]) -> torch.Tensor:

@@ -17,6 +17,11 @@ if TYPE_CHECKING:
     from fedsim.moe.byte_language import ByteLanguage
 
 
+TOKEN_EXCHANGES = 4  # in a layer: to the experts and back, in the forward and in the backward pass
+MATRICES_PER_EXPERT = 3
+FLOPS_PER_WEIGHT = 3 * 2  # for one token: forward and backward cost three passes, with two operations each
+
+
 @dataclass(frozen=True)
 class Step(Balancing):
     """Size of a training step, and a model of its duration.
@@ -44,10 +49,11 @@ class TrainingView:
     """The model, the biases and loads of all hosts, and sums over the hosts, extracted from the mean `[numbers]`."""
 
     def __init__(self, mean: NDArray[np.float64], problem: ByteLanguage, rule: Step) -> None:
-        """Unpack the mean of the vectors that the hosts report: the model, biases, loads, sent rows, and the loss.
+        """Unpack the mean of the vectors that the hosts report.
 
-        `sent` counts the selections that were not dropped. Counts are rounded, because taking the mean may have made
-        them inexact. Despite its name, `first_bias` is the mean of the hosts' biases.
+        A vector has the model, the biases, the loads before and after dropping tokens, and last the loss. Biases and
+        loads have one slice for each of the n hosts. A host fills only its own, with n times its values, so the mean
+        has the values of every host. Counts are rounded, because taking the mean may have made them inexact.
         """
         self.problem = problem
         self.rule = rule
@@ -58,7 +64,7 @@ class TrainingView:
         self.model = model
         self.train_loss = float(loss[0])
         self.bias = bias.reshape(n, shape.layers, shape.experts)
-        self.first_bias = self.bias.mean(axis=0)
+        self.mean_bias = self.bias.mean(axis=0)
         self.loads = np.round(host_loads.reshape(n, shape.layers, shape.experts)).sum(axis=0)
         self.sent = np.round(sent.reshape(n, shape.layers, shape.experts))
 
@@ -72,29 +78,31 @@ class TrainingView:
         if name == "maxvio_floor":
             return theory.sampling_floor(self.rule.tokens(problem), problem.shape.experts, problem.shape.top_k)
         if name.startswith("bias"):
-            return theory.balance_metric(name, self.loads, self.first_bias, self.bias)
+            return theory.balance_metric(name, self.loads, self.mean_bias, self.bias)
         has_trained = self.loads.any()
         return self._metric_of_last_step(name) if has_trained else None
 
     def _validation(self) -> dict[str, Any]:
-        return self.problem.evaluate(torch.from_numpy(self.model), self.first_bias, self.rule.bias_rule)
+        return self.problem.evaluate(torch.from_numpy(self.model), self.mean_bias, self.rule.bias_rule)
 
     def _metric_of_last_step(self, name: str) -> float:
-        """Return a metric of the last step's loss, traffic or loads.
-
-        A route is one all-to-all exchange of tokens. The tokens go to their experts once for each layer and each of the
-        `accumulation` micro-batches. `self.bias` has the biases of all hosts, and `first_bias` their mean.
-        """
+        """Return a metric of the last step's loss, traffic or loads."""
         if name == "train_loss":
             return self.train_loss
         if name == "dropped":
-            return float(1 - self.sent.sum() / self.loads.sum())
+            kept_loads = self.sent
+            return float(1 - kept_loads.sum() / self.loads.sum())
         if name == "bytes_per_route":
-            crossing_bytes = self._rows_to_other_hosts().sum() * self._bytes_per_row
-            return float(crossing_bytes / self.problem.shape.layers / self.rule.accumulation)
+            return self._bytes_per_exchange()
         if name == "modelled_seconds":
             return self._modelled_seconds()
-        return theory.balance_metric(name, self.loads, self.first_bias, self.bias)
+        return theory.balance_metric(name, self.loads, reported_bias=self.mean_bias, biases_by_host=self.bias)
+
+    def _bytes_per_exchange(self) -> float:
+        """Return the mean bytes that go to other hosts when the tokens of one layer and micro-batch are sent."""
+        crossing_bytes = self._rows_to_other_hosts().sum() * self._bytes_per_row
+        n_micro_batches = self.rule.accumulation
+        return float(crossing_bytes / self.problem.shape.layers / n_micro_batches)
 
     @property
     def _bytes_per_row(self) -> int:
@@ -111,29 +119,32 @@ class TrainingView:
         return rows * (1 - np.eye(self.problem.n))
 
     def _modelled_seconds(self) -> float:
-        """Return `latency * messages + bytes of the busiest host * seconds_per_byte + flops * seconds_per_flop`.
+        """Return the modelled duration of a step: the latency of its messages, their transfer, and the computation.
 
-        Every layer sends rows in both directions, in the forward and in the backward pass. The host with the most
-        tokens determines the time. The model assumes that all micro-batches of a step are similar, and determines the
-        busiest host from the whole step.
+        The model assumes that all micro-batches of a step are similar, and finds the busiest host from the whole step.
         """
-        problem = self.problem
-        step_settings = self.rule
-        crossing = self._rows_to_other_hosts()
-        shape = problem.shape
-        # The counts of rows have the axes [layer, sender, receiver]. Each layer has its own busiest host.
+        return float(self._latency_seconds() + self._transfer_seconds() + self._computing_seconds())
+
+    def _latency_seconds(self) -> float:
+        """Return the latency of all messages that one host sends in a step."""
+        settings = self.rule
+        exchanges_per_layer = TOKEN_EXCHANGES + 1  # One more announces the numbers of tokens.
+        n_messages = exchanges_per_layer * self.problem.shape.layers * settings.accumulation * (self.problem.n - 1)
+        return settings.latency * n_messages
+
+    def _transfer_seconds(self) -> float:
+        """Return the time in which the busiest host of each layer sends or receives its tokens, each as one row."""
+        crossing = self._rows_to_other_hosts()  # `[layer, sender, receiver]`
         most_sent = crossing.sum(axis=2).max(axis=1)
         most_received = crossing.sum(axis=1).max(axis=1)
-        busiest_rows = np.maximum(most_sent, most_received).sum()
+        n_rows = np.maximum(most_sent, most_received).sum()
+        return TOKEN_EXCHANGES * n_rows * self._bytes_per_row * self.rule.seconds_per_byte
+
+    def _computing_seconds(self) -> float:
+        """Return the time in which the host that gets the most tokens in each layer runs its experts."""
+        shape = self.problem.shape
         tokens_by_layer_and_host = self._rows_between_hosts().sum(axis=1)
-        tokens = tokens_by_layer_and_host.max(axis=1).sum()
+        n_tokens = tokens_by_layer_and_host.max(axis=1).sum()
         expert_width = shape.expert
-        # Forward and backward cost three passes, with two operations for each entry of an expert's three matrices.
-        flops = 3 * 2 * 3 * shape.d * expert_width * tokens
-        # A layer has five exchanges: the counts, and the four of the rows.
-        messages = 5 * shape.layers * step_settings.accumulation * (problem.n - 1)
-        return float(
-            step_settings.latency * messages
-            + 4 * busiest_rows * self._bytes_per_row * step_settings.seconds_per_byte
-            + flops * step_settings.seconds_per_flop
-        )
+        weights_per_expert = MATRICES_PER_EXPERT * shape.d * expert_width
+        return FLOPS_PER_WEIGHT * weights_per_expert * n_tokens * self.rule.seconds_per_flop

@@ -84,21 +84,27 @@ class Watch:
         self._heartbeat_seconds = min(1.0, timeout / 4)
         self._parent = os.getppid()
         self.on_failure: Callable[[str], None] = lambda message: None
-        self.playing = False  # whether missing progress counts as a failure
+        self.playing = False  # whether a run is in progress. Only then does missing progress count as a failure.
         self._done = False
         self._lock = threading.Lock()
         # Number of signs of life that were sent while a kernel was compiled.
         self._n_heartbeats_while_compiling = 0
         # Returns a number that grows while the run makes progress between two messages.
         self._run_progress: Callable[[], int] = lambda: 0
-        # On rank 0: its number of calls, and the last time at which a rank was not waiting.
-        self._calls = 0
+        # To detect a deadlock on rank 0: how many communications it had completed at the last check, and the last time
+        # at which any rank was not waiting.
+        self._n_communications_seen = 0
         self._last_activity = time.monotonic()
         self._peers = self._connect()
-        elsewhere = transport.rank > 0 and any(peer.host != self._host_name for peer in self._peers.values())
-        self.host = f" ({self._host_name})" if elsewhere else ""  # follows the rank in messages
+        self.host = self._host_suffix()
         self._thread = threading.Thread(target=self._watch, name="fedsim watch", daemon=True)
         self._thread.start()
+
+    def _host_suffix(self) -> str:
+        """Return the text that follows this rank's number in messages: " (NAME)" if its host is not that of rank 0."""
+        # The only peer of another rank is rank 0.
+        is_remote = self._transport.rank > 0 and any(peer.host != self._host_name for peer in self._peers.values())
+        return f" ({self._host_name})" if is_remote else ""
 
     def heed(self, timeout: float) -> None:
         """Set the seconds without a sign of life after which a rank counts as failed."""
@@ -128,8 +134,9 @@ class Watch:
         returns, the caller must end the job by other means.
         """
         if self._transport.rank == 0:
-            self._end_job(message, None)
-        if self._peers:
+            self._end_job(message, culprit=None)  # aborts all processes, so the call normally does not return
+        is_connected = bool(self._peers)  # False if rank 0 could not be reached by TCP, or has left
+        if is_connected:
             self._tell(FAILED, message.encode()[:MAX_TEXT_BYTES])
             # Rank 0 ends this process. If rank 0 has exited, the watch of this process reports it.
             time.sleep(5.0)
@@ -144,15 +151,17 @@ class Watch:
         self._thread.join(5.0)
 
     def _connect(self) -> dict[int, _Peer]:
-        """Connect rank 0 with all others, and print once which of them it cannot reach."""
-        rank = self._transport.rank
-        size = self._transport.size
-        wanted = range(1, size) if rank == 0 else [0]
-        reached = meet(self._transport, wanted)
-        missing = ", ".join(str(peer) for peer in wanted if peer not in reached)
-        if missing and rank == 0:
+        """Connect rank 0 with all others, and print once which of them it cannot reach. Return the peers by rank."""
+        is_leader = self._transport.rank == 0
+        wanted_ranks = range(1, self._transport.size) if is_leader else [0]
+        reached = meet(self._transport, wanted_ranks)
+        missing = ", ".join(str(rank) for rank in wanted_ranks if rank not in reached)
+        if missing and is_leader:
             print(f"fedsim: rank {missing} cannot reach rank 0 by TCP, so fedsim cannot watch it", file=sys.stderr)
-        return {peer: _Peer(peer, *end) for peer, end in reached.items()}
+        return {
+            rank: _Peer(rank, connection, process_id, host_name)
+            for rank, (connection, process_id, host_name) in reached.items()
+        }
 
     def _watch(self) -> None:
         """The loop of the thread: send signs of life, read those of the peers, and judge them."""
@@ -220,9 +229,10 @@ class Watch:
         if sign.kind == FAILED:
             if not is_leader:
                 os._exit(1)  # rank 0 has said why the job ends
-            self._end_job(sign.text, None)
+            self._end_job(message=sign.text, culprit=None)
         elif sign.kind == ALIVE and sign.waits and is_leader:
-            self._compare(peer, sign.text)
+            # The peer waits for other ranks, and the text of its heartbeat says in which request.
+            self._end_job_if_requests_differ(peer, peer_status=sign.text)
         return True
 
     def _record_sign(self, peer: _Peer, sign: _Sign) -> None:
@@ -245,16 +255,20 @@ class Watch:
         peer.seen = now  # the time of its last heartbeat
         peer.said_bye = sign.kind == BYE
 
-    def _compare(self, peer: _Peer, text: str) -> None:
-        """End the job if a waiting rank makes another request than rank 0 under the same number."""
-        number, asked = self._transport.request
-        peer_number, _, peer_request = text.partition(" ")
-        if asked and peer_number == str(number) and peer_request != asked:
-            self._end_job(
-                f"ranks disagree on the next request: rank 0 asks for {asked}, {peer.name} for {peer_request} (request"
-                f" {number})",
-                None,
+    def _end_job_if_requests_differ(self, peer: _Peer, peer_status: str) -> None:
+        """On rank 0, end the job if a waiting peer is in another communication than rank 0, since both would hang.
+
+        All ranks must make the same requests in the same order, and each counts them. `peer_status` is "NUMBER REQUEST":
+        the count and the description of the peer's current request.
+        """
+        own_number, own_request = self._transport.request
+        peer_number, _, peer_request = peer_status.partition(" ")
+        if own_request and peer_number == str(own_number) and peer_request != own_request:
+            message = (
+                f"ranks disagree on the next request: rank 0 asks for {own_request}, {peer.name} for {peer_request}"
+                f" (request {own_number})"
             )
+            self._end_job(message, culprit=None)
 
     def _judge(self, peer: _Peer) -> None:
         """End the job if a peer has been silent for too long, or has sent heartbeats without any progress."""
@@ -282,8 +296,8 @@ class Watch:
         """
         now = time.monotonic()
         calls = self._transport.calls
-        if calls != self._calls or not self._transport.waiting or not self.playing:
-            self._calls = calls
+        if calls != self._n_communications_seen or not self._transport.waiting or not self.playing:
+            self._n_communications_seen = calls
             self._last_activity = now
         if now - self._last_activity > self._timeout:
             others = [f"{p.name} in request {p.request}" for p in self._peers.values()]

@@ -70,22 +70,26 @@ class MpiTransport(Transport):
         return lambda: self._wait(requests)
 
     def all_gather(self, mine: Bytes) -> list[Bytes]:
-        """Exchange the lengths, then all buffers."""
+        """Return the buffers of all ranks. The ranks exchange their lengths first."""
         lengths = np.zeros(self.size, np.int64)
         self._wait([self._comm.Iallgather(np.array([mine.nbytes], np.int64), lengths)])
         offsets = np.concatenate([[0], np.cumsum(lengths)])
         everything = np.empty(int(offsets[-1]), np.uint8)
         buffers = [everything[a:b] for a, b in pairwise(offsets.tolist())]
-        # The collective operation cannot count so many bytes.
-        if len(everything) > PIECE:
-            others = [rank for rank in range(self.size) if rank != self.rank]
-            self.exchange(dict.fromkeys(others, mine), {rank: buffers[rank] for rank in others})
-            buffers[self.rank][:] = mine
+        is_too_large_for_one_call = len(everything) > PIECE  # MPI counts bytes in 32 bits.
+        if is_too_large_for_one_call:
+            self._gather_by_messages(mine, buffers)
             return buffers
         layout = [everything, lengths.tolist(), offsets[:-1].tolist(), self._mpi.BYTE]
         self._wait([self._comm.Iallgatherv([mine, self._mpi.BYTE], layout)])
-        self.moved += mine.nbytes * (self.size - 1)
+        self.moved += mine.nbytes * (self.size - 1)  # the sent bytes, which the other path counts for itself
         return buffers
+
+    def _gather_by_messages(self, mine: Bytes, buffers: list[Bytes]) -> None:
+        """Fill each rank's buffer by separate messages. `exchange` splits long ones, and counts the sent bytes."""
+        others = [rank for rank in range(self.size) if rank != self.rank]
+        self.exchange(dict.fromkeys(others, mine), {rank: buffers[rank] for rank in others})
+        buffers[self.rank][:] = mine
 
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
         """Send every part as a message, because the collective operation of MPI cannot count large ones."""

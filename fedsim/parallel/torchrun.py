@@ -121,7 +121,9 @@ class TorchTransport(Transport):
             data = torch.empty(int(length), dtype=torch.uint8)
         with self._waits():
             self._dist.broadcast(data, src=0, group=self._group)
-        self.moved += 0 if self.rank else data.nbytes * (self.size - 1)
+        if self.rank == 0:
+            bytes_sent = data.nbytes * (self.size - 1)
+            self.moved += bytes_sent
         return data.numpy()
 
     def links(self, device: str, alone: bool) -> Links | None:

@@ -77,8 +77,13 @@ class _Run:
         """Return the share of the privacy budget for refreshes that minimises `A / share + B / (1 - share)`.
 
         Every `period`-th round is a refresh, which releases a full gradient. The other rounds release differences of
-        gradients. A and B are the errors of the two. B uses the step length that results from the noise of refreshes at
-        the current `share`. The result `sqrt(A) / (sqrt(A) + sqrt(B))` is limited to the range from 0.5 to 0.95.
+        gradients. Up to a common factor, the errors of the two are:
+
+        - A = refreshes * clip_grad^2
+        - B = period / 2 * differences * clip_diff^2 * (squared length of a step)
+
+        The length of a step is `eta` times the noise of a refresh at the current `share`. The result `sqrt(A) /
+        (sqrt(A) + sqrt(B))` is limited to the range from 0.5 to 0.95.
         """
         refreshes = math.ceil(self.rounds / period)
         differences = self.rounds - refreshes
@@ -86,7 +91,8 @@ class _Run:
             return _DEFAULT_SHARE
         # One record has the weight `unit_weight`, and changes a sum by up to `factor` clipping radii.
         sensitivity = self.factor * self.unit_weight * self.clip_grad
-        refresh_noise = self.dim * refreshes / (share * self.mu**2) * sensitivity**2
+        refresh_budget = share * self.mu**2  # Budgets add up as mu^2 in Gaussian differential privacy.
+        refresh_noise = self.dim * refreshes / refresh_budget * sensitivity**2  # its expected squared norm
         root_a = math.sqrt(refreshes * self.clip_grad**2)
         root_b = math.sqrt(period / 2 * differences * self.clip_diff**2 * self.eta**2 * refresh_noise)
         return min(0.95, max(0.5, root_a / (root_a + root_b)))
@@ -120,15 +126,18 @@ def advise(
         part: share of the whole budget for refreshes and differences together. Local steps use the remaining budget.
     """
     assert privacy.epsilon is not None
-    mu = math.sqrt(part) * mu_of(privacy.epsilon, privacy.delta)
-    run = _Run(mu, privacy.factor, rounds, dim, unit_weight, clip_grad, clip_diff, eta)
-    share = refresh_share if refresh_share else run.best_share()
-    period = run.recommended_period(share)
-    # A period of 1 has no differences, so a recommended share has no meaning for it.
-    # The stable period is then reported for the paper's share.
-    is_share_meaningful = period > 1 or bool(refresh_share)
-    stable_period = run.stable_period(share if is_share_meaningful else _DEFAULT_SHARE)
-    return _explained(stable_period, period, share, rounds)
+    mu_of_whole_budget = mu_of(privacy.epsilon, privacy.delta)
+    mu_without_local_steps = math.sqrt(part) * mu_of_whole_budget  # Budgets add up as mu^2.
+    sensitivity_in_radii = privacy.factor  # by how many clipping radii one record can change a sum
+    run = _Run(mu_without_local_steps, sensitivity_in_radii, rounds, dim, unit_weight, clip_grad, clip_diff, eta)
+    chosen_refresh_share = refresh_share if refresh_share else run.best_share()
+    period = run.recommended_period(chosen_refresh_share)
+    if period == 1 and not refresh_share:
+        # Every round is a refresh, so there is no budget to divide. Report the stable period for the paper's share.
+        stable_period = run.stable_period(_DEFAULT_SHARE)
+    else:
+        stable_period = run.stable_period(chosen_refresh_share)
+    return _explained(stable_period, period, chosen_refresh_share, rounds)
 
 
 def _explained(stable_period: float, period: int, share: float, rounds: int) -> Advice:

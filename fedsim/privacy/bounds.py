@@ -12,14 +12,16 @@ from numpy.typing import NDArray
 def certified_epsilon(statistic: NDArray[np.float64], upper: NDArray[np.bool_], delta: float, error: float) -> float:
     """Return a lower bound on epsilon that is wrong with a probability of at most `error`.
 
+    Each trial runs on one of two neighbouring data sets, and an attack guesses which from a statistic. Half of the
+    trials determine its threshold. The other half gives confidence limits for its true and false positive rates, TPR
+    and FPR (Clopper & Pearson, *Biometrika* 26, 1934). Then `eps >= log((TPR - delta) / FPR)`, whichever data set
+    counts as positive.
+
     Args:
-        statistic: statistic of the attack in each trial, `[N]`. Large values indicate the upper data set.
-        upper: whether the trial really used the upper data set, `[N]`.
+        statistic: statistic of the attack in each trial, `[N]`.
+        upper: whether the trial used the data set on which the statistic tends to be larger, `[N]`.
         delta: delta of the privacy guarantee.
         error: largest probability that the bound is wrong.
-
-    Half of the trials determine the threshold, and the other half gives bounds for both error rates at this threshold
-    (Clopper & Pearson, *Biometrika* 26, 1934): `eps >= log((true - delta) / false)`, for both orders of the data sets.
     """
     error_per_rate = error / 4  # two orders of the data sets, with two rates each
     in_given_order = _held_out_epsilon(statistic, upper, delta, error_per_rate)
@@ -52,21 +54,22 @@ def _counts(
 
 
 def _epsilon(
-    true_positives: int, positives: int, false_positives: int, negatives: int, delta: float, error: float
+    true_positives: int, positives: int, false_positives: int, negatives: int, delta: float, alpha: float
 ) -> float:
-    """Return the bound on epsilon from the true and false positives of an attack.
+    """Return the bound `log((TPR - delta) / FPR)` on epsilon, from an attack's true and false positive rates.
 
-    It uses a lower confidence limit of the true positive rate, and an upper one of the false positive rate.
+    It uses a lower confidence limit of TPR and an upper one of FPR. Each is wrong with a probability of at most
+    `alpha`. These Clopper-Pearson limits are quantiles of beta distributions, which `betaincinv` computes.
     """
     from scipy.special import betaincinv
 
     if not true_positives or not negatives:
         return 0.0
-    true_rate_low = float(betaincinv(true_positives, positives - true_positives + 1, error))
+    true_rate_low = float(betaincinv(true_positives, positives - true_positives + 1, alpha))
     if false_positives == negatives:
         false_rate_high = 1.0
     else:
-        false_rate_high = float(betaincinv(false_positives + 1, negatives - false_positives, 1 - error))
+        false_rate_high = float(betaincinv(false_positives + 1, negatives - false_positives, 1 - alpha))
     return math.log((true_rate_low - delta) / false_rate_high) if true_rate_low > delta else 0.0
 
 
@@ -99,7 +102,9 @@ def simulated_delta(
         is_sampled = rng.random(draws) < rate
         for losses, true_mean, other_mean in ((losses_if_first, first, second), (losses_if_second, second, first)):
             released = noise + true_mean * is_sampled
-            losses += _log_density(released, true_mean, z, rate) - _log_density(released, other_mean, z, rate)
+            losses += _log_likelihood_ratio(released, true_mean, z, rate) - _log_likelihood_ratio(
+                released, other_mean, z, rate
+            )
     # The pairs (delta, standard error) are compared by their delta.
     return max(_delta_with_error(losses_if_first, epsilon), _delta_with_error(losses_if_second, epsilon))
 
@@ -110,12 +115,19 @@ def _delta_with_error(losses: NDArray[np.float64], epsilon: float) -> tuple[floa
     return float(excess.mean()), float(excess.std() / math.sqrt(len(losses)))
 
 
-def _log_density(seen: NDArray[np.float64], contribution: float, z: float, rate: float) -> NDArray[np.float64] | float:
-    """Return the log density of a release to which a record contributes at a `rate`, relative to that of the noise."""
+def _log_likelihood_ratio(
+    output: NDArray[np.float64], contribution: float, noise_deviation: float, rate: float
+) -> NDArray[np.float64] | float:
+    """Return the log of how much likelier a noisy `output` is with a record in the data than from noise alone.
+
+    With the probability `rate`, the record is sampled and adds its `contribution` to normal noise.
+    """
     if not contribution:
         return 0.0
-    absent = np.log1p(-rate) if rate < 1 else -np.inf
-    return np.logaddexp(absent, np.log(rate) + contribution * (seen - contribution / 2) / z**2)
+    log_ratio_if_sampled = contribution * (output - contribution / 2) / noise_deviation**2  # of two normal densities
+    sampled_term = np.log(rate) + log_ratio_if_sampled
+    unsampled_term = np.log1p(-rate) if rate < 1 else -np.inf
+    return np.logaddexp(unsampled_term, sampled_term)
 
 
 def separation(statistic: NDArray[np.float64], upper: NDArray[np.bool_]) -> float:

@@ -83,22 +83,30 @@ class Ledger:
     """
 
     def __init__(self, delta: float, relation: str, exposure: Sequence[float], fresh: bool = False) -> None:
+        """Start an empty record of releases, the noisy results that use up the privacy budget.
+
+        Args:
+            relation: how two neighbouring data sets differ.
+            exposure: each worker's sensitivity, as a share of the largest one.
+            fresh: whether the noise is not reproducible, so that a repeated release counts again.
+        """
         self.delta = delta
         self.relation = relation
         self.exposure = np.asarray(exposure, dtype=np.float64)
         self._exposure_squared = self.exposure**2
-        self._has_fresh_noise = fresh  # whether a repeated release has other noise, and counts again
+        self._has_fresh_noise = fresh
 
         # All releases, and their totals.
         self.entries: list[Entry] = []
         self._latest_by_place: dict[_SchedulePlace, Entry] = {}
         self._costs: Counter[_ReleaseKind] = Counter()  # number of releases of each kind
-        self._mu_squared_by_worker = np.zeros(len(self.exposure))  # of the releases without sampling
+        # Without sampling, costs simply add up as mu^2, the squared parameter of Gaussian differential privacy.
+        self._mu_squared_by_worker = np.zeros(len(self.exposure))
         self.sampled = False
 
-        # Releases after the last checkpoint of an interrupted process, by position. Their budget is used, but the
-        # resumed run has not reached them yet. Meanwhile, the two sums below only include the releases it has reached.
-        # They start as aliases of the totals, and `merge` separates them when it finds such releases.
+        # An interrupted process may have made releases after its last checkpoint. Their budget is used, but the resumed
+        # run has not reached them yet. The two totals "so far" leave them out. They are aliases of the full totals
+        # until `merge` finds such releases.
         self._ahead: dict[_SchedulePlace, Entry] = {}
         self._costs_so_far = self._costs
         self._mu_squared_so_far = self._mu_squared_by_worker
@@ -111,7 +119,7 @@ class Ledger:
         # These save calls of the slow accountant when the budget is checked.
         self.promised: Events | None = None  # the releases of the calibrated schedule, which fit into the budget
         self._known_to_fit: list[Counter[_ReleaseKind]] = []
-        self._n_repetitions_to_test = 64
+        self._n_repetitions_to_test = 64  # how far the accountant looks ahead at first; halved as the budget runs out
 
     def planned(self, entries: Iterable[Entry]) -> list[Entry]:
         """Return the entries that these releases add to the ledger, and mark their places in the schedule as reached.
@@ -143,11 +151,12 @@ class Ledger:
         new = [(entry, _line(entry)) for entry in entries]
         if self._sink is not None and new:
             self._append("".join(line for _, line in new), durable=self._has_fresh_noise)
+        # Suppose that a run stopped in round 15, and resumes from round 10. The totals for the budget include all 15
+        # rounds, whereas `epsilon_so_far` has separate totals until the run has caught up. New releases count in both.
+        is_catching_up = bool(self._ahead)
         for entry, line in new:
             self._add(entry, line)
-            # A resumed run may not yet have reached all releases of the interrupted process (`_ahead`). Until it has,
-            # it keeps second totals of only the reached releases, which need the new entry, too.
-            if self._ahead:
+            if is_catching_up:
                 self._count_as_reached(entry)
 
     def _add(self, entry: Entry, line: str) -> None:
@@ -194,12 +203,14 @@ class Ledger:
         The numbers of releases are rounded up by at most a tenth, so that many rounds share one cached result.
 
         Args:
-            growth: no count is rounded up to more than `growth` times itself, such as its value at the end of the run.
+            growth: the largest factor by which rounding may increase a count. It can keep the counts within those that
+                the whole run will reach.
             so_far: whether to bound `epsilon_so_far`, instead of `epsilon`.
         """
         # A resumed run has releases ahead of it if the interrupted process made some after its last checkpoint.
-        counts = self._costs_so_far if so_far and self._ahead else self._costs
-        if all(rate == 1 for _, rate, _ in counts):
+        omits_releases_ahead = so_far and bool(self._ahead)
+        counts = self._costs_so_far if omits_releases_ahead else self._costs
+        if all(sampling_rate == 1 for _noise, sampling_rate, _worker in counts):
             # Without sampling, the exact value is cheap.
             return self.epsilon_so_far() if so_far else self.epsilon()
         rounded_counts = Counter()
@@ -229,25 +240,38 @@ class Ledger:
         return [total_epsilon(releases, self.delta, self.relation) for releases in releases_by_worker]
 
     def fits(self, entries: Sequence[Entry], budget: float) -> bool:
-        """Return whether these releases fit into the budget."""
-        if not self.sampled and all(entry.rate == 1 for entry in entries):
-            squares_after = sum((self._mu_squared_increase(entry) for entry in entries), self._mu_squared_by_worker)
-            return float(squares_after.max()) <= mu_of(budget * (1 + TOLERANCE), self.delta) ** 2
-        return self._fits_sampled(Counter(entry.cost for entry in entries), budget)
+        """Return whether every worker's epsilon stays within `budget` after these further releases."""
+        if self.sampled or any(entry.rate != 1 for entry in entries):
+            new_counts = Counter((entry.z, entry.rate, entry.worker) for entry in entries)
+            return self._fits_sampled(new_counts, budget)
+        # Without sampling, costs simply add up as mu^2, the squared parameter of Gaussian differential privacy.
+        mu_squared_by_worker = self._mu_squared_by_worker
+        for entry in entries:
+            mu_squared_by_worker = mu_squared_by_worker + self._mu_squared_increase(entry)
+        allowed_mu = mu_of(budget * (1 + TOLERANCE), self.delta)
+        return float(mu_squared_by_worker.max()) <= allowed_mu**2
 
     def _fits_sampled(self, new_counts: Counter[_ReleaseKind], budget: float) -> bool:
         """Return whether further releases fit into the budget, given their number for each kind. Some use sampling.
 
-        The accountant is slow. This method therefore tests many repetitions of the new releases at once, and
-        remembers the counts that fit, so that the next rounds need no test.
+        The accountant is slow, so it is only asked if neither its earlier answers nor the calibration settle this.
         """
         counts_after = self._costs + new_counts
         if any(counts_after <= fitting for fitting in self._known_to_fit):
             return True
-        # The noise was calibrated such that the `promised` releases fit.
-        if self.promised and _is_contained(_at_most(counts_after), self.promised):
-            return True
+        # The noise was calibrated such that the `promised` releases fit, and so does any part of them.
+        if self.promised:
+            worst_case_releases = _bound_for_any_worker(counts_after)
+            if _is_contained(worst_case_releases, self.promised):
+                return True
+        return self._fits_with_look_ahead(new_counts, budget)
 
+    def _fits_with_look_ahead(self, new_counts: Counter[_ReleaseKind], budget: float) -> bool:
+        """Ask the accountant whether the new releases fit into the budget.
+
+        It tests many repetitions of them at once, and the counts that fit are remembered, so that the next rounds need
+        no test.
+        """
         # Halve the number of repetitions until they fit. The next call starts from there, as the budget only shrinks.
         while self._n_repetitions_to_test >= 1:
             repeated = Counter({kind: self._n_repetitions_to_test * count for kind, count in new_counts.items()})
@@ -277,17 +301,22 @@ class Ledger:
 
         return {events for events in candidates if not is_contained_in_another(events)}
 
-    def _most_exposed_workers(self, costs: Counter[_ReleaseKind]) -> list[int]:
-        """Return the most exposed worker of each group of workers with the same individual releases."""
-        individual: dict[int, list[tuple[float, float, int]]] = {}
-        for (z, rate, worker), count in costs.items():
-            if worker is not None:
-                individual.setdefault(worker, []).append((z, rate, count))
-        most_exposed = {}
+    def _most_exposed_workers(self, counts_by_kind: Counter[_ReleaseKind]) -> list[int]:
+        """Return the workers that may have the largest epsilon, given the number of releases of each kind.
+
+        A release uses the data of one worker, or of all. Among workers with equal releases of their own, only the one
+        with the largest sensitivity (`exposure`) matters, because the common releases reveal the most about it.
+        """
+        own_releases_by_worker: dict[int, list[tuple[float, float, int]]] = {}
+        for (noise_multiplier, sampling_rate, worker), count in counts_by_kind.items():
+            uses_all_workers = worker is None
+            if not uses_all_workers:
+                own_releases_by_worker.setdefault(worker, []).append((noise_multiplier, sampling_rate, count))
+        worker_by_own_releases = {}
         for worker in np.argsort(self.exposure).tolist():  # more exposed workers come later, and replace the others
-            releases = tuple(sorted(individual.get(worker, ())))
-            most_exposed[releases] = worker
-        return list(most_exposed.values())
+            own_releases = tuple(sorted(own_releases_by_worker.get(worker, ())))
+            worker_by_own_releases[own_releases] = worker
+        return list(worker_by_own_releases.values())
 
     def bound(self) -> list[tuple[float, float, int]]:
         """Return events (noise multiplier z, sampling rate, count) that reveal at least as much as those of any worker.
@@ -309,24 +338,27 @@ class Ledger:
         sampled_events = [(z, rate, count) for (z, rate), count in largest_counts.items()]
         return _as_one_gaussian_event(largest_mu_squared) + sampled_events
 
-    def _events(self, costs: Counter[_ReleaseKind], worker: int) -> Events:
+    def _events(self, counts_by_kind: Counter[_ReleaseKind], worker: int) -> Events:
         """Return the releases that use a worker's data, as (noise multiplier, sampling rate, count).
 
-        `costs` counts all releases by kind. Those without sampling are combined into one Gaussian release.
+        The noise multiplier z is the noise divided by the sensitivity. The releases without sampling are combined into
+        one Gaussian release.
         """
         mu_squared = 0.0
         sampled = Counter[tuple[float, float]]()
-        for (z, rate, owner), count in costs.items():
-            uses_all_workers = owner is None
-            if not uses_all_workers and owner != worker:
+        for (z, sampling_rate, owner), count in counts_by_kind.items():
+            if owner is None:
+                # The release uses the data of all workers, and its z is for the largest sensitivity. This worker has only
+                # the share `exposure` of that, so the same noise hides it better.
+                z_of_worker = z / float(self.exposure[worker])
+            elif owner == worker:
+                z_of_worker = z
+            else:
                 continue
-            # For a release of all workers, z refers to the most exposed one. If this worker's sensitivity is only the
-            # share `exposure` of that, the same noise hides it better. Its own releases already have its z.
-            z_of_worker = z / float(self.exposure[worker]) if uses_all_workers else z
-            if rate == 1:
+            if sampling_rate == 1:
                 mu_squared += count / z_of_worker**2
             else:
-                sampled[z_of_worker, rate] += count
+                sampled[z_of_worker, sampling_rate] += count
         sampled_events = [(z, rate, count) for (z, rate), count in sorted(sampled.items())]
         return (*_as_one_gaussian_event(mu_squared), *sampled_events)
 
@@ -341,7 +373,7 @@ class Ledger:
         return self._hash_of_entries.digest()
 
     def open(self, folder: Path, again: bool) -> str:
-        """Open and lock the ledger of a folder. Return its text if `again`, otherwise clear it.
+        """Open and lock the ledger of a folder, and return its text. It is cleared unless the run is resumed (`again`).
 
         An incomplete last line is removed, because its noise was never used.
 
@@ -357,6 +389,7 @@ class Ledger:
         if not again:
             sink.truncate(0)
         text = _remove_incomplete_line(file)
+        # A last line that only lacks its line end has been kept. End it, so that the next entry gets its own line.
         if text and not text.endswith("\n"):
             self._append("\n", durable=False)
         return text
@@ -366,10 +399,10 @@ class Ledger:
         self._append(json.dumps(header) + "\n", durable=True)
 
     def _append(self, text: str, durable: bool) -> None:
-        """Write lines to the file. With `durable`, they also survive a power failure.
+        """Write lines to the file. With `durable`, force them onto the disk, so that they survive a power failure.
 
-        This can take milliseconds per round. It is necessary if the noise is not reproducible. Otherwise a repeated
-        round makes the same release again, and nothing is lost.
+        Forcing can take milliseconds per round, and releases only need it if their noise cannot be reproduced. With
+        reproducible noise, a repeated round makes the same release again, so a lost line hides nothing.
 
         Raises:
             RunError: writing fails, for example because the disk is full. The next start removes the incomplete line.
@@ -384,9 +417,7 @@ class Ledger:
                 os.fsync(self._sink.fileno())
 
     def merge(self, text: str, least: int = 0, seal: bytes = b"", reached: int | None = None) -> None:
-        """Add the releases of an earlier part of this run.
-
-        All of them use the budget. Those that the resumed run has yet to repeat are also noted as lying ahead.
+        """Add the releases of an earlier part of this run. All of them use the budget, even those yet to be repeated.
 
         Args:
             text: text of the ledger file.
@@ -397,24 +428,26 @@ class Ledger:
         Raises:
             RunError: releases are missing or different, or a line is invalid.
         """
-        entries = _entries_of(text, at_least=least)
-        if self._has_fresh_noise:  # fresh noise cannot be repeated, so all earlier releases count at once
-            reached = len(entries)
-        elif reached is None:
-            reached = least
-
-        for count, entry in enumerate(entries, start=1):
-            is_ahead = count > reached
-            is_first_ahead = count == reached + 1
-            is_last_sealed = count == least
-            if is_first_ahead:
+        n_at_checkpoint = least
+        entries = _entries_of(text, at_least=n_at_checkpoint)
+        if self._has_fresh_noise:  # Such noise cannot be repeated, so all earlier releases count at once.
+            n_reached = len(entries)
+        else:
+            n_reached = n_at_checkpoint if reached is None else reached
+        for number, entry in enumerate(entries, start=1):
+            if number == n_reached + 1:
                 self._separate_totals_so_far()
-            self._catch_up_with(entry)  # if the same release exists with different noise, both count
-            self._add(entry, _line(entry))
-            if is_ahead:
-                self._ahead[entry.place] = entry
-            if is_last_sealed and seal:
-                self._check_seal(seal, least)
+            self._restore(entry, is_yet_to_be_repeated=number > n_reached)
+            if number == n_at_checkpoint and seal:
+                self._check_seal(seal, n_at_checkpoint)
+
+    def _restore(self, entry: Entry, is_yet_to_be_repeated: bool) -> None:
+        """Add a release from the file to the totals, and note if the resumed run still has it ahead."""
+        # An earlier attempt at the same place in the schedule had other noise. It will not be repeated, but both count.
+        self._catch_up_with(entry)
+        self._add(entry, _line(entry))
+        if is_yet_to_be_repeated:
+            self._ahead[entry.place] = entry
 
     def _separate_totals_so_far(self) -> None:
         """Keep the totals so far apart from now on: later releases have used the budget, but are not yet reached."""
@@ -465,22 +498,21 @@ def _shared_json_fields(release: str, z: float, rate: float, key: str) -> str:
     return json.dumps({"release": release, "z": z, "rate": rate, "key": key})[1:-1]
 
 
-def _at_most(costs: Mapping[_ReleaseKind, int]) -> Events:
+def _bound_for_any_worker(counts_by_kind: Mapping[_ReleaseKind, int]) -> Events:
     """Return a fast upper bound for the releases of any worker, as (noise multiplier z, sampling rate, count).
 
-    `costs` counts the releases by (z, rate, worker), where the worker None means all. The bound adds the largest count
-    of a single worker to the count of the common releases. It uses their z unchanged, which is that of the worker with
-    the highest sensitivity.
+    For each z and rate, the bound counts the releases that use all workers, plus the most that use any single worker.
+    The z of a release for all workers is that of the worker whom it hides least, so it is safe for everybody.
     """
-    common = Counter[tuple[float, float]]()
-    individual = dict[tuple[float, float], int]()
-    for (z, rate, worker), count in costs.items():
-        if worker is None:
-            common[z, rate] += count
+    n_common = Counter[tuple[float, float]]()
+    most_of_one_worker = dict[tuple[float, float], int]()
+    for (z, rate, worker), count in counts_by_kind.items():
+        if worker is None:  # all workers
+            n_common[z, rate] += count
         else:
-            individual[z, rate] = max(count, individual.get((z, rate), 0))
-    kinds = {**common, **individual}
-    return tuple((z, rate, common[z, rate] + individual.get((z, rate), 0)) for z, rate in kinds)
+            most_of_one_worker[z, rate] = max(count, most_of_one_worker.get((z, rate), 0))
+    all_kinds = dict.fromkeys([*n_common, *most_of_one_worker])  # without duplicates, in a fixed order
+    return tuple((z, rate, n_common[z, rate] + most_of_one_worker.get((z, rate), 0)) for z, rate in all_kinds)
 
 
 def _is_contained(a: Events, b: Events) -> bool:
