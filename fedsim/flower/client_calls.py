@@ -114,9 +114,9 @@ class FirstCalls:
     def missing(self, call: Call, openers: Sequence[Call], silent: Container[tuple[int, str]] = ()) -> list[Call]:
         """Return the past calls that this process must repeat as a warm-up before `call`, and record them as made.
 
-        Many apps load their data into global variables in their first call. After the warm-up, every process has the same
-        data. It repeats the run's first call of each kind of message, and then the first calls of this client. The latter
-        are only rehearsals: they end at the first step of an optimiser.
+        Many apps load their data into global variables in their first call. After the warm-up, every process has the
+        same data. It repeats the run's first call of each kind of message, and then the first calls of this client. The
+        latter are only rehearsals: they end at the first step of an optimiser.
 
         Args:
             call: the next call.
@@ -143,8 +143,8 @@ class FirstCalls:
     ) -> list[Call]:
         """Return a rehearsal for each kind of message that the client has only received in other processes.
 
-        A rehearsal is a call that ends at the first step of an optimiser, and only lets the client load its data. All the
-        client's kinds of message are then recorded as made in this process.
+        A rehearsal is a call that ends at the first step of an optimiser, and only lets the client load its data. All
+        the client's kinds of message are then recorded as made in this process.
 
         Args:
             call: the next call of the client.
@@ -241,7 +241,8 @@ class ClientCalls(Caller):
     def _reply(self, call: Call) -> Reply:
         """Run the ClientApp on one message. If it fails, the reply contains the error.
 
-        The random numbers depend on the client and on `call.earlier`, the number of messages that it has received before.
+        The random numbers depend on the client and on `call.earlier`, the number of messages that it has received
+        before.
         """
         message = internals.decoded(call.message)
         context = self._context_of(call)
@@ -268,7 +269,7 @@ class ClientCalls(Caller):
         return Reply(internals.encoded(reply), state, size, self._steps, samples, error)
 
     def _reset_for(self, call: Call) -> None:
-        """Forget the optimiser steps and the failure of the last call, and note whether `call` ends at its first step."""
+        """Forget the last call's optimiser steps and failure, and note whether `call` ends at its first step."""
         self._steps = 0
         self._step_depth = 0
         self._failure_traceback = ""

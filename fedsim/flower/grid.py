@@ -248,7 +248,7 @@ class SimulatedGrid(internals.Grid):
         return replies
 
     def _round_as_the_app_counts(self) -> int:
-        """Return the number under which the app files this round's metrics. If it gives none, return fedsim's number."""
+        """Return the number under which the app files this round's metrics, or fedsim's if it gives none."""
         return int(self._app_round_label) if self._app_round_label.isdigit() else self._round
 
     def _prepare_calls(self, messages: list[Any]) -> tuple[list[Call], list[int]]:
@@ -280,7 +280,7 @@ class SimulatedGrid(internals.Grid):
         return calls, sizes
 
     def _accept_replies(self, requests: list[Any], calls: Sequence[Call], replies: Sequence[Reply]) -> dict[str, Any]:
-        """Store each client's new state, and return the replies that came in time, by the id of the server's request."""
+        """Store each client's new state, and return the punctual replies by the id of the server's request."""
         punctual = {}
         for call, request, reply in zip(calls, requests, replies, strict=True):
             self._states[call.client] = reply.state

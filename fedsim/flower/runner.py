@@ -330,7 +330,7 @@ class AppRunner(Runner):
         self.reason = ENDED
 
     def _next_exchange(self) -> Exchange | None:
-        """Wait for the next messages of the server's thread. Return None if the app has returned, or raise its error."""
+        """Wait for the server's next messages. Return None if the app has returned, or raise its error."""
         # A postponed exchange was received during an earlier round, but belongs to a later one.
         received = self._postponed_exchange or self._exchanges.get()
         self._postponed_exchange = None

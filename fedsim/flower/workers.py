@@ -98,7 +98,8 @@ class Workers(Caller):
     def _reply(self, worker: _Worker, call: Call, first_calls_of_run: Sequence[Call]) -> tuple[Reply, str]:
         """Warm a worker up, and return its reply to a call, with the traceback if the client has failed.
 
-        The warm-up repeats past calls, such as `first_calls_of_run`, because many apps load their data in their first call.
+        The warm-up repeats past calls, such as `first_calls_of_run`, because many apps load their data in their first
+        call.
         """
         # If a warm-up call times out or crashes, a new process starts the warm-up again, but skips that call. So the
         # attempts cannot fail for ever.

@@ -107,8 +107,8 @@ class _Trials:
             raise AssertionError("start modified the points x0 that it was given; they are read-only")
 
     def _expose_violations(self, rounds: Rounds) -> None:
-        """Set a run up so that the checks can see if the algorithm uses global random generators or writes to its inputs."""
-        # This feature seeds the global generators. Their numbers would then be reproducible, which would hide their use.
+        """Let the checks see whether a run's algorithm uses global random generators or writes to its inputs."""
+        # This feature seeds the global generators. That would make their numbers reproducible, and hide their use.
         seeding = rounds.feature("global_generators")
         if seeding:
             seeding.is_active = False
@@ -481,9 +481,10 @@ class _ChangeWatch:
         return answers
 
     def play(self, step: int, step_function: Any, inputs: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
-        """Run a step with the engine's own `play`. Raise AssertionError if the algorithm modifies a tensor that it gets.
+        """Run a step with the engine's own `play`. Raise AssertionError if the algorithm modifies its inputs.
 
-        Snapshots of its states are taken here. During the step, `self.answer` adds those of all that the network returns.
+        Snapshots of its states are taken here. During the step, `self.answer` adds those of all that the network
+        returns.
 
         Args:
             step: number of the round, or `START` for the creation of the first states.

@@ -85,8 +85,8 @@ class Gossip:
     def serve(self, ticks: Batch, now: Callable[[], float], until: float, unit: float) -> None:
         """Exchange messages until the time is up, and then until no node waits for another one.
 
-        After the time `until`, a rank becomes quiet: it has no exchange in progress, starts none, and tells its peers so.
-        It still answers their offers until all of them are quiet, too. If `given_up` is set, stop at once.
+        After the time `until`, a rank becomes quiet: it has no exchange in progress, starts none, and tells its peers
+        so. It still answers their offers until all of them are quiet, too. If `given_up` is set, stop at once.
 
         Args:
             ticks: clock ticks of the edges that start on this rank, ordered by time.

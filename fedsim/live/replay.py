@@ -58,8 +58,8 @@ class Underway(NamedTuple):
     def empty(cls, rows: int, n_starters: int, dim: int, dtype: np.dtype[Any]) -> Underway:
         """Return the state in which no gradient and no exchange has started.
 
-        `n_starters` is the number of nodes that may start an exchange. The depth of a message is the length of the longest
-        chain of exchanges that led to it.
+        `n_starters` is the number of nodes that may start an exchange. The depth of a message is the length of the
+        longest chain of exchanges that led to it.
         """
         is_gradient_known = np.ones(rows, np.bool_)  # only False while a row waits for its gradient to be computed
         n_records_applied = np.zeros(1, np.int64)

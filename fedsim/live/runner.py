@@ -138,7 +138,7 @@ class LiveEvents(Events):
         self.stretched = self._unit / needed_for_gradients
 
     def _measure_seconds_per_unit(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-        """Return the seconds `[ranks]` that each rank needs in a unit of time: for its gradients, and for its exchanges."""
+        """Return the seconds `[ranks]` that each rank needs in a unit of time: for gradients, and for exchanges."""
         has_gradient_events = self._node_clocks
         gradient_seconds = self._gradient_seconds() if has_gradient_events else 0.0
         exchange_seconds = self._exchange_seconds()

@@ -107,7 +107,7 @@ class Part:
         if self.rule.bias_rule == "qb":
             return rules.quantile_bias(self.scores, self.bias, problem.top_k, self.rule.rule_rounds)
         if self.rule.bias_rule == "aux_loss":
-            return _aux_loss_gradient(self._shifted_scores(), self.logits, self.bias, self.selected.loads, problem)
+            return _aux_slope(self._shifted_scores(), self.logits, self.bias, self.selected.loads, problem)
         return np.zeros(problem.experts)
 
     def sums(self, best_bias: NDArray[np.float64] | None) -> dict[str, float]:
@@ -137,7 +137,7 @@ class Part:
         return options.route_scale * (self._routed if are_normalised else self.selected.score)
 
     def _dropped_count_and_kept_score(self, capacity_factor: float) -> tuple[float, float]:
-        """Return how many selected (token, expert) pairs exceed their expert's capacity, and the score of the others."""
+        """Return how many selected (token, expert) pairs exceed their expert's capacity, and the others' score."""
         chosen_experts = self.selected.experts  # `[tokens, top_k]`
         n_experts = self.problem.experts
         capacity = math.ceil(capacity_factor * self.problem.top_k * len(self.scores) / n_experts)
@@ -157,7 +157,7 @@ class Part:
         return at_own_bias - at_best_bias
 
 
-def _aux_loss_gradient(
+def _aux_slope(
     scores: NDArray, logits: NDArray | None, bias: NDArray, loads: NDArray[np.int64], problem: RouterScores
 ) -> NDArray[np.float64]:
     """Return the gradient of the auxiliary loss with respect to the bias that shifts the logits, `[experts]`.

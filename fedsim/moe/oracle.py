@@ -283,8 +283,8 @@ def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cove
 def _move_along(path, chosen, has_permit, loads, token):  # pragma: no cover - compiled
     """Move the cheapest token along each edge of a path. Return the moves as rows (token, old expert, new expert).
 
-    `token[a, b]` is the cheapest token to move from expert a to b. `has_permit` marks the experts that may have one token
-    more than the others. The last node, the pool, lends these extra places, so its edges move no token.
+    `token[a, b]` is the cheapest token to move from expert a to b. `has_permit` marks the experts that may have one
+    token more than the others. The last node, the pool, lends these extra places, so its edges move no token.
     """
     pool = len(has_permit)
     moves = np.empty((len(path), 3), np.int64)

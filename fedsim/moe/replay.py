@@ -182,7 +182,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return self._selects_by_common_added_bias and bool(self._problem.bends)
 
     def _regret_constant(self, growth: theory.Growth) -> Constant:
-        """Describe one layer's predicted `growth` of the regret by its factor for all layers, or else by its exponent."""
+        """Describe one layer's `growth` of the regret by its factor for all layers, or else by its exponent."""
         # Only the law `N^power` has no factor (`rate`).
         value = growth.power if growth.rate is None else growth.rate * self._problem.layers
         return Constant("regret", float(value or 0.0), f"predicted growth per {growth.law}")
@@ -190,8 +190,8 @@ class RouterReplay(Balancing, SyncAlgorithm):
     def _curvature_constants(self) -> list[Constant]:
         """Return the extreme curvatures of the dual function, the stable rate, and the range of the optimal biases.
 
-        The curvature is the Laplacian matrix of how often two experts tie for a token's last place. In the texts for the
-        user, u is `bias_update_rate`, and `sign` is the rule that takes steps of this fixed size.
+        The curvature is the Laplacian matrix of how often two experts tie for a token's last place. In the texts for
+        the user, u is `bias_update_rate`, and `sign` is the rule that takes steps of this fixed size.
         """
         bias_and_curvature_by_layer = self._problem.bends
         smallest = min(curvature.smallest for _, curvature in bias_and_curvature_by_layer)

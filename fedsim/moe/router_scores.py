@@ -238,7 +238,7 @@ class RouterScores(Problem):
         """Return the scores of evenly spaced steps that have about this number of tokens together."""
         n_batches = math.ceil(tokens / self.tokens)
         steps = np.unique(np.linspace(0, self.steps - 1, n_batches).round().astype(int))
-        return np.concatenate([self._make_batch(int(step), fresh=None).scores for step in steps], axis=1)
+        return np.concatenate([self._make_batch(int(step), noise_rng=None).scores for step in steps], axis=1)
 
     def _sample_of_random_stream(self, n_wanted: int) -> NDArray:
         """Return the scores of about `n_wanted` tokens, from random batches.

@@ -174,7 +174,8 @@ class MoETraining(Step, SyncAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the number of parameters, the target load L, the imbalance from sampling, and the traffic.
 
-        In the texts for the user, each of T tokens selects K of E experts on n hosts, and has d numbers of `width` bytes.
+        In the texts for the user, each of T tokens selects K of E experts on n hosts, and has d numbers of `width`
+        bytes.
         """
         problem = self._problem
         shape = problem.shape

@@ -258,8 +258,8 @@ class Watch:
     def _end_job_if_requests_differ(self, peer: _Peer, peer_status: str) -> None:
         """On rank 0, end the job if a waiting peer is in another communication than rank 0, since both would hang.
 
-        All ranks must make the same requests in the same order, and each counts them. `peer_status` is "NUMBER REQUEST":
-        the count and the description of the peer's current request.
+        All ranks must make the same requests in the same order, and each counts them. `peer_status` is "NUMBER
+        REQUEST": the count and the description of the peer's current request.
         """
         own_number, own_request = self._transport.request
         peer_number, _, peer_request = peer_status.partition(" ")

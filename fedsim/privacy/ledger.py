@@ -348,8 +348,8 @@ class Ledger:
         sampled = Counter[tuple[float, float]]()
         for (z, sampling_rate, owner), count in counts_by_kind.items():
             if owner is None:
-                # The release uses the data of all workers, and its z is for the largest sensitivity. This worker has only
-                # the share `exposure` of that, so the same noise hides it better.
+                # The release uses the data of all workers, and its z is for the largest sensitivity. This worker has
+                # only the share `exposure` of that, so the same noise hides it better.
                 z_of_worker = z / float(self.exposure[worker])
             elif owner == worker:
                 z_of_worker = z
