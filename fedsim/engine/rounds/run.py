@@ -116,16 +116,31 @@ class Rounds(Runner):
         self._states: list[Any] = []
         self._round = 0
         self._open_contexts: ExitStack | None = None  # the features' contexts, between `open` and `close`
-        # Small runs of a sweep (siblings) may be computed together, as further rows of one run (a stack). This needs
-        # `is_built_in`: neither the algorithm nor any of its parameters may contain code of a user.
-        is_small = layout.size == 1 and links is None and not by_cohort and block == "auto" and x0.numel() <= SMALL
-        is_plain = comes_with_fedsim(problem) and problem.is_compiled and WITH_STACKS.issuperset(self._features.names)
-        self._siblings = siblings if is_small and is_plain and is_built_in(algorithm) else None
-        if self._siblings and not self._siblings.stack:
-            rounds = play_together(self._siblings.algorithms, problem, layout, matrices, x0.clone(), seed)
-            self._siblings.stack = Stack(rounds)
+        # Small runs of a sweep (siblings) may be computed together, as further rows of one run (a stack).
+        self._siblings: Siblings | None = None
         self._n_stacked_cells = 0
+        self._has_adopted_a_round = False
         self._is_known_finite = False
+        if self._is_stackable(problem, block, links) and siblings:
+            self._join_stack(siblings, problem, matrices, seed)
+
+    def _is_stackable(self, problem: Problem, block: int | Literal["auto"], links: Links | None) -> bool:
+        """Return whether this run is small and plain enough to be computed together with other runs of a sweep.
+
+        Neither the problem, nor the algorithm, nor any of its parameters may contain code of a user.
+        """
+        is_one_cpu_process = self._layout.size == 1 and links is None
+        has_default_blocks = not self._algorithm.plays_in_cohorts and block == "auto"
+        is_small = is_one_cpu_process and has_default_blocks and self._x0.numel() <= SMALL
+        is_plain = comes_with_fedsim(problem) and problem.is_compiled and WITH_STACKS.issuperset(self._features.names)
+        return is_small and is_plain and is_built_in(self._algorithm)
+
+    def _join_stack(self, siblings: Siblings, problem: Problem, matrices: dict[str, Any], seed: int) -> None:
+        """Share rounds with the other runs of a sweep. The first run creates the stack, which computes them all."""
+        self._siblings = siblings
+        if not siblings.stack:
+            rounds = play_together(siblings.algorithms, problem, self._layout, matrices, self._x0.clone(), seed)
+            siblings.stack = Stack(rounds)
 
     def _make_blocks(self, problem: Problem, block: int | Literal["auto"]) -> list[slice]:
         """Return the rows of each block, given the wanted number of rows per block."""
@@ -173,10 +188,7 @@ class Rounds(Runner):
         return not (self._hooks.facts or self._hooks.logs)
 
     def start(self) -> None:
-        """Run the algorithm's start. Its requests and gradients are counted.
-
-        A limit of `stop` can interrupt the start by raising `Spent`, or be found exceeded afterwards. Both are errors.
-        A limit that is reached exactly is allowed. Its name goes to `self.spent`, so that no round follows.
+        """Create the algorithm's first state. The messages and gradients that this takes are counted.
 
         Raises:
             InputError: the start alone exceeds a bound of `stop`.
@@ -185,14 +197,26 @@ class Rounds(Runner):
             # Features have one context around any number of steps, and one around each single step.
             with self._features.advancing(), self._features.playing(START):
                 self._states = self._start_states()
-        except Spent as end:
-            raise exceeded_at_start(end.bound, end.limit) from None
+        except Spent as interruption:
+            bound_name, bound_value = interruption.bound, interruption.limit
+            raise exceeded_at_start(bound_name, bound_value) from None
         self._costs.commit(self.counts)
-        # Free the initial models. Only their type and device are needed from now on.
-        self._x0 = self._run.start = self._x0[:0].clone()
+        self._free_initial_models()
         states.share(self._states)
-        states.refuse_missing_model(states.state_fields(type(self._states[0])), self._algorithm)
+        field_names = states.state_fields(type(self._states[0]))
+        states.refuse_missing_model(field_names, self._algorithm)
         self._features.call("end_round")
+        self._check_bounds_after_start()
+
+    def _free_initial_models(self) -> None:
+        """Replace the initial models by an empty tensor. Only their type and device are needed from now on."""
+        self._x0 = self._run.start = self._x0[:0].clone()
+
+    def _check_bounds_after_start(self) -> None:
+        """Raise an InputError if the start has exceeded a bound of `stop`, such as a budget of gradients.
+
+        A bound that is reached exactly is allowed. Its name goes to `self.spent`, so that no round follows.
+        """
         bound = self._features.reached_bound()
         if bound and bound.exceeded:
             raise exceeded_at_start(bound.name, self._run.stop.get(bound.name))
@@ -211,17 +235,21 @@ class Rounds(Runner):
         Raises:
             Diverged: a row is no longer finite.
         """
-        # After `open`, the features' contexts are already entered.
-        with self._features.advancing() if self._open_contexts is None else nullcontext():
+        are_contexts_open = self._open_contexts is not None  # `open` enters the features' contexts for the whole run
+        with nullcontext() if are_contexts_open else self._features.advancing():
             while self._round + 1 <= until and not self.spent:
                 self._next_round()
-        # A round that was computed together with other runs of a sweep may have been checked there.
-        if self._is_known_finite:
-            return
+        # A round that several runs of a sweep share may have been checked already, when it was computed.
+        if not self._is_known_finite:
+            self._refuse_divergence()
+
+    def _refuse_divergence(self) -> None:
+        """Raise Diverged if a value of the state is not finite. With a server, check the last round's clients only."""
         if self._clients:
             block_states, nodes_by_block = self._clients.played
         else:
-            block_states, nodes_by_block = self._states, [f.nodes for f in self._oracles]
+            block_states = self._states
+            nodes_by_block = [oracle.nodes for oracle in self._oracles]
         states.refuse_divergence(block_states, nodes_by_block, self._round)
 
     def _next_round(self) -> None:
@@ -247,77 +275,84 @@ class Rounds(Runner):
             accept()
 
     def _try_round(self, k: int) -> bool:
-        """Run round k, and return whether the limits of the run allow it.
+        """Run round k, and return whether the bounds of the run allow it.
 
-        Small runs of a sweep (siblings) may be computed together, as one stack. This run then copies its round from
-        there, if it can, and otherwise computes the round itself.
+        A bound can interrupt the round by raising `Spent`. Or the check after the round finds a bound exceeded, and
+        restores the old state.
         """
-        has_bounds = bool(self._hooks.check_bounds)
-        # A round is undone if it exceeds a bound. States are never modified, only replaced.
-        before = self._states if has_bounds else []
+        checks_after_round = bool(self._hooks.check_bounds)
+        # States are never modified, only replaced, so a reference is enough to undo the round.
+        before = self._states if checks_after_round else []
         try:
-            # The first `TRIAL` rounds are computed alone, so that the run can compare them with those of the stack.
-            was_copied = False
-            if self._siblings is not None and k >= TRIAL:
-                was_copied = self._copy_round_from_stack(k, self._siblings)
-            if not was_copied:
-                with self._features.playing(k):
-                    self._play_round(k)
-        except Spent as end:
+            self._copy_or_play_round(k)
+        except Spent as interruption:
             self._features.call("discard_steps")
+            # The interrupted round may also have exceeded one of the bounds that are checked afterwards.
             self._undo_if_exceeded(before)
-            self.spent = end.bound
-            self.reason = end.reason
+            self.spent = interruption.bound
+            self.reason = interruption.reason
             return False
-        is_undone = has_bounds and self._undo_if_exceeded(before)
+        is_undone = checks_after_round and self._undo_if_exceeded(before)
         return not is_undone
 
-    def _copy_round_from_stack(self, k: int, siblings: Siblings) -> bool:
-        """Copy round k from the stack, which computes several runs of a sweep (siblings) at once.
+    def _copy_or_play_round(self, k: int) -> None:
+        """Copy round k from the stack, which computes several runs of a sweep at once, or else compute it alone.
 
-        `siblings.cell` is this run's index among them. Return False if this run must continue alone.
+        The first `TRIAL` rounds are always computed alone, so that the run can compare its state with the stack's.
         """
-        assert siblings.stack is not None
+        if self._siblings is not None and k >= TRIAL:
+            was_copied = self._copy_round_from_stack(k, self._siblings)
+            if was_copied:
+                return
+        with self._features.playing(k):
+            self._play_round(k)
+
+    def _copy_round_from_stack(self, k: int, siblings: Siblings) -> bool:
+        """Copy round k from the stack, which computes several runs of a sweep at once.
+
+        Return False if this run must continue alone.
+        """
+        stack = siblings.stack
+        assert stack is not None
+        run_index = siblings.cell
         begun = time.perf_counter()
-        played = siblings.stack.after(k)  # the result of round k, computed now unless a sibling has needed it before
-        if played is None or not self._can_trust_stack(siblings.stack, siblings.cell, k):
+        result = stack.result_of_round(k)  # computed now, unless another run has needed it before
+        if result is None or not self._can_trust_stack(stack, run_index, k):
             self._siblings = None
             self._is_known_finite = False  # From now on, this run must check its own values.
             return False
-        self._adopt_round(played, siblings.cell)
+        self._adopt_round(result, run_index)
         # The run is charged its share of the stack's time, instead of the time that this call took.
-        self.shared_seconds += played.seconds - (time.perf_counter() - begun)
+        seconds_adjustment = result.seconds - (time.perf_counter() - begun)
+        self.shared_seconds += seconds_adjustment
         return True
 
-    def _can_trust_stack(self, stack: Stack, cell: int, k: int) -> bool:
-        """Return whether the stack, which computes several runs at once, agrees with this run before round k.
+    def _can_trust_stack(self, stack: Stack, run_index: int, k: int) -> bool:
+        """Return whether this run may take the result of round k from `stack`, instead of computing it.
 
-        `cell` is this run's index in the stack. Costs, random draws and state must be identical. They are only compared
-        before the first round that this run copies.
+        The stack computes several runs of a sweep at once. Its costs, random draws and state after round k - 1 must be
+        identical to those of this run. They are only compared before the first round that the run takes.
         """
-        has_copied_a_round = self._n_stacked_cells > 0  # The first copied round sets this number.
-        if has_copied_a_round:
+        if self._has_adopted_a_round:
             return True
-        before = stack.after(k - 1)
+        before = stack.result_of_round(k - 1)
         assert before is not None
         has_same_costs = before.counts == vars(self.counts)
         has_same_draws = before.draws == self._oracles[0].draws
-        return has_same_costs and has_same_draws and states.are_identical(before.states[cell], self._states[0])
+        return has_same_costs and has_same_draws and states.are_identical(before.states[run_index], self._states[0])
 
-    def _adopt_round(self, played: Played, cell: int) -> None:
-        """Take over the state, the costs and the exchanges of a round that was computed for several runs at once.
-
-        `cell` is this run's index among these runs of a sweep.
-        """
+    def _adopt_round(self, result: Played, run_index: int) -> None:
+        """Take over this run's state, costs and messages from a round that was computed for several runs at once."""
         (oracle,) = self._oracles
-        self._states = [played.states[cell]]
-        oracle.draws = played.draws  # the number of minibatches so far, from which this run could continue alone
-        self._n_stacked_cells = len(played.states)  # for the result's facts
-        self._is_known_finite = played.is_finite
-        self._costs.charge(**played.costs)
-        for note in self._hooks.exchanged:
-            for ends, sizes in played.exchanges:
-                note(ends, sizes)
+        self._states = [result.states[run_index]]
+        oracle.draws = result.draws  # the number of minibatches so far, from which this run could continue alone
+        self._has_adopted_a_round = True
+        self._n_stacked_cells = len(result.states)  # the number of runs computed together, which `facts` reports
+        self._is_known_finite = result.is_finite
+        self._costs.charge(**result.costs)
+        for record_exchange in self._hooks.exchanged:
+            for senders_and_receivers, message_sizes in result.exchanges:
+                record_exchange(senders_and_receivers, message_sizes)
 
     def _play_round(self, k: int) -> None:
         """Run round k with the nodes that are available. The others keep their state."""
@@ -332,29 +367,39 @@ class Rounds(Runner):
         else:
             self._play_blocks(algorithm, k, is_present, needs_old_state)
 
-    def _play_blocks(self, algorithm: SyncAlgorithm, k: int, here: NDArray[np.bool_] | None, needs_old: bool) -> None:
-        """Run round k on all blocks, for the nodes in the mask `here` (None: all).
+    def _play_blocks(
+        self, algorithm: SyncAlgorithm, k: int, present: NDArray[np.bool_] | None, needs_old: bool
+    ) -> None:
+        """Run round k on all blocks of nodes, for the nodes in the mask `present` (None: all).
 
-        With `needs_old`, the old states stay intact, and a custom algorithm gets copies of their tensors. The caller
-        always sets it if there is a mask, because absent nodes keep their old rows.
+        With `needs_old`, the old states stay intact. The caller always sets it if there is a mask, because absent nodes
+        keep their old rows.
         """
         # Algorithms may delete fields of the state that they get, to free memory.
-        before = self._states
         if needs_old:
-            inputs = states.copies(before, self.player.kept_safe)
+            old_states = self._states
+            inputs = states.copies(old_states, of_tensor=self.player.kept_safe)  # clones tensors for custom algorithms
         else:
-            # Only `inputs` refers to the old states now, so they are freed as soon as the algorithm drops them.
-            inputs = before
-            before = self._states = []
-        self._let_take_part(here)
+            old_states = []
+            inputs = self._release_states()
+        self._let_take_part(present)
         self._states = self.player.play(k, lambda s, f, rng: algorithm.round(s, k, f, rng), inputs, self._oracles)
         for finish in self._hooks.end_blocks:
             finish(self._oracles, None)  # There is no cohort of clients.
         self._let_take_part(None)
-        if here is not None:
-            # Absent nodes get their old rows back.
-            parts = zip(self._states, before, self._oracles, strict=True)
-            self._states = [states.stay(new, old, here[f.nodes]) for new, old, f in parts]
+        if present is not None:
+            self._restore_absent_nodes(old_states, present)
+
+    def _release_states(self) -> list[Any]:
+        """Return the states and forget them, so that they are freed as soon as the algorithm drops them."""
+        released = self._states
+        self._states = []
+        return released
+
+    def _restore_absent_nodes(self, old_states: list[Any], present: NDArray[np.bool_]) -> None:
+        """Give the nodes outside the mask `present [n]` their rows of `old_states` back."""
+        blocks = zip(self._states, old_states, self._oracles, strict=True)
+        self._states = [states.stay(new, old, present[oracle.nodes]) for new, old, oracle in blocks]
 
     def _let_take_part(self, here: NDArray[np.bool_] | None) -> None:
         """Let only some nodes compute and communicate, bool `[n]`; None: all of them."""
@@ -479,17 +524,23 @@ class Rounds(Runner):
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the arrays of a checkpoint."""
         self._network.forget()  # Its copies of other ranks' rows belong to the old state.
-        self._round, draws = (int(number) for number in saved["round"])
+        round_and_minibatches = saved["round"]  # Both counts share one entry.
+        self._round, n_minibatches = (int(number) for number in round_and_minibatches)
         # Counts are added up over ranks, so rank 0 continues with those of all.
         counts = {name.removeprefix("count."): int(count) for name, count in saved.items() if name.startswith("count.")}
         self.counts.restore(counts if self._layout.rank == 0 else {})
         for oracle in self._oracles:
-            oracle.draws = draws
+            oracle.draws = n_minibatches
         blocks = zip(self._states, self._blocks, strict=True)
         self._states = [states.restored(state, saved, rows, self._layout, self._x0.device) for state, rows in blocks]
         self._features.load(saved)
         self.player.load(saved)
-        # If the checkpoint has already reached a limit, store the limit's name, which prevents further rounds. Such a
-        # round would be undone, but the privacy budget and the queries that it uses would stay spent.
-        bound = self._features.reached_bound()
-        self.spent = None if bound is None else bound.name
+        self._stop_if_limit_reached()
+
+    def _stop_if_limit_reached(self) -> None:
+        """If a limit of the run is used up, store its name in `self.spent`, which prevents further rounds.
+
+        Trying one more round and undoing it would not be harmless: its privacy budget and its queries would stay spent.
+        """
+        reached_limit = self._features.reached_bound()
+        self.spent = None if reached_limit is None else reached_limit.name
