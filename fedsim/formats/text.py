@@ -160,16 +160,16 @@ def separator(lines: Sequence[str], other: str = "") -> str | None:
     return best if 2 * lines_with[best] >= len(lines) else None
 
 
-def split_row(where: str, line: str, delimiter: str | None) -> list[str]:
-    """Return the cells of a line, which `delimiter` separates, or blanks if it is None.
+def split_row(where: str, line: str, between: str | None) -> list[str]:
+    """Return the cells of a line. `between` is the delimiter between them, or None for blanks.
 
     `where` names the file and the line in errors.
 
     Raises:
         InputError: a quote that is not closed.
     """
-    if delimiter:
-        return [cell.strip() for cell in next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))]
+    if between:
+        return [cell.strip() for cell in next(csv.reader([line], delimiter=between, skipinitialspace=True))]
     # A name in quotes, a dictionary or a tuple may contain blanks.
     may_have_blanks_in_cells = any(opening in line for opening in '"{(')
     if may_have_blanks_in_cells:

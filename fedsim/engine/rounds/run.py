@@ -316,7 +316,7 @@ class Rounds(Runner):
         assert stack is not None
         run_index = siblings.cell
         begun = time.perf_counter()
-        result = stack.result_of_round(k)  # computed now, unless another run has needed it before
+        result = stack.after(k)  # This computes round k, unless another run has needed it before.
         if result is None or not self._can_trust_stack(stack, run_index, k):
             self._siblings = None
             self._is_known_finite = False  # From now on, this run must check its own values.
@@ -335,7 +335,7 @@ class Rounds(Runner):
         """
         if self._has_adopted_a_round:
             return True
-        before = stack.result_of_round(k - 1)
+        before = stack.after(k - 1)
         assert before is not None
         has_same_costs = before.counts == vars(self.counts)
         has_same_draws = before.draws == self._oracles[0].draws

@@ -121,7 +121,7 @@ class Stack:
         self._rounds = rounds
         self._played = list[Played]()
 
-    def result_of_round(self, k: int) -> Played | None:
+    def after(self, k: int) -> Played | None:
         """Return the result of round k for all stacked runs, and compute any rounds that are still missing.
 
         Return None if the stack cannot compute the round. Each run must then continue alone.
