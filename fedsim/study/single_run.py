@@ -21,6 +21,16 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 
+def _mark_pending_if_not_started(scenario: Scenario, folder: Path) -> None:
+    """Save a run as pending if it has failed before writing its `run.json`, so that `resume` can start it later.
+
+    Such a run lacked something on this machine, such as space in TMPDIR.
+    """
+    if not (folder / RUN).exists():
+        with suppress(OSError):
+            RunFolder(folder).write_pending(scenario)
+
+
 def run_one(
     scenario: Scenario,
     folder: Path,
@@ -45,16 +55,16 @@ def run_one(
         RunError: the run needs more memory than this machine has, or fails otherwise.
     """
     prepared = replace(prepare(scenario, shared), siblings=siblings)
-    started = Started()
+    first_start = Started()  # the version of fedsim that started the run, and notes on it; empty for a new run
     if again:
-        prepared, started = as_started(prepared, folder)
+        # A resumed run keeps the parameters of its first start, even if fedsim's defaults have changed since.
+        prepared, first_start = as_started(prepared, folder)
     try:
-        return play(prepared, folder, [*notes(prepared), *started.notes], progress, again, started.version, until)
+        all_notes = [*notes(prepared), *first_start.notes]
+        return play(prepared, folder, all_notes, progress, again=again, started_with=first_start.version, until=until)
     except RunError:
-        # The machine lacks something that the start needs, such as space in TMPDIR. `resume` starts the run later.
-        if prepared.layout.rank == 0 and not (folder / RUN).exists():
-            with suppress(OSError):
-                RunFolder(folder).write_pending(scenario)
+        if prepared.layout.rank == 0:
+            _mark_pending_if_not_started(scenario, folder)
         raise
     except (MemoryError, ValueError, RuntimeError) as error:
         if isinstance(error, InputError) or not is_too_large(error):

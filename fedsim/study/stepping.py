@@ -116,13 +116,20 @@ def _steps(p: Prepared) -> Generator[Step]:
 
 
 def _state(p: Prepared, runner: Runner) -> Any:
-    """Return a copy of the state, in the algorithm's own class if it has rounds."""
-    by_node = np.argsort(p.layout.nodes)
-    arrays = {name: rows[by_node] if name in runner.row_names else rows for name, rows in runner.final().items()}
-    values: dict[str, Any] = {name: torch.from_numpy(np.array(array)) for name, array in arrays.items()}
+    """Return a copy of the current state, in which row i of each per-node field belongs to node i.
+
+    A synchronous algorithm gets an instance of its own state class, and an asynchronous one a plain namespace.
+    """
+    rows_in_node_order = np.argsort(p.layout.nodes)
+    per_node_fields = runner.row_names
+    current_fields = runner.final()
+    tensors: dict[str, Any] = {}
+    for name, array in current_fields.items():
+        ordered = array[rows_in_node_order] if name in per_node_fields else array
+        tensors[name] = torch.from_numpy(np.array(ordered))
     if not isinstance(runner, Rounds | PooledRounds):
-        return SimpleNamespace(**values)
-    return _state_like(runner.first_state, values)
+        return SimpleNamespace(**tensors)
+    return _state_like(template=runner.first_state, tensors=tensors)
 
 
 def _state_like(template: Any, tensors: Mapping[str, Any]) -> Any:

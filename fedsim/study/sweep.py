@@ -115,15 +115,20 @@ def _guarded(study: Study, root: Path) -> AbstractContextManager[None]:
     allowed = {code for run in runs for code in named_by_user(run.sections, run.base)}
     if runs:
         allowed.update(named_by_user(study.source, runs[0].base))
+    skip_guard = on_root(lambda: _is_safe_from_foreign_code(root, allowed))
+    return guarded(root, allowed, is_trusted=skip_guard)
 
-    def needs_no_further_guard() -> bool:
-        if is_distrusting():
-            # The caller already guards the folder, from which the study then comes.
-            return True
-        copies = _checked_copies(root, allowed)
-        return not copies
 
-    return guarded(root, allowed, is_trusted=on_root(needs_no_further_guard))
+def _is_safe_from_foreign_code(root: Path, allowed: set[Any]) -> bool:
+    """Return whether the results in `root` can be used without a new restriction on the code that they may run.
+
+    Only result folders that were copied from elsewhere are a danger, since their files could name any code.
+    """
+    is_already_restricted = is_distrusting()  # The caller has loaded the study from this folder, and restricts it.
+    if is_already_restricted:
+        return True
+    copied_folders = _checked_copies(root, allowed)
+    return not copied_folders
 
 
 def _checked_copies(root: Path, allowed: set[Any]) -> list[Path]:

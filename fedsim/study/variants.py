@@ -105,23 +105,31 @@ def _try_until_valid(study: Study, cells: list[Scenario], shared: dict[str, Any]
 
 
 def refuse_unrecorded(study: Study, prepared: Prepared) -> None:
-    """Check before the tuning starts that a run records the metric and the cost by which cells are selected.
-
-    The study's "question" is what its `select` section asks for. The check only covers metrics that every problem has.
-    Algorithms and problems can add others.
-    """
+    """Raise an error before the tuning starts if a run would not record what is needed to select the best values."""
     if study.question:
-        question = Question.stored(study.question)
-        _check_metric_is_recorded(question, prepared)
-        needed_section = {"cluster_seconds": "cluster", "epsilon": "privacy"}.get(question.cost)
-        if needed_section and prepared.scenario.sections.get(needed_section) is None:
-            raise InputError(f"select: this scenario has no {question.cost}. Add the section {needed_section}")
-    # The observer is only built because this checks the settings of what is recorded.
+        selection_criterion = Question.stored(study.question)  # the metric and the cost in the `select` section
+        _check_metric_is_recorded(selection_criterion, prepared)
+        _check_cost_is_recorded(selection_criterion, prepared)
+    _check_record_settings(prepared)
+
+
+def _check_cost_is_recorded(question: Question, prepared: Prepared) -> None:
+    """Raise an error if the scenario lacks the section that measures the cost `question.cost`."""
+    needed_section = {"cluster_seconds": "cluster", "epsilon": "privacy"}.get(question.cost)
+    if needed_section and prepared.scenario.sections.get(needed_section) is None:
+        raise InputError(f"select: this scenario has no {question.cost}. Add the section {needed_section}")
+
+
+def _check_record_settings(prepared: Prepared) -> None:
+    """Raise an error if the settings of what a run records are invalid. Building the run's observer checks them."""
     observer_of(prepared)
 
 
 def _check_metric_is_recorded(question: Question, prepared: Prepared) -> None:
-    """Raise an error if the question is about a built-in metric that the run does not record."""
+    """Raise an error if the question is about a built-in metric that the run does not record.
+
+    The check only covers metrics that every problem has. Algorithms and problems can add others.
+    """
     # A search may have copied its target into the section `stop`. That section is left out here, because an error
     # about it would name a key that the user has not written.
     without_stop = replace(prepared.scenario, sections={**prepared.scenario.sections, "stop": None})
@@ -191,12 +199,13 @@ def _warnings_on_private_scaling(p: Prepared) -> list[str]:
     data = (p.scenario.problem or {}).get("data")
     if p.setting.privacy is None or not isinstance(data, Mapping):
         return []
-    exact = {"normalise": ("columns", "both", "channels"), "target": ("max",)}
-    settings = [f"{key}: {data[key]}" for key, values in exact.items() if data.get(key) in values]
+    # These keys of the `data` section, with these values, scale by statistics of all records.
+    data_dependent_options = {"normalise": ("columns", "both", "channels"), "target": ("max",)}
+    used_options = [f"{key}: {data[key]}" for key, values in data_dependent_options.items() if data.get(key) in values]
     return [
-        f"epsilon does not cover data.{setting}, which scales by exact statistics of all records. Use constants that do"
+        f"epsilon does not cover data.{option}, which scales by exact statistics of all records. Use constants that do"
         " not depend on the data, or normalise: rows for features"
-        for setting in settings
+        for option in used_options
     ]
 
 

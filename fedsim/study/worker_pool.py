@@ -11,11 +11,10 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import astuple, dataclass, field
-from functools import partial
 from itertools import chain
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from fedsim.errors import RunError, Stopped
 from fedsim.parallel.machine import free_cores, prepare, visible_gpus
@@ -102,22 +101,23 @@ def play_all(
 
 def _next_run(
     waiting: Waiting[Path],
-    family_of: Families,
-    own_family: Sequence[Path],
-    families_of_other_workers: Iterable[Sequence[Path]],
+    similar_runs: Families,
+    own_group: Sequence[Path],
+    groups_of_other_workers: Iterable[Sequence[Path]],
 ) -> tuple[Path, Sequence[Path]]:
-    """Take the next run for a worker, and return it with the runs that the worker may compute together with it.
+    """Take the next run for a worker, and return it with the group of runs that the worker may compute together.
 
-    A family is a group of similar runs whose rounds can be computed together. The worker's `own_family` is preferred.
+    The first choice is a run of the worker's `own_group`, which it keeps. The second is a run that nobody has reserved,
+    which forms a new group with its waiting `similar_runs`. A run from another worker's group is simulated alone.
     """
-    of_others = set(chain.from_iterable(families_of_other_workers))
-    folder = waiting.take(own_family, of_others)
-    # A run of another worker's family is simulated alone. A run of a new family brings its waiting siblings.
-    if folder in of_others:
+    reserved_by_others = set(chain.from_iterable(groups_of_other_workers))
+    folder = waiting.take(preferred=own_group, avoided=reserved_by_others)
+    if folder in reserved_by_others:
         return folder, [folder]
-    if folder in own_family:
-        return folder, own_family
-    return folder, [folder, *(other for other in family_of.get(folder, ()) if other in waiting)]
+    if folder in own_group:
+        return folder, own_group
+    waiting_siblings = [other for other in similar_runs.get(folder, ()) if other in waiting]
+    return folder, [folder, *waiting_siblings]
 
 
 def _play_in_parallel(
@@ -153,6 +153,15 @@ def _play_in_parallel(
     return dispatcher.lost
 
 
+class _Request(NamedTuple):
+    """A run for a worker to simulate. It is sent as one line with a JSON list."""
+
+    folder: str
+    until: Any  # None, or a cost and its amount at which the run pauses
+    similar_folders: list[str]  # the runs that the worker may compute together
+    code_file_and_hash: Sequence[str]  # the user's code
+
+
 @dataclass
 class _Dispatcher:
     """Gives the waiting runs to the idle workers of a pool.
@@ -184,11 +193,14 @@ class _Dispatcher:
             while self.waiting and self.pool.idle:
                 self._assign_run(self.pool.idle.pop())
             try:
-                worker, state, has_stack = self.answers.get(timeout=1.0)  # Windows handles Ctrl-C only between waits.
+                worker, state, computes_runs_together = self.answers.get(
+                    timeout=1.0
+                )  # Windows handles Ctrl-C only between waits.
             except Empty:
                 continue
-            # A "stack" computes the rounds of similar runs together. Without one, other workers may take them.
-            if not has_stack:
+            # Runs that resemble a worker's run are reserved for that worker, so that it can compute them together.
+            # If it has not done so, the reservation ends.
+            if not computes_runs_together:
                 del self.reserved[worker]
             folder = self._take_back_run(worker, state)
             if state is not State.HELD:
@@ -203,10 +215,8 @@ class _Dispatcher:
         folder, family = _next_run(self.waiting, self.families, last_family, self.reserved.values())
         self.busy[worker] = folder
         self.reserved[worker] = family
-        family_folders = list(map(str, family))
-        code_file_and_hash = astuple(self.code)
-        question = [str(folder), self.until, family_folders, code_file_and_hash]  # in the order that `main` unpacks
-        threading.Thread(target=_ask, args=(worker, question, self.answers), daemon=True).start()
+        request = _Request(str(folder), self.until, list(map(str, family)), astuple(self.code))
+        threading.Thread(target=_ask, args=(worker, request, self.answers), daemon=True).start()
 
     def _take_back_run(self, worker: Worker, state: State) -> Path:
         """Note the state of a worker's run, and return its folder. The worker becomes idle, or is replaced if dead."""
@@ -214,11 +224,12 @@ class _Dispatcher:
         has_died = worker.returncode is not None
         if has_died:
             _note_death(folder, worker)
-            worker = self.pool.started(self.gpus)  # a new process
-        # FREE means that no other command has locked the run. If it has neither ended nor failed, its result is lost.
-        if state is State.FREE and not is_settled(folder, self.until):
+        idle_worker = self.pool.started(self.gpus) if has_died else worker
+        is_unlocked = state is State.FREE  # No other command is working on the run.
+        is_left_without_result = is_unlocked and not is_settled(folder, self.until)
+        if is_left_without_result:
             self.lost.append(folder)
-        self.pool.idle.append(worker)
+        self.pool.idle.append(idle_worker)
         self.waiting.note(folder, state)
         return folder
 
@@ -249,27 +260,28 @@ def _terminate_workers_on_error(busy: Mapping[Worker, Path]) -> Iterator[None]:
 
 
 def main() -> None:
-    """Run a worker: read one request per line from standard input, simulate its run, and print the run's `State`.
+    """Run a worker: read one `_Request` per line from standard input, simulate its run, and print an answer.
 
-    A request also names the run's family: similar runs whose rounds can be computed together, in a "stack". The answer
-    says whether this worker has such a stack, so that it can get the rest of the family.
+    The answer is a line with two integers: the run's `State`, and 1 if this worker computes the run together with
+    similar ones (its `Family`), else 0. With 1, the worker gets the rest of the family next.
     """
-    # `questions` is a duplicate of the standard input. Windows cannot load libraries while a thread reads the original.
-    questions, answers = pipes_to_parent()
+    # `requests` is a duplicate of the standard input. Windows cannot load libraries while a thread reads the original.
+    requests, answers = pipes_to_parent()
     cached_objects = dict[str, Any]()
     family = Family([], cached_objects)
     prepare()
-    for line in _lines_of_parent(questions):
+    for line in _lines_of_parent(requests):
         if len(cached_objects) > KEPT:
             cached_objects.clear()  # The worker keeps only a few problems, topologies and rates for its next runs.
-        folder, until, family_folders, code_file_and_hash = json.loads(line)
-        if family_folders != family.folders:
+        request = _Request(*json.loads(line))
+        if request.similar_folders != family.folders:
             family.close()
-            family = Family(family_folders, cached_objects)
+            family = Family(request.similar_folders, cached_objects)
+        pause_at = request.until and tuple(request.until)  # None, or (cost, amount), which JSON has turned into a list
+        users_code = Shipment(*request.code_file_and_hash)
         try:
-            with Shipment(*code_file_and_hash).opened():
-                # JSON has turned the pair `until` into a list.
-                state = family.simulate(folder, until and tuple(until))
+            with users_code.opened():
+                state = family.simulate(request.folder, pause_at)
         except Stopped:
             return
         answers.write(b"%d %d\n" % (state, family.has_stack))
@@ -316,16 +328,28 @@ def _cause_of_death(exit_code: int) -> str:
 
 @contextmanager
 def _worker(gpu: str) -> Iterator[Worker]:
-    """Start a worker process, and stop it at the end. If `gpu` is not empty, a new interpreter only sees this GPU."""
-    start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True)
-    command = [sys.executable, "-m", "fedsim.study.worker_pool"]
-    environment = os.environ | ({"CUDA_VISIBLE_DEVICES": gpu} if gpu else {})
-    with Fork(main) if may_fork() else start(command, env=environment, creationflags=GROUP) as worker:
+    """Start a worker process, and stop it at the end. If `gpu` is not empty, the worker only sees this GPU."""
+    # `may_fork` is false on a machine with GPUs, so a fork needs no `gpu`.
+    process = Fork(main) if may_fork() else _start_interpreter(gpu)
+    with process as worker:
         try:
             yield worker
         finally:
             _stop(worker)
             worker.wait()
+
+
+def _start_interpreter(gpu: str) -> subprocess.Popen[bytes]:
+    """Start a worker in a new Python interpreter. If `gpu` is not empty, the worker only sees this GPU."""
+    environment = os.environ | ({"CUDA_VISIBLE_DEVICES": gpu} if gpu else {})
+    return subprocess.Popen(
+        [sys.executable, "-m", "fedsim.study.worker_pool"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env=environment,
+        start_new_session=True,  # keeps Ctrl-C away from the worker
+        creationflags=GROUP,  # does the same on Windows
+    )
 
 
 def _stop(worker: Worker) -> None:
@@ -336,25 +360,23 @@ def _stop(worker: Worker) -> None:
         worker.stdin.close()
 
 
-def _ask(worker: Worker, question: list[Any], answers: SimpleQueue[Answer]) -> None:
-    """Send a worker the request to simulate a run, and put the worker and its answer into the queue.
-
-    The answer is the run's `State`, and whether the worker has a "stack", which computes similar runs together. If the
-    worker has died, a default answer is queued.
-    """
+def _ask(worker: Worker, request: _Request, answers: SimpleQueue[Answer]) -> None:
+    """Ask a worker to simulate a run, and queue `(worker, state of the run, whether it computes runs together)`."""
     assert worker.stdin
     assert worker.stdout
     # The worker may have been killed between two runs, or asked to stop.
     with suppress(OSError, ValueError):
-        worker.stdin.write(json.dumps(question).encode() + b"\n")
+        worker.stdin.write(json.dumps(request).encode() + b"\n")
         worker.stdin.flush()
     answer = worker.stdout.readline()
     if not answer:
-        worker.wait()
-    # A worker that has died leaves its run free.
-    numbers = answer.split() or (State.FREE, False)
-    state, has_stack = map(int, numbers)
-    answers.put((worker, State(state), bool(has_stack)))
+        worker.wait()  # The worker has died.
+    if answer.strip():
+        state, computes_runs_together = map(int, answer.split())
+        answers.put((worker, State(state), bool(computes_runs_together)))
+    else:
+        # Without an answer, the run counts as not locked by any process.
+        answers.put((worker, State.FREE, False))
 
 
 if __name__ == "__main__":

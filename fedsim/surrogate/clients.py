@@ -50,24 +50,30 @@ class Clients:
         memory: int | None,
         make: Callable[[torch.Tensor, torch.Tensor, int], History],
     ) -> None:
-        """Copy the queries `points [rows, capacity, dim]` and `values [rows, capacity]`, with room for `asks` new ones.
+        """Copy the clients' stored queries into larger buffers, with room for the queries of this round.
 
-        Rows belong to the clients of this process, `f.nodes`. Counts are indexed by node, and cover all processes:
-        `counts` has the stored queries before this round, `n_kept` those that stay within `memory`, and `self.counts`
-        those after the round. `make(points, values, count)` creates the history of one client.
+        Args:
+            f: the clients' functions. `f.nodes` are the clients of this process, which have one row each.
+            points: the stored query points, `[rows, capacity, dim]`.
+            values: their function values, `[rows, capacity]`.
+            counts: the number of stored queries of each node before this round, for all processes.
+            asks: the number of new queries per client in this round.
+            memory: the most queries that a client stores, or None. The oldest ones are dropped.
+            make: creates one client's history from its points, its values and their number.
         """
         self._f = f
-        n_kept, self.counts = _counts_before_and_after(f, counts, asks, memory)
+        counts_kept, counts_after_round = _counts_before_and_after(f, counts, asks, memory)
+        self.counts = counts_after_round
         capacity = int(self.counts.max())
         self.points = points.new_zeros((len(f.nodes), capacity, points.shape[2]))
         self.values = values.new_zeros((len(f.nodes), capacity))
         self.histories: list[History] = []
         for row, node in enumerate(f.nodes):
-            size = int(n_kept[node])
-            newest = slice(counts[node] - size, counts[node])
-            self.points[row, :size] = points[row, newest]
-            self.values[row, :size] = values[row, newest]
-            self.histories.append(make(self.points[row], self.values[row], size))
+            n_kept_queries = int(counts_kept[node])
+            newest = slice(counts[node] - n_kept_queries, counts[node])
+            self.points[row, :n_kept_queries] = points[row, newest]
+            self.values[row, :n_kept_queries] = values[row, newest]
+            self.histories.append(make(self.points[row], self.values[row], n_kept_queries))
 
     def ask(self, points: torch.Tensor) -> None:
         """Evaluate the clients' functions at `points [rows, count, dim]`, and store the values."""

@@ -84,18 +84,21 @@ class Features:
     def weights(
         self, points: torch.Tensor, values: torch.Tensor, scale: float, noise: float
     ) -> tuple[torch.Tensor, int]:
-        """Return `Phi (Phi' Phi + noise I)^-1 values` `[M]` of one client, and how often the noise grew tenfold.
+        """Fit one weight per random feature to the function `values` at `points`, by ridge regression.
 
-        The function uses the dual form, because the number of points n is smaller than M. If the noise is 0 and some
-        points coincide, it returns the least-squares solution with the smallest norm. If a point is not finite, neither
-        are the weights.
+        With the feature matrix `Phi [features, points]`, the weights are `Phi (Phi' Phi + noise I)^-1 values`. This
+        dual form is cheaper, as there are fewer points than features. While the matrix cannot be factorised, `noise` is
+        multiplied by ten. The second result counts these increases.
+
+        If `noise` is 0 and points coincide, the weights are the least-squares solution with the smallest norm. If a
+        point is not finite, neither are the weights.
         """
         cosines = self._cosines(points, scale)
         gram = lower_gram(cosines, self.amplitude**2)
         if not bool(gram.diagonal().isfinite().all()):
             return torch.full_like(self.phases, math.nan), 0
-        alpha, n_raised = _solve_with_noise(gram, values, noise)
-        return (alpha @ cosines).mul_(self.amplitude), n_raised
+        alpha, n_noise_increases = _solve_with_noise(gram, values, noise)
+        return (alpha @ cosines).mul_(self.amplitude), n_noise_increases
 
 
 @lru_cache(maxsize=1)

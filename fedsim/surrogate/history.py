@@ -69,21 +69,25 @@ class History:
         self.count = end
 
     def nearest(self, x: torch.Tensor, count: int | None) -> torch.Tensor:
-        """Return the indices of the `count` queries nearest to `x [dim]`, in ascending order.
+        """Return the indices of the `count` queries nearest to `x [dim]`, or of all for None, sorted by index.
 
-        Among queries with the same distance, older ones are preferred.
+        Queries without a function value are left out. Among queries with the same distance, older ones are preferred.
         """
-        # Missing values are stored as the large number `GAP`, and `_has_gaps` says whether there are any.
-        if self._has_gaps:
-            usable = (self.values[: self.count] < GAP).nonzero()[:, 0]
-        else:
-            usable = torch.arange(self.count)
+        n_stored = self.count
+        usable = self._indices_with_values()
         if count is None or len(usable) <= count:
             return usable
-        difference = (self.points[usable] if self._has_gaps else self.points[: self.count]) - x
-        squared = torch.linalg.vecdot(difference, difference)
-        closest = squared.sort(stable=True).indices[:count]
+        # If no value is missing, a slice selects the same points without a copy.
+        difference = (self.points[usable] if self._has_gaps else self.points[:n_stored]) - x
+        squared_distances = torch.linalg.vecdot(difference, difference)
+        closest = squared_distances.sort(stable=True).indices[:count]
         return usable[closest.sort().values]
+
+    def _indices_with_values(self) -> torch.Tensor:
+        """Return the indices of the queries that have a function value. The large number `GAP` marks the others."""
+        if self._has_gaps:
+            return (self.values[: self.count] < GAP).nonzero()[:, 0]
+        return torch.arange(self.count)
 
     def gradient(self, x: torch.Tensor) -> torch.Tensor:
         """Return the gradient of the posterior mean at `x [dim]`, in the units of the function.
@@ -156,18 +160,28 @@ class History:
         uses_all_points = len(chosen) == self.count
         points = self.points[: self.count] if uses_all_points else self.points[chosen]
 
-        # `raised` counts how often the noise had to be increased for the factorisation to succeed.
-        raised_before = self._posterior.raised
-        self._posterior.condition(points, x, n_reused)
-        self.raised += self._posterior.raised - raised_before
+        self._condition_counting_noise_increases(self._posterior, points, x, n_reused)
         self._last_window = chosen
         self.spread = spread
         return self._posterior
 
-    def _n_reusable_points(self, chosen: torch.Tensor, spread: float) -> int:
-        """Return the size of the last window if its factorisation is valid for the start of the new one, else 0."""
+    def _condition_counting_noise_increases(
+        self, posterior: Posterior, points: torch.Tensor, x: torch.Tensor, n_reused: int
+    ) -> None:
+        """Condition `posterior` on `points`, and add to `self.raised` how often its factorisation needed more noise."""
+        n_increases_before = posterior.raised
+        posterior.condition(points, x, n_reused)
+        self.raised += posterior.raised - n_increases_before
+
+    def _n_reusable_points(self, query_indices: torch.Tensor, value_range: float) -> int:
+        """Return the number of queries in the last fit if a new fit can extend its factorisation, and otherwise 0.
+
+        The new fit uses the queries at `query_indices`, whose function values span `value_range`.
+        """
         if self._posterior is None or self._posterior.kernel != self.kernel:
             return 0
-        has_only_grown = torch.equal(chosen[: len(self._last_window)], self._last_window)
-        has_same_noise = self._noise_level == 0.0 or spread == self.spread
-        return len(self._last_window) if has_only_grown and has_same_noise else 0
+        last_indices = self._last_window
+        has_only_grown = torch.equal(query_indices[: len(last_indices)], last_indices)
+        # A fit divides the function's noise level by the range of the values, so another range changes its noise.
+        has_same_noise = self._noise_level == 0.0 or value_range == self.spread
+        return len(last_indices) if has_only_grown and has_same_noise else 0

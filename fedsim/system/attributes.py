@@ -35,6 +35,26 @@ class _Fields(NamedTuple):
     pairs: list[tuple[Any, str]]
 
 
+class _IdentityCheck:
+    """A quick test, without a loop in Python, of whether dictionaries, lists and sets still hold the same objects."""
+
+    def __init__(self, collections: list[Any]) -> None:
+        """Remember the length and the items of each collection. The items of a dictionary are its values."""
+        self._collections = collections
+        self._initial_lengths = list(map(len, collections))
+        non_empty = filter(len, collections)
+        # These views always show the current items.
+        self._live_views = [items.values() if isinstance(items, dict) else items for items in non_empty]
+        self._initial_items = list(chain.from_iterable(self._live_views))
+
+    def is_unchanged(self) -> bool:
+        """Return whether every collection has its initial length and the very same items."""
+        if list(map(len, self._collections)) != self._initial_lengths:
+            return False
+        current_items = chain.from_iterable(self._live_views)
+        return all(map(is_, current_items, self._initial_items))
+
+
 class Attributes:
     """Watches everything that some objects reach through attributes and containers, and can undo its changes.
 
@@ -76,16 +96,10 @@ class Attributes:
 
     def _remember_contents(self) -> None:
         """Take the snapshots with which `changed` compares the watched objects."""
-        # A holder is any watched object that can change in place.
+        # `_holders` has every watched object that can change in place, by its path.
         self._holders = self._tables | self._containers | self._compared_by_value
         self._initial = {path: _content(holder) for path, holder in self._holders.items()}
-        # The rest serves a quick test that no dictionary, list or set has changed. The views always show the current
-        # items, so `changed` can compare them with one flat list of the initial items.
-        self._collections = [*self._tables.values(), *self._containers.values()]
-        self._initial_lengths = list(map(len, self._collections))
-        non_empty = filter(len, self._collections)
-        self._live_views = [holder.values() if isinstance(holder, dict) else holder for holder in non_empty]
-        self._initial_items = list(chain.from_iterable(self._live_views))
+        self._identity_check = _IdentityCheck([*self._tables.values(), *self._containers.values()])
 
     def _register_if_new(self, value: Any, path: str) -> bool:
         """Register an object under its path. Return False for plain values, and for objects that are known."""
@@ -149,14 +163,12 @@ class Attributes:
         paths = [
             path for path, value in self._compared_by_value.items() if not _matches_snapshot(value, self._initial[path])
         ]
-        # Usually, all dictionaries, lists and sets still have their lengths and the very same items. This quick test
-        # needs no loop in Python. Only if it fails are they compared one by one.
-        has_same_lengths = list(map(len, self._collections)) == self._initial_lengths
-        if has_same_lengths and all(map(is_, chain.from_iterable(self._live_views), self._initial_items)):
+        # The other objects are dictionaries, lists and sets. They are only compared one by one if a quick test fails.
+        if self._identity_check.is_unchanged():
             return paths
         collections_by_path = chain(self._tables.items(), self._containers.items())
         return paths + [
-            path for path, holder in collections_by_path if not _matches_snapshot(holder, self._initial[path])
+            path for path, items in collections_by_path if not _matches_snapshot(items, self._initial[path])
         ]
 
     def take(self) -> State:
@@ -185,16 +197,18 @@ class Attributes:
     def put(self, state: State) -> None:
         """Apply the changes that `take` has returned. Later changes do not affect `state`.
 
-        An entry with a name sets or deletes one attribute, in the dictionary of attributes (table) at its path. An
-        entry with an empty name has the whole content of the watched object at its path, such as a list or an array.
+        `state` maps `(path of an object, name of its attribute)` to the new value.
         """
         for (path, name), value in self._copy(state).items():
-            if not name:
+            is_whole_content = not name  # A list or an array is stored as a whole, without the name of an attribute.
+            if is_whole_content:
                 _write(self._holders[path], value)
-            elif value is REMOVED:
-                del self._tables[path][name]
+                continue
+            attributes = self._tables[path]  # the object's `__dict__`, or a similar dictionary
+            if value is REMOVED:
+                del attributes[name]
             else:
-                self._tables[path][name] = value
+                attributes[name] = value
 
     def _copy(self, state: State) -> State:
         """Return a state with copies of all objects that did not exist at the start."""
@@ -264,24 +278,30 @@ def _content(holder: Any) -> Any:
     return dict(holder) if isinstance(holder, dict) else list(holder)
 
 
-def _matches_snapshot(holder: Any, content: Any) -> bool:
+def _matches_snapshot(current: Any, snapshot: Any) -> bool:
     """Return whether an object still equals its snapshot. The items of containers are compared by identity."""
-    if isinstance(holder, _Fields):
-        current_values = starmap(getattr, holder.pairs)  # Each pair is an object and the name of its attribute.
-        return all(map(is_, current_values, content))
-    if isinstance(holder, torch.Tensor):
-        # A tensor that still shares its memory with its lazy snapshot needs no comparison of the numbers.
-        is_same = is_unwritten(holder) and holder.shape == content.shape
-        return is_same or torch.equal(holder, content)
-    if isinstance(holder, np.ndarray):
-        return _are_equal(holder, content)
-    if isinstance(holder, GENERATORS):
-        return _are_equal(_content(holder), content)
-    if len(holder) != len(content):
+    if isinstance(current, _Fields):
+        current_values = starmap(getattr, current.pairs)  # Each pair is an object and the name of its attribute.
+        return all(map(is_, current_values, snapshot))
+    if isinstance(current, torch.Tensor):
+        # The snapshot is a copy-on-write clone. While both share their memory, the numbers need no comparison.
+        still_shares_memory = is_unwritten(current) and current.shape == snapshot.shape
+        return still_shares_memory or torch.equal(current, snapshot)
+    if isinstance(current, np.ndarray):
+        return _are_equal(current, snapshot)
+    if isinstance(current, GENERATORS):
+        generator_state = _content(current)
+        return _are_equal(generator_state, snapshot)
+    return _has_same_items(current, snapshot)
+
+
+def _has_same_items(container: Any, snapshot: Any) -> bool:
+    """Return whether a container holds the very same objects as its snapshot, in the same order."""
+    if len(container) != len(snapshot):
         return False
-    if isinstance(holder, dict):
-        return all(map(is_, holder.values(), content.values())) and list(holder) == list(content)
-    return all(map(is_, holder, content))
+    if isinstance(container, dict):
+        return all(map(is_, container.values(), snapshot.values())) and list(container) == list(snapshot)
+    return all(map(is_, container, snapshot))
 
 
 def _are_equal(one: Any, other: Any) -> bool:

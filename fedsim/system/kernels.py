@@ -59,9 +59,10 @@ def njit(target: Any = None, *, cache: bool = False, **options: Any) -> Any:
         return njit(cache=cache, **options)(target)
 
     def compiled(function: Callable[..., Any]) -> Any:
-        """Compile the function, with fedsim's cache if it is wanted and this version of numba allows it."""
-        signature = target  # It may be None.
+        """Compile the function with numba. If caching is wanted, swap numba's private cache object for fedsim's."""
+        signature = target  # the first argument of `@njit(...)`: a type signature, or None
         wants_cache = cache and not config.DISABLE_JIT  # pyright: ignore[reportAttributeAccessIssue]
+        # The swap relies on private names, which another version of numba may lack. Nothing is cached then.
         can_replace_cache = wants_cache and _cache_is_known()
         if not can_replace_cache:
             return numba.njit(signature, **options)(function)

@@ -105,13 +105,17 @@ def holding(folder: Path, seconds: float = 0.0, lends: bool = False) -> Iterator
 
 
 @contextmanager
-def _borrowing(key: tuple[Path, int, int]) -> Iterator[None]:
-    """Take the lock that an outer context lends, and offer it again afterwards."""
-    _offered.remove(key)
+def _borrowing(folder_process_thread: tuple[Path, int, int]) -> Iterator[None]:
+    """Reuse a folder's lock that an enclosing call in the same process and thread already holds.
+
+    `_offered` lists the held locks that a nested call may reuse. Only one call may do so at a time, so the entry is
+    absent during this context.
+    """
+    _offered.remove(folder_process_thread)
     try:
         yield
     finally:
-        _offered.add(key)
+        _offered.add(folder_process_thread)
 
 
 def _acquired(folder: Path, seconds: float) -> BaseFileLock | None:
@@ -148,8 +152,10 @@ def alone(folder: Path) -> Iterator[None]:
 
 
 def is_abandoned(folder: Path) -> bool:
-    """Return whether no process holds a folder, or False if this is unknown. The folder does not change."""
-    if (folder / MARKER).exists():
+    """Return True only if it is certain that no process has locked a folder. The folder does not change."""
+    # On a file system without locks, a process creates this file instead. Nothing tells whether it is still alive.
+    is_marked_in_use = (folder / MARKER).exists()
+    if is_marked_in_use:
         return False
     if not (folder / LOCK).exists():
         return True

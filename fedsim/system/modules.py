@@ -21,26 +21,30 @@ FOREIGN = "torch.nn", "torch.jit", "torch.fx", "torch._", "logging", "threading"
 
 
 def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = False) -> tuple[torch.nn.Module, Any]:
-    """Return copies of a module and of its loss.
+    """Return deep copies of a module and of its loss.
 
-    Functions and objects that refer to the module are copied with it, and then refer to the copy. Other objects that
-    these functions use stay shared. Unlike `deepcopy`, this keeps the hooks of parameters, and supports weights that
-    are computed from others, as with pruning.
+    Whatever refers to the module is copied too. For example, the copy of a loss that reads `model.weight` reads the
+    copied weight, but still shares any unrelated variable with the original. Unlike `deepcopy`, this keeps the hooks of
+    parameters, and supports weights that are computed from others, as with pruning.
 
     Args:
         share_frozen: whether the frozen parameters of both modules use the same memory until one of them is written.
     """
-    # `deepcopy` takes an object from its memo instead of copying it. So the memo decides what is shared.
+    # For an object whose id is in `memo`, `deepcopy` uses that entry instead of making a copy.
     memo = _lazy_copies_of_frozen(model, share_frozen)
-    # Each parameter has hooks that run on its gradient, and hooks that run after the gradient is accumulated.
-    hooks = [(p._backward_hooks or {}, p._post_accumulate_grad_hooks or {}) for p in model.parameters()]
+    hooks = [_hooks_of(parameter) for parameter in model.parameters()]
     modules = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
-    to_copy, to_share = _references(modules, [loss, hooks])
-    memo |= {id(value): value for value in to_share}
-    twin, twin_loss, twin_hooks = _deepcopy_with_functions((model, loss, hooks), to_copy, memo)
-    for parameter, (gradient_hooks, accumulation_hooks) in zip(twin.parameters(), twin_hooks, strict=True):
-        _finish_parameter(parameter, gradient_hooks, accumulation_hooks)
-    return twin, twin_loss
+    tied_to_modules, unrelated = _references(modules, [loss, hooks])
+    memo |= {id(value): value for value in unrelated}
+    model_copy, loss_copy, copied_hooks = _deepcopy_with_functions((model, loss, hooks), tied_to_modules, memo)
+    for parameter, its_hooks in zip(model_copy.parameters(), copied_hooks, strict=True):
+        _make_leaf_with_hooks(parameter, *its_hooks)
+    return model_copy, loss_copy
+
+
+def _hooks_of(parameter: torch.Tensor) -> tuple[dict, dict]:
+    """Return the hooks that run on a parameter's gradient, and those that run after the gradient is accumulated."""
+    return parameter._backward_hooks or {}, parameter._post_accumulate_grad_hooks or {}
 
 
 def _lazy_copies_of_frozen(model: torch.nn.Module, include_dense: bool) -> dict[int, Any]:
@@ -54,25 +58,24 @@ def _lazy_copies_of_frozen(model: torch.nn.Module, include_dense: bool) -> dict[
     return copies
 
 
-def _deepcopy_with_functions(original: Any, referring: list[Any], memo: dict[int, Any]) -> Any:
-    """Return a deep copy of `original` that also copies some functions, with the variables that they use.
+def _deepcopy_with_functions(original: Any, to_copy: list[Any], memo: dict[int, Any]) -> Any:
+    """Return a deep copy of `original`. Unlike `deepcopy`, also copy the functions in `to_copy`, with their variables.
 
-    `referring` are the objects that belong to the module being copied, or lead to it. Each function among them first
-    gets a copy (twin) without values, which is filled afterwards, since functions and objects may refer to each other.
+    `to_copy` lists all objects that must not stay shared with the original. `memo` is that of `deepcopy`.
     """
-    # `deepcopy` returns functions as they are, unless it has a copy already.
-    functions = [value for value in referring if isinstance(value, FunctionType)]
-    referring_ids = {id(value) for value in referring}
-    memo |= {id(function): _empty_twin(function, referring_ids) for function in functions}
+    # Functions and objects may refer to each other. So each function first gets an unfilled copy in the memo.
+    functions = [value for value in to_copy if isinstance(value, FunctionType)]
+    ids_to_copy = {id(value) for value in to_copy}
+    memo |= {id(function): _unfilled_copy(function, ids_to_copy) for function in functions}
     # This context lets `deepcopy` handle tensors that are results of operations.
     with DetachedCopies():
-        twin = deepcopy(original, memo)
+        result = deepcopy(original, memo)
         for function in functions:
-            _fill_twin(memo[id(function)], function, memo)
-    return twin
+            _fill_copy(memo[id(function)], function, memo)
+    return result
 
 
-def _finish_parameter(parameter: torch.Tensor, gradient_hooks: dict, accumulation_hooks: dict) -> None:
+def _make_leaf_with_hooks(parameter: torch.Tensor, gradient_hooks: dict, accumulation_hooks: dict) -> None:
     """Make a copied parameter a leaf without a gradient, and register the copied hooks on it."""
     if not parameter.is_leaf:
         # TorchScript copies parameters by an operation that has a gradient.
@@ -167,9 +170,15 @@ def _with_all_users(ids: list[int], users: dict[int, set[int]]) -> set[int]:
 
 
 def _reached(roots: list[Any], through_functions: bool) -> tuple[dict[int, Any], dict[int, set[int]]]:
-    """Return all objects that can be reached from the roots by their ids, and for each id the ids of its users."""
-    reached = {id(root): root for root in roots}
-    users: dict[int, set[int]] = {}
+    """Find all objects that the roots refer to, directly or through others.
+
+    Only with `through_functions` does the search follow the variables that a function uses.
+
+    Returns:
+        The roots and the found objects by id; and for each id, the ids of the objects that refer directly to it.
+    """
+    objects_by_id = {id(root): root for root in roots}
+    referrer_ids: dict[int, set[int]] = {}
     pending = list(roots)
     while pending:
         value = pending.pop()
@@ -178,11 +187,11 @@ def _reached(roots: list[Any], through_functions: bool) -> tuple[dict[int, Any],
         for part in _parts(value):
             if isinstance(part, ATOMS):
                 continue
-            users.setdefault(id(part), set()).add(id(value))
-            if id(part) not in reached:
-                reached[id(part)] = part
+            referrer_ids.setdefault(id(part), set()).add(id(value))
+            if id(part) not in objects_by_id:
+                objects_by_id[id(part)] = part
                 pending.append(part)
-    return reached, users
+    return objects_by_id, referrer_ids
 
 
 def _parts(value: Any) -> Iterator[Any]:
@@ -218,22 +227,23 @@ def globals_of(function: FunctionType) -> dict[str, Any]:
     return {name: function.__globals__[name] for name in names(function.__code__) & function.__globals__.keys()}
 
 
-def _empty_twin(function: FunctionType, referring: set[int]) -> FunctionType:
-    """Return a copy of a function whose variables `_fill_twin` can set without affecting the original.
+def _unfilled_copy(function: FunctionType, replaced_ids: set[int]) -> FunctionType:
+    """Return an unfinished copy of a function. `_fill_copy` later sets its closure variables, globals and defaults.
 
-    `referring` has the ids of the objects that will be replaced by copies. A closure variable that holds such an object
-    gets a new, empty cell. If a global variable holds one, the copy gets its own dictionary of globals.
+    `replaced_ids` are the ids of the objects that will be replaced by copies. A closure variable that holds such an
+    object gets a new, empty cell. If a global variable holds one, the copy gets its own dictionary of globals. So
+    filling the copy does not affect the original.
     """
-    cells = tuple(CellType() if id(content_of(cell)) in referring else cell for cell in function.__closure__ or ())
+    cells = tuple(CellType() if id(content_of(cell)) in replaced_ids else cell for cell in function.__closure__ or ())
     scope = function.__globals__
-    if any(id(value) in referring for value in globals_of(function).values()):
+    if any(id(value) in replaced_ids for value in globals_of(function).values()):
         scope = dict(scope)
-    twin = FunctionType(function.__code__, scope, function.__name__, None, cells)
-    vars(twin).update(vars(function))
-    return twin
+    unfilled = FunctionType(function.__code__, scope, function.__name__, None, cells)
+    vars(unfilled).update(vars(function))
+    return unfilled
 
 
-def _fill_twin(twin: FunctionType, function: FunctionType, memo: dict[int, Any]) -> None:
+def _fill_copy(twin: FunctionType, function: FunctionType, memo: dict[int, Any]) -> None:
     """Set the closure variables, the globals and the defaults of `twin` to deep copies of those of `function`.
 
     `twin` has the same code. Cells and globals that it still shares with `function` need no copy and must not change,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from typing import Any
 
@@ -42,20 +42,20 @@ class NodeStates:
     def clear(self) -> None:
         """Forget all changes, for a new run. A node without a stored state has the model's initial attributes."""
         self._states: dict[int, State] = {}
-        self._accepted: dict[int, State] = {}  # earlier states of the nodes that have changed since `accept`
-        self._unshared: set[int] = set()  # nodes whose new states the other ranks have not received yet
-        self._lowest: int | None = None  # the lowest node that has a state, cached by `of`
+        self._states_for_undo: dict[int, State] = {}  # earlier states of the nodes that have changed since `accept`
+        self._nodes_to_send: set[int] = set()  # nodes whose new states the other ranks have not received yet
+        self._first_node_with_state: int | None = None  # cached; a model that belongs to no node uses this node's state
         # These ordered sets name attributes in the notes for the user.
         self._changed_names: dict[str, None] = {}  # attributes that some node has changed
-        self._unsent_names: dict[str, None] = {}  # attributes that checkpoints and other ranks do not get
-        self.version += 1
+        self._omitted_names: dict[str, None] = {}  # attributes that checkpoints and other ranks do not get
+        self.version += 1  # A new version shows callers that the states have changed.
 
     def of(self, node: int | None) -> State:
         """Return the state of a node. A common model (None) has that of the lowest node that has any."""
         if node is None:
-            if self._lowest is None:
-                self._lowest = min(self._states, default=0)
-            node = self._lowest
+            if self._first_node_with_state is None:
+                self._first_node_with_state = min(self._states, default=0)
+            node = self._first_node_with_state
         return self._states.get(node, {})
 
     def keep(self, node: int, state: State) -> None:
@@ -63,8 +63,8 @@ class NodeStates:
         # An empty state means the initial attributes. It only matters if it replaces a stored state.
         if state or node in self._states:
             # Remember the state before the node's first step since `accept`, to which `undo` returns.
-            self._accepted.setdefault(node, self.of(node))
-            self._unshared.add(node)  # The other ranks need the new state.
+            self._states_for_undo.setdefault(node, self.of(node))
+            self._nodes_to_send.add(node)  # The other ranks need the new state.
             self._set(node, state)
 
     def _set(self, node: int, state: State) -> None:
@@ -81,17 +81,17 @@ class NodeStates:
             # Libraries install hooks and store settings as text, which would only clutter the message.
             if not path.endswith(HOOKS) and not isinstance(value, str):
                 self._changed_names[name_of(key)] = None
-        self._lowest = None  # The cached lowest node with a state may be outdated.
+        self._first_node_with_state = None  # The cached lowest node with a state may be outdated.
         self.version += 1
 
     def accept(self) -> None:
         """Make the current states those to which `undo` returns."""
-        self._accepted = {}
+        self._states_for_undo = {}
 
     def undo(self) -> None:
         """Forget the steps since `accept`."""
-        for node, state in self._accepted.items():
-            self._unshared.add(node)  # The other ranks need the restored state, too.
+        for node, state in self._states_for_undo.items():
+            self._nodes_to_send.add(node)  # The other ranks need the restored state, too.
             self._set(node, state)
         # The restored states are the starting point for the next `undo`.
         self.accept()
@@ -108,16 +108,16 @@ class NodeStates:
     def share(self, layout: Any) -> None:
         """Send the changed states to the other ranks of a run's `layout`, and receive theirs. All ranks call this."""
         if layout.size > 1:
-            for rank, message in enumerate(layout.transport.all_gather(self._encoded(self._unshared))):
+            for rank, message in enumerate(layout.transport.all_gather(self._encoded(self._nodes_to_send))):
                 if rank != layout.rank:
                     self.load(message)
-        self._unshared = set()
+        self._nodes_to_send = set()
 
     def snapshot(self) -> NodeStates:
         """Return a copy that later runs on the same problem leave alone."""
         twin = copy(self)
         twin._states = dict(self._states)
-        twin._unsent_names = {}
+        twin._omitted_names = {}
         return twin
 
     def apply_to(self, model: torch.nn.Module, node: int | None) -> None:
@@ -126,13 +126,21 @@ class NodeStates:
         `model` must be a copy of the initial model.
         """
         target = Attributes({"model": model})
+        # A state maps `(path of the owner, attribute name)` to a value. Only the paths within the model are applied.
         model_state = {(path, name): value for (path, name), value in self.of(node).items() if path.startswith("model")}
+        target.put(self._rebound_to(target, model_state))
 
-        # The values may refer to parts of the trained model. They are encoded with paths in place of these parts, and
-        # then decoded with the parts that the target has at the same paths.
-        path_by_id = {id(value): path for path, value in self.attributes.objects.items()}
-        encoded_entries = self._entries(model_state, path_by_id)
-        target.put({(path, name): decoded(value, target.objects) for path, name, value in encoded_entries})
+    def _rebound_to(self, target: Attributes, state: State) -> State:
+        """Return a copy of `state` that refers to the parts of the `target` model instead of the trained model.
+
+        Encoding replaces each part by its path, such as `model.layer`. Decoding looks that path up in the target.
+        """
+        entries = self._encoded_entries(state, self._paths_by_id())
+        return {(path, name): decoded(value, target.objects) for path, name, value in entries}
+
+    def _paths_by_id(self) -> dict[int, str]:
+        """Return the path, such as `model.layer`, of each object that the model had at the start, by its id."""
+        return {id(value): path for path, value in self.attributes.objects.items()}
 
     def saved(self) -> Bytes | None:
         """Return all states for a checkpoint, or None if there are none."""
@@ -146,38 +154,46 @@ class NodeStates:
         """
         objects_by_path = self.attributes.objects
         nodes, unencoded_names = json.loads(message.tobytes())
-        self._unsent_names |= dict.fromkeys(unencoded_names)
+        self._omitted_names |= dict.fromkeys(unencoded_names)
         for node, entries in nodes:
             self._set(node, {(path, name): decoded(value, objects_by_path) for path, name, value in entries})
 
     def _encoded(self, nodes: Iterable[int]) -> Bytes:
-        """Return the states of these nodes, and the names that could not be encoded, as the bytes of JSON."""
-        entries = []
+        """Return a message for `load` with the states of these nodes.
+
+        It is the JSON list `[pairs of a node and its entries, names of the attributes that were left out]`, as bytes.
+        """
+        entries_by_node = []
         ordered = sorted(nodes)
         if ordered:
-            paths = {id(value): path for path, value in self.attributes.objects.items()}
-            entries = [(node, self._entries(self.of(node), paths)) for node in ordered]
-        text = json.dumps([entries, list(self._unsent_names)])
+            paths = self._paths_by_id()  # Parts of the initial model are encoded as their paths.
+            # This also adds the attributes that it leaves out to `_omitted_names`.
+            entries_by_node = [(node, self._encoded_entries(self.of(node), paths)) for node in ordered]
+        text = json.dumps([entries_by_node, list(self._omitted_names)])
         return np.frombuffer(text.encode(), np.uint8).copy()
 
-    def _entries(self, state: State, paths: dict[int, str]) -> list[Any]:
-        """Return `[path, name, encoded value]` for each entry of a state, and remember those without an encoding."""
-        # A library may install hooks in its first pass, and set an attribute to remember that it has done so. New hooks
-        # cannot be encoded, and a receiver that got only that attribute would never install them. So if hooks have
-        # changed, all other entries are left out. Lost hooks are not reported, since the library installs them again.
-        has_hooks = any(path.endswith(HOOKS) for path, _ in state)
+    def _encoded_entries(self, state: State, paths: dict[int, str]) -> list[Any]:
+        """Return `[path, name, encoded value]` for the entries of a state. Add the others to `_omitted_names`.
+
+        An entry is left out if it has no encoding. If the state changes torch hooks, all other entries are left out
+        too. The reason: a library may install hooks and set a flag to remember this. New hooks cannot be encoded, and a
+        receiver that got only the flag would never install them.
+        """
+        hooks_have_changed = any(path.endswith(HOOKS) for path, _ in state)
         entries = []
         for key, value in state.items():
             path, name = key
-            is_hook = path.endswith(HOOKS)
-            if has_hooks and not is_hook:
-                self._unsent_names[name_of(key)] = None
-                continue
-            try:
-                entries.append([path, name, encoded(value, paths)])
-            except TypeError:
-                if not is_hook:
-                    self._unsent_names[name_of(key)] = None
+            if path.endswith(HOOKS):
+                # A hook without an encoding needs no note, since the library installs it again.
+                with suppress(TypeError):
+                    entries.append([path, name, encoded(value, paths)])
+            elif hooks_have_changed:
+                self._omitted_names[name_of(key)] = None
+            else:
+                try:
+                    entries.append([path, name, encoded(value, paths)])
+                except TypeError:
+                    self._omitted_names[name_of(key)] = None
         return entries
 
     def notes(self) -> list[str]:
@@ -188,9 +204,9 @@ class NodeStates:
                 f"every node has separate values of {few(self._changed_names)}, and the mean model uses those of "
                 "the lowest node. To average them, use register_buffer"
             )
-        if self._unsent_names:
+        if self._omitted_names:
             notes.append(
-                f"checkpoints and other processes do not get {few(self._unsent_names)}. If a step needs their earlier "
+                f"checkpoints and other processes do not get {few(self._omitted_names)}. If a step needs their earlier "
                 "values, store numbers, text, tensors or containers of these"
             )
         return notes

@@ -41,20 +41,25 @@ class SharedState:
         self._iterators = [path for path, value in own.items() if isinstance(value, Iterator)]
         # Only the generators of data sets matter, so none of their arrays is watched.
         self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
+        self._watch_reassignments([*own.values(), *functions, *self._datasets.objects.values()])
+        self._watch_changes_in_place(ids_in_model=set(map(id, own.values())))
 
-        # Remember the global and enclosed variables that the model, the functions and the data can reach, each with its
-        # initial value.
-        reached = [*own.values(), *functions, *self._datasets.objects.values()]
-        self._variables = [((name, scope, key), _value(scope, key)) for name, scope, key in _variables_of(reached)]
+    def _watch_reassignments(self, objects: list[Any]) -> None:
+        """Remember each global, enclosing or class variable that the code in `objects` reaches, with its value."""
+        self._variables: list[tuple[Variable, Any]] = []
+        for variable in _variables_of(objects):
+            _name, scope, key = variable
+            self._variables.append((variable, _value(scope, key)))
 
-        # Also remember the contents of the values that can change in place and do not belong to the model.
-        ids_in_model = set(map(id, own.values()))
-        self._outer: list[tuple[str, Any]] = []
-        for (name, _scope, _key), value in self._variables:
+    def _watch_changes_in_place(self, ids_in_model: set[int]) -> None:
+        """Take snapshots of the contents of the variables whose values are mutable and do not belong to the model."""
+        self._mutable_variables: list[tuple[str, Any]] = []
+        for variable, value in self._variables:
+            name, _scope, _key = variable
             if id(value) not in ids_in_model and not isinstance(value, (*ATOMS, FunctionType)):
-                self._outer.append((name, value))
-        # Each root is named after its index in `_outer`, so that the path of a change leads back to its variable.
-        roots = {str(number): _with_parameters(value) for number, (_, value) in enumerate(self._outer)}
+                self._mutable_variables.append((name, value))
+        # Each root is named after its index in that list, so that the path of a change leads back to its variable.
+        roots = {str(number): _with_parameters(value) for number, (_, value) in enumerate(self._mutable_variables)}
         self._contents = Attributes(roots, largest_array=LARGEST)
 
     def later_notes(self) -> list[str]:
@@ -97,7 +102,7 @@ class SharedState:
         for path in self._contents.changed():
             # A path begins with the number of its variable.
             number = int(re.split(r"\D", path)[0])
-            name, value = self._outer[number]
+            name, value = self._mutable_variables[number]
             if _is_generator(self._contents, path):
                 used_generators.append(name)
             elif isinstance(value, (*CONTAINERS, torch.nn.Module, torch.Tensor, np.ndarray)) or _is_custom(type(value)):
@@ -160,7 +165,11 @@ def _direct_variables(value: Any) -> list[Variable]:
 
 
 def _underlying_objects(value: Any) -> list[Any]:
-    """Return what a method or a `partial` is made of, or the classes of an object, since these may have variables."""
+    """Return the objects behind `value` that the search for the user's variables must also visit.
+
+    A method or a `partial` has a function and bound arguments. An instance has classes, which may hold class
+    attributes. A class or a function has nothing behind it, since its variables are read directly.
+    """
     if isinstance(value, MethodType):
         return [value.__func__, value.__self__]
     if isinstance(value, partial):

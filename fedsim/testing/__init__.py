@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -75,19 +76,21 @@ def check(
     """
     prepare()  # This sets up the process as for a run.
     arguments = {"problem": problem, "topology": topology, "seed": seed, **sections}
-    given_sections = {name: value for name, value in arguments.items() if value is not None}
-    subject = candidate() if isinstance(candidate, type) else candidate
-    role = _role(subject)
-    file, all_sections = _file_and_sections(subject, role, given_sections)
+    sections = {name: value for name, value in arguments.items() if value is not None}
+    if isinstance(candidate, type):
+        candidate = candidate()
+    role = _role(candidate)  # "algorithm", "problem" or "scenario"
+    file, sections = _file_and_sections(candidate, role, sections)
     # The prints, logs and warnings of the trial runs are hidden.
     with unseen():
         if role == "problem":
-            return check_problem(_problem(all_sections), seed or 0)
+            return check_problem(_problem(sections), seed or 0)
+        if file is not None:
+            return _check_variants(file, sections, parsed(overrides), short, length, has_start=True)
         # If the user has not chosen the initial models, the check tries several kinds.
-        has_start = file is not None or "start" in all_sections
-        if file is None:
-            all_sections = _with_default_sections(all_sections, length)
-        return _check_variants(file, all_sections, parsed(overrides), short, length, has_start)
+        has_start = "start" in sections
+        completed_sections = _with_default_sections(sections, length)
+        return _check_variants(None, completed_sections, parsed(overrides), short, length, has_start)
 
 
 def _file_and_sections(candidate: Any, role: str, sections: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
@@ -183,22 +186,28 @@ def _check_variants(
     `length` is the length of the runs, by default their horizon up to `LONGEST`. `has_start` says whether the user has
     chosen the initial models.
     """
-    study = study_of(file, sections, overrides, short)
-    first_runs = {}
-    for place, run in enumerate(study.runs):
-        # The cells of a sweep count as one variant, which `run.of` names.
-        first_runs.setdefault(run.of or run.variant, place)
+
+    def load_run(index: int, base_overrides: dict[str, Any], changes: dict[str, Any]) -> Scenario:
+        return study_of(file, sections, base_overrides | changes, short).runs[index]
+
+    scenarios_own_start = None
+    random_starts = () if has_start else ("normal", "common_normal")  # a model for each node, or a common one
+    starts = (*random_starts, scenarios_own_start)
+    runs = study_of(file, sections, overrides, short).runs
     reports = []
-    for place in sorted(first_runs.values()):
-        run = study.runs[place]
-        repeatable = overrides | _overrides_for_repetition(run)
-
-        def load(changes: dict[str, Any], place: int = place, repeatable: dict[str, Any] = repeatable) -> Scenario:
-            return study_of(file, sections, repeatable | changes, short).runs[place]
-
-        # None keeps the scenario's start. The others are random models: one for each node, or a common one.
-        starts = (None,) if has_start else ("normal", "common_normal", None)
+    for index in _first_index_of_each_variant(runs):
+        run = runs[index]
+        load_with_changes = partial(load_run, index, overrides | _overrides_for_repetition(run))
         default_length = min(math.ceil(run.schedule["horizon"]), LONGEST)
-        reports.append(check_algorithm(load, length or default_length, starts))
+        reports.append(check_algorithm(load_with_changes, length or default_length, starts))
     reports[0].others = reports[1:]
     return reports[0]
+
+
+def _first_index_of_each_variant(runs: Sequence[Scenario]) -> list[int]:
+    """Return the index of each variant's first run, in ascending order."""
+    first_indices = {}
+    for index, run in enumerate(runs):
+        # The runs of a sweep count as the variant from which they were derived, which `run.of` names.
+        first_indices.setdefault(run.of or run.variant, index)
+    return sorted(first_indices.values())

@@ -109,16 +109,24 @@ def _eigenvalues(shape: str, size: int) -> Vector:
 
 
 def _torus_resistances(sides: Sequence[int]) -> list[Vector]:
-    """Return one resistance for each direction: `R_d = (1/n) sum_k |1 - e^{i k_d}|^2 / lambda(k)`."""
-    gains = [4 * np.sin(np.pi * np.arange(side) / side) ** 2 for side in sides]
+    """Return the effective resistance of an edge along each axis of a torus, each as an array of one number.
+
+    Axes with a side of 1 have no edges, and are skipped. The Laplacian has an eigenvalue `lambda(k)` for each vector k
+    of frequencies, with `k_d = 2 pi j / side`. The resistance along axis d is `(1/n) sum_k |1 - e^{i k_d}|^2 /
+    lambda(k)`.
+    """
+    numerators = [4 * np.sin(np.pi * np.arange(side) / side) ** 2 for side in sides]
     # A ring of two nodes has one edge instead of two.
-    ring_eigenvalues = [gain / 2 if side == 2 else gain for gain, side in zip(gains, sides, strict=True)]
+    ring_eigenvalues = [
+        numerator / 2 if side == 2 else numerator for numerator, side in zip(numerators, sides, strict=True)
+    ]
+    # An eigenvalue of the torus is a sum of one eigenvalue of each axis's ring. The array has the shape `sides`.
     eigenvalues = reduce(np.add.outer, ring_eigenvalues, np.zeros(()))
     eigenvalues[(0,) * len(sides)] = np.inf  # The sum leaves out k = 0.
     resistances = []
-    for axis, gain in enumerate(gains):
+    for axis, numerator in enumerate(numerators):
         if sides[axis] > 1:
-            terms = _along(axis, gain, len(sides)) / eigenvalues
+            terms = _along(axis, numerator, len(sides)) / eigenvalues
             resistances.append(np.array([terms.mean()]))
     return resistances
 

@@ -84,11 +84,11 @@ def build_mixing(
 
 
 def _of_degrees(topology: Topology, kind: str) -> Weights:
-    """Return weights for a directed graph.
+    """Return mixing weights for a directed graph: a row-stochastic matrix and a column-stochastic one.
 
-    The row-stochastic matrix uses the number of nodes from which a node receives, and the column-stochastic one uses
-    the number of nodes to which it sends. If these two numbers are equal for each node, `max_degree` gives one doubly
-    stochastic matrix. If they are also equal for all nodes, metropolis does so, too.
+    The first uses the in-degrees, and the second the out-degrees. A single doubly stochastic matrix serves as both in
+    two cases: with `max_degree` on a balanced graph (in-degree = out-degree at each node), and with metropolis on a
+    regular graph (all degrees are the same number).
     """
     assert topology.arcs is not None
     if kind not in ("metropolis", "max_degree"):
@@ -98,12 +98,14 @@ def _of_degrees(topology: Topology, kind: str) -> Weights:
     out_degree = np.bincount(senders, minlength=topology.n)
     if kind == "max_degree":
         in_degree = out_degree = np.full(topology.n, max(in_degree.max(), out_degree.max()))
-    row_weights = Weights.of(_stochastic_matrix(topology, 1 / (1 + in_degree[receivers]), owners=receivers))
-    is_doubly_stochastic = row_weights.W is not None
-    if is_doubly_stochastic:
+    # The diagonal completes the weights of each "owner" to 1: the rows for receivers, and the columns for senders.
+    row_matrix = _stochastic_matrix(topology, 1 / (1 + in_degree[receivers]), owners=receivers)
+    row_weights = Weights.of(row_matrix)
+    doubly_stochastic_matrix = row_weights.W
+    if doubly_stochastic_matrix is not None:
         return row_weights
     column_matrix = _stochastic_matrix(topology, 1 / (1 + out_degree[senders]), owners=senders)
-    return Weights(row_weights.row, column_matrix)
+    return Weights(row=row_weights.row, column=column_matrix)
 
 
 def _stochastic_matrix(topology: Topology, arc_weights: Vector, owners: NDArray[np.int64]) -> Any:

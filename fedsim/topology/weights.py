@@ -76,24 +76,24 @@ class Weights:
         return getattr(self, name)
 
     def only(self, used: Callable[[Ints, Ints], Mask]) -> Weights:
-        """Return the weights without the unused edges.
+        """Return the mixing matrices with the unused edges removed.
 
-        Their weights are added to the diagonal: to the receiver's own weight in the row-stochastic matrix `row`, and to
-        the sender's own weight in the column-stochastic matrix `column`. `W` exists if one matrix is both. The mean is
-        preserved if the matrix is symmetric and edges are removed in both directions.
+        A removed edge's weight moves to the diagonal: to the receiver in the row-stochastic matrix, and to the sender
+        in the column-stochastic one. A symmetric matrix preserves the mean if edges are removed in both directions.
 
         Args:
             used: function that gets the receivers and senders of all edges, and returns which edges are used.
         """
         at_receiver, at_sender = 0, 1
-        row = None if self.row is None else without(self.row, used, side=at_receiver)
-        if self.W is not None and row is not None:
-            # If the matrix is still doubly stochastic, it serves as both.
-            reduced = Weights.of(row)
-            is_column_stochastic = reduced.column is not None
-            if is_column_stochastic:
-                return reduced
-        return Weights(row, None if self.column is None else without(self.column, used, side=at_sender))
+        was_doubly_stochastic = self.W is not None
+        new_row_matrix = None if self.row is None else without(self.row, used, side=at_receiver)
+        if was_doubly_stochastic:
+            single_matrix = Weights.of(new_row_matrix)
+            is_still_doubly_stochastic = single_matrix.column is not None
+            if is_still_doubly_stochastic:
+                return single_matrix
+        new_column_matrix = None if self.column is None else without(self.column, used, side=at_sender)
+        return Weights(new_row_matrix, new_column_matrix)
 
     def lazy(self) -> Weights:
         """Return the lazy weights: `(I + M) / 2` for the row-stochastic and for the column-stochastic matrix M."""
@@ -259,7 +259,10 @@ class WeightSequence:
         the weights do not repeat, or if there are more than `EXACT` nodes, which are too many for dense products.
         """
         n = _matrix(self.at(0)).shape[0]
-        if self.period is None or n > EXACT or self.contraction > 0:
+        if self.period is None or n > EXACT:
+            return None
+        # `contraction` is the share of the disagreement that a round leaves in the long run. Exact averaging needs 0.
+        if self.contraction > 0:
             return None
         x = np.eye(n) - 1 / n
         for k in range(2 * self.period):

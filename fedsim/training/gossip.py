@@ -7,7 +7,6 @@ which is the mean duration of a step, and learn whether all ranks want to meet. 
 
 from __future__ import annotations
 
-import math
 import statistics
 import threading
 import time
@@ -56,7 +55,7 @@ class _Progress(NamedTuple):
         messages: its number of messages. An exchange has two.
         step_seconds: the duration of its steps, or None if it is not known yet, or if it computes no more.
         epochs: number of epochs in which it has finished its own loader.
-        place: the meeting for which it waits, or None.
+        awaited_meeting: the meeting for which it waits, or None.
         is_finite: whether its state is finite.
     """
 
@@ -64,7 +63,7 @@ class _Progress(NamedTuple):
     messages: int
     step_seconds: float | None
     epochs: int
-    place: str | None
+    awaited_meeting: str | None
     is_finite: bool
 
 
@@ -135,12 +134,14 @@ class _LoopEvents(LiveEvents):
         Raises:
             InputError: the step size affects more than the change that a gradient makes.
         """
-        dynamics = algorithm.table(setting)
-        for name, value in field_values(dynamics).items():
-            is_same = np.array_equal(value, field_values(self._table)[name])
-            if name not in ("gradient_jump", "gradient_map") and not is_same:
+        # `Dynamics` describe a method's update rules. Only the two fields for a gradient's update may change.
+        new_dynamics = algorithm.table(setting)
+        running_dynamics = self._table
+        for name, value in field_values(new_dynamics).items():
+            depends_on_step_size = not np.array_equal(value, field_values(running_dynamics)[name])
+            if depends_on_step_size and name not in ("gradient_jump", "gradient_map"):
                 raise InputError(f"lr: Dynamics.{name} of {algorithm.called} depends on it. Remove the scheduler")
-        return kernel.table(dynamics, self._flow, self._n_sent_coordinates)
+        return kernel.table(new_dynamics, self._flow, self._n_sent_coordinates)
 
 
 class GossipDriver:
@@ -152,11 +153,13 @@ class GossipDriver:
     question: Question
 
     def __init__(self, method: Method, groups: Groups, job: Job, model: LoopModel) -> None:
+        """Check that a training loop can serve the method, and start it unless its start needs a gradient."""
         algorithm = method.algorithm
         assert isinstance(algorithm, DynamicsAlgorithm)
-        table = algorithm.table(method.setting)
-        # The user's loop computes a primal gradient in every step of every node.
-        if not table.node_clocks or table.dual:
+        dynamics = algorithm.table(method.setting)
+        # The user's loop computes an ordinary (not a dual) gradient in every step of every node.
+        every_node_takes_ordinary_steps = dynamics.node_clocks and not dynamics.dual
+        if not every_node_takes_ordinary_steps:
             raise cannot_give(IDLE_NODES, algorithm.called)
         self._algorithm = algorithm
         self._method = method
@@ -165,27 +168,31 @@ class GossipDriver:
         self._model = model
         self._x0 = model.parameters().cpu()
         self._events: _LoopEvents | None = None  # None until the method has started
-        self._table_by_lr: dict[float, kernel.Table] = {}  # only for the latest value
+        self._latest_table_by_lr: dict[float, kernel.Table] = {}  # a cache with at most one entry
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
-        # A meeting is a call that all ranks make together, such as "optimizer.eval()".
-        self._awaited_meeting: str | None = None
+        self._init_progress()
+        gradient_coefficients = dynamics.start[:, 1:]  # in the method's initial state
+        self._starts_with_gradient = bool(gradient_coefficients.any())
+        self.question = Question(self._x0, statistics=None, batch=None)
+        if not self._starts_with_gradient:
+            self._start(gradient=None)
+        job.pause_gossip = self._gossip_until_all_arrive
+
+    def _init_progress(self) -> None:
+        """Create the records of the ranks' progress, from which the pace of the gossip and the warnings follow."""
         self._durations = deque[float](maxlen=TIMED_STEPS)
         self._last_step: float | None = None
         self.wire_bytes = 0
         self._epochs = 0
         self._common_epochs = 0
         self._progress: list[_Progress] = []
-        self._has_warned_of_few_exchanges = False
+        # A meeting is a call that all ranks make together, such as "optimizer.eval()".
+        self._awaited_meeting: str | None = None
         # The steps of all ranks at the time when the first one reached the next meeting.
         self._steps_at_first_arrival: int | None = None
+        self._has_warned_of_few_exchanges = False
         self._has_warned_of_late_steps = False
-        # All columns of `start` but the first multiply gradients. A method that uses them starts in the first step.
-        self._starts_with_gradient = bool(table.start[:, 1:].any())
-        self.question = Question(self._x0, statistics=None, batch=None)
-        if not self._starts_with_gradient:
-            self._start(gradient=None)
-        job.pause_gossip = self._pause
 
     def _start(self, gradient: Gradient | None) -> _LoopEvents:
         """Start the method from x0, and set the point of the next gradient.
@@ -193,14 +200,24 @@ class GossipDriver:
         `gradient` is the user's first gradient, if the start of the method needs one.
         """
         method = self._method
+        setting = method.setting
         problem = method.problem
-        # The method only sees the parameters, and takes its first gradient from the first batch.
-        problem.trains = False
-        problem.is_sampled = False
-        # The problem gets its gradients from `ask`, which is replaced during the start only.
+        problem.trains = False  # The method gets no running statistics, only parameters.
+        problem.is_sampled = False  # The method may ask for a gradient without naming a batch.
+        # The problem gets its gradients by calling `ask`. During the start, the answer is always the given one.
         problem.ask = lambda _: gradient  # pyright: ignore[reportAttributeAccessIssue]
-        parts = self._algorithm, method.setting, problem, method.layout, method.setting.rates, self._x0[None]
-        events = _LoopEvents(*parts, method.seed, unit=None, pace=Pace())
+        initial_models = self._x0[None]  # one row, for the only node of this process
+        events = _LoopEvents(
+            self._algorithm,
+            setting,
+            problem,
+            method.layout,
+            setting.rates,
+            initial_models,
+            method.seed,
+            unit=None,
+            pace=Pace(),
+        )
         events.start()
         del problem.ask
         self._events = events
@@ -224,8 +241,8 @@ class GossipDriver:
 
         The gradient comes in a list of one item, which is emptied, so that the caller does not keep its memory.
         """
-        # Each new driver registers its own `_pause` with the job.
-        if self._job.pause_gossip != self._pause:
+        # Each new driver registers its own `_gossip_until_all_arrive` with the job.
+        if self._job.pause_gossip != self._gossip_until_all_arrive:
             raise RunError("optimizer: a later asynchronous optimiser has replaced this one. Use one at a time")
         on_host = _on_host(gradient.pop())
         if self._events is None:
@@ -248,13 +265,16 @@ class GossipDriver:
 
     def _current_table(self, events: _LoopEvents) -> kernel.Table:
         """Return the kernel's coefficients for the current `lr`, which a scheduler may have changed."""
-        groups = self._groups
-        if groups.step_key is None or groups.lr == groups.defaults["lr"]:
-            return events.moves.table
-        if groups.lr not in self._table_by_lr:
-            algorithm = self._algorithm.derived(**{groups.step_key: groups.lr})
-            self._table_by_lr = {groups.lr: events.table_of(algorithm, self._method.setting)}
-        return self._table_by_lr[groups.lr]
+        lr = self._groups.lr
+        step_size_field = self._groups.step_key  # the method's parameter that `lr` replaces, if it has one
+        initial_lr = self._groups.defaults["lr"]
+        if step_size_field is None or lr == initial_lr:
+            return events.moves.table  # the coefficients with which the method has started
+        if lr not in self._latest_table_by_lr:
+            algorithm = self._algorithm.derived(**{step_size_field: lr})
+            # Only the latest table is cached, since a scheduler may set a new `lr` in every step.
+            self._latest_table_by_lr = {lr: events.table_of(algorithm, self._method.setting)}
+        return self._latest_table_by_lr[lr]
 
     def batches(self, loader: Any) -> Iterator[Any]:
         """Yield batches until every rank has finished its loader once. Fast ranks start theirs again."""
@@ -276,25 +296,25 @@ class GossipDriver:
             self._thread = threading.Thread(target=self._gossip, name="fedsim gossip", daemon=True)
             self._thread.start()
 
-    def _pause(self, place: str) -> None:
-        """Wait until all ranks have reached the call that `place` names, such as "optimizer.eval()".
+    def _gossip_until_all_arrive(self, call_name: str) -> None:
+        """Wait until all ranks have reached a call such as "optimizer.eval()", and then stop the gossip.
 
-        The others may still need this node, so its gossip runs until then. The thread ends by itself when all have
-        arrived.
+        The others may still need this node, so its gossip thread runs until then, and ends by itself.
         """
-        if self._events is None:
+        has_started = self._events is not None
+        if not has_started:
             return
-        self._awaited_meeting = place
+        self._awaited_meeting = call_name
         self._ensure_gossip_runs()
         assert self._thread is not None
         self._thread.join()
         self._thread = None
         self._awaited_meeting = None
-        self._last_step = None
+        self._last_step = None  # The wait must not count as the duration of a step.
         self._raise_error_of_gossip()
         self._warn_of_few_exchanges()
         self._warn_of_late_steps()
-        self._steps_at_first_arrival = None
+        self._steps_at_first_arrival = None  # The last warning has read it, so it is reset only now.
 
     def _warn_of_few_exchanges(self) -> None:
         """Warn once if the gossip is far behind the steps, which never wait for it."""
@@ -338,24 +358,30 @@ class GossipDriver:
     def _next_window(self) -> bool:
         """Compare the progress of all ranks, and gossip for a fraction of a second. Return whether to continue.
 
-        The gossip ends when all ranks wait at a meeting: a call that they make together, which `rank.place` names.
+        The gossip ends when all ranks wait at a meeting: a call that they make together, such as "optimizer.eval()".
         """
         events = self._events
         assert events is not None
         ranks: list[_Progress] = self._job.transport.gather_objects(self._own_progress(events))
         if not all(rank.is_finite for rank in ranks):
             raise Diverged("a value is no longer finite after an exchange: the run diverges")
-        # A rank that waits at a meeting does not keep the others in their epoch.
-        self._common_epochs = min((rank.epochs for rank in ranks if rank.place is None), default=self._epochs)
-        meetings = [rank.place for rank in ranks if rank.place is not None]
-        if meetings and self._steps_at_first_arrival is None:
-            self._steps_at_first_arrival = sum(rank.steps for rank in ranks)
+        self._note_progress(ranks)
+        meetings = [rank.awaited_meeting for rank in ranks if rank.awaited_meeting is not None]
         if len(meetings) == len(ranks):
             refuse_different_places(meetings)
             self._progress = ranks
             return False
         self._gossip_or_idle(events, ranks)
         return True
+
+    def _note_progress(self, ranks: list[_Progress]) -> None:
+        """Store the epochs that all ranks have finished, and their total steps when the first rank begins to wait."""
+        # A rank that waits for the others finishes no more epochs. It is left out, or the others would wait for it.
+        training_ranks = [rank for rank in ranks if rank.awaited_meeting is None]
+        self._common_epochs = min((rank.epochs for rank in training_ranks), default=self._epochs)
+        some_rank_waits = len(training_ranks) < len(ranks)
+        if some_rank_waits and self._steps_at_first_arrival is None:
+            self._steps_at_first_arrival = sum(rank.steps for rank in ranks)
 
     def _own_progress(self, events: _LoopEvents) -> _Progress:
         """Return this rank's report to the others. While it waits for them, it reports no duration of steps."""
@@ -368,21 +394,26 @@ class GossipDriver:
             messages=events.counts.messages,
             step_seconds=statistics.median(durations) if is_computing else None,
             epochs=self._epochs,
-            place=awaited_meeting,
+            awaited_meeting=awaited_meeting,
             is_finite=events.is_finite,
         )
 
     def _gossip_or_idle(self, events: _LoopEvents, ranks: list[_Progress]) -> None:
-        """Exchange messages for one window, or sleep briefly if the loops of the ranks make no progress."""
+        """Exchange messages for a short window of time, or sleep briefly if the loops of the ranks make no progress.
+
+        The method has a virtual time, in which each node is expected to take one step per unit.
+        """
         steps_per_second = sum(1 / rank.step_seconds for rank in ranks if rank.step_seconds)
-        # A unit of the method's time lasts as many seconds as a step at the mean speed of the ranks.
-        unit = len(ranks) / steps_per_second if steps_per_second else math.inf
-        window_length = max(WINDOW_SECONDS / unit, WINDOW_UNITS)
-        # The method expects one gradient of each node in a unit. So virtual time may only lead the mean number of
-        # steps by one window, and stands still while the scripts evaluate or load data.
-        until = min(events.now, statistics.mean(rank.steps for rank in ranks)) + window_length
-        if unit < math.inf and until > events.now:
-            events.gossip(until, unit)
+        if not steps_per_second:
+            time.sleep(IDLE_SECONDS)
+            return
+        seconds_per_unit = len(ranks) / steps_per_second  # one step at the mean speed of the ranks
+        window_units = max(WINDOW_SECONDS / seconds_per_unit, WINDOW_UNITS)
+        # Virtual time may only lead the steps by one window, and stands still while scripts evaluate or load data.
+        mean_steps = statistics.mean(rank.steps for rank in ranks)
+        window_end = min(events.now, mean_steps) + window_units
+        if window_end > events.now:
+            events.gossip(window_end, seconds_per_unit)
             self.wire_bytes = events.counts.bytes
         else:
             time.sleep(IDLE_SECONDS)
@@ -408,12 +439,13 @@ class GossipDriver:
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the result of `save`, and set the point and the running statistics of the next gradient."""
         running_statistics = torch.from_numpy(saved["statistics"])
-        had_started = "start" not in saved
-        if had_started:
+        initial_model = saved.get("start")  # only in a checkpoint from before the method's start
+        if initial_model is None:
             point = self._restore_events(saved, running_statistics)
         else:
-            self._x0 = torch.from_numpy(saved["start"])
+            self._x0 = torch.from_numpy(initial_model)
             self._events = None
+            # A method whose start needs a gradient at x0 waits for it. Any other starts now.
             point = self._x0 if self._starts_with_gradient else self._start(gradient=None).point()
         self.question = Question(point, running_statistics, batch=None)
 

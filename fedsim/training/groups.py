@@ -41,19 +41,23 @@ class Groups:
     """
 
     def __init__(self, algorithm: Algorithm, model: LoopModel) -> None:
-        """Find the method's step size and weight decay, which become the defaults of the parameter groups."""
-        algorithm, key = _with_followed_step(algorithm)  # `key` names the step size that `lr` can replace.
+        """Find the method's step size and weight decay, which become the defaults of torch's parameter groups."""
+        algorithm, key = _with_replaceable_step_size(algorithm)
         self._algorithm = algorithm
-        self._places = {id(p): place for p, place in zip(model.layout.trained, model.places, strict=True)}
+        # Each parameter has a range (begin, end) in the flat vector of all parameters.
+        self._range_by_parameter_id = {
+            id(p): place for p, place in zip(model.layout.trained, model.places, strict=True)
+        }
         optimiser = getattr(algorithm, "optimiser", None)
         self._optimiser = optimiser if isinstance(optimiser, SGD | Adam | Muon) else None
-        step = _value_at(algorithm, key)
-        self.step_key = key if isinstance(step, int | float) else None
-        self.lr = float(step) if self.step_key else 1.0
+        # `lr` can only replace a step size that is a plain number. Otherwise, `lr` is a placeholder of 1.
+        step_size = _value_at(algorithm, key)
+        self.step_key = key if isinstance(step_size, int | float) else None
+        self.lr = float(step_size) if self.step_key else 1.0
         self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
         self.pinned_step: float | None = None  # the step size that the current round has read
         self._was_read = False  # whether the method has ever read its step size
-        # Only the class itself can allow this, and no parent, since a subclass may use the step size differently.
+        # This class attribute is not inherited, since a subclass may use the step size differently.
         self._step_may_vary_in_round = vars(type(algorithm)).get("step_may_vary_in_round", False)
         self._decays: Decays | None = None
 
@@ -86,10 +90,23 @@ class Groups:
         return lr
 
     def _decays_of(self, groups: Sequence[dict[str, Any]]) -> Decays | None:
-        """Return begin, end and weight decay of the tensors, or None if all have the weight decay of the method."""
+        """Return `(begin, end, weight decay)` for each decaying tensor, by its range in the flat parameter vector.
+
+        The result is None if all of torch's parameter groups have the method's own weight decay.
+        """
         if all(group["weight_decay"] == self.defaults["weight_decay"] for group in groups):
             return None
-        # Decays by group cannot be combined with schedules inside the algorithm, or with `decay_biases: false`.
+        self._check_decay_may_differ_by_group()
+        ranges = self._range_by_parameter_id
+        decays = []
+        for group in groups:
+            if group["weight_decay"]:
+                group_ranges = [ranges[id(parameter)] for parameter in group["params"] if id(parameter) in ranges]
+                decays += [(begin, end, float(group["weight_decay"])) for begin, end in group_ranges]
+        return decays
+
+    def _check_decay_may_differ_by_group(self) -> None:
+        """Raise an error if the method has an optimiser, and also its own schedules or `decay_biases: false`."""
         has_schedules = bool(self._algorithm._changing)
         exempts_biases = not getattr(self._optimiser, "decay_biases", True)
         if self._optimiser and (has_schedules or exempts_biases):
@@ -97,12 +114,6 @@ class Groups:
                 "weight_decay: groups with their own value exclude decay_biases: false, and schedules in the algorithm."
                 " Remove that key, or use a scheduler of torch"
             )
-        decays = []
-        for group in groups:
-            if group["weight_decay"]:
-                places = [self._places[id(parameter)] for parameter in group["params"] if id(parameter) in self._places]
-                decays += [(begin, end, float(group["weight_decay"])) for begin, end in places]
-        return decays
 
     def begin_round(self) -> None:
         """Let the method read a new step size."""
@@ -128,47 +139,55 @@ class Groups:
     def following(self) -> Algorithm:
         """Return a copy of the method that uses the current `lr` and `weight_decay` of torch's parameter groups.
 
-        The copy belongs to a subclass in which the step size is a property, and so may its optimiser.
+        The method and its optimiser are frozen. So their copies belong to subclasses that override some attributes.
         """
         algorithm = self._algorithm
-        # Each process must train its own node. If `work` gave an amount, ranks would share the clients evenly instead,
-        # and separate them from their data.
-        method_overrides: dict[str, Any] = {"work": lambda _self, _records: None}
-        optimiser_overrides: dict[str, Any] = {}
-        if self.step_key == "optimiser.step":
-            optimiser_overrides["step"] = self._step_property()
-        elif self.step_key:
-            method_overrides[self.step_key] = self._step_property()
-
-        has_schedules = bool(algorithm._changing)
-        if self._optimiser and not has_schedules:
-            # `_step` is the optimiser's update rule. Its replacement applies the weight decay of each group.
-            optimiser_overrides["_step"] = self._decaying_step(type(self._optimiser)._step)
+        optimiser_overrides = self._optimiser_overrides()
         if optimiser_overrides:
             optimiser = _with_class_attributes(_value_at(algorithm, "optimiser"), optimiser_overrides)
             algorithm = algorithm.derived(optimiser=optimiser)
-        return _with_class_attributes(algorithm, method_overrides)
+        return _with_class_attributes(algorithm, self._method_overrides())
+
+    def _method_overrides(self) -> dict[str, Any]:
+        """Return the class attributes with which the method trains one node per process, and follows `lr`."""
+        # If the hook `work` gave an amount of work, ranks would share the clients evenly, away from their data.
+        overrides: dict[str, Any] = {"work": lambda _self, _records: None}
+        if self.step_key and self.step_key != "optimiser.step":
+            overrides[self.step_key] = self._step_property()
+        return overrides
+
+    def _optimiser_overrides(self) -> dict[str, Any]:
+        """Return the class attributes with which the method's optimiser follows `lr` and `weight_decay`."""
+        overrides: dict[str, Any] = {}
+        if self.step_key == "optimiser.step":
+            overrides["step"] = self._step_property()  # the step size
+        has_schedules = bool(self._algorithm._changing)
+        if self._optimiser and not has_schedules:
+            update_rule = type(self._optimiser)._step
+            overrides["_step"] = self._decaying_step(update_rule)
+        return overrides
 
     def _step_property(self) -> property:
-        """Return a property for the step size of the method or its optimiser, which gives the groups' current `lr`."""
+        """Return a property for the step size of the method or its optimiser, which follows torch's `lr`."""
 
-        def get(component: Any) -> float:
-            """Return the step size that `fix` has set on this method or optimiser, or else the `lr` of the groups.
+        def get(owner: Any) -> float:
+            """Return the constant step size of this method or optimiser if it has one, and otherwise torch's `lr`."""
+            if "_fixed_step" in vars(owner):
+                return owner._fixed_step
+            return self._read_lr()
 
-            The first `lr` that a round reads is pinned for the whole round, unless the method allows it to vary.
-            """
-            if "_fixed_step" in vars(component):
-                return component._fixed_step
-            self._was_read = True  # Otherwise, a change of `lr` is reported as ignored.
-            if self.pinned_step is None or self._step_may_vary_in_round:
-                self.pinned_step = self.lr
-            return self.pinned_step
-
-        def fix(component: Any, value: float) -> None:
+        def fix(owner: Any, value: float) -> None:
             """Set a constant step size. This happens if a method makes a copy of itself with another step size."""
-            vars(component)["_fixed_step"] = value
+            vars(owner)["_fixed_step"] = value
 
         return property(get, fix)
+
+    def _read_lr(self) -> float:
+        """Return `lr` for the method. A round keeps the first value that it reads, unless the method lets it vary."""
+        self._was_read = True  # `refuse_ignored_lr` raises an error if `lr` changes for a method that never reads it.
+        if self.pinned_step is None or self._step_may_vary_in_round:
+            self.pinned_step = self.lr
+        return self.pinned_step
 
     def _decaying_step(self, plain_step: Any) -> Any:
         """Return the step of an optimiser with the weight decays of the groups."""
@@ -197,10 +216,11 @@ class Groups:
         return step_with_decays
 
 
-def _with_followed_step(algorithm: Algorithm) -> tuple[Algorithm, str | None]:
-    """Return the algorithm, and the dotted key of the step size that a scheduler's `lr` can replace, or None.
+def _with_replaceable_step_size(algorithm: Algorithm) -> tuple[Algorithm, str | None]:
+    """Return the algorithm, and the dotted key of the step size that a scheduler's `lr` can replace.
 
-    If the step size is `eta`, which overrides that of the method's optimiser, the result is a copy without `eta`.
+    The key is None if the method has no main step size, or has schedules of its own. Some methods have a shortcut `eta`
+    that overwrites their optimiser's step size. They are copied without it, so that `lr` can set the latter.
     """
     has_own_schedules = bool(algorithm._changing)
     key = None if has_own_schedules else step_key(type(algorithm))

@@ -96,23 +96,28 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
     Raises:
         InputError: an argument is wrong, or a training loop cannot serve the method.
     """
-    size = job.transport.size
-    records_of_all_ranks = job.meet("a new optimiser", records)
-    record_counts = _counted(records_of_all_ranks)
-    problem = LoopProblem(model, record_counts, _weighs_samples(options.algorithm), options.L, options.mu)
-    topology = _topology(options.topology, size, options.seed)
+    problem = _problem_of_all_ranks(options, model, records, job)
+    topology = _topology(options.topology, job.transport.size, options.seed)
     scenario = _scenario(options, topology, problem)
     algorithm = scenario.provided.algorithm or scenario.make_algorithm()
     _check_ranks_agree(algorithm, options, topology, job)
-    _refuse_method(algorithm, options, has_records=records is not None)
-    # Asynchronous methods only support personal layers on simulated ("virtual") clocks, and a loop runs in real time.
+    _check_loop_can_serve(algorithm, options, has_records=records is not None)
+    # A loop runs in real time (not `virtual`), in which asynchronous methods do not support personal layers.
     refuse_local_layers(problem, algorithm, virtual=False)
     rounds = options.rounds or ENDLESS
     plain_setting = RunSetting(problem, topology, rounds=rounds, base=scenario.base)
     setting = _with_mixing_or_rates(scenario, algorithm, plain_setting)
+    # This computes the parameters that depend on the setting. Only then is it known whether the method samples batches.
     resolved = algorithm.scheduled(rounds, setting)
     problem.is_sampled = resolved.declared_batch is not None
     return Method(resolved, problem, setting, Layout(topology, transport=job.transport), options.seed)
+
+
+def _problem_of_all_ranks(options: Options, model: LoopModel, records: int | None, job: Job) -> LoopProblem:
+    """Exchange the numbers of records with the other ranks, and return the problem that stands for the user's loop."""
+    records_of_all_ranks = job.meet("a new optimiser", records)
+    record_counts = _counted(records_of_all_ranks)
+    return LoopProblem(model, record_counts, _weighs_samples(options.algorithm), options.L, options.mu)
 
 
 def _check_ranks_agree(algorithm: Algorithm, options: Options, topology: Topology, job: Job) -> None:
@@ -208,7 +213,7 @@ def _section_for_processes(section: Mapping[str, Any], size: int) -> dict[str, A
     return completed
 
 
-def _refuse_method(algorithm: Algorithm, options: Options, has_records: bool) -> None:
+def _check_loop_can_serve(algorithm: Algorithm, options: Options, has_records: bool) -> None:
     """Raise an error for a method that a training loop cannot serve, or that lacks an argument of the optimiser."""
     name = algorithm.called
     _refuse_needs_beyond_gradients(algorithm)
@@ -221,17 +226,20 @@ def _refuse_method(algorithm: Algorithm, options: Options, has_records: bool) ->
 
 
 def _refuse_needs_beyond_gradients(algorithm: Algorithm) -> None:
-    """Raise an error if a method needs more than the gradient of one batch after another on every node.
+    """Raise an error if a method needs anything that a training loop lacks.
 
-    `REJECTED` says what certain built-in methods need. `cannot_give(needs, method)` builds the error.
+    A loop only gives minibatch gradients, and does so on every node. `REJECTED` says what certain built-in methods need
+    instead. `cannot_give(needs, method)` builds the error.
     """
     name = algorithm.called
     if needs := REJECTED.get(_built_in_kind(algorithm)):
         raise cannot_give(needs, name)
     if isinstance(algorithm, PrivateAlgorithm):
         raise cannot_give(PRIVACY, name)
-    # Some nodes are idle if one node has all records, or if only some take part. The message names the second case.
-    if algorithm.pools_records or getattr(algorithm, "participants", None) is not None:
+    one_node_has_all_records = algorithm.pools_records
+    only_some_nodes_take_part = getattr(algorithm, "participants", None) is not None
+    # Both cases leave nodes idle, and share one message.
+    if one_node_has_all_records or only_some_nodes_take_part:
         raise cannot_give(IDLE_NODES, f"{name} with participants")
     if getattr(algorithm, "safeguard", False):
         raise cannot_give(FUNCTION_VALUES, f"{name} with safeguard")

@@ -55,21 +55,20 @@ class LoopModel:
 
     def __init__(self, module: torch.nn.Module, local: Sequence[str]) -> None:
         _refuse_other_tensors(module)
-        norms = [(name, layer) for name, layer in module.named_modules() if isinstance(layer, _NormBase)]
-        statistics = [name for prefix, norm in norms for name, _ in norm.named_buffers(prefix, recurse=False)]
         self._module = module
-        self.layout = ModelLayout(module, statistics, local)
+        self.layout = ModelLayout(module, _names_of_running_statistics(module), local)
         self.dtype = torch.promote_types(self.layout.initial.dtype, torch.float32)
         self.device = self.layout.initial.device
+        self._no_point = torch.empty(0, dtype=self.dtype, device=self.device)  # `_point` while none is loaded
         # `layout.initial` is a copy of all parameters, of which only the type is needed. An empty tensor frees it.
         self.layout.initial = torch.empty(0, dtype=self.dtype, device=self.device)
-        self._no_point = self.layout.initial
         self.places = list(pairwise(accumulate(self.layout.sizes, initial=0)))  # begin and end of each tensor in x
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
         self._point = self._no_point  # the point that is loaded, against which changes of the parameters are detected
         # An evaluation overwrites the module's running statistics. Meanwhile, those of the training are kept here.
         self._training_statistics: torch.Tensor | None = None
         self.recycler = Recycler()  # reuses the memory of gradients
+        # While this object lives, no DistributedDataParallel around the parameters averages their gradients.
         self._wrappers = Wrappers(self.layout.trained)
         weakref.finalize(self, self._wrappers.close).atexit = False
 
@@ -194,6 +193,15 @@ class LoopModel:
                 " overwrite this change. Load weights before you create the optimiser, or continue with"
                 " optimizer.load_state_dict"
             )
+
+
+def _names_of_running_statistics(module: torch.nn.Module) -> list[str]:
+    """Return the full names of the buffers of a module's batch and instance norms."""
+    names = []
+    for prefix, layer in module.named_modules():
+        if isinstance(layer, _NormBase):
+            names += [name for name, _ in layer.named_buffers(prefix, recurse=False)]
+    return names
 
 
 def _copy_from_first_rank(tensor: torch.Tensor, job: Job) -> None:

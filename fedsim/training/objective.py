@@ -46,6 +46,11 @@ class Question(NamedTuple):
     batch: int | None
 
 
+def _batch_number(batch: Minibatch | None) -> int | None:
+    """Return the number of the loop's batch that a minibatch stands for. It is stored in place of record indices."""
+    return None if batch is None else int(batch.indices[0, 0])
+
+
 class LoopProblem(Problem):
     """The objective that only the user's loop knows.
 
@@ -77,12 +82,13 @@ class LoopProblem(Problem):
         self.n = len(records)
         self.records = records
         self.dim = model.layout.dim
-        self.buffers = model.layout.buffers  # number of running statistics
+        n_running_statistics = model.layout.buffers
+        has_running_statistics = bool(n_running_statistics)
+        self.buffers = n_running_statistics
         self.local_dim = model.layout.local_dim
         self.local_buffers = model.layout.local_buffers
-        # With `trains`, each call of `gradient` gets a `Training`, which carries the running statistics.
-        self.trains = bool(self.buffers)
-        self.initial_buffers = model.statistics() if self.buffers else None
+        self.trains = has_running_statistics  # tells the engine to pass the statistics to each call of `gradient`
+        self.initial_buffers = model.statistics() if has_running_statistics else None
         if is_weighted:
             self.scale = self.n * records / records.sum()
         self.L = None if L is None else np.full(self.n, float(L))
@@ -117,22 +123,29 @@ class LoopProblem(Problem):
     def gradient(
         self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None, training: Training | None = None
     ) -> torch.Tensor:
-        """Return the gradient `[1, dim]` at the single row of x. `ask` waits until the user's loop has computed it."""
-        if batch is None and self.is_sampled:
+        """Return the gradient `[1, dim]` at the single row of x. `ask` waits until the user's loop has computed it.
+
+        `training.buffers` has the running statistics of the norm layers, and is replaced by their new values.
+        """
+        # If a method that samples batches gives none, it wants the gradient of all records, which a loop cannot give.
+        wants_full_gradient = batch is None and self.is_sampled
+        if wants_full_gradient:
             raise cannot_give(SINGLE_RECORDS)
         statistics = None if training is None else training.buffers[0]
-        # Here, a minibatch has no indices of records. Its only entry is the number of one of the loop's batches.
-        batch_number = None if batch is None else int(batch.indices[0, 0])
-        gradient = self.ask(Question(x[0].detach(), statistics, batch_number))
+        gradient = self.ask(Question(point=x[0].detach(), statistics=statistics, batch=_batch_number(batch)))
         if training is not None:
             training.buffers = gradient.statistics[None]
-        # For each tensor without a gradient, a `Pass` lists the rows that lack it. The only row is 0.
-        rows_without_gradient = dict.fromkeys(gradient.missing, (0,))
-        self._last_pass = Pass(change=None, missing=rows_without_gradient, nodes=nodes)
+        self._note_missing_gradients(gradient, nodes)
         scale = float(self.scale[nodes[0]])
         if scale != 1:
             gradient.values.mul_(scale)
         return gradient.values[None]
+
+    def _note_missing_gradients(self, gradient: Gradient, nodes: Nodes) -> None:
+        """Remember for `take_pass` which tensors got no gradient in this backward pass."""
+        # For each such tensor, a `Pass` lists the rows that lack it. The only row is 0.
+        rows_without_gradient = dict.fromkeys(gradient.missing, (0,))
+        self._last_pass = Pass(change=None, missing=rows_without_gradient, nodes=nodes)
 
     def take_pass(self) -> Pass:
         last = self._last_pass

@@ -26,13 +26,17 @@ Batch = TypeVar("Batch")
 FORMAT = 1  # of `state_dict`. Later versions of fedsim must read it.
 
 
-def _is_same_batch(batch: int | None, next_batch: int | None) -> bool:
-    """Return whether a method asks for the same batch again. None stands for a batch that is used only once."""
-    if batch is None or next_batch is None:
+def _is_same_batch(batch_number: int | None, next_batch_number: int | None) -> bool:
+    """Return whether a method asks for the same batch again. None stands for a batch that is used only once.
+
+    Raises:
+        InputError: the method asks for an earlier batch, which the user's training loop has already left behind.
+    """
+    if batch_number is None or next_batch_number is None:
         return False
-    if next_batch < batch:
+    if next_batch_number < batch_number:
         raise InputError("algorithm: this method returns to an earlier batch, which a loop cannot. Use fedsim.run")
-    return next_batch == batch
+    return next_batch_number == batch_number
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -162,21 +166,19 @@ class Optimizer(torch.optim.Optimizer):
                 "optimizer.step: the model is in evaluation. Call optimizer.train() before the forward pass"
             )
         self._groups.read(self.param_groups)
-        same_numbers = nullcontext if closure is None else repeater()
+        # `repeater` remembers the random generators now. Each `with` block below starts them from these states.
+        replay_random_numbers = nullcontext if closure is None else repeater()
         loss = self._call_closure(closure)
         # A GradScaler sets `found_inf` on the optimiser if the gradients have overflowed.
         is_skipped = bool(getattr(self, "found_inf", 0))
-        # Repeat the closure for as long as the method asks for gradients of the same batch.
-        while True:
-            batch = self._driver.question.batch
-            self._pass_gradient(is_skipped)
-            if not _is_same_batch(batch, next_batch=self._driver.question.batch):
-                break
+        needs_batch_again = self._pass_gradient(is_skipped)
+        while needs_batch_again:
             if closure is None:
                 raise InputError("optimizer.step: this method needs several gradients of a batch. Call step(closure)")
             self.zero_grad()
-            with same_numbers():
+            with replay_random_numbers():
                 self._call_closure(closure)
+            needs_batch_again = self._pass_gradient(is_skipped)
         self.steps += 1
         self._skipped += is_skipped
         return loss
@@ -186,17 +188,19 @@ class Optimizer(torch.optim.Optimizer):
         with torch.enable_grad():
             return closure and closure()
 
-    def _pass_gradient(self, is_skipped: bool) -> None:
-        """Give the method the gradient that it has asked for, and load the point at which it needs the next one.
+    def _pass_gradient(self, is_skipped: bool) -> bool:
+        """Give the method its gradient, and load its next point. Return whether it needs the same batch again.
 
         The driver's `question` is the method's current request. With `is_skipped`, the gradient has overflowed, and
         counts as missing.
         """
+        batch_number = self._driver.question.batch
         # The method takes the gradient out of this list, so that it can free its memory.
         gradient = [self._model.gradient(getattr(self, "grad_scale", None), is_skipped)]
         self._groups.add_decay(gradient[0], self._driver.question.point)
-        self._driver.answer(gradient)
+        self._driver.answer(gradient)  # The method then asks its next question.
         self._load_next_point()
+        return _is_same_batch(batch_number, next_batch_number=self._driver.question.batch)
 
     def _load_next_point(self) -> None:
         """Load the point at which the method needs its next gradient into the model, with its running statistics."""
@@ -220,13 +224,16 @@ class Optimizer(torch.optim.Optimizer):
         """
         # Wait for all ranks. If one is elsewhere, the error quotes this text, with advice on the usual cause.
         self._job.meet(f"optimizer.eval({'own=True' if own else ''}) ({UNEQUAL_LOADERS})")
-        row = None if own else self._driver.server()
-        if row is None:  # The node's own model is wanted, or there is no model of a server.
-            row = self._driver.output()
-        if not own:
-            # This skips the parts that all ranks already share, such as the parameters of a server's model.
-            row = averaged(row, self._method)
-        self._model.show(row)  # loads the row into the user's module
+        flat_model = self._driver.output() if own else self._common_model()
+        self._model.show(flat_model)  # loads it into the user's module
+
+    def _common_model(self) -> torch.Tensor:
+        """Return the server's model if there is one, or else the mean of the nodes' models. All ranks call this."""
+        flat_model = self._driver.server()
+        if flat_model is None:
+            flat_model = self._driver.output()
+        # `averaged` skips the parts that all ranks already share, such as the parameters of a server's model.
+        return averaged(flat_model, self._method)
 
     def train(self) -> None:
         """Undo `eval`. Without an earlier `eval`, it does nothing."""

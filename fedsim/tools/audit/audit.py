@@ -97,7 +97,7 @@ class Verdict:
 
 
 def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
-    """Audit the run in `folder`, using its scenario and its ledger, and write `audit.json` there.
+    """Audit the run in `folder`, using its scenario and its ledger of noisy releases, and write `audit.json` there.
 
     Raises:
         InputError: the folder does not contain a private run.
@@ -113,16 +113,26 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
         raise InputError(f"{folder}: this run has no privacy guarantee. Give the folder of a single run with a ledger")
     prepare_machine()
     p = prepare(saved_scenario(result))
-    header, entries = read((folder / FILE).read_text(encoding="utf-8"))
-    ledger = Ledger(header["delta"], header["relation"], header["exposure"])
-    ledger.write(entries)
-    verdict = audit(p, trials, seed, rounds=1 + max((entry.round for entry in entries), default=-1))
+    ledger, n_rounds = _read_ledger(folder / FILE)
+    attack_verdict = audit(p, trials, seed, rounds=n_rounds)
     ledger_error = _ledger_error(p, ledger, result.facts["privacy"]["epsilon"])
-    verdict = replace(verdict, claimed=ledger.epsilon(), broken=verdict.broken or ledger_error)
-    if verdict.certified > verdict.claimed and not verdict.broken:
-        verdict = replace(verdict, broken="certified epsilon above the ledger's")
+    claimed_epsilon = ledger.epsilon()
+    measured_lower_bound = attack_verdict.certified  # The attack shows that the true epsilon is at least this.
+    failure_reason = attack_verdict.broken or ledger_error
+    if measured_lower_bound > claimed_epsilon and not failure_reason:
+        failure_reason = "certified epsilon above the ledger's"
+    verdict = replace(attack_verdict, claimed=claimed_epsilon, broken=failure_reason)
     write_whole(folder / "audit.json", to_json(asdict(verdict)) + "\n")
     return verdict
+
+
+def _read_ledger(file: Path) -> tuple[Ledger, int]:
+    """Return the ledger of a run's noisy releases from its file, and the number of rounds that it covers."""
+    header, entries = read(file.read_text(encoding="utf-8"))
+    ledger = Ledger(header["delta"], header["relation"], header["exposure"])
+    ledger.write(entries)
+    last_round = max((entry.round for entry in entries), default=-1)
+    return ledger, last_round + 1
 
 
 def _ledger_error(p: Prepared, ledger: Ledger, reported: float) -> str | None:
@@ -173,50 +183,61 @@ def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None =
     return _verdict(attacks, influence_of_real_records, privacy, seed)
 
 
-def _verdict(attacks: list[_Attack], own_reach: dict[str, float], privacy: Privacy, seed: int) -> Verdict:
-    """Return the worst measurements of the attacks, with everything in them that contradicts the claim.
+def _verdict(attacks: list[_Attack], real_influence: dict[str, float], privacy: Privacy, seed: int) -> Verdict:
+    """Combine the attacks into a verdict: their worst measurements, and all that contradicts the privacy guarantee.
 
-    A reach is the largest change of a release by one record, relative to the sensitivity that the noise covers. `reach`
-    is that of the planted records (canaries), and `own_reach` that of real records of the data. `mu` and `shift` are
-    the distances between the two neighbouring cases, in releases without sampling ("plain") and with it.
+    An influence is the largest change of a noisy release by one record, divided by the sensitivity that the noise
+    covers, for each kind of release. `real_influence` is that of real records, while the attacks plant test records.
     """
-    claimed = attacks[0].ledger.epsilon()
-    # The attacks share the probability `ERROR` that the certified bound is wrong.
-    error = ERROR / len(attacks)
-    # An attack's statistic guesses which case each canary is in, and `upper` has the truth.
-    certified = max(certified_epsilon(attack.statistic, attack.upper, privacy.delta, error) for attack in attacks)
-    mu = _largest_distance(attacks, "plain")
-    shift = _largest_distance(attacks, "sampled")
-    reach = {kind: max(attack.reach[kind] for attack in attacks) for kind in attacks[0].reach}
+    ledger = attacks[0].ledger
+    claimed_epsilon = ledger.epsilon()
+    measured_epsilon = _lower_bound_of_epsilon(attacks, privacy.delta)
+    # A distance says how well an observer can tell whether a planted record is present.
+    unsampled_distance = _largest_distance(attacks, "plain")
+    sampled_distance = _largest_distance(attacks, "sampled")
+    planted_influence = {kind: max(attack.reach[kind] for attack in attacks) for kind in attacks[0].reach}
     noises = Noises()
     for attack in attacks:
         noises += attack.noises
-
     findings = [
-        *_sensitivity_findings(reach, "record", slack=1e-6),
-        *_sensitivity_findings(own_reach, "record of the data", OWN_SLACK),
+        *_sensitivity_findings(planted_influence, "record", slack=1e-6),
+        *_sensitivity_findings(real_influence, "record of the data", OWN_SLACK),
         *_noise_size_findings(noises),
         *_correlation_findings(noises),
-        *_accounting_findings(attacks[0].ledger, privacy, seed),
+        *_accounting_findings(ledger, privacy, seed),
+        *_epsilon_findings(measured_epsilon, claimed_epsilon),
+        *_distance_findings("mu", unsampled_distance),
+        *_distance_findings("the shift of sampled releases", sampled_distance),
     ]
-    if certified > claimed:
-        findings.append(f"epsilon is at least {certified:.4g}, more than the claimed {claimed:.4g}")
-    findings += [*_distance_findings("mu", mu), *_distance_findings("the shift of sampled releases", shift)]
     return Verdict(
-        claimed=claimed,
-        certified=certified,
-        mu_claimed=mu.claimed,
-        mu_measured=mu.measured,
-        shift_claimed=shift.claimed,
-        shift_measured=shift.measured,
-        trials=sum(len(attack.upper) for attack in attacks),
+        claimed=claimed_epsilon,
+        certified=measured_epsilon,
+        mu_claimed=unsampled_distance.claimed,
+        mu_measured=unsampled_distance.measured,
+        shift_claimed=sampled_distance.claimed,
+        shift_measured=sampled_distance.measured,
+        trials=sum(len(attack.is_present) for attack in attacks),
         delta=privacy.delta,
         broken="; ".join(findings) or None,
-        reach=reach,
-        own_reach=own_reach,
+        reach=planted_influence,
+        own_reach=real_influence,
         noise={kind: size for kind, (size, _) in noises.deviations().items()},
         correlation={of: value for of, (value, _) in noises.correlations().items()},
     )
+
+
+def _lower_bound_of_epsilon(attacks: list[_Attack], delta: float) -> float:
+    """Return the largest epsilon that an attack proves, by how well it guesses which planted records are present."""
+    # The attacks share the probability `ERROR` that the bound is wrong.
+    error = ERROR / len(attacks)
+    return max(certified_epsilon(attack.statistic, attack.is_present, delta, error) for attack in attacks)
+
+
+def _epsilon_findings(lower_bound: float, claimed: float) -> list[str]:
+    """Return a finding if the measured lower bound of epsilon exceeds the claimed epsilon."""
+    if lower_bound > claimed:
+        return [f"epsilon is at least {lower_bound:.4g}, more than the claimed {claimed:.4g}"]
+    return []
 
 
 def _largest_distance(attacks: list[_Attack], kind: str) -> _Distance:
@@ -234,24 +255,30 @@ def _sensitivity_findings(reach: dict[str, float], what: str, slack: float) -> l
 
 
 def _accounting_findings(ledger: Ledger, privacy: Privacy, seed: int) -> list[str]:
-    """Compare the accountant's epsilon with simulated losses, and with the privacy guarantee."""
+    """Return a finding if the ledger's epsilon exceeds the privacy budget, or else if it is computed wrongly."""
     if privacy.epsilon is not None and ledger.epsilon() > privacy.epsilon * (1 + 1e-6):
         return [f"the schedule uses epsilon {ledger.epsilon():.4g}, but privacy.epsilon is {privacy.epsilon:g}"]
+    return _findings_of_simulation(ledger, seed)
+
+
+def _findings_of_simulation(ledger: Ledger, seed: int) -> list[str]:
+    """Return a finding if random samples of the privacy loss contradict the accountant's (epsilon, delta).
+
+    The run's own delta is too small to be estimated by sampling. So the same releases are accounted at a larger delta.
+    """
+    test_delta = DELTA
     releases = _releases_of_most_exposed(ledger)
-    # The run's own delta is too small to be estimated by sampling. So the same releases are accounted at the larger
-    # `DELTA`, and a simulation checks the resulting epsilon.
-    at_large_delta = Ledger(DELTA, ledger.relation, ledger.exposure.tolist())
-    at_large_delta.write(ledger.entries)
-    epsilon = at_large_delta.epsilon()
-    draws = int(min(1e6, DRAWS / max(1, len(releases))))
-    replaced = ledger.relation == "replace_one"
-    simulated, error = simulated_delta(releases, epsilon, draws, np.random.default_rng(seed), replaced)
-    # The simulated delta may exceed `DELTA` by five standard errors and 2 %.
-    if simulated - 5 * error <= 1.02 * DELTA:
+    test_ledger = Ledger(test_delta, ledger.relation, ledger.exposure.tolist())
+    test_ledger.write(ledger.entries)
+    epsilon = test_ledger.epsilon()
+    n_samples = int(min(1e6, DRAWS / max(1, len(releases))))  # `DRAWS` limits the total of random numbers.
+    replaces_record = ledger.relation == "replace_one"
+    simulated, error = simulated_delta(releases, epsilon, n_samples, np.random.default_rng(seed), replaces_record)
+    # The simulated delta may exceed the claimed one by five standard errors and 2 %.
+    if simulated - 5 * error <= 1.02 * test_delta:
         return []
-    return [
-        f"the accountant is wrong: for epsilon {epsilon:.4g} it claims delta {DELTA:g}, but delta is {simulated:.3g}"
-    ]
+    claim = f"for epsilon {epsilon:.4g} it claims delta {test_delta:g}"
+    return [f"the accountant is wrong: {claim}, but delta is {simulated:.3g}"]
 
 
 def _releases_of_most_exposed(ledger: Ledger) -> list[tuple[float, float]]:
@@ -298,24 +325,24 @@ class _Distance:
 
 
 def _distance(attack: _Attack, kind: str) -> _Distance:
-    """Measure how well an observer can tell the two neighbouring cases apart, in standard deviations of the noise.
+    """Measure how far a planted record shifts what an observer sees, in standard deviations of the noise.
 
-    Each planted record (canary) is either present (`upper`), or else left out or replaced. `kind` selects the releases
-    without sampling (`plain`) or with it (`sampled`).
+    `kind` selects the releases without sampling (`plain`) or with it (`sampled`). Release k is claimed to shift by w_k
+    if the record is present. The observer's statistic `sum(w_k value_k) / ||w||` then shifts by `||w||`.
     """
     tally = attack.tallies[kind]
-    # For each canary, `tally.sum` is a weighted sum of the observed values, and `tally.square` has the squared weights.
-    is_released = tally.square > 0
+    weighted_sums, squared_norms = tally.sum, tally.square  # `sum(w_k value_k)` and `||w||^2` of each planted record
+    is_released = squared_norms > 0
     if not is_released.any():
         return _Distance(claimed=math.nan, measured=math.nan, error=math.nan)
-    statistic = tally.sum[is_released] / np.sqrt(tally.square[is_released])
-    mu = np.sqrt(tally.square[is_released])
-    upper = attack.upper[is_released]
+    claimed_shifts = np.sqrt(squared_norms[is_released])
+    statistic = weighted_sums[is_released] / claimed_shifts
+    is_present = attack.is_present[is_released]
     if kind == "plain":
         # This is the standard error of the difference between the means of two halves, each with variance 1.
-        standard_error = 2 / math.sqrt(len(upper))
-        return _Distance(claimed=float(mu.mean()), measured=separation(statistic, upper), error=standard_error)
-    return _sampled_distance(statistic, mu, upper)
+        error = 2 / math.sqrt(len(is_present))
+        return _Distance(claimed=float(claimed_shifts.mean()), measured=separation(statistic, is_present), error=error)
+    return _sampled_distance(statistic, claimed_shifts, is_present)
 
 
 def _sampled_distance(statistic: NDArray[np.float64], mu: NDArray[np.float64], upper: NDArray[np.bool_]) -> _Distance:
@@ -350,32 +377,36 @@ class _Attack:
 
     statistic: NDArray[np.float64]
     tallies: dict[str, Tally]
-    upper: NDArray[np.bool_]
+    is_present: NDArray[np.bool_]
     ledger: Ledger
     reach: dict[str, float]
     noises: Noises
 
 
-def _attack(p: Prepared, z: dict[str, float], group: str, trials: int, seed: int, rounds: int) -> _Attack:
-    """Run the mechanism on about `trials` planted records (canaries), and collect what an observer learns about them.
+def _attack(
+    p: Prepared, noise_multipliers: dict[str, float], group: str, trials: int, seed: int, rounds: int
+) -> _Attack:
+    """Run the mechanism on about `trials` planted records, and collect what an observer learns about them.
 
-    `z` has the noise multiplier of each kind of release. `group` makes the canaries the `first` or `last` records of
-    their workers, or whole workers (`all`). A play is one run, and its `upper` says for each canary which of the two
-    neighbouring cases holds.
+    `group` says what is planted: the `first` or the `last` records of the workers, or whole workers (`all`).
     """
-    plays: list[Play] = []
+    runs: list[Play] = []
     noises = Noises()
-    while sum(len(play.upper) for play in plays) < trials or not plays:
-        # Every play of every group has another seed.
-        offset = 1000 * len(plays) + (1 if group == "last" else 0)
-        plays.append(Play(p, z, group, seed + offset, rounds))
-        noises += plays[-1].noises
-    tallies = {kind: Tally.joined(play.tallies[kind] for play in plays) for kind in plays[0].tallies}
-    # Each canary's statistic is the weighted sum of its releases, scaled to a variance of 1. `square` is the variance.
-    square = sum((tally.square for tally in tallies.values()), np.zeros(1))
-    weighted = sum((tally.sum for tally in tallies.values()), np.zeros(1))
-    total = weighted / np.sqrt(np.where(square > 0, square, 1.0))
-    upper = np.concatenate([play.upper for play in plays])
-    # A run without noise shows exactly how far one canary changes each kind of release.
-    reach = Play(p, z, group, seed, rounds, silent=True).reach
-    return _Attack(statistic=total, tallies=tallies, upper=upper, ledger=plays[0].ledger, reach=reach, noises=noises)
+    while sum(len(run.upper) for run in runs) < trials or not runs:
+        # Every run has another seed. The groups "first" and "last" are attacked in one audit, so theirs differ too.
+        offset = 1000 * len(runs) + (1 if group == "last" else 0)
+        runs.append(Play(p, noise_multipliers, group, seed + offset, rounds))
+        noises += runs[-1].noises
+    tallies = {kind: Tally.joined(run.tallies[kind] for run in runs) for kind in runs[0].tallies}
+    statistic = _standardised_statistic(tallies)
+    is_present = np.concatenate([run.upper for run in runs])  # false for a record that is left out or replaced
+    # A run without noise shows exactly how far one record changes each kind of release: its "reach".
+    reach = Play(p, noise_multipliers, group, seed, rounds, silent=True).reach
+    return _Attack(statistic, tallies, is_present, ledger=runs[0].ledger, reach=reach, noises=noises)
+
+
+def _standardised_statistic(tallies: dict[str, Tally]) -> NDArray[np.float64]:
+    """Return for each planted record the weighted sum of its values in all releases, scaled to a variance of 1."""
+    variance = sum((tally.square for tally in tallies.values()), np.zeros(1))
+    weighted_sum = sum((tally.sum for tally in tallies.values()), np.zeros(1))
+    return weighted_sum / np.sqrt(np.where(variance > 0, variance, 1.0))

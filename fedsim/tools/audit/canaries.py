@@ -58,7 +58,8 @@ class Canaries(Problem):
         self.side = torch.from_numpy(side)
         self.owners = owners
         self.at_end = at_end
-        # The direction of the latest clipped term of each canary, if its side is +1. The observer knows it.
+        # The mechanism clips a record's gradient, or a difference of two gradients. `sign` is the sign of the latest
+        # such value for each canary, before its factor `side`. The attacker may know `sign`, and must guess `side`.
         self.sign = torch.ones(self.dim, dtype=torch.float64)
 
     def raw(self, x: torch.Tensor) -> torch.Tensor:
@@ -89,22 +90,27 @@ class CanaryRecords:
         self._coordinates = [np.flatnonzero(problem.owners == node) for node in range(problem.n)]
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> OneCoordinateEach:
-        """Return the gradients of these records. Records that are not canaries have the gradient 0."""
-        coordinates = self._coordinates[node]
-        first_canary = int(self._problem.records[node]) - len(coordinates) if self._problem.at_end else 0
-        canary_number = records - first_canary
-        in_canary_range = (canary_number >= 0) & (canary_number < len(coordinates))
-        # The coordinate of each record, or -1 if it is no canary. Such a record gets the value 0 at coordinate 0.
-        coordinate_or_missing = np.full(len(records), -1)
-        coordinate_or_missing[in_canary_range] = coordinates[canary_number[in_canary_range]]
-        is_canary = torch.from_numpy(coordinate_or_missing >= 0)
-        valid_coordinates = torch.from_numpy(np.maximum(coordinate_or_missing, 0))
-        # A canary's gradient is a huge number times its side: +1, -1, or 0 if the record is left out.
+        """Return the gradients of these records: a huge entry for a planted record (canary), and 0 for any other.
+
+        This also resets the problem's `sign`, which tells the attacker the direction of the latest gradients, to +1.
+        """
+        is_canary, coordinates = self._coordinates_of(node, records)
+        # `raw` is the huge number, and `side` is +1, -1, or 0 if the canary is left out.
         canary_gradients = self._problem.side * self._problem.raw(x)
-        values = torch.where(is_canary, canary_gradients[valid_coordinates], 0.0)
-        # The observer reads the direction of the latest terms from `sign`. It is positive for plain gradients.
+        values = torch.where(is_canary, canary_gradients[coordinates], 0.0)
         self._problem.sign = torch.ones_like(x)
-        return OneCoordinateEach(values, valid_coordinates, self._problem, x)
+        return OneCoordinateEach(values, coordinates, self._problem, x)
+
+    def _coordinates_of(self, node: int, records: NDArray[np.int64]) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return which of a node's records are planted (canaries), and the coordinate of each. The others get 0."""
+        canary_coordinates = self._coordinates[node]
+        n_canaries = len(canary_coordinates)
+        first_canary = int(self._problem.records[node]) - n_canaries if self._problem.at_end else 0
+        canary_number = records - first_canary
+        is_canary = (canary_number >= 0) & (canary_number < n_canaries)
+        coordinates = np.full(len(records), 0)
+        coordinates[is_canary] = canary_coordinates[canary_number[is_canary]]
+        return torch.from_numpy(is_canary), torch.from_numpy(coordinates)
 
 
 class OneCoordinateEach(Gradients):

@@ -63,25 +63,35 @@ class Noises:
     workers: tuple[float, int] = (0.0, 0)
 
     def add(self, kind: str, heard: NDArray[np.float64]) -> None:
-        """Add the observed noise of one release, `heard [rows, coordinates]`, with one row or one for every worker.
+        """Add the observed noise of one release, `heard [rows, coordinates]`, with one row or one for every worker."""
+        self._add_to_variance(kind, sum_of_squares=float(np.square(heard).sum()), n_values=heard.size)
+        self._add_to_coordinate_correlation(heard)
+        if len(heard) > 1:
+            self._add_to_worker_correlation(heard)
 
-        Each statistic is a pair of a sum and a count, and `_plus` adds such pairs.
-        """
-        sum_of_squares = float(np.square(heard).sum())
-        self.power[kind] = _plus(self.power.get(kind, (0.0, 0)), (sum_of_squares, heard.size))
+    def _add_to_variance(self, kind: str, sum_of_squares: float, n_values: int) -> None:
+        """Add noise values to `power`, which has their sum of squares and their number for each kind of release."""
+        self.power[kind] = _plus(self.power.get(kind, (0.0, 0)), (sum_of_squares, n_values))
 
-        # Correlated coordinates change the variance of a row's sum. The standard error needs its squared length.
-        n_rows, n_coordinates = heard.shape
-        row_sums = heard.sum(axis=1)
-        self.coordinates = _plus(self.coordinates, (float(row_sums @ row_sums), n_rows * n_coordinates**2))
-        if n_rows > 1:
-            neighbour_products = heard[1:] * heard[:-1]
-            self.workers = _plus(self.workers, (float(neighbour_products.sum()), neighbour_products.size))
+    def _add_to_coordinate_correlation(self, noise: NDArray[np.float64]) -> None:
+        """Accumulate the squares of the row sums of `noise`, which show whether the coordinates are correlated."""
+        n_rows, n_coordinates = noise.shape
+        row_sums = noise.sum(axis=1)
+        squared_term_counts = (
+            n_rows * n_coordinates**2
+        )  # for the standard error: each row sum has `n_coordinates` terms
+        self.coordinates = _plus(self.coordinates, (float(row_sums @ row_sums), squared_term_counts))
+
+    def _add_to_worker_correlation(self, noise: NDArray[np.float64]) -> None:
+        """Accumulate the products of the noise of consecutive workers (rows), and the number of these products."""
+        products = noise[1:] * noise[:-1]
+        self.workers = _plus(self.workers, (float(products.sum()), products.size))
 
     def __iadd__(self, other: Noises) -> Noises:
-        """Add the statistics of another run. Each is a pair of a sum and a count, which are added separately."""
-        for kind, squares_and_count in other.power.items():
-            self.power[kind] = _plus(self.power.get(kind, (0.0, 0)), squares_and_count)
+        """Pool the noise statistics of another run with these."""
+        for kind, (sum_of_squares, n_values) in other.power.items():
+            self._add_to_variance(kind, sum_of_squares, n_values)
+        # The correlations between rounds, between coordinates and between workers each have two running totals.
         self.rounds = _plus(self.rounds, other.rounds)
         self.coordinates = _plus(self.coordinates, other.coordinates)
         self.workers = _plus(self.workers, other.workers)
@@ -92,26 +102,38 @@ class Noises:
         return {kind: (math.sqrt(square / n), 1 / math.sqrt(2 * n)) for kind, (square, n) in self.power.items()}
 
     def correlations(self) -> dict[str, tuple[float, float]]:
-        """Return the correlations of the noise, which should be 0, with standard errors.
+        """Return measures of the noise's correlation between rounds, coordinates and workers, with standard errors.
 
-        For rounds and coordinates, this is the variance of a sum divided by the sum of the variances, minus 1. For
-        workers, it is the correlation.
+        Each is 0 for independent noise.
         """
-        total_square = sum(square for square, _ in self.power.values())
-        n_values = sum(count for _, count in self.power.values())
+        squares_and_counts = self.power.values()  # of the noise values in each kind of release
+        total_square = sum(square for square, _ in squares_and_counts)
+        n_values = sum(count for _, count in squares_and_counts)
         if not total_square:
             return {}
-        correlations = {}
-        for name, (squared_sums, squared_lengths) in (("rounds", self.rounds), ("coordinates", self.coordinates)):
-            # The square of a sum of k independent standard normal values has the variance 2 k^2.
-            standard_error = math.sqrt(2 * squared_lengths) / n_values
-            correlations[name] = squared_sums / total_square - 1, standard_error
-        sum_of_products, n_products = self.workers
+        correlations = {
+            "rounds": _excess_variance(*self.rounds, total_square, n_values),
+            "coordinates": _excess_variance(*self.coordinates, total_square, n_values),
+        }
+        sum_of_products, n_products = self.workers  # products of the noise of two workers in the same release
         if n_products:
             covariance = sum_of_products / n_products
             variance = total_square / n_values
             correlations["workers"] = covariance / variance, n_products**-0.5
         return correlations
+
+
+def _excess_variance(
+    squared_group_sums: float, squared_group_sizes: int, total_square: float, n_values: int
+) -> tuple[float, float]:
+    """Return the relative excess of the variance of sums of noise over that of independent noise, and its error.
+
+    The `n_values` noise values, whose squares add up to `total_square`, form groups. The first two arguments are the
+    totals of each group's squared sum and squared size.
+    """
+    # The square of a sum of k independent standard normal values has the variance 2 k^2.
+    standard_error = math.sqrt(2 * squared_group_sizes) / n_values
+    return squared_group_sums / total_square - 1, standard_error
 
 
 def _plus(one: tuple[float, int], other: tuple[float, int]) -> tuple[float, int]:
@@ -148,13 +170,12 @@ class Play:
     def __init__(
         self, p: Prepared, z: dict[str, float], group: str, seed: int, rounds: int, silent: bool = False
     ) -> None:
-        """Run the algorithm of the prepared run `p` on planted records (canaries), and observe all its releases.
+        """Run the algorithm of the prepared run `p` on planted records (canaries), and observe all its noisy releases.
 
         `z` has the noise multiplier of each kind of release. `group` makes the canaries the `first` or `last` records
-        of their workers, or whole workers (`all`). A canary on the upper side is present, and any other is left out or
-        replaced. The problem has `UNUSED` further coordinates, which only show the noise.
+        of their workers, or whole workers (`all`). Each canary is present with probability 1/2. With `silent`, all are
+        present and no noise is added, which shows their exact influence.
         """
-        from fedsim.engine.rounds.run import Rounds
         from fedsim.parallel.layout import Layout
 
         privacy = p.setting.privacy
@@ -164,58 +185,79 @@ class Play:
         self._noise_multipliers = z
         self._n_canaries = len(self._owners)
         self._sensitivity_factor = privacy.factor
-        # Each canary is on the upper side with probability 1/2. A run without noise measures all on the upper side.
-        self.upper = np.random.default_rng(seed).random(self._n_canaries) < (1.0 if silent else 0.5)
+        is_present = np.random.default_rng(seed).random(self._n_canaries) < (1.0 if silent else 0.5)
+        self.upper = is_present
         self._problem = self._canary_problem(p, privacy, group)
         layout = Layout(p.topology)
-        self._guard = Guard(privacy, z, self._problem, layout, seed)
+        self._guard = Guard(privacy, z, self._problem, layout, seed)  # adds the noise to each release
         if silent:
             self._guard.noise = Silent(layout, seed)
-        self._guard.taps.append(self._listen)
+        self._guard.taps.append(self._listen)  # The guard calls `_listen` with each release.
         self._owner_rows = p.topology.position[self._owners]
+        self._start_statistics(n_workers=p.topology.n)
+        self._run_rounds(p.algorithm, layout, seed, rounds)
+        assert self._guard.ledger is not None
+        self.ledger = self._guard.ledger
+        self._store_correlation_between_rounds()
+
+    def _start_statistics(self, n_workers: int) -> None:
+        """Create the empty statistics to which `_listen` adds each release."""
         self.tallies = {
             kind: Tally(np.zeros(self._n_canaries), np.zeros(self._n_canaries)) for kind in ("plain", "sampled")
         }
         self.reach: dict[str, float] = {}
         self.noises = Noises()
         # Sums of the noise over all releases, and their numbers of terms: in row 0 the server's, then each worker's.
-        self._sums = np.zeros((1 + p.topology.n, UNUSED))
-        self._terms = np.zeros(1 + p.topology.n, np.int64)
+        self._sums = np.zeros((1 + n_workers, UNUSED))
+        self._terms = np.zeros(1 + n_workers, np.int64)
+
+    def _run_rounds(self, algorithm: Any, layout: Any, seed: int, rounds: int) -> None:
+        """Run the algorithm on the problem with the planted records, starting at 0."""
+        from fedsim.engine.rounds.run import Rounds
+
         x0 = torch.zeros(layout.rows, self._problem.dim, dtype=torch.float64)
-        algorithm: Any = p.algorithm
         runner = Rounds(algorithm, self._problem, layout, {}, x0, seed, features=[self._guard])
         runner.start()
         runner.advance(rounds)
-        assert self._guard.ledger is not None
-        self.ledger = self._guard.ledger
-        # The correlation between rounds is estimated from the squared sums of the noise, and their squared lengths.
+
+    def _store_correlation_between_rounds(self) -> None:
+        """Store the totals from which `Noises.correlations` estimates the correlation of the noise between rounds.
+
+        Each of the `UNUSED` coordinates without a record has a sum of its noise over all releases.
+        """
         squared_sums = float(np.square(self._sums).sum())
-        squared_lengths = UNUSED * int(self._terms @ self._terms)
-        self.noises.rounds = squared_sums, squared_lengths
+        squared_term_counts = UNUSED * int(self._terms @ self._terms)
+        self.noises.rounds = squared_sums, squared_term_counts
 
     def _canary_problem(self, p: Prepared, privacy: Privacy, group: str) -> Canaries:
         """Return a problem with a coordinate for each planted record (canary), and `UNUSED` more for pure noise.
 
-        A canary's side is the factor of its gradient, which is +1 for those in `self.upper`. The further coordinates
-        belong to no worker (-1). In the group "last", the canaries are the last records of their workers.
+        Privacy compares two neighbouring data sets: one has the canary, and the other leaves it out or replaces it by a
+        record with the opposite gradient. With `group="last"`, the canaries are the last records of their workers.
         """
-        # The lower side is the opposite gradient if a record is replaced, and no gradient if it is left out.
-        lower_side = -1.0 if privacy.relation == "replace_one" else 0.0
-        sides = np.concatenate([np.where(self.upper, 1.0, lower_side), np.zeros(UNUSED)])
+        is_present = self.upper
+        factor_if_absent = -1.0 if privacy.relation == "replace_one" else 0.0
+        canary_factors = np.where(is_present, 1.0, factor_if_absent)
+        # The coordinates for pure noise have no gradient and no owner.
+        gradient_factors = np.concatenate([canary_factors, np.zeros(UNUSED)])
         owners = np.concatenate([self._owners, np.full(UNUSED, -1)])
-        return Canaries(p.problem.records, p.problem.shares, sides, owners, at_end=group == "last")
+        return Canaries(p.problem.records, p.problem.shares, gradient_factors, owners, at_end=group == "last")
 
     def _listen(self, request: Release | Perturb, seen: NDArray[np.float64]) -> None:
-        """Add one release, `seen [rows, coordinates]`, to the statistics of the canaries and of the noise."""
+        """Add one noisy release, `seen [rows, coordinates]`, to the statistics.
+
+        The first `_n_canaries` columns each belong to one planted record (canary). The remaining columns hold only
+        noise.
+        """
         deviations = self._guard.deviations(request)  # the standard deviation of the claimed noise in each row
         divisors = np.where(deviations > 0, deviations, 1.0)
         in_noise_units = seen / divisors[:, None]
         self._tally_canaries(request, in_noise_units)
         if deviations.any():
-            # If only one worker releases, the rows of the others have no noise.
+            # Usually, all rows are released. If only one worker releases, only its row counts: the one with noise.
             rows = np.flatnonzero(deviations) if _is_of_one_worker(request) else np.arange(len(seen))
-            # The coordinates behind the canaries contain only noise.
-            self._tally_noise(request, rows, in_noise_units[rows, self._n_canaries :])
+            pure_noise = in_noise_units[rows, self._n_canaries :]
+            self._tally_noise(request, rows, pure_noise)
 
     def _tally_canaries(self, request: Release | Perturb, values: NDArray[np.float64]) -> None:
         """Add what one release reveals about each planted record (canary) to the tallies.
@@ -223,21 +265,25 @@ class Play:
         `values [rows, coordinates]` is the release in units of its noise. Each canary's value is signed so that the
         canary's presence increases it.
         """
-        charge = request.charge
-        if _is_of_one_worker(request):
-            is_released = self._owners == charge.worker
-            rows = self._owner_rows
-        else:
-            is_released = np.ones(self._n_canaries, bool)
-            # Without local trust, a common release has only row 0.
-            rows = self._owner_rows if self._has_local_trust else np.zeros_like(self._owner_rows)
+        kind = request.charge.name
+        sampling_rate = request.charge.rate
+        is_released, rows = self._locate_canaries(request)
         # Canary k is at coordinate k of row `rows[k]`.
-        signed_values = self._canary_signs(charge.name) * values[rows, np.arange(self._n_canaries)]
-        tally = self.tallies["sampled" if charge.rate < 1 else "plain"]
+        signed_values = self._canary_signs(kind) * values[rows, np.arange(self._n_canaries)]
+        tally = self.tallies["sampled" if sampling_rate < 1 else "plain"]
         # On average over the sampling, a canary shifts its value by this many standard deviations.
-        expected_shift = charge.rate / self._noise_multipliers[charge.name]
+        expected_shift = sampling_rate / self._noise_multipliers[kind]
         tally.add(is_released, expected_shift, signed_values)
-        self._update_reach(charge.name, signed_values[is_released])
+        self._update_largest_influence(kind, signed_values[is_released])
+
+    def _locate_canaries(self, request: Release | Perturb) -> tuple[NDArray[np.bool_], NDArray[np.int64]]:
+        """Return for each planted record whether a release contains it, and the row of the release in which to look."""
+        if _is_of_one_worker(request):
+            return self._owners == request.charge.worker, self._owner_rows
+        all_are_released = np.ones(self._n_canaries, bool)
+        if self._has_local_trust:
+            return all_are_released, self._owner_rows  # Each worker adds its own noise, and releases its own row.
+        return all_are_released, np.zeros_like(self._owner_rows)  # Only the sum is released, as row 0.
 
     def _canary_signs(self, kind: str) -> Any:
         """Return the sign with which a planted record (canary) enters this kind of release, if the record is present.
@@ -250,14 +296,16 @@ class Play:
         # Models change in the direction opposite to the gradient.
         return -1.0 if kind == "model" else 1.0
 
-    def _update_reach(self, kind: str, changes: NDArray[np.float64]) -> None:
+    def _update_largest_influence(self, kind: str, changes: NDArray[np.float64]) -> None:
         """Update `reach[kind]`: the largest change of a release by one record, as a multiple of its sensitivity.
 
         `changes` has the change by each planted record, in standard deviations of the noise.
         """
         largest = float(np.abs(changes).max(initial=0.0))
-        # The two factors convert standard deviations into multiples of the most that one record may contribute.
-        relative_change = largest * self._sensitivity_factor * self._noise_multipliers[kind]
+        # Replacing a record by its opposite changes a release twice as much as leaving it out. The factor is 2 or 1.
+        change_between_neighbours = largest * self._sensitivity_factor
+        # One standard deviation is `noise multiplier * sensitivity`, so this product is in units of the sensitivity.
+        relative_change = change_between_neighbours * self._noise_multipliers[kind]
         if math.isnan(relative_change):
             relative_change = math.inf
         self.reach[kind] = max(self.reach.get(kind, 0.0), relative_change)
@@ -284,8 +332,8 @@ def _is_of_one_worker(request: Release | Perturb) -> bool:
 def _owners(p: Prepared, privacy: Privacy) -> NDArray[np.int64]:
     """Return for each planted test record (canary) the worker that owns it.
 
-    Canaries go where they have the most influence. If users are protected, each worker with the largest share is one
-    canary. Otherwise, the workers whose records have the largest weight get several.
+    Canaries go where they have the most influence. If users are protected, each worker with the largest share owns
+    exactly one. Otherwise, the workers whose records have the largest weight own several each.
     """
     problem = p.problem
     if privacy.unit == "user":
@@ -293,7 +341,7 @@ def _owners(p: Prepared, privacy: Privacy) -> NDArray[np.int64]:
     # With local trust, each worker releases separately, so its weight in the mean does not matter.
     record_weights = np.ones(problem.n) if privacy.trust == "local" else problem.shares / problem.records
     workers = _heaviest(record_weights)
-    # Canaries take the first or the last half of a worker's records, but at least one and at most `PER_WORKER`.
+    # A worker gets half as many canaries as it has records, but at least one and at most `PER_WORKER`.
     canaries_each = np.clip(problem.records[workers] // 2, 1, PER_WORKER)
     return np.repeat(workers, canaries_each)
 

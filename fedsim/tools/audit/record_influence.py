@@ -82,7 +82,19 @@ class Repeating(Guard):
         return self.given[release_number]
 
 
-Heard = list[tuple[Release | Perturb, NDArray[np.float64], NDArray[np.float64]]]
+class _ObservedRelease(NamedTuple):
+    """A release: its request, its values `[rows, dim]`, and the sensitivity that the noise of each row covers."""
+
+    request: Release | Perturb
+    values: NDArray[np.float64]
+    sensitivity: NDArray[np.float64]
+
+
+class _RunLog(NamedTuple):
+    """The releases of a run as an observer sees them, and as the answers that were computed for the algorithm."""
+
+    releases: list[_ObservedRelease]
+    answers: list[list[Any]]
 
 
 class _Magnification(NamedTuple):
@@ -94,79 +106,94 @@ class _Magnification(NamedTuple):
 
 
 def reach_of_own_records(p: Prepared, z: dict[str, float], rounds: int, seed: int) -> dict[str, float]:
-    """Return by kind of release how far one real record of the prepared run `p` can change the release.
+    """Return, by kind of release, the largest change by one real record of the run `p`, divided by the sensitivity.
 
-    The change is relative to the sensitivity that the noise covers, so it should be at most 1. `z` has the noise
-    multiplier of each kind. The first and the last record of the worker whose records have the largest weight are
-    tested. Kinds of releases that do not occur in the first rounds are left out.
+    Each value should be at most 1. The record's gradient is made enormous, so that only the clipping limits its effect.
+    `z` has the noise multiplier of each kind. Kinds of releases that do not occur in the first rounds are left out.
     """
     privacy = p.setting.privacy
     assert privacy is not None
-    if privacy.trust == "local":
-        weights = np.ones(p.problem.n)
-    else:
-        weights = p.problem.shares
-    worker = int(np.argmax(weights / p.problem.records))
-    reach: dict[str, float] = {}
-    for record in sorted({0, int(p.problem.records[worker]) - 1}):
-        first, answers = _played(p, z, _Magnification(worker, record, factor=ENORMOUS), min(rounds, ROUNDS), seed)
-        # In the neighbouring data set, the record has the opposite gradient, or none.
-        neighbour = _Magnification(worker, record, factor=-ENORMOUS if privacy.relation == "replace_one" else 0.0)
-        # The second run gets the answers of the first, so that only the record differs in each of its releases.
-        second, _ = _played(p, z, neighbour, min(rounds, ROUNDS), seed, given=answers)
-        for kind, change in _relative_changes(first, second, worker):
-            reach[kind] = max(reach.get(kind, 0.0), change)
-    return reach
+    worker_weights = np.ones(p.problem.n) if privacy.trust == "local" else p.problem.shares
+    worker = int(np.argmax(worker_weights / p.problem.records))  # Its records have the largest weight.
+    last_record = int(p.problem.records[worker]) - 1
+    # In the neighbouring data set, the record has the opposite gradient, or none.
+    neighbours_factor = -ENORMOUS if privacy.relation == "replace_one" else 0.0
+    n_rounds = min(rounds, ROUNDS)
+    largest_changes: dict[str, float] = {}
+    for record in sorted({0, last_record}):
+        original = _run_without_noise(p, z, _Magnification(worker, record, ENORMOUS), n_rounds, seed)
+        # The neighbour's run gets the original's answers, so that only the record differs in each of its releases.
+        neighbour = _run_without_noise(
+            p, z, _Magnification(worker, record, neighbours_factor), n_rounds, seed, replayed_answers=original.answers
+        )
+        for kind, change in _relative_changes(original.releases, neighbour.releases, worker):
+            largest_changes[kind] = max(largest_changes.get(kind, 0.0), change)
+    return largest_changes
 
 
-def _relative_changes(first: Heard, second: Heard, worker: int) -> Iterator[tuple[str, float]]:
-    """Yield the kind of each release that concerns a worker, and its change between two runs per sensitivity."""
-    for (request, first_value, sensitivity), (_, second_value, _) in zip(first, second, strict=True):
-        if request.charge.worker in (None, worker):
-            is_covered = sensitivity > 0
-            distances = np.linalg.norm(first_value - second_value, axis=1)
-            changes = distances[is_covered] / sensitivity[is_covered]
-            yield request.charge.name, float(changes.max(initial=0.0))
+def _relative_changes(
+    original: list[_ObservedRelease], neighbour: list[_ObservedRelease], worker: int
+) -> Iterator[tuple[str, float]]:
+    """Compare the releases of two runs in pairs, and skip those that only contain the data of another worker.
+
+    Yield each pair's kind, and the largest distance between its rows, divided by their sensitivity.
+    """
+    for release, other in zip(original, neighbour, strict=True):
+        charge = release.request.charge
+        is_of_all_workers = charge.worker is None
+        if is_of_all_workers or charge.worker == worker:
+            has_noise = release.sensitivity > 0
+            distances = np.linalg.norm(release.values - other.values, axis=1)
+            changes = distances[has_noise] / release.sensitivity[has_noise]
+            yield charge.name, float(changes.max(initial=0.0))
 
 
-def _played(
+def _run_without_noise(
     p: Prepared,
-    z: dict[str, float],
-    magnified: _Magnification,
+    noise_multipliers: dict[str, float],
+    magnification: _Magnification,
     rounds: int,
     seed: int,
-    given: Sequence[list[Any]] = (),
-) -> tuple[Heard, list[list[Any]]]:
-    """Run the algorithm of `p` without noise, with the gradient of one record magnified.
+    replayed_answers: Sequence[list[Any]] = (),
+) -> _RunLog:
+    """Run the algorithm of `p` without noise, with the gradient of one record multiplied by a factor.
 
-    `z` has the noise multiplier of each kind of release. If the answers of an earlier run are `given`, the algorithm
-    receives them in place of its own.
-
-    Returns:
-        For each release, `(request, released values, sensitivity of each row)`; and the answers that this run computed.
+    With the `replayed_answers` of an earlier run, the algorithm receives those in place of its own releases.
     """
     from fedsim.engine.rounds.run import Rounds
     from fedsim.parallel.layout import Layout
     from fedsim.runtime.start import start_rows
 
-    problem = copy(p.problem)
     layout = Layout(p.topology)
-    heard = []
-    records = p.problem.per_record()
-    assert records is not None
-    # Only this copy of the problem hands out the magnified gradients.
-    problem.per_record = lambda: Magnified(records, *magnified)  # type: ignore[method-assign]
-    guard = Repeating(p.setting.privacy, z, problem, layout, seed)
+    problem = _with_magnified_record(p.problem, magnification)
+    guard = Repeating(p.setting.privacy, noise_multipliers, problem, layout, seed)  # handles the releases
     guard.noise = EverybodySilent(layout, seed)
-    guard.given = given
+    guard.given = replayed_answers
     guard.answers = []
-
-    def listen(request: Release | Perturb, seen: NDArray[np.float64]) -> None:
-        heard.append((request, seen, guard.deviations(request) / z[request.charge.name]))
-
-    guard.taps.append(listen)
+    releases = _record_releases(guard, noise_multipliers)
     algorithm: Any = p.algorithm
     runner = Rounds(algorithm, problem, layout, {}, start_rows(p.scenario, problem, layout), seed, features=[guard])
     runner.start()
     runner.advance(rounds)
-    return heard, guard.answers
+    return _RunLog(releases, guard.answers)
+
+
+def _with_magnified_record(problem: Any, magnification: _Magnification) -> Any:
+    """Return a copy of a problem in which the gradient of one record is multiplied by a factor."""
+    changed = copy(problem)
+    record_gradients = problem.per_record()
+    assert record_gradients is not None
+    changed.per_record = lambda: Magnified(record_gradients, *magnification)
+    return changed
+
+
+def _record_releases(guard: Guard, noise_multipliers: dict[str, float]) -> list[_ObservedRelease]:
+    """Return a list to which each later release of `guard` is appended."""
+    releases: list[_ObservedRelease] = []
+
+    def listen(request: Release | Perturb, seen: NDArray[np.float64]) -> None:
+        sensitivity = guard.deviations(request) / noise_multipliers[request.charge.name]
+        releases.append(_ObservedRelease(request, seen, sensitivity))
+
+    guard.taps.append(listen)
+    return releases

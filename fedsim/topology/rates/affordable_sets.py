@@ -50,28 +50,36 @@ class RateSet:
         return float(((self.cover @ arcs) / self.caps).max())
 
     def split(self, rates: Vector) -> Vector:
-        """Split the rate of each edge among its arcs, such that the most loaded node is loaded as little as possible.
+        """Split each edge's rate between its two ends, so that the most loaded node is loaded as little as possible.
 
-        Only `node_rate` has two arcs per edge, one for each end that can start the exchange. `merge` sums arcs to
-        edges, and `cover` gives the load of each node. The "gauge" is the largest ratio of a load to its limit in
-        `caps`.
+        Only the kind `node_rate` distinguishes which end starts an exchange. Other kinds keep the rates as they are.
         """
         if self.kind != "node_rate":
             return rates
-        # The linear program needs some positive cost, and a moderate size. The message only names the size.
-        if not self.costs.any() or len(rates) > 200_000:
+        all_costs_are_zero = not self.costs.any()
+        is_too_large = len(rates) > 200_000
+        # The linear program can handle neither case. The message only names the size.
+        if all_costs_are_zero or is_too_large:
             raise InputError(f"set node_rate: the limit is 200,000 edges, got {len(rates)}; use set node_bandwidth")
+        return self._least_loaded_split(rates)
+
+    def _least_loaded_split(self, edge_rates: Vector) -> Vector:
+        """Return the rates x of the two directions (arcs) of all edges, by a linear program over x >= 0 and g.
+
+            minimise g   subject to   cover x <= g caps   and   merge x = edge_rates
+
+        `cover x` is the load of each node, `caps` are its limits, and `merge x` sums the two directions of each edge.
+        """
         from scipy.optimize import linprog
         from scipy.sparse import csr_array, hstack
 
-        # The unknowns are the rates of the arcs, followed by the gauge.
-        gauge = csr_array(-self.caps[:, None])
+        column_of_g = csr_array(-self.caps[:, None])  # g is the last unknown.
         solution = linprog(
             np.concatenate([np.zeros(self.arcs), [1.0]]),
-            A_ub=hstack([self.cover, gauge]),
+            A_ub=hstack([self.cover, column_of_g]),
             b_ub=np.zeros(len(self.caps)),
-            A_eq=hstack([self.merge, csr_array((len(rates), 1))]),
-            b_eq=rates,
+            A_eq=hstack([self.merge, csr_array((len(edge_rates), 1))]),
+            b_eq=edge_rates,
             method="highs",
         )
         return np.maximum(solution.x[:-1], 0)
@@ -81,34 +89,33 @@ class RateSet:
         return rates / self.gauge(rates)
 
     def support(self, values: Vector) -> float:
-        """Return an upper bound of `max {values . w : w in the set}`, which is exact up to rounding errors.
-
-        The kinds `total` and `node_rate` have a closed form. For `node_bandwidth`, the dual linear program is solved,
-        and its solution is made feasible.
-        """
+        """Return an upper bound of `values . w` over all edge rates w in the set. It is tight up to rounding errors."""
         per_cost = values / self.costs
         if self.kind == "total":
-            return float(self.caps[0] * per_cost.max())
+            return float(self.caps[0] * per_cost.max())  # The whole budget goes to the best edge.
         if self.kind == "node_rate":
-            # Each node spends its whole cap on its best arc. Every edge has two arcs, one for each end.
-            best = np.zeros(len(self.caps))
-            # `cover` has an entry for each arc (column), in the row of the node that pays for it.
-            paying_nodes = self.cover.tocoo().row
-            arc_values = np.concatenate([per_cost, per_cost])
-            np.maximum.at(best, paying_nodes, arc_values[self.cover.tocoo().col])
-            return float(self.caps @ best)
+            return self._node_rate_support(per_cost)
         return self._bandwidth_support(per_cost)
 
-    def _bandwidth_support(self, per_cost: Vector) -> float:
-        """Return the largest total value of rates that respect each node's cap.
+    def _node_rate_support(self, per_cost: Vector) -> float:
+        """Return the total gain if each node spends its whole cap on its edge with the largest gain `per_cost`."""
+        # Every edge has two arcs, one for each end. `cover` has one entry per arc, at (paying node, arc).
+        entries = self.cover.tocoo()
+        paying_nodes, arcs = entries.row, entries.col
+        gain_of_arc = np.concatenate([per_cost, per_cost])
+        best_gain_of_node = np.zeros(len(self.caps))
+        np.maximum.at(best_gain_of_node, paying_nodes, gain_of_arc[arcs])
+        return float(self.caps @ best_gain_of_node)
 
-        `per_cost` is each edge's value per cost. By duality, the result is the minimum of `caps . y` over prices `y >=
-        0` of the nodes, subject to `y_i + y_j >= per_cost` for each edge (i, j). `cover` is positive where a node is an
-        end of an edge.
+    def _bandwidth_support(self, per_cost: Vector) -> float:
+        """Return the maximum of `per_cost . x` over amounts x >= 0 on the edges, with at most `caps[i]` at node i.
+
+        The amount at a node is the sum over its edges. The code solves the dual program, which has the same optimum:
+        minimise `caps . y` over prices `y >= 0` of the nodes, with `y_i + y_j >= per_cost` for each edge (i, j).
         """
         from scipy.optimize import linprog
 
-        incidence = (self.cover > 0).astype(float)
+        incidence = (self.cover > 0).astype(float)  # `[nodes, edges]`: 1 where the node is an end of the edge
         solution = linprog(self.caps, A_ub=-incidence.T.tocsr(), b_ub=-per_cost, method="highs")
         y = np.maximum(solution.x, 0)
         # Raising all entries by half the largest violation makes y feasible despite the solver's tolerance.
@@ -154,24 +161,24 @@ def _caps(topology: Topology, count: int, given: float | Vector | None) -> Vecto
 
 
 def _matrices(kind: SetKind, topology: Topology, costs: Vector) -> tuple[Sparse, Sparse]:
-    """Return the matrices `cover` and `merge` of a constraint set.
-
-    Both multiply the rates of the arcs. `cover` gives the load on each constraint, and `merge` gives the rates of the
-    edges.
-    """
+    """Return two matrices that map the rate variables of a constraint set to its loads, and to the edges' rates."""
     from scipy.sparse import coo_array, csr_array, eye_array, hstack
 
-    identity = eye_array(topology.m, format="csr")
+    m = topology.m
+    identity = eye_array(m, format="csr")
     if kind == "total":
+        # Each edge has one variable, and all share one budget.
         return csr_array(costs[None, :]), identity
-    merge: Sparse
-    if kind == "node_rate":
-        merge = hstack([identity, identity], format="csr")
-    else:
-        merge = identity
-    # With `node_rate`, an edge has two arcs, and each end pays for its own. Otherwise, both ends pay for one arc.
-    n_arcs = merge.shape[1]
     paying_nodes = np.concatenate(topology.edges.T)  # all first ends, and then all second ends
-    paid_arcs = np.arange(2 * topology.m) % n_arcs  # With one arc per edge, the numbers start again at the second ends.
-    cover = coo_array((np.tile(costs, 2), (paying_nodes, paid_arcs)), shape=(topology.n, n_arcs)).tocsr()
-    return cover, merge
+    to_edge_rates: Sparse
+    if kind == "node_rate":
+        # Each edge has two variables, and each end pays for its own.
+        to_edge_rates = hstack([identity, identity], format="csr")
+        paid_variables = np.arange(2 * m)
+    else:
+        # With `node_bandwidth`, each edge has one variable, for which both ends pay.
+        to_edge_rates = identity
+        paid_variables = np.tile(np.arange(m), 2)
+    shape = (topology.n, to_edge_rates.shape[1])
+    to_loads = coo_array((np.tile(costs, 2), (paying_nodes, paid_variables)), shape=shape).tocsr()
+    return to_loads, to_edge_rates

@@ -53,18 +53,38 @@ def lower_bound(topology: Topology, rates: RateSet, q: Matrix, p: Vector, invers
         p: nonnegative weights of the edges `[m]`. They are normalised.
         inverse: pseudo-inverse of any Laplacian `[n, n]`.
     """
-    centred = _centre(_centre(0.5 * (q + q.T)).T)
+    # All edge rates w satisfy `lambda_2(w) <= connectivity_slopes . w`.
+    connectivity_slopes = _connectivity_slopes(topology, q)
+    # After scaling, they also satisfy `largest resistance(w) >= 2 mean_resistance - resistance_slopes . w`.
+    mean_resistance, resistance_slopes = _mean_resistance_and_slopes(topology, p, inverse)
+
+    def denominator(balance: float) -> float:
+        # `support(v)` is the largest `v . w` over the rates w in the set.
+        return rates.support(balance * connectivity_slopes + resistance_slopes / balance)
+
+    # Every balance > 0 between the two inequalities gives a valid bound. The smallest denominator gives the best.
+    first_balance = np.sqrt(resistance_slopes.max() / connectivity_slopes.max())
+    return 2 * mean_resistance / _golden_section_minimum(denominator, near=first_balance)
+
+
+def _connectivity_slopes(topology: Topology, matrix: Matrix) -> Vector:
+    """Return `Q_uu + Q_vv - 2 Q_uv` for each edge (u, v), where Q is `matrix`, centred and scaled to trace 1."""
+    symmetric = 0.5 * (matrix + matrix.T)
+    centred = _centre(_centre(symmetric).T)  # The columns and the rows now sum to 0.
+    del symmetric
     centred = _positive_part(centred)
-    # All rates w satisfy `lambda_2(w) <= a . w` and, after scaling, `largest resistance(w) >= 2 rho - d . w`.
-    # So the bound is `2 rho / support(s a + d / s)` for every s > 0, where `support(v)` is the largest `v . w` in the
-    # set. The last line searches for the best s.
-    # For each edge e, `forms(M)` is `b_e^T M b_e`, where b_e is 1 and -1 at the ends of e.
-    a = forms(centred, topology) / np.trace(centred)
-    weights = np.maximum(p, 0)
+    return forms(centred, topology) / np.trace(centred)
+
+
+def _mean_resistance_and_slopes(topology: Topology, edge_weights: Vector, inverse: Matrix) -> tuple[float, Vector]:
+    """Return the weighted mean of the edges' effective resistances, and how fast it falls with each edge's rate.
+
+    `inverse` is the pseudo-inverse of the Laplacian. `forms(M)` is `M_uu + M_vv - 2 M_uv` for each edge (u, v).
+    """
+    weights = np.maximum(edge_weights, 0)
     weights = weights / weights.sum()
-    d = forms(inverse @ weighted_laplacian(weights, topology) @ inverse, topology)
-    rho = float(weights @ forms(inverse, topology))
-    return 2 * rho / _golden_section_minimum(lambda s: rates.support(s * a + d / s), np.sqrt(d.max() / a.max()))
+    slopes = forms(inverse @ weighted_laplacian(weights, topology) @ inverse, topology)
+    return float(weights @ forms(inverse, topology)), slopes
 
 
 def _centre(matrix: Matrix) -> Matrix:

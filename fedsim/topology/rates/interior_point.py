@@ -13,6 +13,9 @@ the slack `s = t - R`, the Newton matrix over edges is
 
 (`o` is the entrywise product; HKM direction), plus terms for the constraint set. All matrices are dense, so that a step
 costs O(m^3 + n^3).
+
+In the code, `l` is `arc_rates`, `t` is `threshold` and `g` is `cap_multiple`. The four constraints have the prefixes
+`spectral` (dual `Y`), `resistance` (`p`), `cap` (`y`) and `rate` (`z`).
 """
 
 from __future__ import annotations
@@ -20,6 +23,8 @@ from __future__ import annotations
 import logging
 import time
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -46,23 +51,25 @@ def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
     """
     began = time.perf_counter()
     LOG.info("%d nodes, %d edges: looking for a start", topology.n, topology.m)
-    arcs_to_edges = rates.merge
     try:
-        point = _start(topology, rates)
+        point = _start(topology, constraints=rates)
     except KeyboardInterrupt:
-        # Return equal rates, with a bound that shows their accuracy. The bound needs p-norms of a moderate power.
-        equal_arc_rates = np.ones(rates.arcs)
-        edge_rates = rates.normalise(arcs_to_edges @ equal_arc_rates)
-        return Answer(edge_rates, certified(topology, rates, equal_arc_rates, power=16.0), solver=STOPPED)
-
-    first_arc_rates = point.l
-    best = _BestSoFar(edge_rates=arcs_to_edges @ first_arc_rates)
+        return _equal_rates_answer(topology, constraints=rates)
+    best = _BestSoFar(point.edge_rates())
     solver_label = "interior_point"
     try:
         _follow_central_path(point, best, tolerance, began)
     except KeyboardInterrupt:
         solver_label = STOPPED  # The label tells the user and the cache that the result is unfinished.
     return Answer(rates.normalise(best.edge_rates), max(best.bound, point.bound()), solver_label)
+
+
+def _equal_rates_answer(topology: Topology, constraints: RateSet) -> Answer:
+    """Return equal rates, with a lower bound that shows their accuracy, for a solver that was stopped at its start."""
+    equal_arc_rates = np.ones(constraints.arcs)
+    edge_rates = constraints.normalise(constraints.merge @ equal_arc_rates)  # `merge` sums the arcs of each edge.
+    # The bound replaces maxima by p-norms, and is only good for a moderate p.
+    return Answer(edge_rates, certified(topology, constraints, equal_arc_rates, power=16.0), solver=STOPPED)
 
 
 @dataclass
@@ -74,54 +81,58 @@ class _BestSoFar:
 
 
 def _follow_central_path(point: _Point, best: _BestSoFar, tolerance: float, began: float) -> None:
-    """Take Newton steps and update `best`, until the certified gap is below `tolerance` or the steps fail.
-
-    The cost of rates is the communication that they need, which `required` computes. The certified gap is the relative
-    distance of the lowest cost from a proven lower bound. `point.gap` is a cheap estimate of it.
-    """
-    lowest_cost = required(point.topology, point.set, best.edge_rates)
-    n_short_steps = 0
+    """Take Newton steps and update `best`, until it is provably within `tolerance` of the optimum or the steps fail."""
+    stalled_step_length = 1e-3
+    max_stalled_steps = 2  # in a row
+    communication_cost = partial(required, point.topology, point.constraints)
+    lowest_cost = communication_cost(best.edge_rates)
+    n_stalled_steps = 0
     for step in range(1, STEPS + 1):
         try:
             step_length = point.step()
         except np.linalg.LinAlgError:
             return
-        n_short_steps = n_short_steps + 1 if step_length < 1e-3 else 0
-        edge_rates = point.set.merge @ point.l  # sums the rates `l` of the arcs of each edge
-        cost = required(point.topology, point.set, edge_rates)
+        n_stalled_steps = n_stalled_steps + 1 if step_length < stalled_step_length else 0
+        edge_rates = point.edge_rates()
+        cost = communication_cost(edge_rates)
         if cost < lowest_cost:
             lowest_cost, best.edge_rates = cost, edge_rates
         LOG.info("step %d, %.0f s: within about %.2g %%", step, time.perf_counter() - began, 100 * point.gap)
-        # The certified bound is expensive, so it is only computed near the end.
-        if point.gap < 3 * tolerance or n_short_steps > 0:
+        # A proven lower bound is expensive. It is only computed when the estimate `point.gap` is small, or at a stall.
+        if point.gap < 3 * tolerance or n_stalled_steps > 0:
             best.bound = max(best.bound, point.bound())
             if lowest_cost - best.bound < tolerance * lowest_cost:
                 return
-        if n_short_steps > 2:
+        if n_stalled_steps > max_stalled_steps:
             return
 
 
 def required(topology: Topology, rates: RateSet, edges: Vector) -> float:
-    """Return the communication `sqrt(2 chi1 chi2)` that the edge rates `edges` require in the constraint set `rates`.
+    """Return the communication `sqrt(2 chi1 chi2)` that some edge rates require, once scaled to fit a constraint set.
 
     `chi1` is `1 / lambda_2` of the Laplacian. `chi2` is half the largest effective resistance, here over all edges of
     the graph, including those with rate 0.
+
+    Args:
+        topology: the graph.
+        rates: the constraint set.
+        edges: the rate of each edge.
     """
     laplacian = weighted_laplacian(edges, topology)
     lambda_2 = np.linalg.eigvalsh(laplacian)[1]
     if lambda_2 <= 0:
         return np.inf
-    max_resistance = forms(pseudo_inverse(laplacian), topology).max()
+    resistances = forms(pseudo_inverse(laplacian), topology)
     # The rates must be divided by this factor to fit the set exactly, which multiplies chi1 and chi2 by it.
-    overload = rates.gauge(edges)
-    return float(np.sqrt(max_resistance / lambda_2)) * overload
+    overload_factor = rates.gauge(edges)
+    return float(np.sqrt(resistances.max() / lambda_2)) * overload_factor
 
 
 def _start(topology: Topology, constraints: RateSet) -> _Point:
     """Return a strictly feasible start: a rough minimum of a smoothed objective, mixed with equal rates.
 
-    The variables are the rates of arcs, of which an edge has one or two. `merge` sums them for each edge, and `cover`
-    gives the load on each constraint.
+    Strictly feasible means `resistances < threshold < lambda_2` and `loads < cap_multiple * caps`. The variables are
+    the rates of arcs, of which an edge has one or two. `merge` sums them for each edge, and `cover` gives the loads.
     """
     arc_rates, _ = minimise(topology, constraints, powers=WARM, steps=30, certify=False)
     arc_rates = 0.9 * arc_rates + 0.1 * arc_rates.mean()
@@ -130,262 +141,324 @@ def _start(topology: Topology, constraints: RateSet) -> _Point:
     lambda_2 = np.linalg.eigvalsh(laplacian)[1]
     resistances = forms(pseudo_inverse(laplacian), topology)
     max_resistance = resistances.max()
-    # After scaling, t lies strictly between the largest resistance and lambda_2. The factors 1.1 leave the slack.
-    t = float(np.sqrt(lambda_2 * max_resistance))
+    # Multiplying the rates by `scale` raises lambda_2 to 1.1 thresholds, and lowers the resistances to 1 / 1.1 at most.
+    threshold = float(np.sqrt(lambda_2 * max_resistance))
     scale = 1.1 * np.sqrt(max_resistance / lambda_2)
     load = ((constraints.cover @ arc_rates) / constraints.caps).max()
-    return _Point(topology, constraints, l=scale * arc_rates, t=t, g=1.1 * scale * load)
+    return _Point(
+        topology, constraints, arc_rates=scale * arc_rates, threshold=threshold, cap_multiple=1.1 * scale * load
+    )
 
 
 class _Point:
     """A strictly feasible primal point with positive dual variables. `step` performs a Newton step."""
 
-    def __init__(self, topology: Topology, rates: RateSet, l: Vector, t: float, g: float) -> None:
-        """Start at the arc rates l, for the constraint set `rates`.
+    def __init__(
+        self, topology: Topology, constraints: RateSet, arc_rates: Vector, threshold: float, cap_multiple: float
+    ) -> None:
+        """Start at strictly feasible primal variables, and choose a dual variable for each constraint.
 
-        t is a lower bound of lambda_2 and an upper bound of the resistances. g is the multiple of the set's caps that
-        the rates may use, and is minimised.
+        The solver minimises `cap_multiple`: the multiple of the limits `constraints.caps` that the rates may use.
         """
         self.topology = topology
-        self.set = rates
-        self.u, self.v = topology.edges.T
-        self.l = l
-        self.t = t
-        self.g = g
-        self._evaluate()  # sets the slacks s and q, and X, the inverse of the slack of lambda_2
-        # Each dual variable starts on the central path: its product with its slack is mu.
-        mu = 1 / (rates.caps / self.q).sum()
-        self.Y = mu * self.X  # for lambda_2 >= t
-        self.p = mu / self.s  # for resistances <= t
-        self.z = mu / l  # for l >= 0
-        self.y = mu / self.q  # for loads <= g caps
+        self.constraints = constraints
+        self.u, self.v = topology.edges.T  # the two ends of each edge
+        self.arc_rates = arc_rates
+        self.threshold = threshold
+        self.cap_multiple = cap_multiple
+        self._update_slacks()
+        # On the central path, each dual variable times its slack is mu. This mu gives `caps . cap_dual = 1`, which
+        # optimality in `cap_multiple` requires.
+        mu = 1 / (constraints.caps / self.cap_slack).sum()
+        self.spectral_dual = mu * self.inverse_slack  # for lambda_2 >= threshold
+        self.resistance_dual = mu / self.resistance_slack  # for resistances <= threshold
+        self.rate_dual = mu / arc_rates  # for arc_rates >= 0
+        self.cap_dual = mu / self.cap_slack  # for loads <= cap_multiple * caps
         self.last_step_length = 1.0
 
-    def _evaluate(self) -> None:
-        """Compute the slacks of the constraints, and two pseudo-inverses, from the primal variables.
+    def edge_rates(self) -> Vector:
+        """Return the rate of each edge, which is the sum of the rates of its one or two arcs."""
+        return self.constraints.merge @ self.arc_rates
 
-        These are the arc rates `l`, the bound `t` of lambda_2 and the resistances, and the allowed multiple `g` of the
-        caps. `S1` is the slack of `lambda_2 >= t`, `s` that of `resistances <= t`, and `q` that of `loads <= g caps`.
-        """
+    def _update_slacks(self) -> None:
+        """Compute the slack of each constraint, and two pseudo-inverses, from the primal variables."""
         n = self.topology.n
-        edge_rates = self.set.merge @ self.l
-        self.lap = weighted_laplacian(edge_rates, self.topology)
-        self.P = pseudo_inverse(self.lap)
-        self.S1 = self.lap - self.t * (np.eye(n) - 1 / n)
-        self.X = pseudo_inverse(self.S1)
-        resistances = forms(self.P, self.topology)
-        self.s = self.t - resistances
-        loads = self.set.cover @ self.l
-        self.q = self.g * self.set.caps - loads
+        self.laplacian = weighted_laplacian(self.edge_rates(), self.topology)
+        self.laplacian_inverse = pseudo_inverse(self.laplacian)
+        # lambda_2 >= threshold holds if this matrix is positive semidefinite.
+        self.spectral_slack = self.laplacian - self.threshold * (np.eye(n) - 1 / n)
+        self.inverse_slack = pseudo_inverse(self.spectral_slack)
+        resistances = forms(self.laplacian_inverse, self.topology)
+        self.resistance_slack = self.threshold - resistances
+        loads = self.constraints.cover @ self.arc_rates
+        self.cap_slack = self.cap_multiple * self.constraints.caps - loads
 
     @property
     def complementarity(self) -> float:
-        """`<Y, S1> + p.s + z.l + y.q`. This is the duality gap if the dual variables are feasible."""
-        return float((self.Y * self.S1).sum() + self.p @ self.s + self.z @ self.l + self.y @ self.q)
+        """The sum of all products of a slack and its dual variable: the duality gap, if the duals are feasible."""
+        return float(
+            (self.spectral_dual * self.spectral_slack).sum()
+            + self.resistance_dual @ self.resistance_slack
+            + self.rate_dual @ self.arc_rates
+            + self.cap_dual @ self.cap_slack
+        )
 
     @property
     def gap(self) -> float:
         """Relative duality gap, not certified."""
-        return self.complementarity / self.g
+        return self.complementarity / self.cap_multiple
 
     def bound(self) -> float:
         """Return the certified lower bound from the current dual variables."""
-        return lower_bound(self.topology, self.set, self.Y, self.p, self.P)
+        return lower_bound(
+            self.topology, self.constraints, self.spectral_dual, self.resistance_dual, self.laplacian_inverse
+        )
 
     def step(self) -> float:
         """Move towards the central path; return the smaller of the primal and dual step lengths."""
-        # The step aims at a share of the mean product of a slack and its dual variable. The matrix inequality has rank
-        # n - 1, and p, z and y have one dual variable for each resistance, arc and cap.
-        n_products = self.topology.n - 1 + len(self.p) + len(self.z) + len(self.y)
+        # The step aims at a share of the mean product of a slack and its dual variable.
+        # The constraint on lambda_2 is a matrix of rank n - 1, so it counts as that many products.
+        n_products = self.topology.n - 1 + len(self.resistance_dual) + len(self.rate_dual) + len(self.cap_dual)
         centring = min(0.8, max(0.1, 1 - self.last_step_length))  # more centring after short steps
         mu = centring * self.complementarity / n_products
-        d = _Direction(self, mu)
-        primal = self._primal_step(d)
-        dual = self._dual_step(d)
-        self.last_step_length = min(primal, dual)
+        direction = _Direction(self, mu)
+        primal_length = self._take_primal_step(direction)
+        dual_length = self._take_dual_step(direction)
+        self.last_step_length = min(primal_length, dual_length)
         return self.last_step_length
 
-    def _primal_step(self, d: _Direction) -> float:
-        """Move the primal variables along a direction, as far as they stay feasible. Return the length.
-
-        They are the arc rates `l` and the scalars `t` and `g`. The rates, and the slacks `q` (caps), `s` (resistances)
-        and `S1` (lambda_2), must stay positive. The step shrinks by a factor of 0.8 until `s` keeps more than 2 % of
-        its old value.
-        """
+    def _take_primal_step(self, change: _Direction) -> float:
+        """Move the primal variables along a direction while the rates and slacks stay positive. Return the length."""
         length = min(
-            1.0, 0.95 * _longest_step(self.l, d.l), 0.95 * _longest_step(self.q, d.q), 0.95 * _longest_step(self.s, d.s)
+            1.0,
+            0.95 * _longest_step(self.arc_rates, change.arc_rates),
+            0.95 * _longest_step(self.cap_slack, change.cap_slack),
+            0.95 * _longest_step(self.resistance_slack, change.resistance_slack),
         )
-        length = min(length, 0.95 * _longest_psd_step(self.S1, d.S1))
-        old_l, old_t, old_g = self.l, self.t, self.g
-        old_slack = self.s
-        # The slack s of the resistances is not linear in the rates, so the step may have to be shortened.
+        length = min(length, 0.95 * _longest_psd_step(self.spectral_slack, change.spectral_slack))
+        old_rates, old_threshold, old_multiple = self.arc_rates, self.threshold, self.cap_multiple
+        old_slack = self.resistance_slack
+        # The resistances are not linear in the rates. So the step shrinks until their slack keeps 2 % of its old value.
         while True:
-            self.l = old_l + length * d.l
-            self.t = old_t + length * d.t
-            self.g = old_g + length * d.g
+            self.arc_rates = old_rates + length * change.arc_rates
+            self.threshold = old_threshold + length * change.threshold
+            self.cap_multiple = old_multiple + length * change.cap_multiple
             try:
-                self._evaluate()
+                self._update_slacks()
             except np.linalg.LinAlgError:
-                # A failed factorisation means that the point is infeasible. A negative slack makes the test below fail.
-                self.s = -old_slack
-            if (self.s > 0.02 * old_slack).all() or length < 1e-12:
+                self.resistance_slack = (
+                    -old_slack
+                )  # A failed factorisation means an infeasible point: a negative slack.
+            is_safely_feasible = (self.resistance_slack > 0.02 * old_slack).all()
+            if is_safely_feasible or length < 1e-12:
                 return length
             length *= 0.8
 
-    def _dual_step(self, d: _Direction) -> float:
+    def _take_dual_step(self, change: _Direction) -> float:
         """Move the dual variables along a direction, at most 95 % of the way to their bounds. Return the length."""
         room = min(
-            _longest_step(self.z, d.z),
-            _longest_step(self.y, d.y),
-            _longest_step(self.p, d.p),
-            _longest_psd_step(self.Y, d.Y),
+            _longest_step(self.rate_dual, change.rate_dual),
+            _longest_step(self.cap_dual, change.cap_dual),
+            _longest_step(self.resistance_dual, change.resistance_dual),
+            _longest_psd_step(self.spectral_dual, change.spectral_dual),
         )
         length = min(1.0, 0.95 * room)
-        self.Y = self.Y + length * d.Y
-        self.p = self.p + length * d.p
-        self.z = self.z + length * d.z
-        self.y = self.y + length * d.y
+        self.spectral_dual = self.spectral_dual + length * change.spectral_dual
+        self.resistance_dual = self.resistance_dual + length * change.resistance_dual
+        self.rate_dual = self.rate_dual + length * change.rate_dual
+        self.cap_dual = self.cap_dual + length * change.cap_dual
         return length
+
+
+class _EliminatedArcs(NamedTuple):
+    """The terms that the arc rates leave in Newton's system. A pull is a part of its right side."""
+
+    arc_scales: Vector  # each arc's rate divided by its dual variable
+    edge_scales: Vector  # their sums by edge
+    loads_per_edge: Matrix  # `[caps, edges]`: the load of an edge's rate, if it is split in proportion to the scales
+    caps_block: Matrix  # `[caps, caps]`: a term that couples the dual variables of the caps
+    edge_pull: Vector
+    caps_pull: Vector
+
+
+class _EdgeChange(NamedTuple):
+    """The change of the edge rates: `constant + threshold change * per_threshold - per_cap_dual @ new cap duals`."""
+
+    constant: Vector
+    per_threshold: Vector
+    per_cap_dual: Matrix
+
+
+def _eliminate_arcs(point: _Point, mu: float) -> _EliminatedArcs:
+    """Eliminate the arc rates from Newton's system, which is cheap because their block is diagonal.
+
+    An edge has one or two arcs. `merge` sums arcs to edges, and `cover` maps arcs to the loads that the caps limit.
+    """
+    cover, merge = point.constraints.cover, point.constraints.merge
+    arc_scales = point.arc_rates / point.rate_dual
+    edge_scales = merge @ arc_scales
+    sparse_loads = ((cover * arc_scales) @ merge.T) / edge_scales
+    caps_block = ((cover * arc_scales) @ cover.T).toarray() - (sparse_loads * edge_scales) @ sparse_loads.T
+    loads_per_edge = sparse_loads.toarray()
+    # The barrier that keeps the arc rates positive adds these terms to the right side.
+    edge_pull = merge @ (arc_scales * (mu / point.arc_rates))
+    caps_pull = cover @ (arc_scales * mu / point.arc_rates) - loads_per_edge @ edge_pull
+    return _EliminatedArcs(arc_scales, edge_scales, loads_per_edge, caps_block, edge_pull, caps_pull)
 
 
 class _Direction:
     """Newton's direction for complementarity products equal to `mu`."""
 
-    def __init__(self, at: _Point, mu: float) -> None:
-        """Compute the change of each variable and slack of the point `at`, and store it under the same name.
+    def __init__(self, point: _Point, mu: float) -> None:
+        """Compute Newton's change of each variable and slack of `point`. Each change gets the name of its variable.
 
-        At the point, `P` is the pseudo-inverse of the Laplacian. `X` is that of the slack of `lambda_2 >= t`, whose
-        dual variable is `Y`. `s` is the slack of `resistances <= t`, whose dual variable is `p`. `forms(M)` gives `M_uu
-        + M_vv - 2 M_uv` for each edge (u, v). The caps are the limits of the constraint set.
+        Without the limits on loads and rates, the changes of the edge rates and of the threshold would solve
+
+            newton_matrix @ edge_rates = right_side + threshold * threshold_column.
+
+        `forms(M)` is `M_uu + M_vv - 2 M_uv` for each edge (u, v), and `_gram(M)` extends this to pairs of edges.
         """
-        self.at = at
+        self.point = point
         self.mu = mu
-        XY = at.X @ at.Y
-        # S is the derivative of the resistances' slacks by the edge rates. With the caps left aside, Newton's system
-        # for the change w of these rates has the matrix H, the right side g0, and the column h that couples w with t.
-        K_P = _gram(at.P, at)
-        self.S = K_P**2
-        # kappa is the part of h that comes from lambda_2, and tau is the coefficient that couples t with itself.
-        self.kappa = forms(0.5 * (XY + XY.T), at.topology)
-        self.tau = float(np.trace(XY) + (at.p / at.s).sum())
-        self.h = self.kappa - self.S @ (at.p / at.s)
-        self.g0 = mu * (forms(at.X, at.topology) + self.S @ (1 / at.s))
-        self._solve(self._newton_matrix(K_P))
+        transfer_resistances = _gram(point.laplacian_inverse, point)
+        self.resistance_slopes = transfer_resistances**2  # how fast each resistance falls with each edge's rate
+        # Each term below has one part from the constraint on lambda_2, and one from those on the resistances.
+        spectral_ratio = point.inverse_slack @ point.spectral_dual
+        resistance_ratios = point.resistance_dual / point.resistance_slack
+        spectral_column = forms(0.5 * (spectral_ratio + spectral_ratio.T), point.topology)
+        self.threshold_diagonal = float(np.trace(spectral_ratio) + resistance_ratios.sum())
+        self.threshold_column = spectral_column - self.resistance_slopes @ resistance_ratios
+        spectral_pull = forms(point.inverse_slack, point.topology)
+        self.right_side = mu * (spectral_pull + self.resistance_slopes @ (1 / point.resistance_slack))
+        self._solve(self._newton_matrix(transfer_resistances))
         self._recover_eliminated()
 
-    def _newton_matrix(self, K_P: Matrix) -> Matrix:
-        """Return the matrix H of Newton's system over the edges. The argument `K_P` is overwritten.
+    def _newton_matrix(self, transfer_resistances: Matrix) -> Matrix:
+        """Return the matrix `[edges, edges]` of Newton's system, as a sum of three terms. The argument is overwritten.
 
-            H = S diag(p / s) S + 2 K_P o K_(P Lap(p) P) + K_X o K_Y
-
-        Here, `o` is the entrywise product, `K_M = B^T M B` for the incidence matrix B, and `S = K_P o K_P`. P is the
-        Laplacian's pseudo-inverse. s and p are the slack and the dual variable of the resistances, and X and Y the
-        inverse slack and the dual variable of lambda_2. H is built in place, so that at most three matrices over pairs
-        of edges are in memory.
+        `_gram(M)` is `B^T M B` for the incidence matrix B. `transfer_resistances` is that of the Laplacian's
+        pseudo-inverse. The sum is built in place, so that at most three matrices over pairs of edges are in memory.
         """
         from scipy.linalg import get_blas_funcs
 
-        at = self.at
-        (syrk,) = get_blas_funcs(("syrk",), (K_P,))
-        # The routine syrk computes only the upper triangle, which is all that the Cholesky factorisation reads.
-        H = syrk(1.0, (self.S * np.sqrt(at.p / at.s)).T, trans=1, lower=0)
-        K_P *= 2 * _gram(at.P @ weighted_laplacian(at.p, at.topology) @ at.P, at)
-        H += K_P
-        K_X = _gram(at.X, at)
-        K_X *= _gram(at.Y, at)
-        H += K_X
-        return H
+        point = self.point
+        # The first term is `slopes diag(dual / slack) slopes`, for the constraints on the resistances. The routine syrk
+        # computes only the upper triangle, which is all that the Cholesky factorisation reads.
+        (syrk,) = get_blas_funcs(("syrk",), (transfer_resistances,))
+        scales = np.sqrt(point.resistance_dual / point.resistance_slack)
+        matrix = syrk(1.0, (self.resistance_slopes * scales).T, trans=1, lower=0)
+        # The second term has the second derivatives of the resistances, weighted by their dual variables.
+        inverse = point.laplacian_inverse
+        curvature_term = transfer_resistances
+        curvature_term *= 2 * _gram(
+            inverse @ weighted_laplacian(point.resistance_dual, point.topology) @ inverse, point
+        )
+        matrix += curvature_term
+        # The third term belongs to the constraint on lambda_2.
+        spectral_term = _gram(point.inverse_slack, point)
+        spectral_term *= _gram(point.spectral_dual, point)
+        matrix += spectral_term
+        return matrix
 
-    def _solve(self, H: Matrix) -> None:
-        """Solve Newton's system for the changes of the rates (`l` by arc, `w` by edge), of `t` and `g`, and of `y`.
+    def _solve(self, newton_matrix: Matrix) -> None:
+        """Solve Newton's system for the changes of the primal variables and of the caps' dual variables.
 
-        `merge` sums arcs to edges, and `cover` gives the loads that the caps limit. `y` and `q` are the dual variables
-        and slacks of the caps, and `z` is the dual variable of `l >= 0`. After the arcs are eliminated, the edges
-        satisfy
-
-            (H + diag(1 / delta)) w = barrier_pull / delta + g0 + t h - C^T dual,
-
-        where `dual` is the new `y`. A Cholesky factorisation eliminates w, which leaves a small system for `dual`, t
-        and g.
+        The arc rates are eliminated first, and then the edge rates. This leaves a small system, from whose solution
+        both are recovered. `newton_matrix` is overwritten.
         """
+        point = self.point
+        arcs = _eliminate_arcs(point, self.mu)
+        edges = self._eliminate_edges(newton_matrix, arcs)
+        solution = self._solve_reduced_system(arcs, edges)
+        new_cap_dual = solution[:-2]
+        self.threshold, self.cap_multiple = solution[-2:].tolist()
+        self.edge_rates = edges.constant - edges.per_cap_dual @ new_cap_dual + self.threshold * edges.per_threshold
+        # `merge` sums arcs to edges, and `cover` maps arcs to the loads that the caps limit.
+        cover, merge = point.constraints.cover, point.constraints.merge
+        arc_prices = cover.T @ new_cap_dual
+        edge_multipliers = (
+            self.edge_rates - arcs.edge_pull + merge @ (arcs.arc_scales * arc_prices)
+        ) / arcs.edge_scales
+        self.arc_rates = arcs.arc_scales * (self.mu / point.arc_rates - arc_prices + merge.T @ edge_multipliers)
+        self.cap_dual = new_cap_dual - point.cap_dual
+
+    def _eliminate_edges(self, newton_matrix: Matrix, arcs: _EliminatedArcs) -> _EdgeChange:
+        """Express the change of the edge rates by the other unknowns, with a Cholesky factorisation in place."""
         from scipy.linalg import cho_factor, cho_solve
 
-        at, mu = self.at, self.mu
-        cover, merge = at.set.cover, at.set.merge
-        # The arcs are eliminated first, since their block is diagonal. This leaves a system over the edges.
-        D = at.l / at.z
-        delta = merge @ D
-        C = ((cover * D) @ merge.T) / delta
-        caps_with_caps = ((cover * D) @ cover.T).toarray() - (C * delta) @ C.T
-        C = C.toarray()
-        barrier_pull = merge @ (D * (mu / at.l))
-        caps_pull = cover @ (D * mu / at.l) - C @ barrier_pull
-        H[np.diag_indices(len(H))] += 1 / delta
-        factor = cho_factor(H, lower=False, overwrite_a=True, check_finite=False)
-        solved = cho_solve(factor, np.column_stack([barrier_pull / delta + self.g0, self.h, C.T]), check_finite=False)
-        w_constant = solved[:, 0]
-        w_per_t = solved[:, 1]
-        w_per_dual = solved[:, 2:]
+        newton_matrix[np.diag_indices(len(newton_matrix))] += 1 / arcs.edge_scales
+        factor = cho_factor(newton_matrix, lower=False, overwrite_a=True, check_finite=False)
+        constant_side = arcs.edge_pull / arcs.edge_scales + self.right_side
+        right_sides = [constant_side, self.threshold_column, arcs.loads_per_edge.T]
+        solved = cho_solve(factor, np.column_stack(right_sides), check_finite=False)
+        return _EdgeChange(constant=solved[:, 0], per_threshold=solved[:, 1], per_cap_dual=solved[:, 2:])
 
-        caps_block = np.diag(at.q / at.y) + caps_with_caps + C @ w_per_dual
-        reduced_matrix = self._reduced_matrix(
-            caps_block, caps_with_t=-(C @ w_per_t), t_with_t=self.h @ w_per_t - self.tau
+    def _solve_reduced_system(self, arcs: _EliminatedArcs, edges: _EdgeChange) -> Vector:
+        """Return the new dual variables of the caps, followed by the changes of `threshold` and `cap_multiple`."""
+        point = self.point
+        loads_per_edge = arcs.loads_per_edge
+        matrix = self._reduced_matrix(
+            block=np.diag(point.cap_slack / point.cap_dual) + arcs.caps_block + loads_per_edge @ edges.per_cap_dual,
+            border=-(loads_per_edge @ edges.per_threshold),
+            corner=self.threshold_column @ edges.per_threshold - self.threshold_diagonal,
         )
-        trace = mu * (np.trace(at.X) - (1 / at.s).sum())
-        right_side = np.concatenate([mu / at.y + caps_pull + C @ w_constant, [trace - self.h @ w_constant, 1.0]])
-        solution = np.linalg.solve(reduced_matrix, right_side)
-        dual = solution[:-2]
-        self.t, self.g = solution[-2:].tolist()
+        side_of_caps = self.mu / point.cap_dual + arcs.caps_pull + loads_per_edge @ edges.constant
+        threshold_pull = self.mu * (np.trace(point.inverse_slack) - (1 / point.resistance_slack).sum())
+        side_of_threshold = threshold_pull - self.threshold_column @ edges.constant
+        return np.linalg.solve(matrix, np.concatenate([side_of_caps, [side_of_threshold, 1.0]]))
 
-        # Substitute back for the steps of the edges and the arcs.
-        self.w = w_constant - w_per_dual @ dual + self.t * w_per_t
-        edge_multipliers = (self.w - barrier_pull + merge @ (D * (cover.T @ dual))) / delta
-        self.l = D * (mu / at.l - cover.T @ dual + merge.T @ edge_multipliers)
-        self.y = dual - at.y
-
-    def _reduced_matrix(self, caps_block: Matrix, caps_with_t: Vector, t_with_t: float) -> Matrix:
+    def _reduced_matrix(self, block: Matrix, border: Vector, corner: float) -> Matrix:
         """Assemble the symmetric matrix of Newton's system that remains after the rates are eliminated.
 
-        Its unknowns are one dual variable for each cap (a limit of the constraint set), the bound t of lambda_2, and
-        the objective g. The constraints are `loads <= g caps`, so the caps themselves couple their dual variables with
-        g.
+        `caps` is the vector of the constraint set's limits. Each row is shown with its unknown:
+
+            [ block     border  caps ]   one dual variable for each cap
+            [ border^T  corner  0    ]   threshold
+            [ caps^T    0       0    ]   cap_multiple
         """
-        n_caps = len(caps_block)
-        t, g = n_caps, n_caps + 1  # the indices of these unknowns
+        n_caps = len(block)
+        threshold_index = n_caps
+        multiple_index = n_caps + 1
         matrix = np.zeros((n_caps + 2, n_caps + 2))
-        matrix[:n_caps, :n_caps] = caps_block
-        matrix[:n_caps, t] = matrix[t, :n_caps] = caps_with_t
-        matrix[t, t] = t_with_t
-        matrix[:n_caps, g] = matrix[g, :n_caps] = self.at.set.caps
+        matrix[:n_caps, :n_caps] = block
+        matrix[:n_caps, threshold_index] = matrix[threshold_index, :n_caps] = border
+        matrix[threshold_index, threshold_index] = corner
+        matrix[:n_caps, multiple_index] = matrix[multiple_index, :n_caps] = self.point.constraints.caps
         return matrix
 
     def _recover_eliminated(self) -> None:
-        """Compute the changes of the slacks and dual variables from those of the rates (`w`, `l`), `t` and `g`.
+        """Compute the changes of the slacks and dual variables from the changes of the primal variables.
 
-        `at.x` is the current value of a variable x, and `self.x` is its change. Each dual variable follows from the
+        `now.x` is the current value of a variable x, and `self.x` is its change. Each dual variable follows from the
         linearised equation `slack * dual = mu`.
         """
-        at = self.at
+        now = self.point
         mu = self.mu
-        n = self.at.topology.n
-        # lambda_2 >= t has the slack S1, whose inverse is X, and the dual variable Y.
-        self.S1 = weighted_laplacian(self.w, at.topology) - self.t * (np.eye(n) - 1 / n)
-        effect_of_slack = at.X @ self.S1 @ at.Y
-        self.Y = mu * at.X - at.Y - 0.5 * (effect_of_slack + effect_of_slack.T)
-        # resistances <= t has the slack s, whose derivative by the edge rates is S, and the dual variable p.
-        self.s = self.t + self.S @ self.w
-        self.p = mu / at.s - at.p - (at.p / at.s) * self.s
-        # l >= 0 has the dual variable z.
-        self.z = mu / at.l - at.z - (at.z / at.l) * self.l
-        # loads <= g caps has the slack q.
-        self.q = self.g * at.set.caps - at.set.cover @ self.l
+        n = now.topology.n
+        # lambda_2 >= threshold
+        self.spectral_slack = weighted_laplacian(self.edge_rates, now.topology) - self.threshold * (np.eye(n) - 1 / n)
+        effect_of_slack = now.inverse_slack @ self.spectral_slack @ now.spectral_dual
+        self.spectral_dual = mu * now.inverse_slack - now.spectral_dual - 0.5 * (effect_of_slack + effect_of_slack.T)
+        # resistances <= threshold
+        self.resistance_slack = self.threshold + self.resistance_slopes @ self.edge_rates
+        self.resistance_dual = _dual_change(now.resistance_dual, now.resistance_slack, self.resistance_slack, mu)
+        # arc_rates >= 0, so the rates are their own slack
+        self.rate_dual = _dual_change(now.rate_dual, now.arc_rates, self.arc_rates, mu)
+        # loads <= cap_multiple * caps
+        change_of_loads = now.constraints.cover @ self.arc_rates
+        self.cap_slack = self.cap_multiple * now.constraints.caps - change_of_loads
 
 
-def _gram(matrix: Matrix, at: _Point) -> Matrix:
+def _dual_change(dual: Vector, slack: Vector, slack_change: Vector, mu: float) -> Vector:
+    """Return the change of a dual variable that gives `slack * dual = mu`, to first order."""
+    return mu / slack - dual - (dual / slack) * slack_change
+
+
+def _gram(matrix: Matrix, point: _Point) -> Matrix:
     """Return `B^T matrix B` over pairs of edges `[m, m]`."""
-    half = matrix[at.u] - matrix[at.v]
+    half = matrix[point.u] - matrix[point.v]
     across = half.T
-    return across[at.u] - across[at.v]
+    return across[point.u] - across[point.v]
 
 
 def _longest_step(x: Vector, dx: Vector) -> float:

@@ -22,9 +22,9 @@ from fedsim.topology.topology import Topology
 Vector = NDArray[np.float64]
 Solver = Literal["auto", "cvxpy", "interior_point", "surrogate"]
 CVXPY_NODES = 20  # number of nodes up to which cvxpy needs less than a second
-SMALL = 600  # number of edges up to which the interior-point method needs one or two seconds
-PAIRS = 4000  # number of edges up to which the matrices of the interior-point method fit into memory
-DENSE = 8  # number of edges per node above which the surrogate is faster
+MAX_QUICK_EDGES = 600  # number of edges up to which the interior-point method needs one or two seconds
+MAX_EDGES_IN_MEMORY = 4000  # number of edges up to which the matrices of the interior-point method fit into memory
+DENSE_EDGES_PER_NODE = 8  # number of edges per node above which the surrogate is faster
 SURE = 3e-4  # certified gap below which the result of cvxpy is accepted
 WORK = 2e11  # limit of surrogate steps times n^3: about 15 minutes on one core, instead of hours for 300 steps
 NODES = 2000  # largest number of nodes for the SDP
@@ -33,8 +33,8 @@ NODES = 2000  # largest number of nodes for the SDP
 def check_solver(topology: Topology, solver: str) -> None:
     """Raise an error if the solver is unknown or the graph is too large for it.
 
-    No solver takes more than `NODES` nodes. `auto` uses the interior-point method for up to `PAIRS` edges, because of
-    its memory. A user who asks for this method may have twice as many.
+    No solver takes more than `NODES` nodes. `auto` uses the interior-point method for up to `MAX_EDGES_IN_MEMORY`
+    edges. A user who asks for this method may have twice as many.
     """
     names = get_args(Solver)
     if solver not in names:
@@ -44,10 +44,10 @@ def check_solver(topology: Topology, solver: str) -> None:
             f"rates of {topology.name!r}: the SDP needs dense {topology.n} x {topology.n} matrices; the limit is "
             f"{NODES} nodes. Use rates: {{kind: metropolis}}, or rates from a file with rates: {{file: ...}}"
         )
-    if solver == "interior_point" and topology.m > 2 * PAIRS:
+    if solver == "interior_point" and topology.m > 2 * MAX_EDGES_IN_MEMORY:
         raise InputError(
             f"rates of {topology.name!r}: the interior point needs dense {topology.m} x {topology.m} matrices; "
-            f"the limit is {2 * PAIRS} edges. Use solver: surrogate"
+            f"the limit is {2 * MAX_EDGES_IN_MEMORY} edges. Use solver: surrogate"
         )
 
 
@@ -96,16 +96,16 @@ def _best(topology: Topology, affordable: RateSet, solver: str) -> Answer:
 
 
 def _solve_by_graph_size(topology: Topology, affordable: RateSet) -> Answer:
-    """Return the best rates in the constraint set `affordable`, from the solvers that suit the size of the graph.
+    """Return the best rates in the constraint set `affordable`, from the solvers that suit the graph's size.
 
-    Small graphs use cvxpy, and sparse ones the interior-point method, if its matrices fit into memory (`PAIRS` edges).
-    Graphs with more than `SMALL` edges and `DENSE` edges per node use the faster, approximate surrogate. If its result
-    may be 0.5 % or more from the optimum, the interior-point method follows if it fits.
+    Graphs with few nodes use cvxpy. Sparse graphs use the interior-point method, if its matrices fit into memory. All
+    others use the faster, approximate surrogate. If its result may be 0.5 % or more from the optimum, and memory
+    allows, the interior-point method runs as well.
     """
     if topology.n <= CVXPY_NODES:
         return _solve_small_graph(topology, affordable)
-    is_dense = topology.m > max(SMALL, DENSE * topology.n)
-    interior_point_fits = topology.m <= PAIRS
+    is_dense = topology.m > max(MAX_QUICK_EDGES, DENSE_EDGES_PER_NODE * topology.n)
+    interior_point_fits = topology.m <= MAX_EDGES_IN_MEMORY
     if interior_point_fits and not is_dense:
         return _solve_with("interior_point", topology, affordable)
     answer = _solve_with("surrogate", topology, affordable)
@@ -136,25 +136,22 @@ def _improved_by_interior_point(topology: Topology, affordable: RateSet, first: 
     return better._replace(bound=max(first.bound, second.bound), solver=f"{first.solver}, then interior_point")
 
 
-def _solve_with(solver: str, topology: Topology, affordable: RateSet) -> Answer:
-    """Return the best rates that the named solver finds in the constraint set `affordable`.
-
-    The third solver, `surrogate`, minimises a smoothed objective. `WORK` limits its number of steps times n^3.
-    """
+def _solve_with(solver: str, topology: Topology, constraints: RateSet) -> Answer:
+    """Return the best rates within `constraints`, by the solver "cvxpy", "interior_point" or "surrogate"."""
     if solver == "cvxpy":
-        return semidefinite.solve(topology, affordable)
+        return semidefinite.solve(topology, constraints)
     if solver == "interior_point":
-        return interior_point.solve(topology, affordable, _tolerance(topology))
-    # The work of a step of the surrogate grows with n^3, so larger graphs get fewer steps.
+        return interior_point.solve(topology, constraints, _tolerance(topology))
+    # The surrogate minimises a smoothed objective. A step costs about n^3, and `WORK` limits the total.
     steps = max(20, min(300, int(WORK / topology.n**3)))
-    arc_rates, bound = surrogate.minimise(topology, affordable, steps=steps)
-    edge_rates = affordable.merge @ arc_rates  # An edge's rate is the sum of those of its one or two arcs.
-    return Answer(affordable.normalise(edge_rates), bound, solver)
+    arc_rates, lower_bound_of_optimum = surrogate.minimise(topology, constraints, steps=steps)
+    edge_rates = constraints.merge @ arc_rates  # An edge's rate is the sum of those of its one or two arcs.
+    return Answer(constraints.normalise(edge_rates), lower_bound_of_optimum, solver)
 
 
 def _tolerance(topology: Topology) -> float:
     """Return the certified gap at which the solver stops. It is larger for large graphs, whose steps take seconds."""
-    if topology.m <= SMALL and topology.n <= 300:
+    if topology.m <= MAX_QUICK_EDGES and topology.n <= 300:
         return 2e-5
     return 1e-3 if topology.m <= 1500 else 4e-3
 

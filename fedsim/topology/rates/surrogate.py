@@ -66,22 +66,25 @@ def minimise(
 
 
 def _value_and_slope(arc_rates: Vector, topology: Topology, constraints: RateSet, power: float) -> tuple[float, Vector]:
-    """Return a smooth form of `log(sqrt(largest resistance / lambda_2) * largest load)`, and its gradient `[arcs]`.
+    """Return a smooth form of `log(sqrt(largest resistance / lambda_2) * largest load)`, and its gradient.
 
-    chi1 is `1 / lambda_2`. `merge` sums the arc rates for each edge, and `cover` gives the load on each constraint.
-    `forms(M)` is `M_uu + M_vv - 2 M_uv` for each edge (u, v).
+    Each maximum is replaced by a p-norm with p = `power`. Its logarithm has a weighted mean of the terms' logarithmic
+    derivatives as its gradient. chi1 is `1 / lambda_2`. `merge` sums the arc rates for each edge, and `cover` gives the
+    load on each constraint. `forms(M)` is `b' M b` for each edge, where b is +1 and -1 at the edge's ends.
     """
-    eigenvalues, vectors, inverse = decompose(topology, constraints.merge @ arc_rates)
+    eigenvalues, vectors, laplacian_inverse = decompose(topology, constraints.merge @ arc_rates)
     log_chi1, eigenvalue_weights = _soft_max(-np.log(eigenvalues), power)
-    resistances = forms(inverse, topology)
+    resistances = forms(laplacian_inverse, topology)
     log_resistance, resistance_weights = _soft_max(np.log(resistances), power)
     load = (constraints.cover @ arc_rates) / constraints.caps
     log_load, load_weights = _soft_max(np.log(load), power)
 
-    # The first two slopes are by edge, and the last one is by arc.
+    # The derivative of an eigenvalue by an edge's rate is `(b . eigenvector)^2`.
     chi1_slope = -forms((vectors * (eigenvalue_weights / eigenvalues)) @ vectors.T, topology)
+    # The derivative of the resistance of edge f by an edge's rate is `-(b' laplacian_inverse b_f)^2`.
     laplacian = weighted_laplacian(resistance_weights / resistances, topology)
-    resistance_slope = -forms(inverse @ laplacian @ inverse, topology)
+    resistance_slope = -forms(laplacian_inverse @ laplacian @ laplacian_inverse, topology)
+    # The loads are linear in the arc rates. `merge.T` gives each arc the two slopes of its edge.
     load_slope = constraints.cover.T @ (load_weights / load / constraints.caps)
     gradient = constraints.merge.T @ (0.5 * chi1_slope + 0.5 * resistance_slope) + load_slope
     return 0.5 * log_chi1 + 0.5 * log_resistance + log_load, gradient
@@ -111,9 +114,11 @@ def certified(topology: Topology, rates: RateSet, arcs: Vector, power: float) ->
     At the arc rates `arcs`, soft maxima with this `power` give most weight to the smallest eigenvalues and the largest
     resistances. These weights serve as the dual candidate of `lower_bound`.
     """
-    edge_rates = rates.merge @ arcs
-    values, vectors, inverse = decompose(topology, edge_rates)
-    _, eigenvalue_weights = _soft_max(-np.log(values), power)
-    resistances = forms(inverse, topology)
+    constraints = rates
+    edge_rates = constraints.merge @ arcs  # An edge's rate is the sum of those of its one or two arcs.
+    eigenvalues, eigenvectors, laplacian_inverse = decompose(topology, edge_rates)
+    _, eigenvalue_weights = _soft_max(-np.log(eigenvalues), power)
+    resistances = forms(laplacian_inverse, topology)
     _, resistance_weights = _soft_max(np.log(resistances), power)
-    return lower_bound(topology, rates, (vectors * eigenvalue_weights) @ vectors.T, resistance_weights, inverse)
+    dual_matrix = (eigenvectors * eigenvalue_weights) @ eigenvectors.T  # the weighted sum of the eigenprojectors
+    return lower_bound(topology, constraints, q=dual_matrix, p=resistance_weights, inverse=laplacian_inverse)

@@ -103,21 +103,21 @@ class RatesTable:
         return 1 - needed.chi.communications / wanted.chi.communications
 
     def summary(self) -> str:
-        """Return a sentence on how much the best scheme saves against uniform rates and the best simple rule.
+        """Return a sentence on how much the best scheme saves against uniform rates and the best non-SDP scheme.
 
-        `measure` names what is saved, such as "communications" or "cost".
+        The SDP (semidefinite program) gives the optimised rates. `measure` names what is saved, such as "cost".
         """
         best = self.best
-        best_rule = self.best_other()
+        best_non_sdp = self.best_other()
         if best == "uniform":
             return f"uniform needs the least {self.measure} of these"
         saving = f"{best} saves {percent(self.saved('uniform'))} of the {self.measure} against uniform"
-        if best == best_rule:
+        if best == best_non_sdp:
             return saving
-        if best_rule == "uniform":
+        if best_non_sdp == "uniform":
             return f"{saving}, which is the best scheme that is not the SDP"
-        against_rule = percent(self.saved(best_rule))
-        return f"{saving} and {against_rule} against {best_rule}, the best scheme that is not the SDP"
+        saving_against_non_sdp = percent(self.saved(best_non_sdp))
+        return f"{saving} and {saving_against_non_sdp} against {best_non_sdp}, the best scheme that is not the SDP"
 
     def notes(self) -> list[str]:
         """Return remarks on the numbers: solver, certificate, inexact values and removed edges."""

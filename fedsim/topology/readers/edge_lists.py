@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, pairwise, takewhile
 from math import isnan
@@ -96,7 +96,7 @@ def of_table(
     konect: bool = False,
     bipartite: bool = False,
 ) -> ListedGraph:
-    """Return the graph in the rows of a table. For the forms, see `edge_list`.
+    """Return the graph in the rows of a table: an adjacency matrix, lists of neighbours, or a list of edges.
 
     Args:
         file: name of the file in messages.
@@ -106,51 +106,67 @@ def of_table(
         konect: whether the file is from the KONECT collection, whose further columns are no costs.
         bipartite: whether the two columns number two separate sets of nodes.
     """
-    trimmed = without_empty_ends(full)
-    if not trimmed:
+    rows = without_empty_ends(full)
+    if not rows:
         raise InputError(f"topology {file!r}: at least 2 nodes are needed, and the file is empty")
-    # Try the meanings in this order: a matrix, lists of neighbours, and a list of edges.
-    if matrix is not False:
-        square = _matrix(file, [cells for _, cells in full], trimmed, header, matrix)
-        if square:
-            return matrices.of_text(file, square)
-    trimmed = _with_name_above_row_labels(trimmed)
-    found_header = _header(file, trimmed, header)
-    notes = () if header else _header_note(file, [fields for _, fields in trimmed[: found_header.rows]])
-    body = trimmed[found_header.rows :]
-    graph = None if found_header.columns else _neighbours(file, body)
+    may_be_matrix = matrix is not False
+    if may_be_matrix:
+        adjacency = _matrix(file, [cells for _, cells in full], rows, header_setting=header, matrix_setting=matrix)
+        if adjacency:
+            return matrices.of_text(file, adjacency)
+    return _of_list(file, rows, header_setting=header, konect=konect, bipartite=bipartite)
+
+
+def _of_list(file: str, rows: list[Row], header_setting: bool | None, *, konect: bool, bipartite: bool) -> ListedGraph:
+    """Return the graph of a table that is no matrix: lists of neighbours if they fit, and otherwise a list of edges.
+
+    `header_setting` is the user's answer to whether there is a header, or None to detect it.
+    """
+    rows = _with_name_above_row_labels(rows)
+    header = _header(file, rows, header_setting)
+    header_cells = [fields for _, fields in rows[: header.rows]]
+    # The user is told about a header that was only guessed.
+    notes = () if header_setting else _header_note(file, header_cells)
+    data_rows = rows[header.rows :]
+    has_column_names = bool(header.columns)  # Lists of neighbours have none.
+    graph = None if has_column_names else _neighbours(file, data_rows)
     if graph is None:
-        graph = _of_edge_rows(file, body, found_header, header, konect=konect, bipartite=bipartite)
+        graph = _of_edge_rows(file, data_rows, header, header_setting, konect=konect, bipartite=bipartite)
     return replace(graph, notes=notes)
 
 
 def _of_edge_rows(
-    file: str, body: list[Row], found_header: _Header, header_key: bool | None, *, konect: bool, bipartite: bool
+    file: str, body: list[Row], header: _Header, header_setting: bool | None, *, konect: bool, bipartite: bool
 ) -> ListedGraph:
     """Return the graph of the rows below a header, each of which is one edge.
 
-    `header_key` is the user's setting `header`. `konect` marks a file of the KONECT collection, whose further columns
-    are no costs.
+    `header` is what the file has, and `header_setting` is the user's option of that name. `konect` marks a file of the
+    KONECT collection.
     """
-    columns = found_header.columns
-    _refuse_other_tables(file, body, found_header, konect)
-    source, target = _ends(file, [name.lower() for name in columns], body, header_key)
+    columns = header.columns
+    _refuse_other_tables(file, body, header, konect)
+    source, target = _ends(file, [name.lower() for name in columns], body, header_setting)
     if columns:
         _refuse_uneven_rows(file, body, columns, last_end=max(source, target))
-
     ends = _named_ends(file, body, source, target)
     if bipartite:
         # Both sides are numbered from 1, so the nodes of one side need other names.
         ends = [(left, f"right {right}") for left, right in ends]
-
-    # In a bare list, a third column can only be meant as the cost. `_attributes` calls this unnamed column "weight".
-    is_bare = not columns and not konect and all(len(fields) <= 3 for _, fields in body)
     attributes = _attributes(file, body, columns, (source, target))
-    cost_attribute = "weight" if is_bare and "cost" not in attributes else "cost"
+    usual_cost = _default_cost_attribute(body, columns, attributes, konect)
     lines = [number for number, _ in body]
     form = _form(columns, source, target)
-    n_nodes = found_header.nodes
-    return of_names(file, ends, n_nodes, attributes=attributes, usual_cost=cost_attribute, lines=lines, form=form)
+    return of_names(file, ends, header.nodes, attributes=attributes, usual_cost=usual_cost, lines=lines, form=form)
+
+
+def _default_cost_attribute(body: list[Row], columns: Sequence[str], attributes: Container[str], konect: bool) -> str:
+    """Return the name of the edge attribute that is the cost by default. It is usually "cost".
+
+    In a list with at most three unnamed columns, the third can only be meant as the cost, and is called "weight". The
+    exception is a file of the KONECT collection, whose further columns are no costs.
+    """
+    third_column_is_cost = not columns and not konect and all(len(fields) <= 3 for _, fields in body)
+    return "weight" if third_column_is_cost and "cost" not in attributes else "cost"
 
 
 def _refuse_uneven_rows(file: str, table: Sequence[Row], columns: Sequence[str], last_end: int) -> None:
@@ -199,34 +215,45 @@ def _with_name_above_row_labels(table: list[Row]) -> list[Row]:
 
 
 def _matrix(
-    file: str, all_cells: matrices.Cells, trimmed_rows: list[Row], header: bool | None, matrix_key: bool | None
+    file: str,
+    all_cells: matrices.Cells,
+    trimmed_rows: list[Row],
+    header_setting: bool | None,
+    matrix_setting: bool | None,
 ) -> matrices.TextMatrix | None:
     """Return the adjacency matrix in a table, or None if the table is a list of edges.
 
-    `all_cells` is the whole table, and `trimmed_rows` lacks its empty rows and last columns. `header` and `matrix_key`
-    are the user's settings (None: detect it).
+    `all_cells` is the whole table, and `trimmed_rows` lacks its empty rows and last columns. The two settings are the
+    user's options `header` and `matrix` (None: detect it).
 
     Raises:
         InputError: the table could be either, or the user sets `matrix: true` and the table is not a matrix.
     """
-    is_demanded = bool(matrix_key)
-    square = matrices.find(file, all_cells, header, always=is_demanded)
-    if square is None:
-        if not is_demanded:
-            return None
+    if matrix_setting:
+        return _demanded_matrix(file, all_cells, trimmed_rows, header_setting)
+    candidate = matrices.find(file, all_cells, header_setting, always=False)
+    if candidate is None:
+        return None
+    if candidate.certain:  # Its rows and columns have the same names.
+        return candidate
+    # A list of edges may be square by chance. The column names decide, and then the numbers.
+    if _has_columns_of_edges(candidate, trimmed_rows):
+        return None
+    return candidate if _is_rather_matrix(file, candidate, trimmed_rows, header_setting) else None
+
+
+def _demanded_matrix(
+    file: str, all_cells: matrices.Cells, trimmed_rows: list[Row], header_setting: bool | None
+) -> matrices.TextMatrix:
+    """Return the adjacency matrix in a table for which the user has set `matrix: true`, or raise an InputError."""
+    matrix = matrices.find(file, all_cells, header_setting, always=True)
+    if matrix is None:
         widths = " or ".join(map(str, sorted({len(fields) for _, fields in trimmed_rows})))
         raise InputError(
             f"topology {file!r}: matrix: true given, but {len(trimmed_rows)} rows of {widths} cells are no square"
             " matrix of numbers. Remove the key, or save one row and one column for each node"
         )
-
-    # A matrix is certain if its rows and columns have the same names.
-    if is_demanded or square.certain:
-        return square
-    # Otherwise, a list of edges may be square by chance. The column names decide, and then the numbers.
-    if _has_columns_of_edges(square, trimmed_rows):
-        return None
-    return square if _is_rather_matrix(file, square, trimmed_rows, header) else None
+    return matrix
 
 
 def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool:
@@ -246,36 +273,49 @@ def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool
 
 
 def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], header: bool | None) -> bool:
-    """Return whether the numbers of a square table are a matrix, and not a list of edges.
+    """Return whether the numbers of a square table are a matrix, and not a list of edges. The first rule decides:
 
-    `header` is the user's setting, and `header: false` chooses the list if both are possible. A "typical" matrix is
-    symmetric, triangular or stochastic, or has a constant diagonal, or only zeros and ones. Lists of edges usually have
-    up to three columns, and never more than `matrices.SMALL`.
+    1. If the first two columns are no valid edges, it is a matrix, unless it is narrow and not typical of one.
+    2. If the user has set `header: false`, or it looks like a list and is not typical of a matrix, it is a list.
+    3. If it is wider than any list of edges, it is a matrix.
+
+    A typical matrix is symmetric, triangular or stochastic, or has a constant diagonal, or only zeros and ones.
 
     Raises:
-        InputError: they could be either.
+        InputError: no rule applies.
     """
     values = square.values
     n = len(values)
-    has_row_above_numbers = len(table) > n
-    body = table[1:] if square.names and has_row_above_numbers else table
-    _, first_cells = table[0]
-    has_row_labels = has_row_above_numbers and len(first_cells) > n
-    first_column = 1 if has_row_labels else 0
-    # If the first two columns form no valid graph, the table is a matrix. A tiny table must also look like one.
-    if not _may_be_list([fields for _, fields in body], (first_column, first_column + 1)):
-        return n > 3 or matrices.is_typical(values)
-    # If the first two columns have no fractions, those in other columns are attributes of edges.
-    has_attributes = not (values[:, :2] % 1).any() and (values % 1 > 0).any()
-    looks_like_list = n < 4 or has_attributes
+    is_narrow = n <= 3  # like most lists of edges
+    if not _first_columns_may_be_edges(square, table):
+        return not is_narrow or matrices.is_typical(values)
+    looks_like_list = is_narrow or _has_fractions_only_after_two_columns(values)
     if header is False or (looks_like_list and not matrices.is_typical(values)):
         return False
-    if n > matrices.SMALL:
+    is_wider_than_any_list = n > matrices.SMALL
+    if is_wider_than_any_list:
         return True
     raise InputError(
         f"topology {file!r}: {n} rows of {n} numbers may be an adjacency matrix or a list of edges. Add matrix: true if"
         " it is a matrix, or header: false if it is a list"
     )
+
+
+def _first_columns_may_be_edges(square: matrices.TextMatrix, table: list[Row]) -> bool:
+    """Return whether the first two columns of the numbers `square` in a table form a simple, connected graph."""
+    n = len(square.values)
+    has_row_above_numbers = len(table) > n
+    body = table[1:] if square.names and has_row_above_numbers else table
+    _, first_cells = table[0]
+    has_row_labels = has_row_above_numbers and len(first_cells) > n
+    first_column = 1 if has_row_labels else 0
+    return _may_be_list([fields for _, fields in body], (first_column, first_column + 1))
+
+
+def _has_fractions_only_after_two_columns(values: NDArray[np.float64]) -> bool:
+    """Return whether two columns of whole numbers are followed by some fractions, like edges with attributes."""
+    fractional_parts = values % 1
+    return bool(not fractional_parts[:, :2].any() and (fractional_parts > 0).any())
 
 
 def _may_be_list(table: Sequence[Sequence[str]], ends: tuple[int, int] = (0, 1)) -> bool:
@@ -302,27 +342,33 @@ def _are_fractional(names: Iterable[str]) -> bool:
 def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
     """Return the graph of rows that contain a node and its neighbours, or None if the rows have another meaning.
 
-    Every node must have a separate row. If all rows have the same length, the neighbours must list each other.
+    A row is `a b c` or `a: b c`, and every node must have one.
     """
-    raw_rows = [fields for _, fields in table]
-    has_colons = all(fields[0].endswith(":") for fields in raw_rows)
-    without_colons = [[node.removesuffix(":"), *others] for node, *others in raw_rows] if has_colons else raw_rows
-    rows = [[cell for cell in fields if cell] for fields in without_colons]
+    has_colons = all(fields[0].endswith(":") for _, fields in table)
+    rows = [_names_in_row(fields, has_colons) for _, fields in table]
     neighbours = _neighbours_by_node(rows)
     if neighbours is None:
         return None
-
     is_mutual = _list_each_other(neighbours)
-    # Without colons, the rows may also be edges. Their lengths decide.
-    row_lengths = {len(fields) for fields in rows}
-    if not has_colons and _has_lengths_of_edges(row_lengths, is_mutual):
+    # Without colons, the rows may also be edges. Their lengths decide, and whether the neighbours list each other.
+    if not has_colons and _has_lengths_of_edges({len(names) for names in rows}, is_mutual):
         return None
+    return _graph_of_neighbours(file, rows, is_mutual)
 
+
+def _names_in_row(fields: Sequence[str], has_colon: bool) -> list[str]:
+    """Return the cells of a row that are not empty. With `has_colon`, the first loses its final colon."""
+    cells = [fields[0].removesuffix(":"), *fields[1:]] if has_colon else fields
+    return [cell for cell in cells if cell]
+
+
+def _graph_of_neighbours(file: str, rows: list[list[str]], is_mutual: bool) -> ListedGraph:
+    """Return the graph of rows with a node and its neighbours. If `is_mutual`, both ends list each edge."""
     ends = [(node, other) for node, *others in rows for other in others]
     if is_mutual:
         ends = _first_listings(ends)
     # A loop keeps a node without neighbours in the graph.
-    ends += [(node, node) for node, others in neighbours.items() if not others]
+    ends += [(node, node) for node, *others in rows if not others]
     directed = False if is_mutual else None  # None: the file does not say whether edges are directed.
     return of_names(file, ends, directed=directed, form="lists of neighbours")
 
@@ -392,24 +438,30 @@ def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect:
 def _refuse_several_widths(file: str, table: Sequence[Row]) -> None:
     """Raise an error for a table whose rows are known to differ in length, unless only some edges have a weight."""
     rows = [fields for _, fields in table]
-    widths = Counter(map(len, rows))
-    # If all cells were nodes, the table could be a list of neighbours.
-    first_cells = {fields[0] for fields in rows}
-    has_only_nodes = first_cells.issuperset(chain.from_iterable(rows))
-    weights = [fields[2] for fields in rows if len(fields) > 2]
-    if widths.keys() == {2, 3} and not has_only_nodes and _are_numbers(weights):
+    if _has_optional_weights(rows):
         return
-    usual_width = widths.most_common(1)[0][0]
+    usual_width = Counter(map(len, rows)).most_common(1)[0][0]
     number, fields = next((number, fields) for number, fields in table if len(fields) != usual_width)
-    advice = "Write two nodes on each line, and put double quotes around names with blanks"
-    # If each row were a node with its neighbours, these would be the edges. Do they form a simple, connected graph?
-    edges_to_neighbours = [(node, other) for node, *others in rows for other in set(others) if other]
-    if _may_be_list(edges_to_neighbours):
-        advice = "If each line lists a node and its neighbours, rename the file to end in .adjlist"
     raise InputError(
         f"{file}:{number}: this line has {len(fields)} cells, and most lines have {usual_width}, so this is no list of"
-        f" edges. {advice}"
+        f" edges. {_advice_on_uneven_rows(rows)}"
     )
+
+
+def _has_optional_weights(rows: Sequence[Sequence[str]]) -> bool:
+    """Return whether the rows are edges of which only some have a third cell, which is a number."""
+    # If every cell also begins a row, the third cells may be nodes instead of weights.
+    has_only_nodes = {fields[0] for fields in rows}.issuperset(chain.from_iterable(rows))
+    third_cells = [fields[2] for fields in rows if len(fields) > 2]
+    return set(map(len, rows)) == {2, 3} and not has_only_nodes and _are_numbers(third_cells)
+
+
+def _advice_on_uneven_rows(rows: Sequence[Sequence[str]]) -> str:
+    """Return advice for rows of different lengths, depending on whether they make a graph as lists of neighbours."""
+    edges_to_neighbours = [(node, other) for node, *others in rows for other in set(others) if other]
+    if _may_be_list(edges_to_neighbours):
+        return "If each line lists a node and its neighbours, rename the file to end in .adjlist"
+    return "Write two nodes on each line, and put double quotes around names with blanks"
 
 
 def _may_be_ends(pairs: Sequence[Sequence[str]]) -> bool:
@@ -432,14 +484,20 @@ def _known_ends(columns: Sequence[str], twins: bool = True) -> tuple[int, int] |
         return columns.index("id"), stems.index("parent")
     if not twins or any(map(_is_number, columns)):
         return None
-    # Twins must be among the first three columns, and differ in one character, such as 1 and 2 ("12" in `TWINS`).
-    # The names `x` and `y` are coordinates.
-    for place, (name, twin) in enumerate(pairwise(columns[:3])):
-        differing_characters = [a + b for a, b in zip(name, twin, strict=False) if a != b]
-        differs_in_one_letter = len(name) == len(twin) and len(differing_characters) == 1
-        if differs_in_one_letter and differing_characters[0] in TWINS and (name, twin) != ("x", "y"):
+    for place, (name, next_name) in enumerate(pairwise(columns[:3])):
+        if _are_twins(name, next_name):
             return place, place + 1
     return None
+
+
+def _are_twins(name: str, other: str) -> bool:
+    """Return whether two column names differ only in a character that counts them, like `city1` and `city2`."""
+    are_coordinates = (name, other) == ("x", "y")
+    if are_coordinates or len(name) != len(other):
+        return False
+    differences = [a + b for a, b in zip(name, other, strict=True) if a != b]
+    # `TWINS` lists the accepted pairs of characters, such as "12" and "ab".
+    return len(differences) == 1 and differences[0] in TWINS
 
 
 def _usual_ends(names: Sequence[str]) -> tuple[int, int] | None:
@@ -466,7 +524,10 @@ def _is_node_table(columns: Sequence[str]) -> bool:
 
 
 def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool | None) -> tuple[int, int]:
-    """Return the indices of the columns with the nodes of edges: those with known names, or the first two.
+    """Return the indices of the two columns with the nodes of edges.
+
+    Known names such as `source` and `target` decide. Otherwise, these are the first two columns, after a column of edge
+    ids if there is one. `header` is the user's setting. Only if it is None, the cells are tested for being nodes.
 
     Raises:
         InputError: the first two columns cannot contain nodes, or the choice is ambiguous.
@@ -480,10 +541,11 @@ def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool 
         )
     rows = [fields for _, fields in table]
     width = min(map(len, rows))
-    source = 1 if _numbers_its_edges(columns, rows) else 0
+    source = 1 if _has_edge_id_column(columns, rows) else 0
     target = source + 1
     if header is None and width > target:
-        _refuse_doubtful_ends(file, columns, [fields[source : target + 1] for fields in rows])
+        pairs = [fields[source : target + 1] for fields in rows]
+        _refuse_doubtful_ends(file, pairs, has_unknown_column_names=bool(columns))
     if not columns and width == 3 and _has_relations_in_middle(rows):
         raise InputError(
             f"topology {file!r}: the second column seems to name relations ({rows[0][1]!r}), not nodes. Add a first"
@@ -492,7 +554,7 @@ def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool 
     return source, target
 
 
-def _numbers_its_edges(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
+def _has_edge_id_column(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
     """Return whether the first column has a name such as `id`, and a different whole number in each row."""
     if len(columns) <= 2 or columns[0] not in INDEX:
         return False
@@ -500,11 +562,13 @@ def _numbers_its_edges(columns: Sequence[str], rows: Sequence[Sequence[str]]) ->
     return len(set(labels)) == len(labels) and all(map(str.isdecimal, labels))
 
 
-def _refuse_doubtful_ends(file: str, columns: Sequence[str], pairs: Sequence[Sequence[str]]) -> None:
-    """Raise an error if two columns cannot be nodes, and unknown column names or fractions confirm the doubt."""
-    has_unknown_names = bool(columns)  # The caller has found no known names of ends among them.
-    is_doubtful = has_unknown_names or _are_fractional(chain(*pairs))
-    if is_doubtful and not _may_be_ends(pairs):
+def _refuse_doubtful_ends(file: str, pairs: Sequence[Sequence[str]], has_unknown_column_names: bool) -> None:
+    """Raise an error if pairs of cells do not look like the two nodes of edges.
+
+    Pairs are only tested if the table is already suspect: its column names are unknown, or its cells are fractions.
+    """
+    is_suspect = has_unknown_column_names or _are_fractional(chain(*pairs))
+    if is_suspect and not _may_be_ends(pairs):
         first_pair = pairs[0]
         raise InputError(
             f"topology {file!r}: {first_pair[0]!r} and {first_pair[1]!r} are no two nodes of one edge, so this is no"
@@ -670,7 +734,10 @@ def _decide_whether_counts(
     would_leave_gap: bool,
     both_are_nodes: bool,
 ) -> bool:
-    """Return whether the first row of numbers contains the numbers of nodes and edges in the other rows.
+    """Return whether the first row is a size header, such as `10 15` for 10 nodes and 15 edges, and not an edge.
+
+    It is a header if its counts fit the other rows, and it is unlikely as an edge. For example, `10 15` is a header
+    above 15 edges between the nodes 0 to 9, since the nodes 10 and 15 occur nowhere else.
 
     Args:
         file: name of the file in messages.
@@ -709,37 +776,39 @@ def _decide_whether_counts(
 def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool) -> ListedGraph | None:
     """Return the graph of a large list of whole numbers, with the same result as `of_table`.
 
-    The result is None in unclear cases, which `of_table` must decide. `header` is the user's setting, and `table.above`
-    has the lines above the numbers. An unnamed third column is called "weight", and is the default cost, except in
-    files of the KONECT collection (`konect`).
+    The result is None in unclear cases, which `of_table` must decide. `header` is the user's setting. `konect` marks a
+    file of the KONECT collection, whose further columns are no costs.
     """
     found_header = _header_of_numbers(table, header)
     if found_header is None or _may_start_with_row_numbers(table, found_header.columns):
         return None
-    columns = table.columns
     column_names = found_header.columns
     n_nodes = found_header.nodes
-    skipped_lines = table.above
-    first_line = table.line
     if _begins_with_counts(file, table, header):
-        skipped_lines = [[str(column[0]) for column in columns]]
-        n_nodes = int(columns[0][0])
-        columns = [column[1:] for column in columns]
-        first_line += 1
-
+        # A first row such as `10 15` states the numbers of nodes and edges.
+        n_nodes = int(table.columns[0][0])
+        table = _with_first_row_as_header(table)
+    columns = table.columns
     source, target = _known_ends([name.lower() for name in column_names]) or (0, 1)
     ids, edges = _ids_and_edges(file, (columns[source], columns[target]), n_nodes)
     attribute_columns = [place for place in range(len(columns)) if place not in (source, target)]
+    unnamed_weight_is_cost = not column_names and not konect
     return ListedGraph(
         file,
         ids,
         edges,
         attributes={column_names[place] if column_names else "weight": columns[place] for place in attribute_columns},
-        usual_cost="cost" if column_names or konect else "weight",
-        lines=range(first_line, first_line + len(edges)),
-        notes=() if header else _header_note(file, skipped_lines),
+        usual_cost="weight" if unnamed_weight_is_cost else "cost",
+        lines=range(table.line, table.line + len(edges)),
+        notes=() if header else _header_note(file, table.above),
         form=_form(column_names, source, target),
     )
+
+
+def _with_first_row_as_header(table: NumberTable) -> NumberTable:
+    """Return a table of numbers whose first row has become the line above the numbers."""
+    first_row = [str(column[0]) for column in table.columns]
+    return NumberTable(above=[first_row], line=table.line + 1, columns=[column[1:] for column in table.columns])
 
 
 def _may_start_with_row_numbers(table: NumberTable, names: Sequence[str]) -> bool:
@@ -756,36 +825,42 @@ def _may_start_with_row_numbers(table: NumberTable, names: Sequence[str]) -> boo
 def _ids_and_edges(
     file: str, ends: tuple[NDArray[Any], NDArray[Any]], n_nodes: int | None
 ) -> tuple[Sequence[Any], NDArray[Any]]:
-    """Return the ids of the nodes, and the edges as pairs of indices into these ids.
+    """Return the names (ids) of the nodes, and the edges as pairs of indices into these names.
 
-    `n_nodes` is the header's count, if it has one. A count that contradicts the edges raises an error. If it is larger
-    than the number of nodes in `ends`, `with_others` adds unused numbers for the nodes without an edge.
+    `ends` are the two columns of node numbers. `n_nodes` is the header's count, if it has one. A count that contradicts
+    the edges raises an error.
     """
-    numbers = distinct(ends)
-    refuse_count(file, n_nodes, len(numbers))
+    node_numbers = distinct(ends)
+    refuse_count(file, n_nodes, len(node_numbers))
     if n_nodes is not None:
-        numbers = with_others(numbers, n_nodes)
-    are_consecutive_from_zero = numbers[0] == 0 and numbers[-1] == len(numbers) - 1
-    ids = range(len(numbers)) if are_consecutive_from_zero else list(map(str, numbers.tolist()))
-    edges_by_index = places(numbers, ends)
-    return ids, edges_by_index
+        node_numbers = with_others(node_numbers, n_nodes)  # Nodes without an edge get unused numbers.
+    # Names are texts, unless each equals its index. A range then saves one string per node.
+    numbers_are_indices = node_numbers[0] == 0 and node_numbers[-1] == len(node_numbers) - 1
+    names = range(len(node_numbers)) if numbers_are_indices else list(map(str, node_numbers.tolist()))
+    edges_by_index = places(node_numbers, ends)
+    return names, edges_by_index
 
 
 def _header_of_numbers(table: NumberTable, header: bool | None) -> _Header | None:
-    """Return the meaning of the lines above the numbers, which are counts or names; None if it is unclear."""
-    above = table.above
-    if not above:
+    """Return the header in the lines above a table's numbers, or None to leave the file to the general reader.
+
+    Three forms are accepted: no line; one or two lines with a count each, the first that of the nodes (`10`); or one
+    line that names every column (`source target`). `header` is False if the user says that there is no header.
+    """
+    lines = table.above
+    if not lines:
         return _Header()
-    if header is False or len(above) > 2:
+    if header is False or len(lines) > 2:
         return None
-    if all(len(cells) == 1 and cells[0].isdecimal() for cells in above):
-        return _Header(len(above), nodes=int(above[0][0]))
-    names = above[0]
-    if len(above) > 1 or len(names) != len(table.columns):
+    if all(map(_is_single_count, lines)):
+        return _Header(rows=len(lines), nodes=int(lines[0][0]))
+    names = lines[0]
+    if len(lines) > 1 or len(names) != len(table.columns):
         return None
-    if names[0].lower() in INDEX or any(map(_is_number, names)):
+    may_begin_with_edge_ids = names[0].lower() in INDEX  # a name such as "id"
+    if may_begin_with_edge_ids or any(map(_is_number, names)):
         return None
-    return _Header(1, columns=names)
+    return _Header(rows=1, columns=names)
 
 
 def _begins_with_counts(file: str, table: NumberTable, header: bool | None) -> bool:

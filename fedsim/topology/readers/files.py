@@ -72,11 +72,13 @@ def read(options: GraphFile, base: Path) -> Topology:
 
 
 def listed(place: Path) -> ListedGraph:
-    """Return the nodes and edges of a graph file as it lists them, with their directions and attributes."""
+    """Return the nodes and edges as the graph file at the path `place` lists them, with directions and attributes."""
     if place.suffix.lower() in (".yaml", ".yml"):
-        graph = _yaml(place, place.stem, "given")
+        graph = _yaml(place, name=place.stem, order="given")  # The nodes are not reordered.
         return ListedGraph(place.name, graph.names, graph.edges, directed=False)
-    return _read(*_content(place), GraphFile(place.name))
+    file_name, decompressed = _content(place)
+    default_options = GraphFile(place.name)
+    return _read(file_name, decompressed, default_options)
 
 
 def _content(place: Path) -> tuple[str, bytes]:

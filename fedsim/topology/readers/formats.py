@@ -94,7 +94,10 @@ def _layout(nodes: list[dict[str, Any]]) -> np.ndarray | None:
 
 
 def _coordinates(nodes: list[dict[str, Any]]) -> dict[int, tuple[float, float]]:
-    """Return longitude and latitude by the index of each node that has them. `x` and `y` may have any unit."""
+    """Return longitude and latitude by the index of each node that has them.
+
+    Attributes called `x` and `y` are ignored on purpose, because their unit is unknown.
+    """
     coordinates = {}
     for place, data in enumerate(nodes):
         values = {str(name).lower(): value for name, value in data.items()}

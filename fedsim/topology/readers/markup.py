@@ -54,10 +54,18 @@ def _graphml(file: str, root: Element) -> ListedGraph:
         for edge in graph.findall("edge"):
             ends = (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"))
             edges.append((*ends, edge_defaults | _data(edge, names)))
-            directed = edge.get("directed", str(graph.get("edgedefault") == "directed"))
-            two_way.append(directed.lower() == "false")
+            two_way.append(_is_undirected(edge, graph))
+    # A group is a node that contains a nested graph.
     groups = {node.get("id") for node in root.iter("node") if node.find("graph") is not None}
     return _without_groups(file, nodes, edges, two_way, groups, "GraphML")
+
+
+def _is_undirected(edge: Element, graph: Element) -> bool:
+    """Return whether a GraphML edge is undirected, by its own attribute, or else by the default of its graph."""
+    own_setting = edge.get("directed")
+    if own_setting is None:
+        return graph.get("edgedefault") != "directed"
+    return own_setting.lower() == "false"
 
 
 def _check_is_one_plain_graph(file: str, root: Element) -> None:
@@ -171,7 +179,11 @@ def _values(element: Element, kind: str, names: dict[str | None, str]) -> dict[s
 def _without_groups(
     file: str, nodes: dict[str, Node], edges: list[Edge], two_way: list[bool], groups: Iterable[str | None], form: str
 ) -> ListedGraph:
-    """Return the graph without nodes that are only groups of other nodes, and have no edges themselves."""
+    """Return the graph without the groups that have no edges, and delete these groups from `nodes`.
+
+    A group is a node that contains other nodes, which stay in the graph. `groups` has their ids, or None for a group
+    without one. A note tells the user how many groups were dropped.
+    """
     edge_ends = {end for edge in edges for end in edge[:2]}
     mere_groups = [group for group in groups if group in nodes and group not in edge_ends]
     for group in mere_groups:

@@ -67,18 +67,22 @@ def find(file: str, cells: Cells, header: bool | None = None, always: bool = Fal
 
 
 def _trimmed(cells: Cells) -> Cells:
-    """Return the table without the empty rows and columns that spreadsheets add at the end."""
+    """Return the table without the empty rows and columns that spreadsheets add at the end.
+
+    At least as many columns as rows are kept, because the last column of a triangular matrix can be empty.
+    """
     rows = [*cells]
     while rows and not any(rows[-1]):
         rows.pop()
-    width = max(map(len, rows), default=0)
-    filled_width = max((place + 1 for row in rows for place, cell in enumerate(row) if cell), default=0)
-    # A triangular matrix can have an empty last column. So no column is removed that a square table would have.
-    square_width = len(rows)
-    if width <= square_width:
+    if all(len(row) <= len(rows) for row in rows):
         return rows
-    kept_width = max(filled_width, square_width)
-    return [row[:kept_width] for row in rows]
+    n_columns = max(len(rows), *map(_length_without_empty_end, rows))
+    return [row[:n_columns] for row in rows]
+
+
+def _length_without_empty_end(row: Sequence[str]) -> int:
+    """Return the number of cells up to the last one that is not empty."""
+    return max((place + 1 for place, cell in enumerate(row) if cell), default=0)
 
 
 def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> TextMatrix | None:
@@ -87,26 +91,28 @@ def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> Tex
     The table has no empty rows or columns at its end. `header` says whether its first row has names (None: unknown).
     With `always`, even a 2 x 2 table of whole numbers is a matrix.
     """
-    first = cells[0]
     width = len(cells[-1])
-    if width > 2 and len(first) == width - 1:
+    has_room_for_row_names = width > 2  # a column of names, and at least two nodes
+    if has_room_for_row_names and len(cells[0]) == width - 1:
         # In files from R, the first row has no cell above the row names.
-        cells = [["", *first], *cells[1:]]
+        cells = [["", *cells[0]], *cells[1:]]
     if any(len(row) != width for row in cells):
         return None
-    n = len(cells)
-    if header is not False and width > 2:
+    may_have_column_names = header is not False
+    if may_have_column_names and has_room_for_row_names:
         named = _named_on_both_sides(file, cells, header)
         if named is not None:
             return named
-    may_have_no_names = n == width and header is not True
+    may_have_no_names = len(cells) == width and header is not True
     values = _values(cells) if may_have_no_names else None
-    if values is not None:
-        # Two lines with two whole numbers each are read as edges.
-        if always or n > 2 or (values % 1 > 0).any():
-            return TextMatrix(values)
-        return None
-    return _named_on_one_side(cells, header)
+    if values is None:
+        return _named_on_one_side(cells, header)
+    return TextMatrix(values) if always or not _may_be_two_edges(values) else None
+
+
+def _may_be_two_edges(values: NDArray[np.float64]) -> bool:
+    """Return whether a square array has at most two rows and no fractions, so that its rows may be edges."""
+    return len(values) <= 2 and not (values % 1 > 0).any()
 
 
 def _named_on_one_side(cells: Cells, header: bool | None) -> TextMatrix | None:
@@ -148,10 +154,9 @@ def _are_consecutive(names: list[str]) -> bool:
 
 
 def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMatrix | None:
-    """Return a matrix whose rows and columns have the same names, in any order, or None if the table is none.
+    """Return the matrix in a table whose rows and columns have the same names, in any order, or else None.
 
-    Matching names make it `certain` that the table is a matrix. `header` is None unless the user has said whether the
-    first row has names. Without this setting, names may be mistaken for weights.
+    `header` is None unless the user has said whether the first row has names.
 
     Raises:
         InputError: the table is meant as such a matrix, but it is faulty or ambiguous.
@@ -163,12 +168,7 @@ def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMa
     body = [row[1:] for row in cells[1:]]
     values = _values(body)
     texts = _texts(body) if values is None else []
-    is_mostly_text = 2 * len(texts) > len(columns) * len(rows)
-    if is_mostly_text:
-        # The table is a list of edges between names that occur in the first row and column.
-        return None
-    # With only two columns, different names are too little evidence of a faulty matrix to raise an error.
-    if {*columns} != {*rows} and len(columns) < 3:
+    if not _is_meant_as_matrix(rows, columns, n_text_cells=len(texts)):
         return None
     _refuse_other_names(file, rows, columns)
     if values is None:
@@ -177,9 +177,18 @@ def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMa
     if header is None and columns == rows:
         _refuse_names_like_weights(file, corner=cells[0][0], names=columns, values=values)
     column_order = [columns.index(name) for name in rows]
-    matrix = TextMatrix(values[:, column_order], tuple(rows), certain=True)
+    matrix = TextMatrix(values[:, column_order], tuple(rows), certain=True)  # It cannot be a list of edges.
     _refuse_totals(file, matrix)
     return matrix
+
+
+def _is_meant_as_matrix(row_names: list[str], column_names: list[str], n_text_cells: int) -> bool:
+    """Return whether a table with similar names on both sides is meant as a matrix, so that its faults are errors."""
+    is_mostly_text = 2 * n_text_cells > len(column_names) * len(row_names)
+    if is_mostly_text:
+        return False  # The table is a list of edges between names that occur in the first row and column.
+    # With only two columns, different names are too little evidence of a faulty matrix.
+    return {*column_names} == {*row_names} or len(column_names) >= 3
 
 
 def _refuse_names_like_weights(file: str, corner: str, names: list[str], values: NDArray[np.float64]) -> None:
@@ -195,25 +204,31 @@ def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:
     """Return the names in the first column and in the first row, or None unless at least half of them agree."""
     corner, *columns = cells[0]
     rows = [row[0] for row in cells[1:]]
-    if columns == rows and _lack_one_name(columns):
+    same_node_is_unnamed_on_both_sides = columns == rows and _lack_one_name(columns)
+    if same_node_is_unnamed_on_both_sides:
         columns = rows = [name or "(no name)" for name in columns]
     if not (_are_names(columns) and _are_names(rows)):
         return None
-
-    # Cells such as "nan" and "inf" can be read as numbers, but they mean "no link", like an empty corner.
-    corner_is_weight = _number(corner) is not None and corner.lower() not in NO_LINK
-    if corner_is_weight:
+    if _is_weight(corner):
         return None  # The first row belongs to the matrix.
-
-    # If the names of the columns differ from those of the rows only in case, the rows decide.
-    spellings = {name.lower(): name for name in rows}
-    if {*columns} != {*rows} and {name.lower() for name in columns} == spellings.keys():
-        columns = [spellings[name.lower()] for name in columns]
-
+    columns = _in_case_of_rows(columns, rows)
     n_common = len({*columns} & {*rows})
     if n_common < 2 or 2 * n_common < len(rows):
         return None
     return rows, columns
+
+
+def _is_weight(cell: str) -> bool:
+    """Return whether a cell is a number. Words for "no link", such as "nan" and "inf", do not count."""
+    return _number(cell) is not None and cell.lower() not in NO_LINK
+
+
+def _in_case_of_rows(columns: list[str], rows: list[str]) -> list[str]:
+    """Return the column names, spelt like the row names if they differ from those only in upper and lower case."""
+    spellings = {name.lower(): name for name in rows}
+    if {*columns} != {*rows} and {name.lower() for name in columns} == spellings.keys():
+        return [spellings[name.lower()] for name in columns]
+    return columns
 
 
 def _lack_one_name(cells: list[str]) -> bool:
@@ -283,20 +298,28 @@ def _number(cell: str) -> float | None:
 
 
 def _values(cells: Cells) -> NDArray[np.float64] | None:
-    """Return the cells as numbers, with NaN for missing numbers, or None if a cell contains other text."""
+    """Return the cells as numbers, with NaN for "no link", or None if a cell contains unknown text.
+
+    A table that needs parsing of words, such as "-" or empty cells, also gives None if no cell has a value.
+    """
     try:
         return np.array(cells, dtype=np.float64)
     except ValueError:
-        pass
+        pass  # Some cells are words.
     values = np.empty((len(cells), len(cells[0])))
     for row, line in enumerate(cells):
         for column, cell in enumerate(line):
-            value = WORDS.get(cell.lower())
-            value = _number(cell) if value is None else value
+            value = _value_of_cell(cell)
             if value is None:
                 return None
             values[row, column] = value
     return None if np.isnan(values).all() else values
+
+
+def _value_of_cell(cell: str) -> float | None:
+    """Return a cell's number, or the value of a known word (1 for "yes", 0 for "no", NaN for "-"), or else None."""
+    value_of_word = WORDS.get(cell.lower())
+    return _number(cell) if value_of_word is None else value_of_word
 
 
 def is_typical(values: NDArray[np.float64]) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -88,28 +88,36 @@ class _Sources:
         notes: remarks on input that has no effect.
     """
 
-    def __init__(self, keys: NetworkFiles, base: Path, at: str) -> None:
-        """Read the file and the matrices. The key of a quantity contains either a file name or a number."""
-        self._section = keys
-        self._section_key = at
+    def __init__(self, section: NetworkFiles, base: Path, section_key: str) -> None:
+        """Read the files that a network section names. `section_key` is the section's name in messages."""
+        self._section = section
+        self._section_key = section_key
         self.notes: list[str] = []
-        self._graph = None
+        self._graph: ListedGraph | None = None
         self._ends: list[Pair] = []
-        if keys.file is not None:
-            with _reading(f"{at}.file"):
-                self._graph = files.listed(_existing(keys.file, base))
-            names = self.sites()
-            self._ends = [(names[first], names[second]) for first, second in self._graph.edges]
-            self._note_unknown_columns(self._graph)
         self._matrices: dict[str, matrices.TextMatrix] = {}
         self._default_numbers: dict[str, float] = {}
-        for key in ("mbit", *LATENCIES):
-            value = field_values(keys)[key]
+        if section.file is not None:
+            self._read_graph(section.file, base)
+        self._read_speed_and_latency_settings(base)
+
+    def _read_graph(self, file: str, base: Path) -> None:
+        """Read the file that lists the links, and store the names of the two sites of each."""
+        with _reading(f"{self._section_key}.file"):
+            self._graph = files.listed(_existing(file, base))
+        names = self.sites()
+        self._ends = [(names[first], names[second]) for first, second in self._graph.edges]
+        self._note_unknown_columns(self._graph)
+
+    def _read_speed_and_latency_settings(self, base: Path) -> None:
+        """Store the settings such as `mbit`. Each is the file name of a matrix, a default for all links, or absent."""
+        for setting in ("mbit", *LATENCIES):
+            value = field_values(self._section)[setting]
             if isinstance(value, str):
-                with _reading(f"{at}.{key}"):
-                    self._matrices[key] = _matrix(_existing(value, base))
+                with _reading(f"{self._section_key}.{setting}"):
+                    self._matrices[setting] = _matrix(_existing(value, base))
             elif value is not None:
-                self._default_numbers[key] = value
+                self._default_numbers[setting] = value
 
     def sites(self) -> list[str]:
         """Return the names of the sites, in order."""
@@ -179,23 +187,25 @@ class _Sources:
                 yield {pair: value * unit for pair, value in self._column(self._graph, column, quantity).items()}
 
     def _column(self, graph: ListedGraph, column: str, quantity: Quantity) -> dict[Pair, float]:
-        """Return a column by pair. Repeated measurements give their median, and parallel links add their speeds."""
+        """Return one value of a column for each pair of sites.
+
+        Repeated undirected edges are parallel links: their speeds add up, and their latency is the median. Other
+        repeated pairs are measurements of the same link, and give their median.
+        """
         measurements = defaultdict[Pair, list[float]](list)
-        parallel = defaultdict[Pair, list[float]](list)
+        parallel_links = defaultdict[Pair, list[float]](list)
         for place, (pair, cell) in enumerate(zip(self._ends, graph.attributes[column], strict=True)):
             if pair[0] == pair[1] or str(cell).lower() in NOT_MEASURED:
                 continue
             line = "" if graph.lines is None else f":{graph.lines[place]}"
             where = f"{self._section_key}.file: {graph.file}{line}: {column} from {pair[0]} to {pair[1]}"
             value = quantity.checked(cell, where)
-            # Repeated undirected edges are parallel links. Other repeated pairs are measurements of the same link.
-            if graph.directed is False or (graph.two_way is not None and graph.two_way[place]):
-                parallel[min(pair), max(pair)].append(value)
+            if _is_undirected(graph, place):
+                parallel_links[min(pair), max(pair)].append(value)
             else:
                 measurements[pair].append(value)
-        merge = np.sum if quantity is SPEED else np.median
-        merged = {pair: float(merge(values)) for pair, values in parallel.items()}
-        return merged | {pair: float(np.median(values)) for pair, values in measurements.items()}
+        of_parallel_links = _aggregated(parallel_links, np.sum if quantity is SPEED else np.median)
+        return of_parallel_links | _aggregated(measurements, np.median)
 
     def _measured(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
         """Yield the values of each matrix that contains this quantity."""
@@ -264,6 +274,16 @@ def _reading(key: str) -> Iterator[None]:
     except InputError as error:
         reason = re.sub(r"^topology (?=')", "", str(error))
         raise InputError(f"{key}: {reason}") from None
+
+
+def _is_undirected(graph: ListedGraph, edge_index: int) -> bool:
+    """Return whether a file declares an edge undirected, for the whole graph or for this edge."""
+    return graph.directed is False or (graph.two_way is not None and bool(graph.two_way[edge_index]))
+
+
+def _aggregated(values_by_pair: dict[Pair, list[float]], aggregate: Callable[[list[float]], Any]) -> dict[Pair, float]:
+    """Reduce the values of each pair of sites to one number."""
+    return {pair: float(aggregate(values)) for pair, values in values_by_pair.items()}
 
 
 def _existing(name: str, base: Path) -> Path:

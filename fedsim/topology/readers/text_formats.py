@@ -143,7 +143,7 @@ class _Pajek:
 
     def __init__(self) -> None:
         self.section = ""
-        self.networks = 0
+        self.n_networks = 0
         self.nodes = 0
         self.titles = dict[str, str]()
         self.ends = list[tuple[str, str]]()
@@ -161,7 +161,7 @@ class _Pajek:
         elif self.section == "*network":
             self._is_network = True
         elif self.section == "*vertices" and self._is_network:
-            self.networks += 1
+            self.n_networks += 1
             sizes = [int(field) for field in fields[1:] if field.isdecimal()]
             # The header may give the number of nodes, and then the size of the first mode. Both are 0 by default.
             self.nodes, self._n_nodes_of_first_type = [*sizes, 0, 0][:2]
@@ -208,12 +208,14 @@ class _Pajek:
         self.two_way.append(self.section.startswith("*edges"))
 
     def directed(self) -> bool | None:
-        """Return whether the edges are directed; None if the file does not decide this."""
-        if self.section == "*matrix" and {(v, u) for u, v in self.ends} == {*self.ends}:
+        """Return whether the edges are directed; None for a symmetric matrix, or for a mix of both kinds of edges."""
+        is_symmetric_matrix = self.section == "*matrix" and {(v, u) for u, v in self.ends} == {*self.ends}
+        if is_symmetric_matrix:
             return None
-        if all(self.two_way):
+        is_undirected = self.two_way  # one flag for each edge
+        if all(is_undirected):
             return False
-        return None if any(self.two_way) else True
+        return None if any(is_undirected) else True
 
 
 def pajek(file: str, text: str) -> ListedGraph:
@@ -225,10 +227,12 @@ def pajek(file: str, text: str) -> ListedGraph:
     Raises:
         InputError: the file contains no network, or several ones.
     """
-    network = _read_pajek_lines(file, text)
-    if not network.networks and not network.ends:
+    network = _read_pajek_lines(file, text)  # raises the error for several networks
+    edges = network.ends
+    if network.n_networks == 0 and not edges:
         raise InputError(f"{file}: no line *Vertices, so this is no network of Pajek")
-    listed = of_names(file, network.ends, network.nodes or None, attributes=_weighted(network.weights), form="Pajek")
+    stated_n_nodes = network.nodes or None  # None if the file states no count
+    listed = of_names(file, edges, stated_n_nodes, attributes=_weighted(network.weights), form="Pajek")
     titles = [network.titles.get(str(name), name) for name in listed.ids]
     return replace(listed, titles=titles, directed=network.directed(), two_way=np.array(network.two_way, dtype=bool))
 
@@ -248,7 +252,7 @@ def _read_pajek_lines(file: str, text: str) -> _Pajek:
             network.begin_section(fields)
         else:
             network.read(fields, where, line)
-        if network.networks > 1:
+        if network.n_networks > 1:
             raise InputError(f"{where}: the file holds several networks. Save one of them as a .net file")
     return network
 
@@ -324,20 +328,33 @@ def _gdf_tables(text: str) -> tuple[dict[str, str], list[dict[str, str]]]:
 
 def vna(file: str, text: str) -> ListedGraph:
     """Read VNA of NetDraw: below `*tie data`, a line of column names, and lines with two nodes and tie strengths."""
-    section = ""
-    tables = dict[str, list[list[str]]]()
-    for number, line in enumerate(text.split("\n"), start=1):
-        if line.strip().startswith("*"):
-            section = " ".join(line.lower().split())
-        elif line.strip():
-            tables.setdefault(section, []).append(split_row(f"{file}:{number}", line.strip(), None))
-    names, *ties = tables.get("*tie data") or [[]]
+    sections = _vna_sections(file, text)
+    ties = sections.get("*tie data", [])[1:]  # The first row of a section has its column names.
     if not ties or any(len(tie) < 2 for tie in ties):
         raise InputError(f"{file}: a line '*tie data' and two nodes on each line below it are needed")
-    nodes = {row[0]: row[0] for row in tables.get("*node data", [[]])[1:]}
-    columns = {name: [tie[place] if place < len(tie) else None for tie in ties] for place, name in enumerate(names)}
-    attributes = dict(list(columns.items())[2:])  # The first two are the ends.
-    return of_names(file, [(tie[0], tie[1]) for tie in ties], titles=nodes, attributes=attributes, form="VNA")
+    column_names = sections["*tie data"][0]
+    columns = {name: _padded_column(ties, place) for place, name in enumerate(column_names)}
+    attributes = dict(list(columns.items())[2:])  # The first two columns are the nodes.
+    # A node with a title stays in the graph even without a tie. So each listed node gets its own name as its title.
+    titles = {row[0]: row[0] for row in sections.get("*node data", [])[1:]}
+    return of_names(file, [(tie[0], tie[1]) for tie in ties], titles=titles, attributes=attributes, form="VNA")
+
+
+def _vna_sections(file: str, text: str) -> dict[str, list[list[str]]]:
+    """Return the rows of each section of a VNA file, by its heading in lower case, such as `*tie data`."""
+    heading = ""
+    sections = dict[str, list[list[str]]]()
+    for number, line in enumerate(text.split("\n"), start=1):
+        if line.strip().startswith("*"):
+            heading = " ".join(line.lower().split())
+        elif line.strip():
+            sections.setdefault(heading, []).append(split_row(f"{file}:{number}", line.strip(), None))
+    return sections
+
+
+def _padded_column(rows: list[list[str]], place: int) -> list[str | None]:
+    """Return the cell at this place of each row, or None for a row that is too short."""
+    return [row[place] if place < len(row) else None for row in rows]
 
 
 def dl(file: str, text: str) -> ListedGraph:
@@ -354,7 +371,7 @@ def dl(file: str, text: str) -> ListedGraph:
     names = [] if labels_are_embedded else _dl_labels(head)
     lines = [split_row(file, line.strip(), None) for line in "".join(after).split("\n") if line.strip()]
     if form in ("edgelist1", "nodelist1"):
-        return _dl_list(file, lines, n, names, has_weights=form == "edgelist1")
+        return _dl_list(file, lines, n, names, is_edge_list=form == "edgelist1")
     if form != "fullmatrix":
         raise InputError(f"{file}: format={form} of UCINET is not supported. Save the matrix as CSV")
     if labels_are_embedded:
@@ -381,23 +398,27 @@ def _dl_matrix(file: str, lines: list[list[str]], n: int, names: list[str]) -> L
     return replace(listed, titles=names or None, form="UCINET DL")
 
 
-def _dl_list(file: str, lines: list[list[str]], n: int, labels: list[str], has_weights: bool) -> ListedGraph:
-    """Return the graph of a DL file whose data are lists. `labels` are the node names in its head, if any.
+def _dl_list(file: str, lines: list[list[str]], n: int, labels: list[str], is_edge_list: bool) -> ListedGraph:
+    """Return the graph of a DL file whose data are lists. Its head gives `n` nodes (0: unknown) and their `labels`.
 
-    With `has_weights`, each line has two nodes and an optional weight. Otherwise, it has a node and all its neighbours.
+    In an edge list, each line has two nodes and an optional weight. Otherwise, it has a node and all its neighbours.
     """
-    if has_weights:
-        weights = [cells[2] if len(cells) > 2 else None for cells in lines]
+    if is_edge_list:
+        weights = _padded_column(lines, 2)
         lines = [cells[:2] for cells in lines]
     else:
         weights = []
     ends = [(cells[0], other) for cells in lines for other in cells[1:]]
+    titles = _labels_by_reference(labels, ends) if labels else None
+    stated_n_nodes = n or None
+    return of_names(file, ends, stated_n_nodes, titles=titles, attributes=_weighted(weights), form="UCINET DL")
 
-    # The lines refer to nodes by their numbers, or by their labels.
+
+def _labels_by_reference(labels: list[str], ends: list[tuple[str, str]]) -> dict[str, str]:
+    """Return each node's label by the text with which the edges refer to it: its number from 1, or the label itself."""
     by_number = {str(number): label for number, label in enumerate(labels, start=1)}
     uses_numbers = all(end in by_number for pair in ends for end in pair)
-    label_of = by_number if uses_numbers else {label: label for label in labels}
-    return of_names(file, ends, n or None, titles=label_of or None, attributes=_weighted(weights), form="UCINET DL")
+    return by_number if uses_numbers else {label: label for label in labels}
 
 
 def lgl(file: str, text: str) -> ListedGraph:
@@ -423,8 +444,13 @@ def tntp(file: str, text: str) -> ListedGraph:
     Raises:
         InputError: the file contains trips or flows instead of links.
     """
-    table = text.partition("<END OF METADATA>")[2].replace(";", "").replace("~", "", 1)
-    names, *links = [line.split() for line in table.split("\n") if line.strip()] or [[]]
+    _metadata, _, table = text.partition("<END OF METADATA>")
+    table = table.replace(";", "")  # ends each line
+    table = table.replace("~", "", 1)  # begins the line of column names
+    rows = [line.split() for line in table.split("\n") if line.strip()]
+    names = rows[0] if rows else []
+    links = rows[1:]
+    # The second column is a link's target, which files call "term_node", "to" or "head".
     has_header = len(names) >= 2 and names[1].lower().startswith(("term", "to", "head"))
     if not has_header or any(len(link) < 2 for link in links):
         raise InputError(f"{file}: no line '~ init_node term_node'. Give the file of the network, NAME_net.tntp")
@@ -439,14 +465,19 @@ def tntp(file: str, text: str) -> ListedGraph:
 
 def sndlib(file: str, text: str) -> ListedGraph:
     """Read the nodes and links of the native format of SNDlib, with the coordinates of the nodes."""
+    section = r"^(NODES|LINKS) \(\n(.*?)^\)"  # from a line `NODES (` or `LINKS (` to a line `)`
     number = r"\s*([-+.\deE]+)\s*"
-    sections = {name: body for name, body in re.findall(r"^(NODES|LINKS) \(\n(.*?)^\)", text, re.MULTILINE | re.DOTALL)}
-    nodes = re.findall(rf"^\s*(\S+)\s*\({number}{number}\)", sections.get("NODES", ""), re.MULTILINE)
-    links = re.findall(r"^\s*(\S+)\s*\(\s*(\S+)\s+(\S+)\s*\)", sections.get("LINKS", ""), re.MULTILINE)
+    node_line = rf"^\s*(\S+)\s*\({number}{number}\)"  # such as `Berlin ( 13.4 52.5 )`
+    link_line = r"^\s*(\S+)\s*\(\s*(\S+)\s+(\S+)\s*\)"  # such as `L1 ( Berlin Hamburg ) ...`
+    sections = dict(re.findall(section, text, re.MULTILINE | re.DOTALL))
+    nodes = re.findall(node_line, sections.get("NODES", ""), re.MULTILINE)
+    links = re.findall(link_line, sections.get("LINKS", ""), re.MULTILINE)
     if not links:
         raise InputError(f"{file}: no links are listed under 'LINKS ('")
-    graph = of_names(file, [(u, v) for _, u, v in links], titles={name: name for name, *_ in nodes}, form="SNDlib")
-    coordinates: Mapping[str, Sequence[str]] = {name: place for name, *place in nodes}
+    coordinates: Mapping[str, Sequence[str]] = {name: [x, y] for name, x, y in nodes}
+    ends = [(source, target) for _link_name, source, target in links]
+    # A node with a title stays in the graph even without a link. So each node gets its own name as its title.
+    graph = of_names(file, ends, titles={name: name for name in coordinates}, form="SNDlib")
     if not all(str(name) in coordinates for name in graph.ids):
         return graph
     return replace(graph, layout=np.array([coordinates[str(name)] for name in graph.ids], dtype=np.float64))

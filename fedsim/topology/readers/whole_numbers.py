@@ -41,19 +41,23 @@ class NumberTable:
 def read(data: bytes) -> NumberTable | None:
     """Return the columns of a large list of whole numbers, or None if the file is small or has other content.
 
-    The first row may be a header with the numbers of nodes and edges. It is read as a row of the table.
+    Comments and up to two lines of text, such as column names, may precede the numbers. A first row with the counts of
+    nodes and edges is not recognised here, and stays a row of the table.
     """
     if len(data) < SHORTEST:
         return None
-    head = _read_head(data)
-    if head is None:
+    preamble = _read_head(data)
+    if preamble is None:
         return None
+    first_byte = preamble.end  # of the numbers
     # The last line may have no line break.
-    body = data[head.end :] if data.endswith(b"\n") else data[head.end :] + b"\n"
-    columns = _columns(body, head.separator, head.width)
+    numbers = data[first_byte:] if data.endswith(b"\n") else data[first_byte:] + b"\n"
+    columns = _columns(numbers, preamble.separator, preamble.width)
     if columns is None:
         return None
-    return NumberTable(head.above, line=data.count(b"\n", 0, head.end) + 1, columns=columns)
+    first_line = data.count(b"\n", 0, first_byte) + 1
+    lines_of_text = preamble.above
+    return NumberTable(lines_of_text, line=first_line, columns=columns)
 
 
 class _Head(NamedTuple):
