@@ -33,7 +33,7 @@ def clipped_means(
     clip: Clip,
     before: torch.Tensor | None,
     weights: NDArray[np.float64] | None,
-    rows: NDArray[np.bool_] | None,
+    computing_nodes: NDArray[np.bool_] | None,
 ) -> torch.Tensor:
     """Return every node's mean of clipped gradients of single records, `[nodes, dim]`, at the points `x [nodes, dim]`.
 
@@ -44,7 +44,7 @@ def clipped_means(
         before: `[nodes, dim]`; if given, differences of gradients between `x` and `before` are clipped.
         weights: the weight of each record in its node's mean, `[nodes, most records of a node]`. Records of weight 0
             are skipped. None: all records of a node have the same weight.
-        rows: a mask of the nodes that compute, indexed by their number in the whole problem. None: all compute.
+        computing_nodes: a mask of the nodes that compute, by their number in the whole problem. None: all compute.
 
     Raises:
         Unsupported: the problem has no gradients of single records.
@@ -53,16 +53,23 @@ def clipped_means(
     evaluations = 1 if before is None else 2
     means = torch.zeros_like(x)
     for row, node in enumerate(oracle.nodes.tolist()):
-        if rows is not None and not rows[node]:
+        if computing_nodes is not None and not computing_nodes[node]:
             continue
         if weights is None:
-            weight = np.full(oracle.records[row], 1.0 / oracle.records[row])
+            node_weights = np.full(oracle.records[row], 1.0 / oracle.records[row])
         else:
-            weight = weights[row]
-        records = np.flatnonzero(weight)
+            node_weights = weights[row]
+        used_records = np.flatnonzero(node_weights)
         earlier_point = None if before is None else before[row]
-        means[row] = clipped_sum(gradients, node, records, weight[records], x[row], clip.of_row(row), earlier_point)
-        samples = np.array([evaluations * len(records)])
-        # Passes and records determine the simulated time. Gradients and samples are the costs that are counted.
-        oracle.spend(slice(row, row + 1), passes=evaluations, records=samples, gradients=evaluations, samples=samples)
+        means[row] = clipped_sum(
+            gradients, node, used_records, node_weights[used_records], x[row], clip.of_row(row), earlier_point
+        )
+        _count_gradients(oracle, row, evaluations, n_records=len(used_records))
     return means
+
+
+def _count_gradients(oracle: Block, row: int, evaluations: int, n_records: int) -> None:
+    """Count the work of the node in `row`, which has computed `evaluations` gradients of `n_records` records each."""
+    samples = np.array([evaluations * n_records])
+    # `passes` and `records` determine the simulated time. `gradients` and `samples` are the costs that are counted.
+    oracle.spend(slice(row, row + 1), passes=evaluations, records=samples, gradients=evaluations, samples=samples)

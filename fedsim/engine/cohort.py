@@ -50,6 +50,18 @@ class _Tile(NamedTuple):
     end: int
 
 
+class _Additions(NamedTuple):
+    """A plan for summing rows in a binary tree, in place.
+
+    Attributes:
+        levels: for each level of the tree, the rows to add to and the rows to add.
+        roots: the rows that finally hold the sum of each tile.
+    """
+
+    levels: list[tuple[Ints, Ints]]
+    roots: Ints
+
+
 class Cohort:
     """Some of the nodes, in the order in which this rank runs them.
 
@@ -71,25 +83,16 @@ class Cohort:
     def __init__(self, layout: Layout, members: Ints, work: Ints | None = None, shared: bool = False) -> None:
         """Decide which of the participating clients, `members`, this rank runs, and in which order.
 
-        Each rank stores the state of a range of positions in the topology. Usually it also runs those clients. If
-        `shared` is set and each member's amount of `work` is known, ranks run ranges of equal work instead. `moves`
-        then says whether rows of the state must travel between ranks.
+        A node's position is its place in the order in which nodes are divided among the ranks. Each rank stores one range
+        of positions, and usually also runs those clients. `shared` asks to balance the members' `work` instead.
         """
         self._layout = layout
         self.members = members
-        # The members are sorted by their positions, which the ranks divide into ranges.
         positions = layout.topology.position[members]
         by_position = np.argsort(positions, kind="stable")
         self._member_positions = positions[by_position]
         sorted_work = None if work is None else work[by_position]
-
-        self._ranges = layout.ranges
-        if shared and layout.size > 1 and sorted_work is not None and len(members):
-            self._ranges = _ranges_of_equal_work(self._member_positions, sorted_work, layout)
-        # Among the sorted members, where each rank's clients begin: those that it stores, and those that it runs.
-        self._stored_bounds = np.searchsorted(self._member_positions, layout.ranges)
-        self._running_bounds = np.searchsorted(self._member_positions, self._ranges)
-        self.moves = not np.array_equal(self._stored_bounds, self._running_bounds)
+        self._assign_members_to_ranks(sorted_work, balance_work=shared)
 
         run_here = slice(self._running_bounds[layout.rank], self._running_bounds[layout.rank + 1])
         self._first_member = run_here.start
@@ -98,16 +101,33 @@ class Cohort:
         self.nodes: Ints = members_run_here[self._work_order]
         self.rows = self._rows_of_stored_members()
 
-    def _rows_of_stored_members(self) -> Ints:
-        """Return the indices, in this rank's part of the state, of the participating clients that it stores.
+    def _assign_members_to_ranks(self, sorted_work: Ints | None, balance_work: bool) -> None:
+        """Find which participating clients each rank stores and which it runs. They differ only if work is balanced.
 
-        If every rank runs just the clients that it stores (`moves` is false), the indices are in running order, most
-        work first. Otherwise they are in the order of positions, in which rows are sent to other ranks.
+        The clients are sorted by their position in the topology. Rank r gets those from `bounds[r]` to `bounds[r + 1]`.
+        """
+        layout = self._layout
+        self._ranges = layout.ranges
+        if balance_work and layout.size > 1 and sorted_work is not None and len(self.members):
+            self._ranges = _boundaries_of_equal_work(self._member_positions, sorted_work, layout)
+        self._stored_bounds = np.searchsorted(self._member_positions, layout.ranges)
+        self._running_bounds = np.searchsorted(self._member_positions, self._ranges)
+        # This says whether some client runs on another rank than the one that stores it.
+        self.moves = not np.array_equal(self._stored_bounds, self._running_bounds)
+
+    def _rows_of_stored_members(self) -> Ints:
+        """Return the rows of this rank's state that belong to participating clients.
+
+        The states of all ranks, one after another, have a row for each node. A node's position is its row among all.
         """
         rank = self._layout.rank
         stored_here = slice(self._stored_bounds[rank], self._stored_bounds[rank + 1])
-        rows = self._member_positions[stored_here] - self._layout.lo
-        return rows if self.moves else rows[self._work_order]
+        first_position_here = self._layout.lo
+        ascending_rows = self._member_positions[stored_here] - first_position_here
+        clients_change_rank = self.moves
+        if clients_change_rank:
+            return ascending_rows  # Rows are sent to other ranks in this order.
+        return ascending_rows[self._work_order]  # Clients run in this order, most work first.
 
     @property
     def is_everybody(self) -> bool:
@@ -123,13 +143,15 @@ class Cohort:
     def returned(self, parts: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
         """Send the clients' new rows back from the ranks that ran them to the ranks that store their state.
 
-        `parts` has the results of this rank, with a tensor for each block and the clients with the most work first. The
-        result has the rows that this rank stores. If no client ran on another rank (`moves` is false), nothing is sent.
+        `parts` are consecutive pieces of this rank's results, with a row for each client that ran here. The returned
+        pieces have a row for each client that is stored here.
         """
-        if not self.moves:
+        if not self.moves:  # Every client ran on the rank that stores it.
             return parts
+        # Clients ran in the order of descending work, but rows are sent in the order in which they are stored.
         undo_work_order = torch.from_numpy(np.argsort(self._work_order))
-        return [self._redistributed(torch.cat(list(parts))[undo_work_order], self._running_bounds, self._stored_bounds)]
+        sorted_rows = torch.cat(list(parts))[undo_work_order]
+        return [self._redistributed(sorted_rows, old_bounds=self._running_bounds, new_bounds=self._stored_bounds)]
 
     def _redistributed(self, rows: torch.Tensor, old_bounds: Ints, new_bounds: Ints) -> torch.Tensor:
         """Exchange rows between all ranks, and return the rows that this rank has afterwards.
@@ -170,34 +192,38 @@ class Cohort:
         ]
 
     @cached_property
-    def additions(self) -> tuple[list[tuple[Ints, Ints]], Ints]:
-        """The plan for summing the rows of this rank's clients in a fixed binary tree over the nodes' positions.
+    def additions(self) -> _Additions:
+        """The plan for summing the rows of this rank's clients in a fixed binary tree, whose leaves are all nodes.
 
-        A tile is a complete subtree that lies on this rank. The plan is `(levels, roots)`. For each level of the tree,
-        `levels` has the rows to add to and the rows to add. `roots` are the rows that finally hold the sum of each
-        tile.
+        A node's position is its leaf. The plan sums each tile: a complete subtree that lies on this rank.
         """
-        # For each client in the order of positions: its row, its position, and the height of its tile.
-        rows = np.empty(len(self.nodes), np.int64)
-        rows[self._work_order] = np.arange(len(self.nodes))
-        positions = self._member_positions[self._first_member : self._first_member + len(rows)]
+        # Rows are sorted by work. The inverse of that permutation gives each client's row, in the order of positions.
+        row_of_client = np.empty(len(self.nodes), np.int64)
+        row_of_client[self._work_order] = np.arange(len(self.nodes))
+        position_of_client = self._member_positions[self._first_member : self._first_member + len(row_of_client)]
+
         tiles = self._tiles[self._layout.rank]
-        tile_heights = [tile.height for tile in tiles]
-        tile_sizes = [tile.end - tile.begin for tile in tiles]
-        return _additions_by_level(rows, positions, heights=np.repeat(tile_heights, tile_sizes))
+        # `begin` and `end` are indices into the sorted list of participating clients.
+        n_clients_by_tile = [tile.end - tile.begin for tile in tiles]
+        tile_height_of_client = np.repeat([tile.height for tile in tiles], n_clients_by_tile)
+        levels, roots = _additions_by_level(row_of_client, position_of_client, tile_height_of_client)
+        return _Additions(levels, roots)
 
     def total(self, values: torch.Tensor) -> torch.Tensor:
         """Return the sum `[d]` of the rows of all participating clients, on all ranks.
 
-        `values [rows, d]` are the rows of this rank's clients. They are on the CPU, and are overwritten.
+        `values [rows, d]` are the rows of this rank's clients. They are on the CPU, and are overwritten. The additions
+        follow a fixed binary tree. Each rank first sums its tiles: the complete subtrees that lie on that rank.
         """
-        local_sums = self.partial_sums(values.detach().numpy())
+        own_tile_sums = self.partial_sums(values.detach().numpy())
         # Without any participating client, the sum is zero on every rank.
         needs_no_communication = self._layout.size == 1 or not len(self.members)
         if needs_no_communication:
-            return self.whole(torch.from_numpy(local_sums))
-        n_sums_by_rank = self.counts()
-        total = over_ranks(local_sums, n_sums_by_rank, add=self._total_of_tile_sums, transport=self._layout.transport)
+            return self.whole(torch.from_numpy(own_tile_sums))  # This adds up the sums of the tiles.
+        n_tiles_by_rank = self.counts()
+        total = over_ranks(
+            own_tile_sums, n_tiles_by_rank, add=self._total_of_tile_sums, transport=self._layout.transport
+        )
         return torch.from_numpy(total)
 
     def partial_sums(self, values: NDArray) -> NDArray:
@@ -281,13 +307,20 @@ def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> tuple[lis
     return levels, rows[remaining]
 
 
-def _ranges_of_equal_work(positions: Ints, work: Ints, layout: Layout) -> Ints:
-    """Return a contiguous range of positions for each rank, with the work shared as evenly as possible."""
+def _boundaries_of_equal_work(positions: Ints, work: Ints, layout: Layout) -> Ints:
+    """Divide the list of all nodes into a range for each rank, with work as even as possible.
+
+    `positions` are the ascending places of the participating clients in that list, and `work` is their work. The result
+    has `layout.size + 1` boundaries: rank r gets the places from boundary r up to boundary r + 1.
+    """
     # A client goes to the rank in whose share the middle of its work lies.
     middles = np.cumsum(work) - work / 2
     ends_of_shares = np.arange(1, layout.size) * (float(work.sum()) / layout.size)
-    boundaries = np.append(positions, layout.n)[np.searchsorted(middles, ends_of_shares)]
-    return np.concatenate([[0], boundaries, [layout.n]]).astype(np.int64)
+    first_client_after_share = np.searchsorted(middles, ends_of_shares)
+    # If no client follows a share, its range extends to the end of the list, `layout.n`.
+    positions_and_end = np.append(positions, layout.n)
+    inner_boundaries = positions_and_end[first_client_after_share]
+    return np.concatenate([[0], inner_boundaries, [layout.n]]).astype(np.int64)
 
 
 @njit(cache=True)

@@ -69,9 +69,10 @@ class RoundCosts(Account):
         return any(sum_over(nodes, costs.get(name, 0)) for nodes, _, costs in self._computations)
 
     def cut_off(self, unfinished: Ints) -> dict[str, Ints]:
-        """Cancel the work that nodes did not finish before a deadline. Return the cancelled costs `[n]`, by name.
+        """Close the recorded computations at a deadline: charge their finished work, and cancel the rest.
 
         Work is measured in passes, such as one gradient. Node i has not finished its last `unfinished[i]` passes.
+        Return the cancelled costs `[n]`, by name.
         """
         tallies = self._tallies_by_cost(unfinished)
         self._computations = []
@@ -79,7 +80,9 @@ class RoundCosts(Account):
         for name, tally in tallies.items():
             if name in AVERAGED:
                 # Such costs (samples) are spread evenly over all passes of a node, whichever pass caused them.
-                finished = tally.amounts * (tally.passes - tally.cancelled_passes) // np.maximum(tally.passes, 1)
+                finished_passes = tally.passes - tally.cancelled_passes
+                all_passes = np.maximum(tally.passes, 1)  # An idle node must not cause a division by 0.
+                finished = tally.amounts * finished_passes // all_passes
             else:
                 finished = tally.amounts - tally.cancelled_amounts
             self.charge(**{name: int(finished.sum())})

@@ -91,7 +91,8 @@ class Clocks:
         self._n_node_clocks = len(nodes)
         # The clocks of nodes come first, and then those of edges (u, v). `_mean_gap` is the mean time between ticks.
         self._first_node = np.concatenate([nodes, ends[edges, 0]])
-        self._second_node = np.concatenate([np.zeros(len(nodes), np.int64), ends[edges, 1]])
+        no_second_node = np.zeros(len(nodes), np.int64)  # placeholders for the clocks of nodes
+        self._second_node = np.concatenate([no_second_node, ends[edges, 1]])
         self._mean_gap = np.concatenate([1.0 / rate_of_node[nodes], 1.0 / rates[edges]])
         self._edges_with_clocks = edges
         self._n_edges = len(rates)
@@ -99,11 +100,15 @@ class Clocks:
         self._total_rate = float(rate_of_node[nodes].sum() + rates[edges].sum())
         # This is the length of time for which ticks are sampled at once.
         self._window = _window_length(rate_of_node if node_clocks else np.empty(0), rates)
-        # Each clock has the index and the time of its next tick. The index -1 means that none has been sampled yet.
-        self.count = np.full(len(self._first_node), -1, np.int64)
-        self.next = np.zeros(len(self._first_node))
         self.now = 0.0
-        # This samples the first tick of every clock, and returns none of them.
+        self._sample_first_ticks()
+
+    def _sample_first_ticks(self) -> None:
+        """Give every clock the time (`next`) and the index (`count`) of its first tick."""
+        n_clocks = len(self._first_node)
+        self.count = np.full(n_clocks, -1, np.int64)  # The index -1 means that no tick has been sampled yet.
+        self.next = np.zeros(n_clocks)
+        # Advancing always samples a missing first tick. No tick lies before -inf, so no room for results is needed.
         self._ticks_until(end=-math.inf, capacity=0)
 
     @property
@@ -188,13 +193,18 @@ class Clocks:
         return saved
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
-        """Restore the time and the number of every clock's next tick from the result of `save`."""
+        """Restore the time (`next`) and the index (`count`) of every clock's next tick from the result of `save`.
+
+        Here the clocks of nodes come first, and then those of edges. `saved` has separate arrays: one entry for each row
+        of this rank's state, and one for each edge of the graph.
+        """
         node_clocks = slice(None, self._n_node_clocks)
         edge_clocks = slice(self._n_node_clocks, None)
-        nodes_with_clocks = self._first_node[node_clocks]
-        rows_with_clocks = self._row[nodes_with_clocks]
+        node_of_clock = self._first_node[node_clocks]  # Only the clock of an edge also has a second node.
+        row_of_node = self._row
+        row_of_clock = row_of_node[node_of_clock]
         for name, values in (("next", self.next), ("count", self.count)):
-            values[node_clocks] = saved[f"node_{name}"][rows_with_clocks]
+            values[node_clocks] = saved[f"node_{name}"][row_of_clock]
             values[edge_clocks] = saved[f"edge_{name}"][self._edges_with_clocks]
         self.now = float(saved["clock_now"])
 

@@ -67,23 +67,23 @@ class CrossRankExchanges:
     """Runs batches of events on several ranks.
 
     Args:
-        hand: runs the events of this rank's rows.
+        executor: runs the events of this rank's rows.
         ends: `[m, 2]` node numbers of all edges.
         dim, dtype: length and type of a message.
     """
 
-    def __init__(self, hand: LocalExecutor, layout: Layout, ends: Ints, dim: int, dtype: np.dtype) -> None:
+    def __init__(self, executor: LocalExecutor, layout: Layout, ends: Ints, dim: int, dtype: np.dtype) -> None:
         """Prepare to exchange messages of `dim` numbers with other ranks.
 
-        `hand` is the executor that runs the events of this rank's own nodes. `ends [m, 2]` has the two nodes of each
-        edge.
+        `executor` runs the events of this rank's own nodes. `ends [m, 2]` has the two nodes of each edge.
         """
-        self._executor = hand
+        self._executor = executor
         self._layout = layout
         self._dim = dim
         self._dtype = dtype
         self._owner = layout.owner(layout.topology.position[ends])  # the rank of both ends of each edge
         # A received message waits in a row ("slot") of the inbox until it is used. The inbox grows when it is full.
+        # The `depth` of a message is the length of its sender's longest chain of consecutive exchanges so far.
         self._inbox = Inbox(message=np.zeros((0, dim), dtype), depth=np.zeros(0, np.int64))
         self._free_slots = np.zeros(0, np.int64)
 
@@ -244,22 +244,29 @@ class CrossRankExchanges:
         self._free_slots = np.concatenate([self._free_slots, np.arange(n_slots, n_slots + n_new)])
 
 
-def everywhere(bad: float, node: int, earlier: Callable[[float], int], layout: Layout) -> tuple[float, int, int]:
-    """Return the time, the node and the index of the earliest event on any rank with a non-finite value.
+class NonFiniteEvent(NamedTuple):
+    """An event that has produced a value that is not finite. `number` is its index among the events of the run."""
 
-    All ranks must call this together. If no rank has such an event, the time is infinite.
+    time: float
+    node: int
+    number: int
+
+
+def earliest_of_all_ranks(
+    own_time: float, own_node: int, n_own_events_before: Callable[[float], int], layout: Layout
+) -> NonFiniteEvent:
+    """Return the earliest event on any rank with a non-finite value. Its time is infinite if there is none.
+
+    All ranks must call this together.
 
     Args:
-        bad: the time of this rank's first such event, or infinity.
-        node: the node of that event.
-        earlier: function that returns the number of this rank's events before a time.
+        own_time: the time of this rank's first such event, or infinity.
+        own_node: the node of that event.
+        n_own_events_before: returns the number of this rank's events before a time.
     """
-    time_and_node_by_rank = layout.transport.gather(np.array([bad, float(node)]))
-    earliest_time, earliest_node = min((float(bad_time), int(bad_node)) for bad_time, bad_node in time_and_node_by_rank)
+    time_and_node_by_rank = layout.transport.gather(np.array([own_time, float(own_node)]))
+    earliest_time, earliest_node = min((float(time), int(node)) for time, node in time_and_node_by_rank)
     if not np.isfinite(earliest_time):
-        return earliest_time, earliest_node, 0
-    return (
-        earliest_time,
-        earliest_node,
-        int(np.sum(layout.transport.gather(np.array([earlier(earliest_time)], np.int64)))),
-    )
+        return NonFiniteEvent(earliest_time, earliest_node, number=0)
+    n_earlier_by_rank = layout.transport.gather(np.array([n_own_events_before(earliest_time)], np.int64))
+    return NonFiniteEvent(earliest_time, earliest_node, number=int(np.sum(n_earlier_by_rank)))

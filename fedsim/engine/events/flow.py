@@ -62,18 +62,21 @@ class FlowTable(NamedTuple):
     def pack(self) -> CompiledFlow:
         """Flatten this table for `exp(A t)` into one array of integers and one of floats, which compiled code reads.
 
-        The integers are the size k of A, the number of groups of eigenvalues, and each group's number of powers of t.
+        There are two ways to compute `exp(A t)`, each with its own floats. A count of 0 eigenvalues selects the second.
         """
-        k = len(self.scale)
-        groups = len(self.powers)
-        if groups:
-            # `exp(A t)` is a sum of constant matrices (modes), each times an exponential and a power of t.
-            numbers = self.exponents.ravel(), self.modes
+        k = len(self.scale)  # A is `[k, k]`.
+        n_powers_by_eigenvalue = self.powers
+        n_eigenvalues = len(n_powers_by_eigenvalue)
+        uses_modes = n_eigenvalues > 0
+        if uses_modes:
+            # A sum of constant matrices (modes), each times `exp(eigenvalue t) t^j`. Floats: `[eigenvalues | modes]`.
+            floats = self.exponents.ravel(), self.modes
         else:
-            # `exp(A t)` is found by repeated squaring of the rescaled A, in three matrices of working memory.
-            numbers = self.balanced.ravel(), self.scale, np.zeros(3 * k * k)
-        sizes = np.array([k, groups, *self.powers], np.int64)
-        return CompiledFlow(address_of(_write_flow, _SIGNATURE), sizes, np.concatenate(numbers))
+            # Repeated squaring of the rescaled matrix `D^-1 A D`. Floats: `[that matrix | diagonal of D | working memory]`.
+            working_memory = np.zeros(3 * k * k)
+            floats = self.balanced.ravel(), self.scale, working_memory
+        integers = np.array([k, n_eigenvalues, *n_powers_by_eigenvalue], np.int64)
+        return CompiledFlow(address_of(_write_flow, _SIGNATURE), integers, np.concatenate(floats))
 
 
 class CompiledFlow(NamedTuple):
@@ -189,47 +192,69 @@ def _pattern(generator: Matrix) -> NDArray[np.bool_]:
     return reached
 
 
-def _modes(squaring_table: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> FlowTable | None:
-    """Write `exp(A t)` as a sum of terms `exp(eigenvalue t) t^j M`, and return the table of the matrices M (modes).
+def _modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> FlowTable | None:
+    """Write `exp(A t)` as a sum of terms `exp(eigenvalue t) t^j M`, with constant matrices M (modes).
 
-    Return None if the clusters of eigenvalues cannot be separated.
+    Return a copy of `table` with these terms filled in, or None if the clusters of eigenvalues cannot be separated.
 
     Args:
-        squaring_table: supplies A in balanced form, `D^-1 A D`, and the diagonal of D.
+        table: supplies the rescaled matrix `D^-1 A D` (`balanced`) and the diagonal of D (`scale`).
         pattern: marks the entries of `exp(A t)` that can differ from 0.
-        tolerance: eigenvalues that are closer than this, relative to the largest, form one cluster.
+        tolerance: eigenvalues that are closer than this, relative to the largest, count as one (a cluster).
     """
-    eigenvalues = np.linalg.eigvals(squaring_table.balanced).astype(np.complex128)
-    # The weights undo the balancing, and set the entries outside the pattern to 0.
-    weight = np.where(pattern, squaring_table.scale[:, None] / squaring_table.scale[None, :], 0.0)
-    clusters = _clusters(eigenvalues, tolerance)
-    estimated_centres = [centre for centre, _ in clusters]
-    indices_by_cluster = [indices for _, indices in clusters]
-    try:
-        spaces = _invariant_spaces(squaring_table.balanced, eigenvalues, indices_by_cluster)
-    except np.linalg.LinAlgError:
+    eigenvalues = np.linalg.eigvals(table.balanced).astype(np.complex128)
+    # The weights undo the rescaling, and set the entries outside the pattern to 0.
+    weight = np.where(pattern, table.scale[:, None] / table.scale[None, :], 0.0)
+    terms_by_eigenvalue = _terms_by_eigenvalue(table.balanced, eigenvalues, tolerance)
+    if terms_by_eigenvalue is None:
         return None
 
     exponents = []
     n_powers_of_t = []
     modes = []
-    for estimate, (basis, dual_basis, block) in zip(estimated_centres, spaces, strict=True):
-        if estimate.imag < 0.0:  # The conjugate eigenvalue stands for both.
-            continue
-        centre = _refined_centre(estimate, block)
-        terms = _terms(basis, dual_basis, block, centre, largest=float(np.abs(eigenvalues).max()))
-        exponents.append((centre.real, centre.imag))
+    for eigenvalue, terms in terms_by_eigenvalue:
+        exponents.append((eigenvalue.real, eigenvalue.imag))
         n_powers_of_t.append(len(terms))
-        modes += [mode * weight for mode in _real_modes(terms, centre)]
-    return squaring_table._replace(
+        modes += [mode * weight for mode in _real_modes(terms, eigenvalue)]
+    return table._replace(
         exponents=np.array(exponents, dtype=np.float64).reshape(-1, 2),
         powers=np.array(n_powers_of_t, dtype=np.int64),
         modes=np.array(modes, dtype=np.float64).ravel(),
     )
 
 
+def _terms_by_eigenvalue(
+    matrix: Matrix, eigenvalues: NDArray[np.complex128], tolerance: float
+) -> list[tuple[complex, list[Any]]] | None:
+    """Return each eigenvalue e, and the complex matrices that multiply `exp(e t) t^j` in `exp(matrix t)`.
+
+    Eigenvalues within the relative `tolerance` form a cluster, and count as one, at its centre. The result is None if
+    the invariant subspaces of the clusters cannot be separated.
+    """
+    clusters = _clusters(eigenvalues, tolerance)
+    estimated_centres = [centre for centre, _ in clusters]
+    indices_by_cluster = [indices for _, indices in clusters]
+    try:
+        spaces = _invariant_spaces(matrix, eigenvalues, indices_by_cluster)
+    except np.linalg.LinAlgError:
+        return None
+
+    result = []
+    for estimate, (basis, dual_basis, block) in zip(estimated_centres, spaces, strict=True):
+        if estimate.imag < 0.0:  # The conjugate eigenvalue stands for both.
+            continue
+        centre = _refined_centre(estimate, block)
+        terms = _terms(basis, dual_basis, block, centre, largest=float(np.abs(eigenvalues).max()))
+        result.append((centre, terms))
+    return result
+
+
 def _refined_centre(estimate: complex, block: Any) -> complex:
-    """Return the mean eigenvalue of a cluster's block. It is exactly 0 or real if the first estimate was."""
+    """Return the mean of a group of close eigenvalues, more accurately than the rough mean `estimate`.
+
+    `block` is a small square matrix with just these eigenvalues, so its trace is their sum. If `estimate` is exactly 0
+    or exactly real, so is the result.
+    """
     if estimate == 0j:
         return 0j  # without a negative zero
     mean = complex(np.trace(block) / len(block))
@@ -382,24 +407,26 @@ lean: Any = partial(cast(Any, njit), _nrt=False, error_model="numpy", no_cpython
 def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
     """Write the matrix `exp(A t)` row by row into `out[at : at + k * k]`.
 
-    It is a sum of constant matrices (modes), each times `exp(eigenvalue t)` and a power of t. Without modes, repeated
-    squaring is used. The sum is taken for `exp(A t) - I`, which avoids rounding errors in what does not change.
+        exp(A t) = I + sum over the eigenvalues e of A:  (exp(e t) - 1) M_0 + exp(e t) (t M_1 + t^2 M_2 + ...)
+
+    The constant matrices M_j of each eigenvalue are called modes. The M_0 of all eigenvalues add up to I. Taking that I
+    out of the sum avoids rounding errors in what does not change. Without modes, repeated squaring is used.
 
     Args:
-        sizes: k, the number of eigenvalues (`groups`), and the number of powers of t for each.
-        numbers: the real and the imaginary part of each eigenvalue, followed by all modes.
+        sizes: `[k | number of eigenvalues | number of powers of t for each eigenvalue]`.
+        numbers: `[real and imaginary part of each eigenvalue | all modes]`.
     """
-    k, groups = sizes[0], sizes[1]
+    k, n_eigenvalues = sizes[0], sizes[1]
     size = k * k
-    if groups == 0:
+    if n_eigenvalues == 0:
         _write_by_squaring(numbers, k, t, out, at)
         return
     for i in range(size):
         out[_unsigned(at) + _unsigned(i)] = 0.0
-    mode_at = 2 * groups
-    for group in range(groups):
-        real = numbers[2 * group]
-        imaginary = numbers[2 * group + 1]
+    mode_at = 2 * n_eigenvalues
+    for eigenvalue in range(n_eigenvalues):
+        real = numbers[2 * eigenvalue]
+        imaginary = numbers[2 * eigenvalue + 1]
         real_factor = math.expm1(real * t) if real != 0.0 else 0.0  # exp(real * t) - 1, for the power t^0
         growth = 1.0 + real_factor
         half_angle = imaginary * t / 2.0
@@ -412,7 +439,7 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
         # They follow from cos(angle) = 1 - 2 sin^2(half_angle) and sin(angle) = 2 sin(half_angle) cos(half_angle).
         cosine_factor = real_factor - 2.0 * sine * sine * growth
         sine_factor = 2.0 * sine * cosine * growth
-        for _ in range(sizes[2 + group]):
+        for _ in range(sizes[2 + eigenvalue]):
             if imaginary == 0.0:
                 add(out, at, real_factor, numbers, mode_at, size)
                 mode_at += size
@@ -420,13 +447,13 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
                 add(out, at, cosine_factor, numbers, mode_at, size)
                 add(out, at, sine_factor, numbers, mode_at + size, size)
                 mode_at += 2 * size
-            # The next mode belongs to the next power of t. Only the factors of t^0 have 1 subtracted.
+            # Prepare the factors of the next power j of t. `growth` becomes `exp(real t) t^j`, and no 1 is subtracted.
             growth *= t
             real_factor = growth
             cosine_factor = growth * (cosine * cosine - sine * sine)
             sine_factor = sine_factor * t
     for i in range(k):
-        out[_unsigned(at) + _unsigned(i * k + i)] += 1.0  # the sum of the projectors, which every first power left out
+        out[_unsigned(at) + _unsigned(i * k + i)] += 1.0  # the I of the formula
 
 
 @lean
@@ -440,8 +467,11 @@ def add(out, at, factor, values, start, size):  # pragma: no cover - compiled
 def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
     """Write `exp(A t)` to `out[at:]` by scaling and squaring. All matrices `[k, k]` lie at offsets in `numbers`.
 
-    The code keeps `F = exp(X) - I` for a small step X, because `exp(X)` itself would lose digits. Doubling the step
-    turns F into `2 F + F^2`. At the end, the balancing of A is undone.
+    `numbers` begins with the balanced matrix `B = D^-1 A D` and the diagonal of D (the scales). The code keeps `F =
+    exp(X) - I` for a small step X, because `exp(X)` itself would lose digits. Its two helpers take offsets:
+
+        _combine(numbers, k, C, p, P, q, Q)         C = p P + q Q
+        _multiply_matrices(numbers, k, P, Q, C)     C = P Q
     """
     # A plain 0 has a type of its own, for which numba would compile the functions below again.
     balanced_at = np.int64(0)
@@ -450,6 +480,7 @@ def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
     step_at = scale_at + k
     f_at = step_at + k * k
     product_at = step_at + 2 * k * k
+    # 1. Choose the step X from the norm of B t, which is its largest sum of absolute values in a row.
     norm = 0.0
     for i in range(k):
         row = 0.0
@@ -461,14 +492,17 @@ def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
         doublings = max(0, math.ceil(math.log2(2.0 * norm)))
     else:
         doublings = 0
-    _combine(numbers, k, step_at, t / 2.0**doublings, balanced_at, 0.0, balanced_at)  # X = A t / 2^doublings
+    _combine(numbers, k, step_at, t / 2.0**doublings, balanced_at, 0.0, balanced_at)  # X = B t / 2^doublings
+    # 2. Sum the Taylor series of F.
     _combine(numbers, k, f_at, 1.0 / _TERMS, step_at, 0.0, step_at)  # F = X / _TERMS
     for term in range(_TERMS - 1, 0, -1):  # Horner: X/1 (1 + X/2 (1 + X/3 (...)))
-        _times(numbers, k, step_at, f_at, product_at)
+        _multiply_matrices(numbers, k, step_at, f_at, product_at)
         _combine(numbers, k, f_at, 1.0 / term, product_at, 1.0 / term, step_at)  # F = (X F + X) / term
+    # 3. Double the step until it is B t.
     for _ in range(doublings):
-        _times(numbers, k, f_at, f_at, product_at)
+        _multiply_matrices(numbers, k, f_at, f_at, product_at)
         _combine(numbers, k, f_at, 2.0, f_at, 1.0, product_at)  # F = 2 F + F^2
+    # 4. Undo the balancing: exp(A t) = I + D F D^-1.
     for i in range(k):
         for j in range(k):
             factor = numbers[scale_at + i] / numbers[scale_at + j]
@@ -483,14 +517,17 @@ def _combine(numbers, k, out, p, a, q, b):  # pragma: no cover - compiled
 
 
 @lean
-def _times(numbers, k, a, b, out):  # pragma: no cover - compiled
-    """Write the product of the matrices a and b, which start at these places in `numbers`."""
+def _multiply_matrices(numbers, k, left_at, right_at, product_at):  # pragma: no cover - compiled
+    """Multiply two matrices `[k, k]`, which lie row by row in the flat array `numbers`.
+
+    The factors start at the offsets `left_at` and `right_at`. The product is written at the offset `product_at`.
+    """
     for i in range(k):
         for j in range(k):
             total = 0.0
             for l in range(k):
-                total += numbers[a + i * k + l] * numbers[b + l * k + j]
-            numbers[out + i * k + j] = total
+                total += numbers[left_at + i * k + l] * numbers[right_at + l * k + j]
+            numbers[product_at + i * k + j] = total
 
 
 _vector = types.Array(types.float64, 1, "C")

@@ -167,10 +167,11 @@ def scratch(v: NDArray) -> Scratch:
     )
 
 
-def table(dynamics: Dynamics, flow: Flow, travels: int) -> Table:
-    """Convert an algorithm's coefficients to flat arrays for compiled code.
+def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int) -> Table:
+    """Convert an algorithm's coefficients to a `Table` of flat arrays, which compiled code can read.
 
-    `flow` evolves a node's variables between events. Nodes exchange only the first `travels` coordinates.
+    Compiled code needs arrays of fixed types, so an optional coefficient that is None becomes an empty array. `flow` is
+    the matrix exponential that evolves a node's k variables between events.
     """
     absent = np.zeros(0)
     k = dynamics.k
@@ -185,10 +186,10 @@ def table(dynamics: Dynamics, flow: Flow, travels: int) -> Table:
         gradient_map=absent if dynamics.gradient_map is None else dynamics.gradient_map.ravel(),
         message=dynamics.message,
         gossip_jump=dynamics.gossip_jump,
-        # `edge_jump` always has k entries. An empty `edge_scale` marks it as unused.
+        # `edge_jump` is only read if `edge_scale` is not empty, so its zeros are mere placeholders.
         edge_jump=np.zeros(k) if dynamics.edge_jump is None else dynamics.edge_jump,
         edge_scale=absent if dynamics.edge_scale is None else np.ascontiguousarray(dynamics.edge_scale, np.float64),
-        travels=travels,
+        travels=n_sent_coordinates,  # Nodes exchange only this many leading coordinates of a model.
     )
 
 
@@ -321,10 +322,17 @@ def _sum_two_rows(out, to, s, p, a, q, b, size):  # pragma: no cover - compiled
 
 
 @lean
-def _sum_three_rows(out, to, s, p, a, q, b, r, d, size):  # pragma: no cover - compiled
+def _sum_three_rows(out, out_at, v, at0, weight0, at1, weight1, at2, weight2, size):  # pragma: no cover - compiled
+    """Write `weight0 row0 + weight1 row1 + weight2 row2` to `out[out_at : out_at + size]`.
+
+    The rows start at the offsets `at0`, `at1` and `at2` of the flat array `v`. Unsigned indices let the compiler
+    vectorise the loop.
+    """
     for c in range(size):
-        out[_unsigned(to) + _unsigned(c)] = (
-            a * s[_unsigned(p) + _unsigned(c)] + b * s[_unsigned(q) + _unsigned(c)] + d * s[_unsigned(r) + _unsigned(c)]
+        out[_unsigned(out_at) + _unsigned(c)] = (
+            weight0 * v[_unsigned(at0) + _unsigned(c)]
+            + weight1 * v[_unsigned(at1) + _unsigned(c)]
+            + weight2 * v[_unsigned(at2) + _unsigned(c)]
         )
 
 
@@ -362,46 +370,67 @@ def _sum_six_rows(out, out_at, values, first_at, stride, weights, weights_at, si
 
 
 @lean
-def _write_row_of_product(out, to, total, v, at, dim, m, row, pattern, a, size):  # pragma: no cover - compiled
-    """Compute row `a` of the product of a sparse matrix `[k, k]` and a node's variables, for `size` coordinates.
+def _write_row_of_product(
+    out, out_at, buffer, v, at, dim, m, row_at, pattern, row_index, size
+):  # pragma: no cover - compiled
+    """Compute one row of the product of a sparse matrix `[k, k]` and a node's k variables, for `size` coordinates.
 
-    All arrays are flat. The terms are added in the ascending order of their columns. `FIRST` is the offset 0.
+    The result is the sum of `m[row_at + j] * variable j` over the columns j that can differ from 0, in ascending order.
+    All arrays are flat, and `FIRST` is the offset 0.
 
     Args:
-        out, to: the result goes to `out[to : to + size]`.
-        total: working memory for sums of more than three terms.
+        out, out_at: the result goes to `out[out_at : out_at + size]`.
+        buffer: working memory for sums of more than three terms.
         v, at, dim: the coordinates of variable j start at `v[at + j * dim]`.
-        m, row: the matrix entry (a, j) is `m[row + j]`.
-        pattern: for each row of the matrix, the columns that can differ from 0, and their number.
+        m, row_at: the array that holds the matrix, and the offset of the wanted row in it.
+        pattern, row_index: `pattern` lists the columns of each row that can differ from 0. `row_index` picks the row.
     """
     k = len(pattern.counts)
-    n_terms = pattern.counts[a]
-    columns_at = a * k
+    n_terms = pattern.counts[row_index]
+    columns_at = row_index * k
     j0 = pattern.columns[columns_at]
     # The usual numbers of terms have their own loops, which write the result only once.
-    if k == 6 and n_terms == 6:
-        _sum_six_rows(out, to, v, at, dim, m, row, size)
+    if k == 6 and n_terms == 6:  # a full row of an algorithm with six variables, such as DADAO
+        _sum_six_rows(out, out_at, v, at, dim, m, row_at, size)
         return
     if n_terms == 1:
-        _scale_row(out, to, v, at + j0 * dim, m[row + j0], size)
+        _scale_row(out, out_at, v, at + j0 * dim, m[row_at + j0], size)
         return
     j1 = pattern.columns[columns_at + 1]
     if n_terms == 2:
-        _sum_two_rows(out, to, v, at + j0 * dim, m[row + j0], at + j1 * dim, m[row + j1], size)
+        _sum_two_rows(out, out_at, v, at + j0 * dim, m[row_at + j0], at + j1 * dim, m[row_at + j1], size)
         return
     j2 = pattern.columns[columns_at + 2]
     if n_terms == 3:
         _sum_three_rows(
-            out, to, v, at + j0 * dim, m[row + j0], at + j1 * dim, m[row + j1], at + j2 * dim, m[row + j2], size
+            out,
+            out_at,
+            v,
+            at + j0 * dim,
+            m[row_at + j0],
+            at + j1 * dim,
+            m[row_at + j1],
+            at + j2 * dim,
+            m[row_at + j2],
+            size,
         )
         return
     _sum_three_rows(
-        total, FIRST, v, at + j0 * dim, m[row + j0], at + j1 * dim, m[row + j1], at + j2 * dim, m[row + j2], size
+        buffer,
+        FIRST,
+        v,
+        at + j0 * dim,
+        m[row_at + j0],
+        at + j1 * dim,
+        m[row_at + j1],
+        at + j2 * dim,
+        m[row_at + j2],
+        size,
     )
     for place in range(columns_at + 3, columns_at + n_terms):
-        j0 = pattern.columns[place]
-        add(total, FIRST, m[row + j0], v, at + j0 * dim, size)
-    _copy(out, to, total, FIRST, size)
+        j0 = pattern.columns[place]  # From here on, j0 is the column of the next term.
+        add(buffer, FIRST, m[row_at + j0], v, at + j0 * dim, size)
+    _copy(out, out_at, buffer, FIRST, size)
 
 
 @lean
@@ -422,23 +451,26 @@ def _write_weighted_sum(out, out_at, weights, v, first_at, stride, size):  # pra
 
 
 @lean
-def _load_tile(tile, total, v, at, dim, matrix, start, pattern, moves, size):  # pragma: no cover - compiled
-    """Copy `size` coordinates of a node's k variables to a buffer. If `moves`, multiply them by a matrix `[k, k]`.
+def _load_tile(
+    tile, sum_buffer, v, v_at, dim, matrix, matrix_at, pattern, applies_matrix, size
+):  # pragma: no cover - compiled
+    """Copy `size` coordinates of a node's k variables to the buffer `tile`, or their product with a matrix `[k, k]`.
 
     Args:
         tile: the flat buffer. Variable a goes to `tile[a * TILE:]`.
-        total: working memory for sums.
-        v, at, dim: the coordinates of variable a start at `v[at + a * dim]`.
-        matrix, start: the matrix lies row by row in `matrix[start:]`.
+        sum_buffer: working memory for sums.
+        v, v_at, dim: the coordinates of variable a start at `v[v_at + a * dim]`.
+        matrix, matrix_at: row a of the matrix starts at `matrix[matrix_at + a * k]`.
         pattern: the entries of the matrix that can differ from 0. `len(pattern.counts)` is k.
+        applies_matrix: whether to multiply by the matrix.
     """
     for a in range(len(pattern.counts)):
-        if moves:
+        if applies_matrix:
             _write_row_of_product(
-                tile, a * TILE, total, v, at, dim, matrix, start + a * len(pattern.counts), pattern, a, size
+                tile, a * TILE, sum_buffer, v, v_at, dim, matrix, matrix_at + a * len(pattern.counts), pattern, a, size
             )
         else:
-            _copy(tile, a * TILE, v, at + a * dim, size)
+            _copy(tile, a * TILE, v, v_at + a * dim, size)
 
 
 @flat
@@ -457,17 +489,21 @@ def _multiply(v, at, dim, matrix, pattern, tile, total):  # pragma: no cover - c
 
 
 @lean
-def _store_tile(v, at, dim, tile, jump, sign, difference, size):  # pragma: no cover - compiled
-    """Write `size` coordinates of a node's variables from the buffer `tile` back to `v`, after an exchange.
+def _store_tile(v, v_at, dim, tile, factors, sign, difference, size):  # pragma: no cover - compiled
+    """Write `size` coordinates of a node's variables from a buffer back to `v`, and add the change from an exchange.
 
-    Variable a moves from `tile[a * TILE:]` to `v[at + a * dim:]`, and gains `sign * jump[a] * difference`. Here
-    `difference` is that between the messages of the two nodes.
+    Args:
+        v, v_at, dim: the coordinates of variable a go to `v[v_at + a * dim:]`.
+        tile: the flat buffer. Variable a starts at `tile[a * TILE]`.
+        factors: variable a gains `sign * factors[a] * difference`.
+        sign: 1 for the first node of the edge, and -1 for the second.
+        difference: the first node's message minus the second one's.
     """
-    for a in range(len(jump)):
-        if jump[a] != 0.0:
-            _copy_plus(v, at + a * dim, tile, a * TILE, sign * jump[a], difference, size)
+    for a in range(len(factors)):
+        if factors[a] != 0.0:
+            _copy_plus(v, v_at + a * dim, tile, a * TILE, sign * factors[a], difference, size)
         else:
-            _copy(v, at + a * dim, tile, a * TILE, size)
+            _copy(v, v_at + a * dim, tile, a * TILE, size)
 
 
 @lean
@@ -508,85 +544,92 @@ def _update_depths(depth, i, j):  # pragma: no cover - compiled
 
 
 @flat
-def gossip(state, table, room, i, j, e, t):  # pragma: no cover - compiled
-    """Exchange messages between rows i and j over edge e at time t. Return whether their difference is finite.
+def gossip(state, table, buffers, i, j, edge, t):  # pragma: no cover - compiled
+    """Exchange messages between rows i and j over an edge at time t. Return whether their difference is finite.
 
-    `state.v` has k variables of length dim for each row, as a flat array. `table` has the algorithm's coefficients, and
-    `room` is working memory. Helpers take an array followed by an offset in it, where `FIRST` is the offset 0.
+    Each row has k variables of length dim, all in the flat array `state.v`. Both rows first evolve ("flow") to the time
+    t. Then, with the algorithm's coefficients in `table`:
+
+        difference = sum_a message[a] v_i[a] - sum_a message[a] v_j[a]
+        v_i[a] += factors[a] difference
+        v_j[a] -= factors[a] difference
+
+    Helpers take an array followed by an offset in it, where `FIRST` is the offset 0.
     """
     k = len(table.point)
-    dim = len(room.x)
+    dim = len(buffers.x)
     v = state.v
     is_finite = True
-    tile_i = room.own
-    tile_j = room.other
-    difference = room.m
-    message_j = room.m_other
-    jump = room.jump
-    flow_matrices = room.flow
+    tile_i = buffers.own
+    tile_j = buffers.other
+    difference = buffers.m
+    message_j = buffers.m_other
+    factors = buffers.jump
+    flow_matrices = buffers.flow
     # Each node gets the matrix `[k, k]` that evolves it from its last event to t. The two are stored in succession.
     has_flowed_i = _elapse(state, table, i, t, flow_matrices, FIRST)
     has_flowed_j = _elapse(state, table, j, t, flow_matrices, k * k)
-    _write_jump(table, jump, e)
-    # Tile by tile: let both nodes flow, subtract their messages, and add the jumps with opposite signs.
+    _write_jump(table, factors, edge)
+    # The coordinates are handled in pieces (tiles) that fit into the cache. Loading a tile applies the flow matrix.
     for lo in range(0, dim, TILE):
         size = min(TILE, dim - lo)
         at_i = i * k * dim + lo
         at_j = j * k * dim + lo
-        _load_tile(tile_i, room.total, v, at_i, dim, flow_matrices, FIRST, table.pattern, has_flowed_i, size)
-        _load_tile(tile_j, room.total, v, at_j, dim, flow_matrices, k * k, table.pattern, has_flowed_j, size)
+        _load_tile(tile_i, buffers.total, v, at_i, dim, flow_matrices, FIRST, table.pattern, has_flowed_i, size)
+        _load_tile(tile_j, buffers.total, v, at_j, dim, flow_matrices, k * k, table.pattern, has_flowed_j, size)
         _write_weighted_sum(difference, FIRST, table.message, tile_i, FIRST, TILE, size)  # at first, the message of i
         _write_weighted_sum(message_j, FIRST, table.message, tile_j, FIRST, TILE, size)
         add(difference, FIRST, -1.0, message_j, FIRST, size)
         # Only the first `travels` coordinates are sent, so the difference is set to 0 in the others.
         _zero_local_coordinates(difference, table.travels - lo, size)
         is_finite &= _all_finite(difference, FIRST, size)
-        _store_tile(v, at_i, dim, tile_i, jump, 1.0, difference, size)
-        _store_tile(v, at_j, dim, tile_j, jump, -1.0, difference, size)
+        _store_tile(v, at_i, dim, tile_i, factors, 1.0, difference, size)
+        _store_tile(v, at_j, dim, tile_j, factors, -1.0, difference, size)
     # A node's depth is its longest chain of exchanges so far. Both nodes get the larger depth, plus 1.
     _update_depths(state.depth, i, j)
     return is_finite
 
 
 @lean
-def finish_dual_exchange(state, table, room, i, j, e):  # pragma: no cover - compiled
-    """Complete an exchange of dual gradients between rows i and j over edge e. Return whether it is finite.
+def finish_dual_exchange(state, table, buffers, i, j, edge):  # pragma: no cover - compiled
+    """Complete an exchange of dual gradients between rows i and j over an edge. Return whether it is finite.
 
-    The caller has put the dual gradient of i into the buffer `room.g`, and that of j into the buffer `room.x`.
-    `add(out, at, factor, values, start, size)` adds `factor * values[start:]` to `out[at:]`, and `FIRST` is the offset
-    0.
+    Variable a of row i gains `factors[a] * (gradient of i - gradient of j)`, and that of row j loses as much. The
+    caller has put the gradient of i into `buffers.g`. For lack of a second such buffer, that of j is in `buffers.x`.
     """
-    dim = len(room.x)
+    dim = len(buffers.x)
     v = state.v
-    jump = room.jump
-    add(room.g, FIRST, -1.0, room.x, FIRST, dim)  # `room.g` becomes the difference.
-    _write_jump(table, jump, e)
+    factors = buffers.jump
+    # `add(out, at, factor, values, start, size)` adds `factor * values[start:]` to `out[at:]`. `FIRST` is the offset 0.
+    add(buffers.g, FIRST, -1.0, buffers.x, FIRST, dim)  # `buffers.g` becomes the difference.
+    _write_jump(table, factors, edge)
     # A node has k = len(table.point) variables. In the flat v, variable a of row i starts at (i k + a) dim.
     for a in range(len(table.point)):
-        if jump[a] != 0.0:
-            add(v, (i * len(table.point) + a) * dim, jump[a], room.g, FIRST, dim)
-            add(v, (j * len(table.point) + a) * dim, -jump[a], room.g, FIRST, dim)
+        if factors[a] != 0.0:
+            add(v, (i * len(table.point) + a) * dim, factors[a], buffers.g, FIRST, dim)
+            add(v, (j * len(table.point) + a) * dim, -factors[a], buffers.g, FIRST, dim)
     _update_depths(state.depth, i, j)
-    return _all_finite(room.g, FIRST, dim)
+    return _all_finite(buffers.g, FIRST, dim)
 
 
 @flat
-def _advance_and_combine(state, table, room, i, t, weights, out, to):  # pragma: no cover - compiled
-    """Evolve the k variables of row i to the time t, and write their sum with `weights [k]` to `out[to:]`.
+def _advance_and_combine(state, table, buffers, i, t, weights, out, out_at):  # pragma: no cover - compiled
+    """Evolve the k variables of row i to the time t, and write their sum with `weights [k]` to `out[out_at:]`.
 
-    `room` is working memory, and `FIRST` is the offset 0. The coordinates are handled in tiles that fit into the cache.
+    `state.v` is an array `[rows, k, dim]`, flattened. Its coordinates are handled in tiles that fit into the cache.
+    `table.point` and `buffers.x` are only read for their lengths, and `FIRST` is the offset 0.
     """
     k = len(table.point)
-    dim = len(room.x)
+    dim = len(buffers.x)
     v = state.v
-    has_flowed = _elapse(state, table, i, t, room.flow, FIRST)
+    has_flowed = _elapse(state, table, i, t, buffers.flow, FIRST)
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
         offset_in_v = i * k * dim + tile_start
         if has_flowed:
             # Multiply the variables by the flow matrix that `_elapse` has written. `own` and `total` are buffers.
-            _multiply_part(v, offset_in_v, dim, room.flow, FIRST, table.pattern, room.own, room.total, size)
-        _write_weighted_sum(out, to + tile_start, weights, v, offset_in_v, dim, size)
+            _multiply_part(v, offset_in_v, dim, buffers.flow, FIRST, table.pattern, buffers.own, buffers.total, size)
+        _write_weighted_sum(out, out_at + tile_start, weights, v, offset_in_v, dim, size)
 
 
 @flat
@@ -611,76 +654,79 @@ def start_remote_exchange(state, table, room, i, t, messages, place):  # pragma:
 
 @lean
 def finish_remote_exchange(
-    state, table, room, i, e, sign, messages, place, theirs, at, depth
+    state, table, buffers, i, edge, sign, own_messages, own_at, inbox, other_at, other_depth
 ):  # pragma: no cover - compiled
-    """Update row i after an exchange over edge e with a node on another rank. Return whether the change is finite.
+    """Update row i after an exchange with a node on another rank. Return whether the change is finite.
 
-    Each variable gains a multiple of the difference of the two messages. All arrays are flat, and `FIRST` is the offset
-    0.
+    Variable a gains `factors[a] * (own message - other message)`. All arrays are flat, and `FIRST` is the offset 0.
 
     Args:
-        state, table, room: the nodes' variables, the algorithm's coefficients, and working memory.
+        state, table, buffers: the nodes' variables, the algorithm's coefficients, and working memory.
         sign: 1 if i is the first node of the edge, otherwise -1.
-        messages, place: the message of row i starts at `messages[place]`.
-        theirs, at: the message of the other node starts at `theirs[at]`.
-        depth: the length of the other node's longest chain of exchanges so far.
+        own_messages, own_at: the message of row i starts at `own_messages[own_at]`.
+        inbox, other_at: the message of the other node starts at `inbox[other_at]`.
+        other_depth: the length of the other node's longest chain of exchanges so far.
     """
     k = len(table.point)
-    dim = len(room.x)
-    jump = room.jump
-    difference = room.m
+    dim = len(buffers.x)
+    factors = buffers.jump
+    difference = buffers.m
     is_finite = True
-    _write_jump(table, jump, e)
+    _write_jump(table, factors, edge)
     for lo in range(0, dim, TILE):
         size = min(TILE, dim - lo)
         # Both ranks subtract the second node's message from the first one's, so that they get the same bits.
         if sign > 0.0:
-            _copy(difference, FIRST, messages, place + lo, size)
-            add(difference, FIRST, -1.0, theirs, at + lo, size)
+            _copy(difference, FIRST, own_messages, own_at + lo, size)
+            add(difference, FIRST, -1.0, inbox, other_at + lo, size)
         else:
-            _copy(difference, FIRST, theirs, at + lo, size)
-            add(difference, FIRST, -1.0, messages, place + lo, size)
+            _copy(difference, FIRST, inbox, other_at + lo, size)
+            add(difference, FIRST, -1.0, own_messages, own_at + lo, size)
         # Only the first `travels` coordinates of a model are exchanged. This tile starts at the coordinate `lo`.
         _zero_local_coordinates(difference, table.travels - lo, size)
         is_finite &= _all_finite(difference, FIRST, size)
         # Variable a of row i starts at (i k + a) dim.
         for a in range(k):
-            if jump[a] != 0.0:
-                add(state.v, (i * k + a) * dim + lo, sign * jump[a], difference, FIRST, size)
-    state.depth[i] = max(state.depth[i], depth) + 1
+            if factors[a] != 0.0:
+                add(state.v, (i * k + a) * dim + lo, sign * factors[a], difference, FIRST, size)
+    state.depth[i] = max(state.depth[i], other_depth) + 1
     return is_finite
 
 
 @flat
-def apply(state, table, room, i):  # pragma: no cover - compiled
-    """Update the k variables v of row i with the gradient in `room.g`. Return whether the update is finite.
+def apply(state, table, buffers, i):  # pragma: no cover - compiled
+    """Update the k variables v of row i with the gradient g in `buffers.g`. Return whether the update is finite.
 
-    First the gradient is corrected in place, `g += sum_a table.residual[a] v[a]`. Then `v = gradient_map @ v`, if the
-    algorithm has such a matrix. Finally each variable `v[a]` gains `gradient_jump[a] * g`.
+        g += sum_a residual[a] v[a]        (in place)
+        v = gradient_map @ v               (if the algorithm has such a matrix)
+        v[a] += gradient_jump[a] g
+
+    The coefficients are in `table`. `state.gradients[i]` counts the gradients that the row has applied.
     """
     k = len(table.point)
-    dim = len(room.x)
+    dim = len(buffers.x)
     v = state.v
-    g = room.g
+    g = buffers.g
     is_finite = True
     # The coefficients may differ for a node's first, second, ... gradient. The last set applies to all later ones.
     coefficient_set = min(state.gradients[i], len(table.gradient_jump) // k - 1)
-    # Coordinates are handled in tiles. In the flat v, the tile of variable a starts at `at + a * dim`.
-    for lo in range(0, dim, TILE):
-        size = min(TILE, dim - lo)
-        at = i * k * dim + lo
+    # Coordinates are handled in tiles. In the flat v, the tile of variable a starts at `v_at + a * dim`.
+    for tile_start in range(0, dim, TILE):
+        size = min(TILE, dim - tile_start)
+        v_at = i * k * dim + tile_start
         for a in range(k):
             if table.residual[a] != 0.0:
-                add(g, lo, table.residual[a], v, at + a * dim, size)
+                add(g, tile_start, table.residual[a], v, v_at + a * dim, size)
         if len(table.gradient_map) > 0:
+            # `table.full` says that every entry of the matrix counts. `own` and `total` are working memory.
             _multiply_part(
-                v, at, dim, table.gradient_map, coefficient_set * k * k, table.full, room.own, room.total, size
+                v, v_at, dim, table.gradient_map, coefficient_set * k * k, table.full, buffers.own, buffers.total, size
             )
         for a in range(k):
-            jump = table.gradient_jump[coefficient_set * k + a]
-            if jump != 0.0:
-                add(v, at + a * dim, jump, g, lo, size)
-        is_finite &= _all_finite(g, lo, size)
+            factor = table.gradient_jump[coefficient_set * k + a]
+            if factor != 0.0:
+                add(v, v_at + a * dim, factor, g, tile_start, size)
+        is_finite &= _all_finite(g, tile_start, size)
     state.gradients[i] += 1
     return is_finite
 
@@ -717,21 +763,27 @@ def _sample_records(data, node, draw_index):  # pragma: no cover - compiled
     return max(n_sampled, 1), n_sampled
 
 
-def play(gradient, state, table, room, data, batch):  # pragma: no cover - compiled
-    """Run events in order. Return the first one with a value that is not finite (or -1), and the number of records."""
-    samples = 0
+def play(gradient, state, table, buffers, data, batch):  # pragma: no cover - compiled
+    """Run a batch of events in order. Return the first one that is not finite (or -1), and the records used so far.
+
+    Args:
+        gradient, data: the compiled gradient of the problem, and its data.
+        state, table, buffers: the nodes' variables, the algorithm's coefficients, and working memory.
+        batch: each event is a gradient of the row `a`, or an exchange between the rows `a` and `b`.
+    """
+    n_records = 0
     for event in range(len(batch.time)):
         i = batch.a[event]
         j = batch.b[event]
         t = batch.time[event]
-        if j < 0:
-            is_finite, cost = gradient_event(gradient, state, table, data, room, i, t)
-            samples += cost
+        if j < 0:  # The event has no second row, so it is a gradient.
+            is_finite, n_event_records = gradient_event(gradient, state, table, data, buffers, i, t)
+            n_records += n_event_records
         else:
-            is_finite = gossip(state, table, room, i, j, batch.edge[event], t)
+            is_finite = gossip(state, table, buffers, i, j, batch.edge[event], t)
         if not is_finite:
-            return event, samples
-    return -1, samples
+            return event, n_records
+    return -1, n_records
 
 
 @njit(cache=True, error_model="numpy")

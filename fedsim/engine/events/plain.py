@@ -84,30 +84,41 @@ class PlainHand:
         self._started_events: list[int] = []  # the exchanges with other ranks that the last `step` started
 
     def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
-        """Run those of the remaining events, `left`, whose nodes are not waiting for a reply from another rank.
+        """Run those events whose nodes are not waiting for a reply from another rank.
 
-        Return the events that must still wait, and the first event with a value that is not finite. If there is none,
-        the second result is the number of events in the batch.
+        Args:
+            left: the indices of the events in `batch` that have not run yet.
+
+        Returns:
+            The events that must still wait, and the first event with a value that is not finite (or else the number of
+            events in the batch).
         """
-        waiting = []
-        busy = self._awaits_reply.copy()
-        first_bad = len(batch.time)
+        postponed = []
+        is_blocked = self._awaits_reply.copy()
+        first_non_finite = len(batch.time)
         self._started_events = []
         for event in left.tolist():
-            # An end of an event is negative if it is on another rank (`REMOTE`), or absent, as in a gradient event.
-            own_rows = [row for row in (int(batch.a[event]), int(batch.b[event])) if row >= 0]
-            if busy[own_rows].any():
+            ends = int(batch.a[event]), int(batch.b[event])
+            # An end is a row of this rank. It is negative if it is on another rank, or absent, as in a gradient event.
+            own_rows = [row for row in ends if row >= 0]
+            if is_blocked[own_rows].any():
                 # A node plays its events in order, so both ends now wait.
-                busy[own_rows] = True
-                waiting.append(event)
-            elif batch.a[event] == REMOTE or batch.b[event] == REMOTE:
-                self._begin(event, own_rows[0], float(batch.time[event]))
-                busy[own_rows] = True
-            elif not self._play(batch, event):
-                first_bad = min(first_bad, event)
-        return np.array(waiting, np.int64), first_bad
+                is_blocked[own_rows] = True
+                postponed.append(event)
+            elif REMOTE in ends:
+                self._start_remote_exchange(event, own_rows[0], float(batch.time[event]))
+                is_blocked[own_rows] = True
+            else:
+                is_finite = self._run_local_event(batch, event)
+                if not is_finite:
+                    first_non_finite = min(first_non_finite, event)
+        return np.array(postponed, np.int64), first_non_finite
 
-    def _play(self, batch: Batch, event: int) -> bool:
+    def _run_local_event(self, batch: Batch, event: int) -> bool:
+        """Run one event whose nodes are all on this rank. Return whether its values are finite.
+
+        The event is a gradient of row i, or an exchange between the rows i and j.
+        """
         i = int(batch.a[event])
         j = int(batch.b[event])
         t = float(batch.time[event])
@@ -116,7 +127,7 @@ class PlainHand:
                 return _gradient(self._rules, self._gradients, self._state, i, t)
             return _gossip(self._rules, self._state, i, j, int(batch.edge[event]), t)
 
-    def _begin(self, event: int, row: int, t: float) -> None:
+    def _start_remote_exchange(self, event: int, row: int, t: float) -> None:
         """Start an exchange with another rank at time t. The row keeps its message, and waits for the reply."""
         _elapse(self._rules, self._state, row, t)
         rules = _rules_of_node(self._rules, self._state, row)
@@ -148,7 +159,8 @@ class PlainHand:
         """
         first_bad = len(batch.time)
         for event, slot in zip(events.tolist(), slots.tolist(), strict=True):
-            row = max(int(batch.a[event]), int(batch.b[event]))  # The end on the other rank is negative.
+            first_end_is_here = batch.a[event] != REMOTE
+            row = int(batch.a[event] if first_end_is_here else batch.b[event])
             sent = self._message_of_row.pop(row)
             received = inbox.message[slot].copy()
             rules = _rules_of_node(self._rules, self._state, row)
@@ -157,6 +169,7 @@ class PlainHand:
             # A node's depth is the length of its longest chain of exchanges so far.
             self._state.depth[row] = max(self._state.depth[row], inbox.depth[slot]) + 1
             self._awaits_reply[row] = False
+            # The difference is not finite if either message is not, so one test covers both.
             if not np.isfinite(sent - received).all():
                 first_bad = min(first_bad, event)
         return first_bad
@@ -223,26 +236,30 @@ class TableRules:
     def flow(self, v: Reals, elapsed: float) -> None:
         """`v <- exp(A elapsed) v`."""
         if elapsed != 0.0 and not self._flow.still:
-            v[:] = _times(self._flow.at(elapsed), self._flow.pattern, v)
+            v[:] = _ordered_product(self._flow.at(elapsed), self._flow.pattern, v)
 
     def point(self, v: Reals) -> Reals:
         """`point . v`."""
         return _weighted(self._coefficients.point, v)
 
     def gradient(self, v: Reals, g: Reals, count: int) -> Reals:
-        """Update a node's variables `v [k, dim]` with its gradient number `count`, and return the corrected gradient.
+        """Apply a node's gradient number `count`, `g`, to its variables `v [k, dim]` in place. Return `corrected`.
 
-        The gradient `g` is corrected by a weighted sum of the variables. Then `v` is multiplied by a matrix, if the
-        algorithm has one, and each variable gains a multiple of the corrected gradient.
+        The algorithm's coefficients are `residual [k]`, an optional `matrix [k, k]`, and `factors [k]`:
+
+            corrected = g + sum_a residual[a] v[a]
+            v = matrix @ v
+            v[a] += factors[a] corrected
         """
         corrected = g.copy()
         # The coefficients may differ for a node's first, second, ... gradient. The last set applies to all later ones.
         coefficient_set = min(count, len(self._jumps) - 1)
         _add(corrected, self._coefficients.residual, v)
         if self._maps is not None:
-            every_entry = np.ones((len(v), len(v)), bool)
-            v[:] = _times(self._maps[coefficient_set], every_entry, v)
-        _jump(v, self._jumps[coefficient_set], corrected)
+            matrix = self._maps[coefficient_set]
+            v[:] = _ordered_product(matrix, used=np.ones((len(v), len(v)), bool), v=v)  # No entry is skipped.
+        factors = self._jumps[coefficient_set]
+        _jump(v, factors, corrected)
         return corrected
 
     def message(self, v: Reals, row: int) -> Reals:
@@ -271,8 +288,11 @@ class TableRules:
         _jump(v, jump, difference)
 
 
-def _times(matrix: Reals, used: NDArray[np.bool_], v: Reals) -> Reals:
-    """Return `matrix v`, every sum over ascending columns, without the entries that are not used."""
+def _ordered_product(matrix: Reals, used: NDArray[np.bool_], v: Reals) -> Reals:
+    """Return `matrix @ v`, skipping the entries of the matrix outside the mask `used`.
+
+    The terms are added from left to right, as in the compiled code, so that both round in exactly the same way.
+    """
     out = np.empty(v.shape)
     for a, row in enumerate(matrix):
         first, *others = np.flatnonzero(used[a])
@@ -326,10 +346,13 @@ class FunctionRules:
         return self._algorithm.point(self._variables_by_name(v))[0].numpy()
 
     def gradient(self, v: Reals, g: Reals, count: int) -> Reals:
-        number = torch.full((1, 1), count, dtype=torch.int64)
-        self._write_variables(
-            v, "gradient", self._algorithm.gradient(self._variables_by_name(v), torch.from_numpy(g[None]), number)
-        )
+        """Apply the algorithm's rule for a gradient `g [dim]` to a node's variables `v [k, dim]`, in place.
+
+        `count` is the number of the node's earlier gradients. Return `v`, which the caller checks for finite values.
+        """
+        count_as_tensor = torch.full((1, 1), count, dtype=torch.int64)
+        updated = self._algorithm.gradient(self._variables_by_name(v), torch.from_numpy(g[None]), count_as_tensor)
+        self._write_variables(v, function_name="gradient", new=updated)
         return v
 
     def message(self, v: Reals, row: int) -> Reals:
@@ -346,7 +369,7 @@ class FunctionRules:
     def gossip(self, v: Reals, own: Reals, other: Reals, edge: int) -> None:
         """Update a node's variables `v [k, dim]` after it has sent the message `own` and received the message `other`.
 
-        Only other rules need `edge`.
+        `edge` is unused here. It is a part of the interface `Rules`.
         """
         # Personal layers are not sent, so the node sees its own in their place.
         other = np.concatenate([other[: self._n_sent_coordinates], own[self._n_sent_coordinates :]])

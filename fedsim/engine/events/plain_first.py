@@ -16,9 +16,9 @@ from fedsim.engine.events.clocks import Batch
 from fedsim.parallel.machine import COMPILATION
 from fedsim.system.kernels import is_saved
 
-PATIENCE = 3.0
+SECONDS_UNTIL_COMPILING = 3.0
 """Seconds of simple code after which a run switches. This is about as long as to compile the kernel."""
-SHORT = 0.3
+SECONDS_UNTIL_MARKER = 0.3
 """If a run takes more seconds of simple code than this, the next run compiles the kernel when it starts."""
 EVENTS = 10
 """Number of events between two looks at the clock. With large models, simple code takes a second for a few events."""
@@ -44,7 +44,7 @@ class PlainFirst:
         self._make_compiled = compiled
         self._marker_file = note
         self._compiled: Play | None = None
-        self._seconds_in_simple_code = 0.0
+        self._uncompiled_seconds = 0.0
 
     def __call__(self, batch: Batch) -> int:
         """Run a batch, and return the first event with a value that is not finite, or -1."""
@@ -73,35 +73,37 @@ class PlainFirst:
         return first_bad
 
     def _add_seconds(self, seconds: float) -> None:
-        """Add the duration of some events, and switch to the compiled player when it is time."""
-        # Once the run is no longer short, a note on disk tells later runs to compile from the start.
-        if self._seconds_in_simple_code <= SHORT < self._seconds_in_simple_code + seconds:
-            # The folder may not be writable.
+        """Add to the time spent on events in uncompiled code, and compile once the run proves to be long."""
+        seconds_before = self._uncompiled_seconds
+        self._uncompiled_seconds += seconds
+        has_just_passed_threshold = seconds_before <= SECONDS_UNTIL_MARKER < self._uncompiled_seconds
+        if has_just_passed_threshold:
+            # This file tells later runs to compile from the start. Its folder may not be writable.
             with suppress(OSError):
                 self._marker_file.touch()
-        self._seconds_in_simple_code += seconds
-        if self._seconds_in_simple_code >= PATIENCE:
+        if self._uncompiled_seconds >= SECONDS_UNTIL_COMPILING:
             self._compiled = self._make_compiled()
 
 
 def plain_first(kernel: Any, plain: Callable[[], Play], compiled: Callable[[], Play]) -> Play:
-    """Return a function that runs batches of events, and avoid compiling its kernel if the run may be short.
-
-    The result is the compiled function if the kernel is already compiled or cached, if numba has no cache, or if an
-    earlier run has asked for compilation. Otherwise it starts with simple code and switches later.
+    """Return a function that runs batches of events. It starts in plain Python if compiling may not be worth the wait.
 
     Args:
-        kernel: the numba function behind the compiled version.
-        plain: creates the slow function, which needs no compilation.
-        compiled: creates the fast function.
+        kernel: the numba function that would have to be compiled.
+        plain: creates the version in plain Python.
+        compiled: creates the version that calls `kernel`.
     """
     if kernel.stats.cache_path is None:  # There is no cache that a later run could use.
         return compiled()
     code = kernel.py_func.__code__
-    note = Path(kernel.stats.cache_path) / f"{code.co_name}-{code.co_firstlineno}.wanted"
-    # A run that spends a long time in simple code creates this empty file, to ask later runs to compile at once.
-    # The request is valid until the kernel's source file changes.
-    is_wanted = note.exists() and note.stat().st_mtime >= Path(code.co_filename).stat().st_mtime
-    if kernel.signatures or is_wanted or is_saved(kernel):
+    marker_file = Path(kernel.stats.cache_path) / f"{code.co_name}-{code.co_firstlineno}.wanted"
+    is_requested = _has_run_requested_compilation(marker_file, source_file=Path(code.co_filename))
+    is_in_memory = bool(kernel.signatures)
+    if is_in_memory or is_requested or is_saved(kernel):
         return compiled()
-    return PlainFirst(plain(), compiled, note)
+    return PlainFirst(plain(), compiled, marker_file)
+
+
+def _has_run_requested_compilation(marker_file: Path, source_file: Path) -> bool:
+    """Return whether an earlier, long run has left its marker file since the kernel's source last changed."""
+    return marker_file.exists() and marker_file.stat().st_mtime >= source_file.stat().st_mtime

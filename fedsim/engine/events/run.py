@@ -18,7 +18,7 @@ from fedsim.columns import COUNTS, Counts
 from fedsim.engine import sampling
 from fedsim.engine.events import kernel, plain
 from fedsim.engine.events.clocks import NO_PEER, REMOTE, Batch, Clocks
-from fedsim.engine.events.cross_rank import CrossRankExchanges, everywhere
+from fedsim.engine.events.cross_rank import CrossRankExchanges, NonFiniteEvent, earliest_of_all_ranks
 from fedsim.engine.events.flow import Flow
 from fedsim.engine.events.gradients import RowGradients
 from fedsim.engine.events.plain_first import plain_first
@@ -90,11 +90,12 @@ class Events(Runner):
         """Prepare a run. Per unit of time, edges exchange at `rates`, and nodes compute gradients at `node_rates`.
 
         With `output="flowed"`, models are evolved to the current time. With `"lazy"`, they stay as at their last event.
+        `player` names the implementation that runs the events. All of them give the same results.
         """
         self._node_rates = node_rates
         self._n_sent_coordinates = problem.dim - problem.local_dim  # all but the personal layers
         self.counts = Counts()
-        self.spent: str | None = None
+        self.spent: str | None = None  # the name of the count whose bound in `stop` has ended the run
         self._budget = Budget(stop or {}, layout)
         self._algorithm = algorithm
         self._problem = problem
@@ -108,15 +109,16 @@ class Events(Runner):
         self._traffic = np.zeros(len(self._ends))
         # A `DynamicsAlgorithm` is a table of coefficients. An `EventAlgorithm` consists of functions, and has None.
         self._table = _checked_table(algorithm, setting, n_edges=len(rates))
+        # Only a table can ask to exchange dual gradients, or switch off the clocks that trigger the nodes' gradients.
         self._is_dual = self._table is not None and self._table.dual
         self._node_clocks = self._table is None or self._table.node_clocks
         if isinstance(algorithm, EventAlgorithm):
             refuse_missing_model(algorithm.variables, algorithm)
         self._row = np.full(layout.n, REMOTE, np.int64)
         self._row[layout.nodes] = np.arange(layout.rows)
-        self._choose(player)
+        self._choose_player(player)
 
-    def _choose(self, wanted: PlayerName) -> None:
+    def _choose_player(self, wanted: PlayerName) -> None:
         """Prepare the gradients, and choose the player: the implementation that runs the events.
 
         `auto` takes the fastest one that supports the algorithm and the problem. Nothing is timed, so the choice is the
@@ -166,15 +168,21 @@ class Events(Runner):
         return frozenset([*self.final(), *self.state._fields, "node_next", "node_count"])
 
     def start(self) -> None:
-        """Set clocks and variables to their initial values. The gradients and the mean that this needs are counted."""
+        """Set the clocks and the nodes' variables to their values at time 0.
+
+        Some algorithms start from the gradients at the initial models, or from their mean over all nodes. The
+        computation and the communication for these count as costs of the run.
+        """
         rows = self._layout.rows
         self._clocks = self.clocks()
         self._now = 0.0
         self._events = 0
-        v = self._start_values()
-        # A node's depth is its longest chain of exchanges. So far there are only those of the initial mean, if any.
+        variables = self._start_values()
+        # A node's depth is its longest chain of exchanges. So far there are only those for the mean gradient, if any.
         depth = np.full(rows, self.counts.exchanges, np.int64)
-        self.state = kernel.State(v=v, last=np.zeros(rows), gradients=np.zeros(rows, np.int64), depth=depth)
+        last_event_times = np.zeros(rows)
+        gradient_counts = np.zeros(rows, np.int64)
+        self.state = kernel.State(v=variables, last=last_event_times, gradients=gradient_counts, depth=depth)
         # One starting point is enough from now on.
         self._x0 = self._x0[:1].clone()
         self._player = self._make_player()
@@ -188,21 +196,27 @@ class Events(Runner):
         return Clocks(self._seed, self._layout.nodes, here, self._ends, self._rates, self._row, ticks, self._node_rates)
 
     def _start_values(self) -> NDArray:
-        """Return the variables of this rank's nodes at time 0, `[rows, k, dim]`."""
+        """Return the k variables of this rank's nodes at time 0, `[rows, k, dim]`.
+
+        Besides the initial models x0, an algorithm may require the gradients at x0, or their mean over all nodes.
+        """
         x0 = self._x0
-        needed = self._start_takes()
-        gradient = mean = x0.new_zeros((1, x0.shape[1]))
-        if needed:
+        required_inputs = self._inputs_of_start()
+        gradient = mean = x0.new_zeros((1, x0.shape[1]))  # An input that is not required stays 0.
+        if "gradient" in required_inputs or "mean_gradient" in required_inputs:
             gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
-        if "mean_gradient" in needed:
+        if "mean_gradient" in required_inputs:
             mean = self._mean(gradient)
+
         if self._table is not None:
+            # The algorithm is a table of coefficients, and each variable is a weighted sum of the three inputs.
             return _start_of_table(self._table, x0, gradient, mean)
+        # The algorithm consists of functions, and its `start` takes the required inputs as keywords.
         assert isinstance(self._algorithm, EventAlgorithm)
         by_name = {"gradient": gradient, "mean_gradient": mean}
-        return _start_of_functions(self._algorithm, separate(x0), {name: by_name[name] for name in needed})
+        return _start_of_functions(self._algorithm, separate(x0), {name: by_name[name] for name in required_inputs})
 
-    def _start_takes(self) -> list[str]:
+    def _inputs_of_start(self) -> list[str]:
         """Return the names of what the initial state needs besides x0: "gradient", "mean_gradient", both or neither.
 
         Only these are computed and counted.
@@ -234,28 +248,29 @@ class Events(Runner):
     def _make_player(self) -> Callable[[Batch], int]:
         """Return a function that runs a batch and returns the first event with a non-finite value (-1: none).
 
-        There are three implementations: `kernel` is fully compiled, `waves` computes gradients in batches, and `plain`
-        is simple Python.
+        `self.player` names its implementation: "kernel" is fully compiled, "waves" computes gradients in batches, and
+        "plain" is simple Python.
         """
         if self._layout.size > 1:
             return self._cross_rank_player()
         if self.player == "kernel" and self._may_start_uncompiled:
-            # A short run may finish in simple Python before the event loop `kernel.play` would be compiled.
-            make_simple_player = self._plain
-            make_compiled_player = self._kernel
-            return plain_first(kernel.compiled(kernel.play), make_simple_player, make_compiled_player)
+            # numba compiles this function at its first call. A short run may finish sooner in simple Python.
+            numba_event_loop = kernel.compiled(kernel.play)
+            return plain_first(numba_event_loop, plain=self._make_plain_player, compiled=self._make_kernel_player)
         if self.player == "kernel":
-            return self._kernel()
+            return self._make_kernel_player()
         if self.player == "waves":
-            return self._waves().play
-        return self._plain()
+            return self._make_waves().play
+        return self._make_plain_player()
 
     def _cross_rank_player(self) -> Callable[[Batch], int]:
         """Return a player that runs this rank's events and exchanges messages with the other ranks."""
-        executor = self._waves() if self.player in ("kernel", "waves") else plain.PlainHand(*self._plain_arguments())
+        executor = (
+            self._make_waves() if self.player in ("kernel", "waves") else plain.PlainHand(*self._plain_arguments())
+        )
         return CrossRankExchanges(executor, self._layout, self._ends, self._problem.dim, self.state.v.dtype).play
 
-    def _plain(self) -> Callable[[Batch], int]:
+    def _make_plain_player(self) -> Callable[[Batch], int]:
         return partial(plain.play, *self._plain_arguments())
 
     def _plain_arguments(self) -> tuple[plain.Rules, RowGradients, kernel.State]:
@@ -280,11 +295,11 @@ class Events(Runner):
         flat = self.state.v.reshape(-1)
         return kernel.Nodes(self.state._replace(v=flat), table, kernel.scratch(self.state.v))
 
-    def _waves(self) -> Waves:
-        """Return an executor that runs events in passes, each with all events whose nodes are not waiting.
+    def _make_waves(self) -> Waves:
+        """Return an object that runs events in waves: each wave runs all events whose nodes are not waiting.
 
-        Nodes wait for messages of other ranks, and for gradients that torch computes in batches. If the run uses the
-        compiled `kernel`, gradients are computed on the spot instead.
+        A node waits for a message from another rank, or for a gradient that torch computes after the wave, in one
+        batch. With a compiled gradient, nodes need not wait for torch.
         """
         compiled_gradient = self._compiled_gradient() if self.player == "kernel" else None
         has_other_ranks = self._layout.size > 1
@@ -293,8 +308,8 @@ class Events(Runner):
             self._is_dual,
             self._gradients,
             self.counts,
-            inline=compiled_gradient,
-            crosses=has_other_ranks,
+            compiled_gradient=compiled_gradient,
+            has_other_ranks=has_other_ranks,
         )
 
     def _compiled_gradient(self) -> Compiled:
@@ -302,7 +317,7 @@ class Events(Runner):
         data = kernel.data(self._compiled, self._problem.records, self._layout.nodes, self._sampling, self._seed)
         return Compiled(self._compiled.gradient, data)
 
-    def _kernel(self) -> Callable[[Batch], int]:
+    def _make_kernel_player(self) -> Callable[[Batch], int]:
         """Return a function that runs a batch of events in compiled code, and counts their gradients and samples."""
         state, table, scratch = self._arrays()
         gradient, data = self._compiled_gradient()
@@ -461,24 +476,26 @@ class Events(Runner):
 
         `first_bad` is the index of this rank's first such event in the batch, or -1 if there is none.
         """
-        time = math.inf
-        node = -1
-        if first_bad >= 0:
-            time = float(batch.time[first_bad])
-            local_row = max(batch.a[first_bad], batch.b[first_bad])  # An end that is absent or remote is negative.
-            node = int(self._layout.nodes[local_row])
-        number = self._events + first_bad
 
-        def n_local_events_before(moment: float) -> int:
+        def n_own_events_before(moment: float) -> int:
             return self._events + _earlier(batch, moment)
 
+        event = self._non_finite_event(batch, first_bad)
         if self._layout.size > 1:
-            # All ranks agree on the earliest of their events.
-            time, node, number = everywhere(time, node, n_local_events_before, self._layout)
-        if time < math.inf:
-            raise Diverged(
-                f"event {number} at time {time:g}, node {self._layout.topology.label(node)!r}: a value is not finite"
-            )
+            event = earliest_of_all_ranks(event.time, event.node, n_own_events_before, self._layout)
+        has_happened = event.time < math.inf
+        if has_happened:
+            label = self._layout.topology.label(event.node)
+            raise Diverged(f"event {event.number} at time {event.time:g}, node {label!r}: a value is not finite")
+
+    def _non_finite_event(self, batch: Batch, index: int) -> NonFiniteEvent:
+        """Describe the event at `index` in the batch. The index -1 means none, and gives an event at an infinite time."""
+        if index < 0:
+            return NonFiniteEvent(time=math.inf, node=-1, number=-1)
+        # The two ends of an event are rows of this rank. An end that is absent or on another rank is negative.
+        own_row = max(batch.a[index], batch.b[index])
+        node = int(self._layout.nodes[own_row])
+        return NonFiniteEvent(time=float(batch.time[index]), node=node, number=self._events + index)
 
     def traffic(self) -> NDArray[np.float64]:
         return self._traffic
@@ -497,20 +514,24 @@ class Events(Runner):
     def _model_parameters(self) -> torch.Tensor:
         """Return the parameters of every node's model, `[rows, dim]`.
 
-        Variables keep evolving ("flow") between events. The output `flowed` includes this change up to the present, and
-        the output `lazy` takes each node as its last event left it.
+        Variables keep evolving between events. The mode "flowed" includes this change up to the present. The mode "lazy"
+        takes each node as its last event left it.
         """
-        is_flowed = self._output == "flowed"
+        evolve_until = self._now if self._output == "flowed" else None
         if self._table is None:  # The algorithm is defined by functions, not by a table of coefficients.
-            return self._models_of_event_algorithm(self._now if is_flowed else None)
-        if is_flowed:
-            state, now = self.state, self._now
-        else:
-            # `kernel.outputs` evolves each node by `now - last`. Setting both to 0 leaves the variables unchanged.
-            state, now = self.state._replace(last=np.zeros_like(self.state.last)), 0.0
-        x = torch.from_numpy(kernel.outputs(state, self._flow, self._table.output, now)).to(self._x0.dtype)
+            return self._models_of_event_algorithm(evolve_until)
+        return self._models_of_table(self._table, evolve_until)
+
+    def _models_of_table(self, table: Dynamics, now: float | None) -> torch.Tensor:
+        """Return each node's model, a weighted sum of its variables at the time `now` (None: at its last event)."""
+        state = self.state
+        if now is None:
+            # `kernel.outputs` evolves each node for the duration `now - state.last`. Make that duration 0.
+            state = state._replace(last=np.zeros_like(state.last))
+            now = 0.0
+        x = torch.from_numpy(kernel.outputs(state, self._flow, weights=table.output, now=now)).to(self._x0.dtype)
         # A dual method works with dual variables, which the dual gradient converts to models.
-        return self._problem.dual_gradient(x, self._layout.nodes) if self._table.dual else x
+        return self._problem.dual_gradient(x, self._layout.nodes) if table.dual else x
 
     def state_metrics(self) -> dict[str, float]:
         """Return no columns, because asynchronous algorithms do not define any."""
@@ -595,14 +616,15 @@ class Events(Runner):
         self.counts.restore(dict(zip(COUNTS, counts.tolist(), strict=False)))
 
     def final(self) -> dict[str, np.ndarray]:
-        """Return each node's variables at its last event, the time of this event, and its number of gradients."""
+        """Return each node's variables and model buffers, the time of its last event, and its number of gradients."""
+        variables = {name: self.state.v[:, index] for index, name in enumerate(self._variable_names())}
+        return {**variables, **self._model_buffers(), "last event": self.state.last, "gradients": self.state.gradients}
+
+    def _variable_names(self) -> tuple[str, ...]:
+        """Return the names of a node's variables. An `EventAlgorithm` lists them itself, and others in their table."""
         if isinstance(self._algorithm, EventAlgorithm):
-            described = self._algorithm
-        else:
-            described = self._table
-        variables = () if described is None else described.variables
-        named = {name: self.state.v[:, a] for a, name in enumerate(variables)}
-        return {**named, **self._model_buffers(), "last event": self.state.last, "gradients": self.state.gradients}
+            return self._algorithm.variables
+        return () if self._table is None else self._table.variables
 
     def _model_buffers(self) -> dict[str, np.ndarray]:
         if not self._problem.buffers:

@@ -75,6 +75,17 @@ class Compiled(NamedTuple):
     data: Data
 
 
+class _PassResult(NamedTuple):
+    """The numbers that `_pass` returns. Its docstring explains them."""
+
+    n_postponed: int
+    n_requested_gradients: int
+    n_remote_exchanges: int
+    n_computed_gradients: int
+    n_samples: int
+    first_bad: int
+
+
 class Waves:
     """Runs a table of coefficients. On several ranks, it is a `fedsim.engine.events.cross_rank.LocalExecutor`.
 
@@ -82,21 +93,27 @@ class Waves:
         nodes: the state and the table.
         dual: whether nodes exchange dual gradients.
         gradients: the problem's gradients, in batches of rows.
-        counts: counts to which the gradients and samples of `inline` are added.
-        inline: the problem's compiled gradient, or None to compute `gradients` in batches.
-        crosses: whether some events have a node on another rank.
+        counts: counts to which the gradients and samples of `compiled_gradient` are added.
+        compiled_gradient: the problem's compiled gradient, or None to compute `gradients` in batches.
+        has_other_ranks: whether some events have a node on another rank.
     """
 
     def __init__(
-        self, nodes: Nodes, dual: bool, gradients: RowGradients, counts: Counts, inline: Compiled | None, crosses: bool
+        self,
+        nodes: Nodes,
+        dual: bool,
+        gradients: RowGradients,
+        counts: Counts,
+        compiled_gradient: Compiled | None,
+        has_other_ranks: bool,
     ) -> None:
-        """Allocate the arrays in which a pass records what its nodes wait for.
+        """Allocate the `Wave`, which records what nodes wait for after one pass through the remaining events.
 
         Args:
             nodes: the state, the algorithm's coefficients, and working memory (`room`), whose `x` holds one model.
             dual: whether nodes exchange dual gradients.
-            inline: a compiled gradient to call on the spot, or None to collect points for batches of `gradients`.
-            crosses: whether some events have a node on another rank.
+            compiled_gradient: a function to call on the spot, or None to collect points for batches of `gradients`.
+            has_other_ranks: whether some events have a node on another rank.
         """
         state = nodes.state
         rows = len(nodes.state.last)
@@ -106,17 +123,20 @@ class Waves:
         self._gradients = gradients
         self._state = state
         self._counts = counts
-        self._inline = inline
-        # These are the exchanges with other ranks that the last step started: the used part of `self._wave.begun`.
+        self._compiled_gradient = compiled_gradient
+        # These are the exchanges with other ranks that the last pass started: the used part of `self._wave.begun`.
         self._started_events = np.zeros(0, np.int64)
         self._wave = Wave(
+            # The event, the row and the point of each gradient that torch is asked to compute:
             event=np.zeros(rows, np.int64),
             row=np.zeros(rows, np.int64),
-            point=np.zeros((0 if inline else rows, dim), state.v.dtype),  # only needed for batches of gradients
+            point=np.zeros((0 if compiled_gradient else rows, dim), state.v.dtype),
+            # The rows whose further events must wait for the next pass:
             busy=np.zeros(rows, bool),
+            # The exchanges with other ranks that have started, the rows that await a reply, and what they have sent:
             begun=np.zeros(rows, np.int64),
             away=np.zeros(rows, bool),
-            message=np.zeros(rows * dim if crosses else 0, state.v.dtype),  # only needed for other ranks
+            message=np.zeros(rows * dim if has_other_ranks else 0, state.v.dtype),
         )
 
     def play(self, batch: Batch) -> int:
@@ -134,24 +154,33 @@ class Waves:
     def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
         """Make one pass through the remaining events `left`, and run those whose nodes are not waiting.
 
-        Return the events that are postponed, and the first event with a value that is not finite. If there is none, the
-        second result is the number of events in the batch.
+        Return the events that are postponed because a node waits, and the first event with a value that is not finite (or
+        else the number of events in the batch).
         """
-        # The pass moves the events that must wait to the front of this copy.
-        left = left.copy()
-        if self._inline:  # There is a compiled gradient, which the pass calls on the spot.
-            gradient, data = self._inline
-            outcome = with_gradient(_pass, gradient, self._nodes, data, batch, left, self._wave, self._dual)
+        remaining = left.copy()
+        result = self._run_pass(batch, remaining)  # This moves the postponed events to the front of `remaining`.
+        self._counts.gradients += result.n_computed_gradients
+        self._counts.samples += result.n_samples
+        # The messages of these exchanges must now be sent to other ranks.
+        self._started_events = self._wave.begun[: result.n_remote_exchanges].copy()
+
+        first_bad = result.first_bad
+        if result.n_requested_gradients:
+            # The pass has left these gradients to torch, which computes them in one batch.
+            first_bad = min(first_bad, self._complete_awaited_events(batch, result.n_requested_gradients))
+        return remaining[: result.n_postponed], first_bad
+
+    def _run_pass(self, batch: Batch, remaining: Ints) -> _PassResult:
+        """Call the compiled loop over the remaining events. Without a compiled gradient, it only collects their points."""
+        if self._compiled_gradient:
+            gradient, data = self._compiled_gradient
+            numbers = with_gradient(_pass, gradient, self._nodes, data, batch, remaining, self._wave, self._dual)
         else:
-            # None replaces the compiled gradient and its data. The pass then only collects the points for torch.
-            outcome = _pass_that_waits(None, self._nodes, None, batch, left, self._wave, self._dual)
-        n_postponed, n_gradients_to_compute, n_remote_exchanges, n_gradients, n_samples, first_bad = outcome
-        self._counts.gradients += n_gradients
-        self._counts.samples += n_samples
-        self._started_events = self._wave.begun[:n_remote_exchanges].copy()
-        if n_gradients_to_compute:
-            first_bad = min(first_bad, self._complete_awaited_events(batch, n_gradients_to_compute))
-        return left[:n_postponed], first_bad
+            gradient = data = None
+            numbers = _pass_without_compiled_gradient(
+                gradient, self._nodes, data, batch, remaining, self._wave, self._dual
+            )
+        return _PassResult(*numbers)
 
     def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
         rows = np.maximum(batch.a[self._started_events], batch.b[self._started_events])
@@ -164,15 +193,16 @@ class Waves:
         )
 
     def _complete_awaited_events(self, batch: Batch, n_awaited: int) -> int:
-        """Compute the gradients that the last pass has asked for, and complete their events.
+        """Compute, in one batch, the `n_awaited` gradients for which events are waiting, and resume those events.
 
         Return the first event with a value that is not finite, or else the number of events in the batch.
         """
         gradients = self._awaited_gradients(batch, n_awaited)
-        n_begun, first_bad = _apply_awaited_gradients(self._nodes, batch, self._wave, n_awaited, gradients)
-        if n_begun:
-            # Dual gradients may be messages to other ranks. Keep those events from the work array, for `sent`.
-            self._started_events = self._wave.begun[:n_begun].copy()
+        n_remote_exchanges, first_bad = _apply_awaited_gradients(self._nodes, batch, self._wave, n_awaited, gradients)
+        if n_remote_exchanges:
+            # In a dual method the message is itself a gradient, so an exchange with another rank can only start now.
+            # `sent` reads these events. They are copied, because the array is overwritten later.
+            self._started_events = self._wave.begun[:n_remote_exchanges].copy()
         return first_bad
 
     def _awaited_gradients(self, batch: Batch, n_awaited: int) -> NDArray:
@@ -190,118 +220,124 @@ class Waves:
         return gradients
 
 
-def _pass(gradient, nodes, data, batch, left, wave, dual):  # pragma: no cover - compiled
-    """Go once through the remaining events `left`, and run those whose nodes are not waiting.
+def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no cover - compiled
+    """Go once through the remaining events, and run those whose nodes are not waiting.
 
     An event has the rows i and j. A gradient has j = `NO_PEER`, and a node on another rank is `REMOTE`. Both are
-    negative.
+    negative. This is one function because it is the compiled inner loop.
 
     Args:
-        gradient, data: the compiled gradient and its data, or None to collect points in `wave` for torch.
+        gradient, data: the compiled gradient and its data, or None to request gradients from torch.
         nodes: the state, the algorithm's coefficients, and working memory.
-        left: indices of events. Postponed events are moved to its front.
-        wave: records what nodes wait for. Its `away` marks the rows that await a reply from another rank.
+        remaining: indices of events. Postponed events are moved to its front.
+        wave: collects the requested gradients and the started exchanges with other ranks. Its `busy` marks the rows
+            that are blocked for the rest of this pass, and its `away` those that await a reply from another rank.
         dual: whether messages are dual gradients, which torch computes.
 
     Returns:
-        The numbers of postponed events, of collected points, of started exchanges with other ranks, of computed
+        The numbers of postponed events, of requested gradients, of started exchanges with other ranks, of computed
         gradients and of their records. Last, the first event with a non-finite value, or else the number of events.
     """
-    state, table, room = nodes
-    n_waiting = 0
-    n_awaited = 0
-    n_begun = 0
-    gradients = 0
-    samples = 0
+    state, table, buffers = nodes
+    n_postponed = 0
+    n_requested = 0
+    n_remote_exchanges = 0
+    n_gradients = 0
+    n_records = 0
     first_bad = len(batch.time)
     # This is a loop, because `busy[:] = away` needs numba's runtime, which is off in the version with a gradient.
     for row in range(len(wave.busy)):
         wave.busy[row] = wave.away[row]
-    for place in range(len(left)):
-        event = left[place]
+    for place in range(len(remaining)):
+        event = remaining[place]
         i = batch.a[event]
         j = batch.b[event]
         t = batch.time[event]
         is_finite = True
-        waits = True
+        blocks_rows = True
         if (i >= 0 and wave.busy[i]) or (j >= 0 and wave.busy[j]):
             # A node plays its events in order, so both ends wait for the next pass.
-            left[n_waiting] = event
-            n_waiting += 1
+            remaining[n_postponed] = event
+            n_postponed += 1
         elif j == NO_PEER and data is not None:
             # This is a gradient that compiled code computes on the spot.
-            is_finite, cost = gradient_event(gradient, state, table, data, room, i, t)
-            gradients = gradients + 1
-            samples = samples + cost
-            waits = False
+            is_finite, n_event_records = gradient_event(gradient, state, table, data, buffers, i, t)
+            n_gradients = n_gradients + 1
+            n_records = n_records + n_event_records
+            blocks_rows = False
         elif (i == REMOTE or j == REMOTE) and not dual:
             # This is an exchange with another rank. max(i, j) is the row on this rank.
-            start_remote_exchange(state, table, room, max(i, j), t, wave.message, max(i, j) * len(room.x))
+            start_remote_exchange(state, table, buffers, max(i, j), t, wave.message, max(i, j) * len(buffers.x))
             wave.away[max(i, j)] = True
-            wave.begun[n_begun] = event
-            n_begun += 1
+            wave.begun[n_remote_exchanges] = event
+            n_remote_exchanges += 1
         elif j != NO_PEER and not dual:
             # This is an exchange between two nodes of this rank.
-            is_finite = gossip(state, table, room, i, j, batch.edge[event], t)
-            waits = False
+            is_finite = gossip(state, table, buffers, i, j, batch.edge[event], t)
+            blocks_rows = False
         else:
             # This is a gradient that torch computes, or an exchange of two dual gradients.
             for row in (i, j):
                 if row >= 0:
-                    read(state, table, room, row, t)
-                    wave.event[n_awaited] = event
-                    wave.row[n_awaited] = row
-                    for c in range(len(room.x)):
-                        wave.point[n_awaited, c] = room.x[c]
-                    n_awaited += 1
-        if waits and i >= 0:
+                    read(state, table, buffers, row, t)
+                    wave.event[n_requested] = event
+                    wave.row[n_requested] = row
+                    for c in range(len(buffers.x)):
+                        wave.point[n_requested, c] = buffers.x[c]
+                    n_requested += 1
+        if blocks_rows and i >= 0:
             wave.busy[i] = True
-        if waits and j >= 0:
+        if blocks_rows and j >= 0:
             wave.busy[j] = True
         if not is_finite:
             first_bad = min(first_bad, event)
-    return n_waiting, n_awaited, n_begun, gradients, samples, first_bad
+    return n_postponed, n_requested, n_remote_exchanges, n_gradients, n_records, first_bad
 
 
-_pass_that_waits = njit(cache=True, error_model="numpy")(_pass)
+_pass_without_compiled_gradient = njit(cache=True, error_model="numpy")(_pass)
 
 
 @njit(cache=True, error_model="numpy")
-def _apply_awaited_gradients(nodes, batch, wave, awaited, answers):  # pragma: no cover - compiled
-    """Complete the events that waited for the first `awaited` gradients of the wave, which are the rows of `answers`.
+def _apply_awaited_gradients(nodes, batch, wave, n_gradients, gradients):  # pragma: no cover - compiled
+    """Resume the events that waited for `n_gradients` gradients, which torch has computed as the rows of `gradients`.
 
-    `nodes` has the state, the algorithm's coefficients, and working memory. Return the number of exchanges with other
-    ranks that start here, and the first event with a non-finite value (or else the number of events).
+    `wave` has the event and the row of each gradient. In a dual method, the messages of an exchange are gradients too.
+    `nodes` has the state, the algorithm's coefficients, and working memory.
+
+    Returns:
+        The number of exchanges with other ranks that start here, and the first event with a non-finite value (or else
+        the number of events).
     """
-    state, table, room = nodes
-    n_begun = 0
+    state, table, buffers = nodes
+    n_remote_exchanges = 0
     first_bad = len(batch.time)
-    place = 0
-    dim = len(room.x)
-    while place < awaited:
-        event = wave.event[place]
-        row = wave.row[place]
+    index = 0
+    dim = len(buffers.x)
+    while index < n_gradients:
+        event = wave.event[index]
+        row = wave.row[index]
         is_finite = True
         if batch.b[event] == NO_PEER:
-            room.g[:] = answers[place]
-            is_finite = apply(state, table, room, row)
+            # Case 1: a gradient event. The node takes its step.
+            buffers.g[:] = gradients[index]
+            is_finite = apply(state, table, buffers, row)
         elif batch.a[event] == REMOTE or batch.b[event] == REMOTE:
-            # The dual gradient is a message to another rank. The row is `away` until the reply arrives.
-            wave.message[row * dim : (row + 1) * dim] = answers[place]
+            # Case 2: an exchange with another rank. The gradient is the message. The row is `away` until the reply.
+            wave.message[row * dim : (row + 1) * dim] = gradients[index]
             wave.away[row] = True
-            wave.begun[n_begun] = event
-            n_begun += 1
+            wave.begun[n_remote_exchanges] = event
+            n_remote_exchanges += 1
         else:
-            # Both nodes are on this rank, and their dual gradients follow each other.
-            # `finish_dual_exchange` expects them in the two buffers `room.g` and `room.x`.
-            room.g[:] = answers[place]
-            room.x[:] = answers[place + 1]
-            is_finite = finish_dual_exchange(state, table, room, row, wave.row[place + 1], batch.edge[event])
-            place += 1
-        place += 1
+            # Case 3: an exchange within this rank. The gradients of its two nodes follow each other.
+            # `finish_dual_exchange` expects them in `buffers.g` and `buffers.x`.
+            buffers.g[:] = gradients[index]
+            buffers.x[:] = gradients[index + 1]
+            is_finite = finish_dual_exchange(state, table, buffers, row, wave.row[index + 1], batch.edge[event])
+            index += 1  # This event has used a second gradient.
+        index += 1
         if not is_finite:
             first_bad = min(first_bad, event)
-    return n_begun, first_bad
+    return n_remote_exchanges, first_bad
 
 
 @njit(cache=True, error_model="numpy")
@@ -316,21 +352,23 @@ def _complete_remote_exchanges(nodes, batch, events, wave, inbox, depths, slots)
         depths: for each slot, the length of the sender's longest chain of exchanges.
         slots: for each of the `events`, the slot of its reply.
     """
-    state, table, room = nodes
+    state, table, buffers = nodes
     first_bad = len(batch.time)
-    dim = len(room.x)
+    dim = len(buffers.x)
     for place in range(len(events)):
         event = events[place]
         slot = slots[place]
+        # The exchange has the ends a and b. The end on this rank is a row, and the other one is negative.
         is_first = batch.a[event] >= 0
         row = batch.a[event] if is_first else batch.b[event]
-        wave.away[row] = False
+        wave.away[row] = False  # The row no longer awaits a reply.
         # Both nodes use the first node's message minus the second one's, with opposite signs.
         sign = 1.0 if is_first else -1.0
         edge = batch.edge[event]
         reply_at = slot * dim
+        # The call updates the row from its own message (in `wave.message`) and the reply. False means not finite.
         if not finish_remote_exchange(
-            state, table, room, row, edge, sign, wave.message, row * dim, inbox, reply_at, depths[slot]
+            state, table, buffers, row, edge, sign, wave.message, row * dim, inbox, reply_at, depths[slot]
         ):
             first_bad = min(first_bad, event)
     return first_bad
