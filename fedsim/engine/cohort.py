@@ -83,8 +83,8 @@ class Cohort:
     def __init__(self, layout: Layout, members: Ints, work: Ints | None = None, shared: bool = False) -> None:
         """Decide which of the participating clients, `members`, this rank runs, and in which order.
 
-        A node's position is its place in the order in which nodes are divided among the ranks. Each rank stores one range
-        of positions, and usually also runs those clients. `shared` asks to balance the members' `work` instead.
+        A node's position is its place in the order in which nodes are divided among the ranks. Each rank stores one
+        range of positions, and usually also runs those clients. `shared` asks to balance the members' `work` instead.
         """
         self._layout = layout
         self.members = members

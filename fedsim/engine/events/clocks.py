@@ -195,8 +195,8 @@ class Clocks:
     def load(self, saved: dict[str, np.ndarray]) -> None:
         """Restore the time (`next`) and the index (`count`) of every clock's next tick from the result of `save`.
 
-        Here the clocks of nodes come first, and then those of edges. `saved` has separate arrays: one entry for each row
-        of this rank's state, and one for each edge of the graph.
+        Here the clocks of nodes come first, and then those of edges. `saved` has separate arrays: one entry for each
+        row of this rank's state, and one for each edge of the graph.
         """
         node_clocks = slice(None, self._n_node_clocks)
         edge_clocks = slice(self._n_node_clocks, None)

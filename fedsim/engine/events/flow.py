@@ -72,7 +72,7 @@ class FlowTable(NamedTuple):
             # A sum of constant matrices (modes), each times `exp(eigenvalue t) t^j`. Floats: `[eigenvalues | modes]`.
             floats = self.exponents.ravel(), self.modes
         else:
-            # Repeated squaring of the rescaled matrix `D^-1 A D`. Floats: `[that matrix | diagonal of D | working memory]`.
+            # Repeated squaring of A, rescaled by a diagonal D. Floats: `[D^-1 A D | diagonal of D | working memory]`.
             working_memory = np.zeros(3 * k * k)
             floats = self.balanced.ravel(), self.scale, working_memory
         integers = np.array([k, n_eigenvalues, *n_powers_by_eigenvalue], np.int64)

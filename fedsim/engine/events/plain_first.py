@@ -16,9 +16,9 @@ from fedsim.engine.events.clocks import Batch
 from fedsim.parallel.machine import COMPILATION
 from fedsim.system.kernels import is_saved
 
-SECONDS_UNTIL_COMPILING = 3.0
+PATIENCE = 3.0
 """Seconds of simple code after which a run switches. This is about as long as to compile the kernel."""
-SECONDS_UNTIL_MARKER = 0.3
+SHORT = 0.3
 """If a run takes more seconds of simple code than this, the next run compiles the kernel when it starts."""
 EVENTS = 10
 """Number of events between two looks at the clock. With large models, simple code takes a second for a few events."""
@@ -73,15 +73,19 @@ class PlainFirst:
         return first_bad
 
     def _add_seconds(self, seconds: float) -> None:
-        """Add to the time spent on events in uncompiled code, and compile once the run proves to be long."""
-        seconds_before = self._uncompiled_seconds
+        """Add to the time spent on events in uncompiled code, and react if the run proves to be long.
+
+        After `SHORT` seconds, a marker file tells later runs to compile from the start. After `PATIENCE` seconds, this
+        run compiles too.
+        """
+        was_short = self._uncompiled_seconds <= SHORT
         self._uncompiled_seconds += seconds
-        has_just_passed_threshold = seconds_before <= SECONDS_UNTIL_MARKER < self._uncompiled_seconds
-        if has_just_passed_threshold:
-            # This file tells later runs to compile from the start. Its folder may not be writable.
+        is_long = self._uncompiled_seconds > SHORT
+        if was_short and is_long:
+            # The folder may not be writable.
             with suppress(OSError):
                 self._marker_file.touch()
-        if self._uncompiled_seconds >= SECONDS_UNTIL_COMPILING:
+        if self._uncompiled_seconds >= PATIENCE:
             self._compiled = self._make_compiled()
 
 

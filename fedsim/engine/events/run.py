@@ -201,7 +201,7 @@ class Events(Runner):
         Besides the initial models x0, an algorithm may require the gradients at x0, or their mean over all nodes.
         """
         x0 = self._x0
-        required_inputs = self._inputs_of_start()
+        required_inputs = self._start_takes()
         gradient = mean = x0.new_zeros((1, x0.shape[1]))  # An input that is not required stays 0.
         if "gradient" in required_inputs or "mean_gradient" in required_inputs:
             gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
@@ -216,7 +216,7 @@ class Events(Runner):
         by_name = {"gradient": gradient, "mean_gradient": mean}
         return _start_of_functions(self._algorithm, separate(x0), {name: by_name[name] for name in required_inputs})
 
-    def _inputs_of_start(self) -> list[str]:
+    def _start_takes(self) -> list[str]:
         """Return the names of what the initial state needs besides x0: "gradient", "mean_gradient", both or neither.
 
         Only these are computed and counted.
@@ -260,14 +260,12 @@ class Events(Runner):
         if self.player == "kernel":
             return self._make_kernel_player()
         if self.player == "waves":
-            return self._make_waves().play
+            return self._waves().play
         return self._make_plain_player()
 
     def _cross_rank_player(self) -> Callable[[Batch], int]:
         """Return a player that runs this rank's events and exchanges messages with the other ranks."""
-        executor = (
-            self._make_waves() if self.player in ("kernel", "waves") else plain.PlainHand(*self._plain_arguments())
-        )
+        executor = self._waves() if self.player in ("kernel", "waves") else plain.PlainHand(*self._plain_arguments())
         return CrossRankExchanges(executor, self._layout, self._ends, self._problem.dim, self.state.v.dtype).play
 
     def _make_plain_player(self) -> Callable[[Batch], int]:
@@ -295,7 +293,7 @@ class Events(Runner):
         flat = self.state.v.reshape(-1)
         return kernel.Nodes(self.state._replace(v=flat), table, kernel.scratch(self.state.v))
 
-    def _make_waves(self) -> Waves:
+    def _waves(self) -> Waves:
         """Return an object that runs events in waves: each wave runs all events whose nodes are not waiting.
 
         A node waits for a message from another rank, or for a gradient that torch computes after the wave, in one
@@ -489,7 +487,7 @@ class Events(Runner):
             raise Diverged(f"event {event.number} at time {event.time:g}, node {label!r}: a value is not finite")
 
     def _non_finite_event(self, batch: Batch, index: int) -> NonFiniteEvent:
-        """Describe the event at `index` in the batch. The index -1 means none, and gives an event at an infinite time."""
+        """Describe the event at `index` in the batch. The index -1 means none, and gives an infinite time."""
         if index < 0:
             return NonFiniteEvent(time=math.inf, node=-1, number=-1)
         # The two ends of an event are rows of this rank. An end that is absent or on another rank is negative.
@@ -514,8 +512,8 @@ class Events(Runner):
     def _model_parameters(self) -> torch.Tensor:
         """Return the parameters of every node's model, `[rows, dim]`.
 
-        Variables keep evolving between events. The mode "flowed" includes this change up to the present. The mode "lazy"
-        takes each node as its last event left it.
+        Variables keep evolving between events. The mode "flowed" includes this change up to the present. The mode
+        "lazy" takes each node as its last event left it.
         """
         evolve_until = self._now if self._output == "flowed" else None
         if self._table is None:  # The algorithm is defined by functions, not by a table of coefficients.

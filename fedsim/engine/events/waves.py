@@ -154,8 +154,8 @@ class Waves:
     def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
         """Make one pass through the remaining events `left`, and run those whose nodes are not waiting.
 
-        Return the events that are postponed because a node waits, and the first event with a value that is not finite (or
-        else the number of events in the batch).
+        Return the events that are postponed because a node waits, and the first event with a value that is not finite
+        (or else the number of events in the batch).
         """
         remaining = left.copy()
         result = self._run_pass(batch, remaining)  # This moves the postponed events to the front of `remaining`.
@@ -171,7 +171,7 @@ class Waves:
         return remaining[: result.n_postponed], first_bad
 
     def _run_pass(self, batch: Batch, remaining: Ints) -> _PassResult:
-        """Call the compiled loop over the remaining events. Without a compiled gradient, it only collects their points."""
+        """Call the compiled loop over the events. Without a compiled gradient, it leaves gradients to torch."""
         if self._compiled_gradient:
             gradient, data = self._compiled_gradient
             numbers = with_gradient(_pass, gradient, self._nodes, data, batch, remaining, self._wave, self._dual)

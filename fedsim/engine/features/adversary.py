@@ -97,11 +97,11 @@ class Adversary(Feature):
         assert attack.kind is not None
         if callable(attack.kind) or ":" in attack.kind:  # a custom function, or its name as `file.py:function`
             self._function = registry.find("adversary", attack.kind, base)
-        # The first three parameters of a custom attack may have any names.
+        # A custom attack gets three arguments by position. Its further parameters ask for facts, such as `round`.
         self._attack_keywords = [] if self._function is None else list(signature(self._function).parameters)[3:]
         self._round = -1
         self._request_number = 0  # counts the attacked requests of this round
-        self._n_already_forged = 0  # number of following requests whose values have been attacked already
+        self._n_requests_to_skip = 0  # the next requests, whose values have been forged in advance
         # If no honest node sends, the attack uses earlier honest messages, or their statistics.
         # They are kept by the number of their request in a round and by their length.
         self._honest_of_earlier_rounds: dict[str, torch.Tensor] = {}
@@ -110,7 +110,7 @@ class Adversary(Feature):
         self._sends_running_statistics = False
         self._custom_method: str | None = None
         self._has_forged_whole_models = False
-        self._server: torch.Tensor | None = None  # the server's model in a round of a custom method
+        self._server_model: torch.Tensor | None = None  # the server's model in a round of a custom method
 
     def join(self, run: Run) -> None:
         """Attach the adversary to a run: find the Byzantine nodes, and collect facts for the result's notes."""
@@ -124,20 +124,20 @@ class Adversary(Feature):
 
     def begin_round(self, k: int) -> None:
         self._round = k
-        self._request_number = self._n_already_forged = 0
+        self._request_number = self._n_requests_to_skip = 0
         self._honest_of_this_round = {}
 
     def begin_blocks(self, oracles: Sequence[Any], cohort: Any) -> None:
-        self._server = oracles[0].server if self._custom_method else None
+        self._server_model = oracles[0].server if self._custom_method else None
 
     def _look_like_models(self, uploads: torch.Tensor) -> bool:
         """Return whether uploads are much nearer to the server's model than to 0. This only leads to a note."""
-        if self._server is None or uploads.shape[1] != self._dim:
+        if self._server_model is None or uploads.shape[1] != self._dim:
             return False
-        return bool(4 * (uploads - self._server[:, : self._dim]).norm() < uploads.norm())
+        return bool(4 * (uploads - self._server_model[:, : self._dim]).norm() < uploads.norm())
 
     def end_round(self) -> None:
-        self._server = None
+        self._server_model = None
         self._honest_of_earlier_rounds |= self._honest_of_this_round
 
     def save(self) -> Mapping[str, NDArray]:
@@ -160,25 +160,31 @@ class Adversary(Feature):
         return notes
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
-        """Replace the rows of Byzantine nodes in everything that is sent between nodes or to a server.
-
-        An algorithm can have values forged before it sends them, with an `Attacked` request. That request states how
-        many following ones (`covers`) carry these values. They are passed on unchanged, so that nothing is attacked
-        twice.
-        """
+        """Replace the rows of Byzantine nodes in everything that is sent between nodes or to a server."""
         first = requests[0]
         if not isinstance(first, WithValues):
             return pass_on(requests)
         self._refuse_byzantine_server(first)
-        is_already_forged = self._n_already_forged and not isinstance(first, Attacked)
-        if is_already_forged:
-            self._n_already_forged -= 1
+        if self._skip_if_forged_in_advance(first):
             return pass_on(requests)
-        self._n_already_forged = first.covers if isinstance(first, Attacked) else 0
         self._request_number += 1
         if isinstance(first, Route):  # A node may send any number of items here, instead of one row.
             return pass_on(self._routed(requests))
         return self._answer_with_forged_rows(requests, pass_on)
+
+    def _skip_if_forged_in_advance(self, request: WithValues) -> bool:
+        """Return whether to leave this request alone, and update the countdown of such requests.
+
+        With an `Attacked` request, an algorithm lets the adversary forge values in advance. The next `covers` requests
+        send these values, and must not be attacked again.
+        """
+        if isinstance(request, Attacked):
+            self._n_requests_to_skip = request.covers
+            return False
+        if self._n_requests_to_skip:
+            self._n_requests_to_skip -= 1
+            return True
+        return False
 
     def _refuse_byzantine_server(self, request: WithValues) -> None:
         """Raise Unsupported if a Byzantine node would be the server of this request."""
@@ -188,17 +194,22 @@ class Adversary(Feature):
     def _answer_with_forged_rows(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Answer requests that have one row for each node, with forged rows in place of the Byzantine ones."""
         first = requests[0]
-        # With compression, neighbours may keep a copy of the sender's vector, which a packet only updates.
-        # The attack then forges that whole copy. Otherwise it forges the rows that are sent.
-        values = [visible(request) for request in requests]
-        if isinstance(first, ToServer) and self._look_like_models(values[0]):
+        # These are the rows that receivers would use. With compression, a message may only update the receiver's copy
+        # of the sender's vector (`request.copies`). The attack then forges that whole copy.
+        true_rows = [visible(request) for request in requests]
+        if isinstance(first, ToServer) and self._look_like_models(true_rows[0]):
             self._has_forged_whole_models = True  # The result gets a note that this attack is unusually strong.
-        if isinstance(first, Mix | Gather) and "receiver" in self._attack_keywords:
-            return self._by_receiver(first, torch.cat(values), pass_on(requests))
-        forged = self.replaced(torch.cat(values), self._network.nodes, self._sending(requests))
-        # The forged rows are sent in place of the copies, so the true copies are removed from the requests.
-        changes = {} if first.copies is None else {"copies": None}
-        return pass_on(_with_values(requests, forged.split([len(v) for v in values]), **changes))
+
+        differs_by_receiver = isinstance(first, Mix | Gather) and "receiver" in self._attack_keywords
+        if differs_by_receiver:
+            # The network sends one row to all neighbours. So it sends the true rows, and its answers are corrected.
+            return self._by_receiver(first, torch.cat(true_rows), answers=pass_on(requests))
+
+        forged = self.replaced(torch.cat(true_rows), self._network.nodes, self._sending(requests))
+        forged_by_block = forged.split([len(rows) for rows in true_rows])
+        if first.copies is None:
+            return pass_on(_with_values(requests, forged_by_block))
+        return pass_on(_with_values(requests, forged_by_block, copies=None))  # The forged rows replace the true copies.
 
     def _sending(self, requests: list[Any]) -> NDArray[np.bool_]:
         """Return a mask of this rank's rows that count as sent messages, and that the adversary therefore knows.
@@ -322,33 +333,34 @@ class Adversary(Feature):
         return honest
 
     def _apply_custom_attack(self, rows: torch.Tensor, senders: Nodes, receiver: int | None) -> torch.Tensor:
-        """Return the messages of all nodes after a custom attack, or `rows` itself if none of them is Byzantine."""
-        # `rows` are the messages of `senders`, who are sorted by node.
+        """Return the messages `rows` of the sorted `senders`, with the Byzantine ones forged by the user's function.
+
+        The honest messages are also remembered for later rounds, even if there is nothing to forge.
+        """
         assert self._function is not None
-        is_bad = self._is_bad[senders]
-        bad = torch.from_numpy(is_bad)
-        byzantine = rows[bad]
-        honest_now = None if is_bad.all() else rows[~bad]
-        # If no honest node sends now, the honest messages of an earlier round are used.
-        honest = self._remember_or_recall_honest(honest_now, rows)
-        if not len(byzantine):
+        is_byzantine = self._is_bad[senders]
+        byzantine_mask = torch.from_numpy(is_byzantine)
+        byzantine_rows = rows[byzantine_mask]
+        honest_rows = None if is_byzantine.all() else rows[~byzantine_mask]
+        honest_rows = self._remember_or_recall_honest(honest_rows, rows)  # If there are none, recall earlier ones.
+        if not len(byzantine_rows):
             return rows
-        # The user's function may ask for these by name. `last` has the honest messages of an earlier round.
-        facts = {
-            "round": self._round,
-            "receiver": receiver,
-            "nodes": senders[~is_bad],
-            "last": self._honest_of_earlier_rounds.get(self._key_of_request(rows)),
-        }
+
+        keywords = self._requested_facts(rows, honest_senders=senders[~is_byzantine], receiver=receiver)
         # If no honest node has ever sent, the Byzantine nodes only know their own true messages.
+        known_rows = byzantine_rows if honest_rows is None else honest_rows
         # The function gets a copy, because it may change its arguments, and the honest rows are needed again.
-        known_rows = (byzantine if honest is None else honest).clone()
-        keywords = {name: facts[name] for name in self._attack_keywords if name in facts}
-        forged = self._function(known_rows, byzantine, self._attack.strength, **keywords)
-        _check_forged_shape(forged, byzantine)
+        forged = self._function(known_rows.clone(), byzantine_rows, self._attack.strength, **keywords)
+        _check_forged_shape(forged, byzantine_rows)
         result = rows.clone()
-        result[bad] = forged.to(rows)
+        result[byzantine_mask] = forged.to(rows)
         return result
+
+    def _requested_facts(self, rows: torch.Tensor, honest_senders: Nodes, receiver: int | None) -> dict[str, Any]:
+        """Return the facts that the user's attack on the messages `rows` asks for by the names of its parameters."""
+        earlier_honest_rows = self._honest_of_earlier_rounds.get(self._key_of_request(rows))
+        facts = {"round": self._round, "receiver": receiver, "nodes": honest_senders, "last": earlier_honest_rows}
+        return {name: facts[name] for name in self._attack_keywords if name in facts}
 
     def _remember_honest_messages(self, rows: torch.Tensor, senders: Nodes) -> None:
         """Store the honest ones among the messages of these senders, if there are any."""
@@ -404,29 +416,40 @@ class Adversary(Feature):
             forged = self._forged_items(items.flatten(1), senders, receivers)
         return _with_values(requests, forged.view(items.shape).split([len(request.to) for request in requests]))
 
-    def _forged_items(self, items: torch.Tensor, nodes: Nodes, receivers: Nodes) -> torch.Tensor:
-        """Return this rank's `items`, which are messages from `nodes` to `receivers`, with the Byzantine ones forged.
+    def _forged_items(self, items: torch.Tensor, own_senders: Nodes, receivers: Nodes) -> torch.Tensor:
+        """Return this rank's `items`, messages from `own_senders` to `receivers`, with the Byzantine ones forged.
 
         The attack sees the items of all ranks, so they are gathered first.
         """
-        all_items, senders = self._network.everyone(items, nodes)
+        all_items, all_senders = self._network.everyone(items, own_senders)
         if not len(all_items):
             return items
-        is_bad = self._is_bad[nodes]
+        is_built_in_attack = self._function is None
+        if not is_built_in_attack:
+            return self._items_of_custom_attack(items, own_senders, receivers, all_items, all_senders)
+        # A built-in attack computes one item for all Byzantine nodes.
+        is_byzantine = torch.from_numpy(self._is_bad[own_senders])
         forged = items.clone()
-        if self._function is None:
-            # A built-in attack computes one item for all Byzantine nodes.
-            forged[torch.from_numpy(is_bad)] = self._item_of_statistical_attack(all_items, senders).to(items.device)
-            return forged
-        places = _places_among(senders, nodes)
+        forged[is_byzantine] = self._item_of_statistical_attack(all_items, all_senders).to(items.device)
+        return forged
+
+    def _items_of_custom_attack(
+        self, items: torch.Tensor, own_senders: Nodes, receivers: Nodes, all_items: torch.Tensor, all_senders: Nodes
+    ) -> torch.Tensor:
+        """Return this rank's messages `items` after the user's attack, which works on `all_items` of all ranks."""
+        own_indices = _places_among(all_senders, own_senders)  # of `items` within `all_items`
         if "receiver" not in self._attack_keywords:
-            # A custom attack that treats all receivers alike is called once.
-            return self._apply_custom_attack(all_items, senders, receiver=None)[places].to(items.device)
+            # An attack that treats all receivers alike is called once.
+            return self._apply_custom_attack(all_items, all_senders, receiver=None)[own_indices].to(items.device)
+
         # Otherwise it is called for each receiver. A rank may make no call, but must still remember honest items.
-        self._remember_honest_messages(all_items, senders)
-        for receiver in np.unique(receivers[is_bad]).tolist():
-            chosen = is_bad & (receivers == receiver)
-            forged[chosen] = self._apply_custom_attack(all_items, senders, receiver)[places[chosen]].to(items.device)
+        self._remember_honest_messages(all_items, all_senders)
+        is_byzantine = self._is_bad[own_senders]
+        forged = items.clone()
+        for receiver in np.unique(receivers[is_byzantine]).tolist():
+            is_chosen = is_byzantine & (receivers == receiver)
+            indices = own_indices[is_chosen]
+            forged[is_chosen] = self._apply_custom_attack(all_items, all_senders, receiver)[indices].to(items.device)
         return forged
 
     def _item_of_statistical_attack(self, items: torch.Tensor, senders: Nodes) -> torch.Tensor:

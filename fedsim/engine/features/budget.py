@@ -89,18 +89,23 @@ class Budget:
 
 
 def _end_of_budget(bound: float, spent_before: int, times: Reals, costs: Reals) -> float | None:
-    """Return the last time up to which a bound allows events of these times and costs; None: it is not reached."""
+    """Return the latest time up to which events may run without their total cost exceeding `bound`.
+
+    The events have ascending `times` and these `costs`. The result is None if they stay below the bound, and -inf if
+    the bound was reached before them.
+    """
     spent = spent_before + np.cumsum(costs)
-    reaching = np.flatnonzero(spent >= bound)
-    if not len(reaching):
+    events_at_or_over_bound = np.flatnonzero(spent >= bound)
+    if not len(events_at_or_over_bound):
         return None
     if spent_before >= bound:
         return -np.inf
-    moment = times[reaching[0]]
+    moment = times[events_at_or_over_bound[0]]
     # On a cluster, events can have the same time. The budget allows all of them or none.
     last_at_moment = np.searchsorted(times, moment, side="right") - 1
-    is_met_exactly = spent[last_at_moment] == bound
-    return float(moment if is_met_exactly else np.nextafter(moment, -np.inf))
+    if spent[last_at_moment] == bound:
+        return float(moment)  # These events use up the budget exactly, so they may run.
+    return float(np.nextafter(moment, -np.inf))  # They would overshoot, so stop just before them.
 
 
 class CountBudget(Feature):

@@ -65,21 +65,23 @@ class _Averaged(Feature):
         else:
             self._n_sent_buffers = 0
         self._oracles = run.oracles
-        # This function delivers the requests with buffers. `answer` replaces it by the next step in its own chain.
+        # Requests pass through a chain of features to the network. Buffers are sent by the rest of this chain, which
+        # is only known at the first call of `answer`. Until then they go directly to the network.
         self._pass_on: PassOn = run.network.respond
         self._is_training = False
-        self._forget_exchanges(())
+        self._forget_exchanges(oracles=())  # This creates the empty records. No round has begun yet.
 
     def begin_round(self, k: int) -> None:
         self._forget_exchanges(self._oracles)
 
     def _forget_exchanges(self, oracles: Sequence[BlockOracle]) -> None:
-        """Reset the record of how buffers are to be averaged, at the start of a round."""
+        """Clear the records of the last round's exchanges, which say how the models' buffers are averaged."""
         self._averaging_requests: list[Any] = []
-        self._last_exchange_was_serve = False
+        self._times_buffers_separately = False
         # A client whose buffers later differ from these has trained.
         self._buffers_when_last_received = [oracle.buffers for oracle in oracles]
-        self._offer: _Offer | None = None  # mean buffers that clients got on trial, and that are not counted yet
+        # An offer is a provisional download of mean buffers. Its bytes only count if a client then trains with them.
+        self._offer: _Offer | None = None
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Pass the algorithm's requests on, and let the models' buffers follow the same path.
@@ -88,10 +90,13 @@ class _Averaged(Feature):
         pattern is remembered, so that the buffers can be averaged in the same way at the end of the round.
         """
         first = requests[0]
-        if not self._n_sent_buffers or not isinstance(first, OfRows | Route):
+        has_buffers_to_send = self._n_sent_buffers > 0
+        if not has_buffers_to_send or not isinstance(first, OfRows | Route):
             return pass_on(requests)
         self._pass_on = pass_on  # The buffers are later sent through the same function.
-        self._settle_offer()  # Count or take back any mean buffers that clients got on trial.
+        # The last exchange may have given clients mean buffers, in case they would train next. Now it is known
+        # whether they did, so that download is either counted or undone.
+        self._settle_offer()
         answers = pass_on(requests)
         if isinstance(first, Route):
             self._send_with_route(requests)
@@ -102,24 +107,33 @@ class _Averaged(Feature):
     def _remember_exchange(self, requests: list[Any]) -> None:
         """Prepare the requests that will average the buffers in the same way as this exchange of the algorithm.
 
-        They use the same nodes and weights. The buffers are filled in as their values when they are sent.
+        They use the same nodes and weights. `NO_VALUES_YET` is replaced by the buffers when they are sent.
         """
         first = requests[0]
-        self._last_exchange_was_serve = isinstance(first, Serve)
-        if isinstance(first, Collect | Serve) and self._run.algorithm.aggregates_robustly:
-            # A server with a robust rule takes the median of the buffers.
-            self._averaging_requests = [Collect(NO_VALUES_YET, _median) for _ in requests]
-        elif isinstance(first, Serve) and self._is_training:
-            # Clients may train with the server's reply in this same round, so they get mean buffers now.
-            self._offer_mean_buffers()
-        elif isinstance(first, Collect | Serve):
-            # Any other function of a server has no weights that could be copied.
-            self._averaging_requests = [Mean(NO_VALUES_YET) for _ in requests]
+        # A `Serve` may send nothing in one direction, so buffers cannot be timed as a part of its messages.
+        self._times_buffers_separately = isinstance(first, Serve)
+        if isinstance(first, Collect | Serve):
+            self._remember_server_function(requests)
         elif isinstance(first, Sum | Mean):
             self._averaging_requests = [Mean(NO_VALUES_YET, request.weight, request.rows) for request in requests]
         else:
             # Nodes on a graph average with their neighbours.
             self._averaging_requests = [Mix(NO_VALUES_YET, "row", rows=first.rows) for _ in requests]
+
+    def _remember_server_function(self, requests: list[Any]) -> None:
+        """Choose how to average the buffers after an exchange in which a server has applied a function of its own.
+
+        The averaging normally happens at the end of the round. Only a `Serve` during training gives out means at once.
+        """
+        if self._run.algorithm.aggregates_robustly:
+            # A server with a robust rule takes the median of the buffers.
+            self._averaging_requests = [Collect(NO_VALUES_YET, _median) for _ in requests]
+        elif isinstance(requests[0], Serve) and self._is_training:
+            # Clients may train with the server's reply in this same round, so they get mean buffers now.
+            self._offer_mean_buffers()
+        else:
+            # Any other function of a server has no weights that could be copied.
+            self._averaging_requests = [Mean(NO_VALUES_YET) for _ in requests]
 
     @contextmanager
     def playing(self, step: int) -> Iterator[None]:
@@ -134,9 +148,10 @@ class _Averaged(Feature):
             self._is_training = False
 
     def _offer_mean_buffers(self) -> None:
-        """Give all clients, on trial, the mean buffers of those that have trained since they last received any.
+        """Give all clients the mean buffers of those that have trained since they last received any.
 
-        The transfer is only counted if a client then trains with them. Otherwise `_settle_offer` takes them back.
+        This download is provisional, and is not counted here. `_settle_offer` later counts it if a client has trained
+        with these buffers, and otherwise undoes it.
         """
         network = self._run.network
         buffers = [oracle.buffers for oracle in self._oracles]
@@ -145,51 +160,59 @@ class _Averaged(Feature):
             (now != before).any(dim=1).to(now)
             for now, before in zip(buffers, self._buffers_when_last_received, strict=True)
         ]
-        trained_here = sum(int(weight.sum()) for weight in weights)
-        trained, clients = self._run.total(np.array([trained_here, len(network.nodes)]))
-        # Weights are not needed if all clients or none have trained, or if the network leaves absent ones out anyway.
-        masks_absent_clients = network.here is not None
-        is_unweighted = trained in (0, clients) or masks_absent_clients
-        self._averaging_requests = [Mean(NO_VALUES_YET, None if is_unweighted else weight) for weight in weights]
-        if trained:
+        n_trained_here = sum(int(weight.sum()) for weight in weights)
+        n_trained, n_clients = self._run.total(np.array([n_trained_here, len(network.nodes)]))
+        self._prepare_weighted_means(weights, are_weights_equal=n_trained in (0, n_clients))
+        if n_trained:
             sum_of_trained = network.total(torch.cat(buffers)[:, : self._n_sent_buffers] * torch.cat(weights)[:, None])
-            mean = sum_of_trained / int(trained)
+            mean = sum_of_trained / int(n_trained)
             self._receive([mean[None]] * len(buffers))
             self._offer = _Offer(before=buffers, given=[oracle.buffers for oracle in self._oracles])
 
-    def _settle_offer(self) -> None:
-        """Decide about the mean buffers that clients got on trial: keep and count them if any client has trained since.
+    def _prepare_weighted_means(self, weights: Sequence[torch.Tensor], are_weights_equal: bool) -> None:
+        """Store each block's request for the mean of the buffers. Sending these requests later counts their costs."""
+        # If the network has a mask of the clients that are present, it leaves out the others without any weights.
+        masks_absent_clients = self._run.network.here is not None
+        is_unweighted = are_weights_equal or masks_absent_clients
+        self._averaging_requests = [Mean(NO_VALUES_YET, None if is_unweighted else weight) for weight in weights]
 
-        Otherwise the clients get their old buffers back. `offer.before` has the old buffers, and `offer.given` the
-        means.
+    def _settle_offer(self) -> None:
+        """Keep or undo an offer: a provisional download of mean buffers to the clients.
+
+        When a server replies, it is not known whether clients will train next, and so need the mean buffers. They get
+        them in any case. The download is kept and counted if any client has trained since.
         """
         offer = self._offer
         self._offer = None
         if offer is None:
             return
         # Training replaces the tensor of buffers, so a block has trained if it no longer holds the offered tensor.
-        has_trained = any(f.buffers is not offered for f, offered in zip(self._oracles, offer.given, strict=True))
-        if self._run.total(np.array([int(has_trained)]))[0]:
-            # The clients have the means already. The transfer is only made to count its costs.
-            self._send_buffers(self._averaging_requests, offer.before)
-            self._buffers_when_last_received = offer.given
-            # The weights of that transfer no longer apply, so the next average is unweighted.
-            self._averaging_requests = [Mean(NO_VALUES_YET) for _ in self._averaging_requests]
+        has_trained_here = any(f.buffers is not offered for f, offered in zip(self._oracles, offer.given, strict=True))
+        n_ranks_that_trained = self._run.total(np.array([int(has_trained_here)]))[0]
+        if n_ranks_that_trained:
+            self._count_offer(offer)
         else:
-            for oracle, buffers in zip(self._oracles, offer.before, strict=True):
-                oracle.buffers = buffers
+            for oracle, old_buffers in zip(self._oracles, offer.before, strict=True):
+                oracle.buffers = old_buffers
+
+    def _count_offer(self, offer: _Offer) -> None:
+        """Count the costs of mean buffers that the clients already have, by averaging their old ones on the network."""
+        self._send_buffers(self._averaging_requests, offer.before)
+        self._buffers_when_last_received = offer.given
+        # The weights of that transfer no longer apply, so the next average is unweighted. Its values are added later.
+        self._averaging_requests = [Mean(NO_VALUES_YET) for _ in self._averaging_requests]
 
     def _send_with_route(self, requests: list[Route]) -> None:
-        """Send each sender's buffers along with its routed messages, if those are long enough to be models.
+        """Send each sender's buffers along with its routed messages. A node takes the mean of those it receives.
 
-        A node then takes the mean of the buffers that it has received.
+        Buffers belong to a model. So they do not accompany a message that is too short to hold a model.
         """
         if not self._is_training or not self._can_carry_model(requests[0].v):
             return
         senders_buffers = [
             oracle.buffers[request.source] for oracle, request in zip(self._oracles, requests, strict=True)
         ]
-        self._last_exchange_was_serve = False
+        self._times_buffers_separately = False  # The simulated clock treats them as a part of the routed messages.
         answers = self._send_buffers(requests, senders_buffers)
         means = [self._means_of_received(oracle, answer) for oracle, answer in zip(self._oracles, answers, strict=True)]
         self._receive(means)
@@ -223,20 +246,21 @@ class _Averaged(Feature):
         # The stored requests are means or mixing steps, so their answers are the averages.
         return self._send_buffers(self._averaging_requests, [oracle.buffers for oracle in self._oracles])
 
-    def _send_buffers(self, templates: Sequence[Any], buffers: Sequence[torch.Tensor]) -> list[Any]:
-        """Send each block's shared buffers as the values of its request in `templates`, and return the answers.
-
-        The buffers ride on messages that have been counted before. So they cost their bytes, and no further message.
-        """
+    def _send_buffers(self, requests: Sequence[Any], buffers: Sequence[torch.Tensor]) -> list[Any]:
+        """Make each block's request with its shared buffers in place of the values `v`, and return the answers."""
         sent = [rows[:, : self._n_sent_buffers].contiguous() for rows in buffers]
-        requests = [replace(request, v=v) for request, v in zip(templates, sent, strict=True)]
-        # The simulated clock usually times the buffers as a part of the last messages. A `Serve` may have sent nothing
-        # in one direction, so after it the buffers are timed separately.
-        self._run.extends_messages = not self._last_exchange_was_serve
+        buffer_requests = [replace(request, v=v) for request, v in zip(requests, sent, strict=True)]
+        with self._appending_to_last_messages():
+            return self._pass_on(buffer_requests)
+
+    @contextmanager
+    def _appending_to_last_messages(self) -> Iterator[None]:
+        """Treat what is sent in this context as a part of the last messages: it costs bytes, but no further message."""
+        # The simulated clock reads this flag, and then times the bytes together with the last messages.
+        self._run.extends_messages = not self._times_buffers_separately
         with self._run.costs.only(("bytes", "bytes_up", "bytes_down")):
-            answers = self._pass_on(requests)
+            yield
         self._run.extends_messages = False
-        return answers
 
 
 class Buffers(_Averaged):
@@ -294,21 +318,24 @@ class ClientBuffers(_Averaged):
     row_names: ClassVar[frozenset[str]] = frozenset([BUFFERS])
 
     def join(self, run: Run) -> None:
-        """Attach this feature to a run, and split the initial buffers between the server and the clients."""
+        """Attach this feature to a run, and split the initial buffers between the server and the clients.
+
+        The server holds the buffers that are sent. Each client has a row `[personal layers | all other buffers]`.
+        """
         super().join(run)
         problem = run.problem
-        # A client's row holds its personal layers, and then the buffers that are not sent.
+        n_server_buffers = self._n_sent_buffers
         self._personal_layers_dim = problem.local_dim
-        self._client_row_length = problem.local_dim + problem.buffers - self._n_sent_buffers
+        self._client_row_length = problem.local_dim + problem.buffers - n_server_buffers
         if problem.initial_buffers is None:
             initial = run.start.new_empty(1, 0)
         else:
             initial = problem.initial_buffers[None].to(run.start.device)
-        self._server_buffers = initial[:, : self._n_sent_buffers]
-        self._client_rows = self._initial_client_rows(run.start, local_buffers=initial[:, self._n_sent_buffers :])
+        self._server_buffers = initial[:, :n_server_buffers]
+        self._client_rows = self._initial_client_rows(run.start, local_buffers=initial[:, n_server_buffers:])
         self._before_round = self._server_buffers, self._client_rows  # a snapshot, to undo a round
-        # Each block's `(buffers, layers)` at the start of a round later show whether training has changed them.
-        self._initial_buffers_and_layers: list[tuple[Any, Any]] = []
+        # This has a pair `(buffers, layers)` for each block. Comparing with it shows whether a round has changed them.
+        self._buffers_and_layers_before_training: list[tuple[Any, Any]] = []
 
     def _initial_client_rows(self, x0: torch.Tensor, local_buffers: torch.Tensor) -> ClientRows:
         """Return each client's personal layers from its initial model, followed by the one row of `local_buffers`."""
@@ -330,12 +357,14 @@ class ClientBuffers(_Averaged):
         """Start a round: give the clients the server's buffers, and their own personal layers and local buffers."""
         for oracle in oracles:
             oracle.buffers = self._server_buffers.expand(len(oracle.nodes), -1)
-        if self._client_row_length:
-            # `take` reads the rows that this rank stores, and `fetched` moves them to the ranks that run their clients.
-            self._hand_out_own_rows(oracles, cohort.fetched(self._client_rows.take(cohort.rows)))
+        has_personal_state = self._client_row_length > 0
+        if has_personal_state:
+            personal_states = self._client_rows.take(cohort.rows)  # of the participating clients that are stored here
+            personal_states = cohort.fetched(personal_states)  # of those that run here, which may be other clients
+            self._hand_out_own_rows(oracles, personal_states)
         self._oracles = oracles
         self._forget_exchanges(oracles)  # The last round's way of averaging buffers no longer applies.
-        self._initial_buffers_and_layers = [(oracle.buffers, oracle.layers) for oracle in oracles]
+        self._buffers_and_layers_before_training = [(oracle.buffers, oracle.layers) for oracle in oracles]
 
     def _hand_out_own_rows(self, oracles: Sequence[BlockOracle], rows: torch.Tensor) -> None:
         """Give each block the personal layers and the local buffers of its clients.
@@ -350,19 +379,23 @@ class ClientBuffers(_Averaged):
             oracle.layers = own[:, : self._personal_layers_dim] if self._personal_layers_dim else None
 
     def end_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort | None) -> None:
-        """Average the buffers that are sent, and keep the others for the clients' next rounds."""
+        """End a round: average the server's buffers, and store each client's personal layers and local buffers."""
         assert cohort is not None
         averages = self._average()
         if averages is not None:
             self._server_buffers = averages[0]  # All blocks have received the same average.
-        # If clients ran on other ranks than those that store them, all ranks must take part in sending the rows back.
-        if self._client_row_length and (self._have_changed(oracles) or cohort.moves):
-            new_values = cohort.returned(self._own_rows(oracles))
-            self._client_rows = self._client_rows.after(rows=cohort.rows, latest=new_values)
+        has_personal_state = self._client_row_length > 0
+        if not has_personal_state:
+            return
+        # If clients ran on other ranks than those that store them, all ranks must send rows back, even unchanged ones.
+        clients_ran_elsewhere = cohort.moves
+        if self._have_changed(oracles) or clients_ran_elsewhere:
+            states_to_store_here = cohort.returned(self._own_rows(oracles))
+            self._client_rows = self._client_rows.after(rows=cohort.rows, latest=states_to_store_here)
 
     def _have_changed(self, oracles: Sequence[BlockOracle]) -> bool:
         """Return whether any block has replaced the buffers or layers with which it started the round."""
-        pairs = zip(oracles, self._initial_buffers_and_layers, strict=True)
+        pairs = zip(oracles, self._buffers_and_layers_before_training, strict=True)
         return any(oracle.buffers is not buffers or oracle.layers is not layers for oracle, (buffers, layers) in pairs)
 
     def _own_rows(self, oracles: Sequence[BlockOracle]) -> list[torch.Tensor]:
@@ -376,72 +409,83 @@ class ClientBuffers(_Averaged):
     def complete(self, x: torch.Tensor) -> Models:
         """Return each client's whole model: `[common parameters | personal layers | server's buffers | local buffers]`.
 
-        The result takes the form that needs the least memory.
+        `x` has a row of parameters for each client. The result takes the form that needs the least memory.
         """
-        server = self._server_buffers.cpu()
+        server_buffers = self._server_buffers.cpu()
         have_same_parameters = alike(x)
-        if have_same_parameters and not self._client_row_length:
-            # Clients have nothing of their own, so one row is broadcast to all.
-            return repeated(torch.cat([x[:1], server], dim=1), len(x))
-        if have_same_parameters and are_large(len(x), x[:1].nbytes) and comes_with_fedsim(self._run.problem):
-            # Each model is only assembled when it is read.
-            return deferred(self._client_rows.blocks(), partial(self._with_own, x[:1], server), x[:1].nbytes)
-        # All models are assembled in one tensor, which the metrics of a custom problem always need.
-        return torch.from_numpy(self._whole_models_as_array(x, server.numpy()))
+        has_personal_state = self._client_row_length > 0
+        if have_same_parameters and not has_personal_state:
+            # All models are equal, so one row is broadcast to all.
+            return repeated(torch.cat([x[:1], server_buffers], dim=1), len(x))
+
+        row_bytes = x[:1].nbytes
+        # The metrics of a custom problem always need one tensor. Otherwise large models are assembled on demand.
+        is_lazy = have_same_parameters and are_large(len(x), row_bytes) and comes_with_fedsim(self._run.problem)
+        if is_lazy:
+            assemble_from_personal_state = partial(self._with_own, x[:1], server_buffers)
+            return deferred(self._client_rows.blocks(), assemble_from_personal_state, row_bytes)
+        return torch.from_numpy(self._whole_models_as_array(x, server_buffers.numpy()))
 
     def _whole_models_as_array(self, x: torch.Tensor, server_buffers: NDArray) -> NDArray:
         """Return the whole models of all clients in one array, which may be stored in a file.
 
-        A model is `[common parameters | personal layers | server's buffers | local buffers]`. The second and the last
-        part come from the client's stored row.
+        A model is `[common parameters | personal layers | server's buffers | local buffers]`. A client's stored row is
+        `[personal layers | local buffers]`.
         """
         clients = self._client_rows.kept()
-        layers_begin = x.shape[1] - self._personal_layers_dim
-        sent_begin = x.shape[1]
-        local_begin = sent_begin + self._n_sent_buffers
-        models = zeros(
-            (len(x), local_begin + self._client_row_length - self._personal_layers_dim), server_buffers.dtype
-        )
-        models[:, :layers_begin] = x[:, :layers_begin].numpy()
-        models[:, sent_begin:local_begin] = server_buffers
-        # First all clients get the default row, `others`. Then those with the indices `at` get their stored `rows`.
-        for rows, values in ((slice(None), clients.others), (clients.at, clients.rows)):
-            models[rows, layers_begin:sent_begin] = values[:, : self._personal_layers_dim]
-            models[rows, local_begin:] = values[:, self._personal_layers_dim :]
+        n_personal = self._personal_layers_dim
+        n_local_buffers = self._client_row_length - n_personal
+        common_columns = slice(0, x.shape[1] - n_personal)
+        personal_columns = slice(common_columns.stop, x.shape[1])
+        server_columns = slice(personal_columns.stop, personal_columns.stop + self._n_sent_buffers)
+        local_columns = slice(server_columns.stop, server_columns.stop + n_local_buffers)
+
+        models = zeros((len(x), local_columns.stop), server_buffers.dtype)
+        models[:, common_columns] = x[:, common_columns].numpy()
+        models[:, server_columns] = server_buffers
+        # First all clients get the default row, `others`.
+        models[:, personal_columns] = clients.others[:, :n_personal]
+        models[:, local_columns] = clients.others[:, n_personal:]
+        # Then the clients with the indices `at` get the rows that are stored for them.
+        models[clients.at, personal_columns] = clients.rows[:, :n_personal]
+        models[clients.at, local_columns] = clients.rows[:, n_personal:]
         return models
 
-    def _with_own(self, x: torch.Tensor, server: torch.Tensor, own: torch.Tensor) -> torch.Tensor:
-        """Return the whole models of some clients, given the server's model and buffers, and their own rows."""
-        parts = (
-            x[:, : x.shape[1] - self._personal_layers_dim],
-            own[:, : self._personal_layers_dim],
-            server,
-            own[:, self._personal_layers_dim :],
-        )
-        return torch.cat([part.expand(len(own), -1) for part in parts], dim=1)
+    def _with_own(
+        self, server_model: torch.Tensor, server_buffers: torch.Tensor, client_rows: torch.Tensor
+    ) -> torch.Tensor:
+        """Assemble whole models from the server's part and `client_rows`: `[personal layers | local buffers]`."""
+        n_personal = self._personal_layers_dim
+        common_parameters = server_model[:, : server_model.shape[1] - n_personal]
+        personal_layers = client_rows[:, :n_personal]
+        local_buffers = client_rows[:, n_personal:]
+        parts = common_parameters, personal_layers, server_buffers, local_buffers
+        return torch.cat([part.expand(len(client_rows), -1) for part in parts], dim=1)
 
     def fields(self) -> Mapping[str, Kept]:
-        """Return the rows `[server's buffers | client's own numbers]` for a checkpoint. Each repeats the server's part.
+        """Return the clients' rows for a checkpoint, each `[server's buffers | personal layers | local buffers]`.
 
-        Only the clients with the indices `at` have stored `rows`. All the rest share the single default row `others`.
+        `Kept` is a sparse table: `rows` for the clients with the indices `at`, and one default row for all `others`.
         """
         clients = self._client_rows.kept()
-        server = self._server_buffers.cpu().numpy()
+        server_buffers = self._server_buffers.cpu().numpy()
 
-        def behind_server(rows: NDArray) -> NDArray:
-            return np.concatenate([server.repeat(len(rows), 0), rows], axis=1)
+        def prepend_server_buffers(rows: NDArray) -> NDArray:
+            return np.concatenate([server_buffers.repeat(len(rows), 0), rows], axis=1)
 
-        return {BUFFERS: Kept(clients.at, behind_server(clients.rows), behind_server(clients.others))}
+        stored_rows = prepend_server_buffers(clients.rows)
+        default_row = prepend_server_buffers(clients.others)
+        return {BUFFERS: Kept(at=clients.at, rows=stored_rows, others=default_row)}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
-        """Restore the server's buffers and the clients' own numbers from a checkpoint.
-
-        The checkpoint has `rows` for the clients with the indices `at`, and one default row, `others`. Every row begins
-        with the server's buffers. They are read from the default row, which exists even if no client has taken part.
-        """
+        """Restore the server's buffers, and the clients' personal layers and local buffers, from a checkpoint."""
         layout = self._run.layout
         device = self._server_buffers.device
-        kept = Kept.of_rank(saved, BUFFERS, layout.lo, layout.hi)
-        self._server_buffers = torch.from_numpy(kept.others[:, : self._n_sent_buffers].copy()).to(device)
-        local = Kept(kept.at, kept.rows[:, self._n_sent_buffers :], kept.others[:, self._n_sent_buffers :])
-        self._client_rows = ClientRows.restored(local, layout.rows, device)
+        # Only some clients have a stored row. All others share the default row.
+        client_indices, stored_rows, default_row = Kept.of_rank(saved, BUFFERS, layout.lo, layout.hi)
+        server_columns = slice(None, self._n_sent_buffers)
+        client_columns = slice(self._n_sent_buffers, None)
+        # Every row repeats the server's buffers. The default row exists even if no client has taken part.
+        self._server_buffers = torch.from_numpy(default_row[:, server_columns].copy()).to(device)
+        clients = Kept(client_indices, stored_rows[:, client_columns], default_row[:, client_columns])
+        self._client_rows = ClientRows.restored(clients, layout.rows, device)

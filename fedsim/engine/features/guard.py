@@ -11,7 +11,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -77,24 +77,28 @@ class Guard(Feature):
         self._most_records = int(problem.records.max())
         secure = privacy is not None and privacy.secure_noise
         self.noise = Noise(layout, None if secure else seed)
-        self._noise_key = "system" if secure else f"{seed:016x}"
+        self._noise_source_name = "system" if secure else f"{seed:016x}"  # for the entries of the ledger
         self.refusal: str | None = None  # describes the release that would have exceeded the budget
         self.taps: list[Tap] = []  # callbacks of audits, which see every release
         self.ledger: Ledger | None = None
         self.seconds = 0.0  # time spent on accounting
-        # The horizon of the run, if a fast upper bound of epsilon is enough for the metrics.
+        # If this is set to the last round of the run, the metrics show a fast upper bound instead of the exact epsilon.
         self.rough_until: float | None = None
+        self._start_records_of_releases()
+        if privacy is not None:
+            self.ledger = self._new_ledger(privacy)
+
+    def _start_records_of_releases(self) -> None:
+        """Create the empty records by which releases (noisy results that the algorithm publishes) are checked."""
         self._last_perturbed_round = -1  # the last round in which workers added noise to their own rows
         self._is_releasing = False
         self._unprotected = set[str]()  # the kinds of requests that have sent data without any noise
         self._reserved_charges: set[tuple[int, Charge]] = set()
         # The round, name, step and worker of all releases of this process.
         self._released: set[tuple[int, str, int, int | None]] = set()
-        # The latest round's requests for samples, in order, and the releases that had a rate but no sample.
-        self._sample_requests: list[Subsample] = []
-        self._unsampled = set[str]()
-        if privacy is not None:
-            self.ledger = self._new_ledger(privacy)
+        self._sample_requests: list[Subsample] = []  # the latest round's requests for random samples, in order
+        # The names of the releases that declare a sampling rate below 1, but for which no sample was drawn.
+        self._releases_without_sample = set[str]()
 
     def _new_ledger(self, privacy: Privacy) -> Ledger:
         """Return an empty ledger, which knows how strongly each worker's data affects a release.
@@ -162,7 +166,7 @@ class Guard(Feature):
         if charge.name not in self.multipliers:
             raise RunError(f"Spend: the release {charge.name!r} is not planned. Add a Planned of this name to plan()")
         z = self.multipliers[charge.name]
-        return Entry(number, charge.name, charge.step, z, charge.rate, charge.worker, self._noise_key)
+        return Entry(number, charge.name, charge.step, z, charge.rate, charge.worker, self._noise_source_name)
 
     def _use_reserved_charge(self, request: Release | Perturb) -> None:
         """Reject a release without reserved budget. Each charge allows one release: two would reveal the noise."""
@@ -190,21 +194,22 @@ class Guard(Feature):
         self._released.add(release_id)
 
     def _check_sampling(self, request: Release | Perturb) -> None:
-        """Note a release whose random sample is missing, and reject one whose sample the server can see.
+        """Check the claim that a noisy result uses only a secret random sample of the workers or records.
 
-        The charge is the declared privacy cost of the release. A rate below 1 lowers this cost, but only with a secret
-        sample. A missing sample raises no error: `notes` warns of it later.
+        The claim is a sampling rate below 1 in `request.charge`, and it lowers the privacy cost. If the algorithm has
+        not drawn such a sample, `notes` warns of it later. A sample that the server can see is an error.
         """
         charge = request.charge
         if self.privacy is None or charge.rate == 1:
             return
-        samples = [
-            sample for sample in self._sample_requests if (sample.round, sample.charge) == (request.round, charge)
+        sample_requests = [
+            earlier for earlier in self._sample_requests if (earlier.round, earlier.charge) == (request.round, charge)
         ]
-        if not samples:
-            self._unsampled.add(charge.name)
-        has_sampled_workers = any(sample.of == "workers" for sample in samples)
-        if has_sampled_workers and self.privacy.trust == "local":
+        if not sample_requests:
+            self._releases_without_sample.add(charge.name)
+        has_sampled_workers = any(earlier.of == "workers" for earlier in sample_requests)
+        server_sees_who_sends = self.privacy.trust == "local"
+        if has_sampled_workers and server_sees_who_sends:
             self._refuse_visible_sample(request)
 
     def _refuse_visible_sample(self, request: Release | Perturb) -> None:
@@ -225,13 +230,17 @@ class Guard(Feature):
     def message_deviations(self, charge: Charge, radius: float) -> NDArray[np.float64]:
         """Return the standard deviation of the noise that each worker of this rank adds to its message, `[rows]`.
 
-        The deviation is the multiplier of the release `charge`, times the sensitivity. One protected unit (a record or
-        a worker) changes a message by at most `privacy.factor` clipping radii, times its weight in the message, divided
-        by the sampling rate. `shares` are the weights of the messages in their sum.
+        The server sums the messages with the weights `shares`. `charge` has the name and the sampling rate of this sum.
+
+            local trust:  multiplier * sensitivity of the message, which the server sees
+            secure sum:   deviation that the sum needs / (share * sqrt(number of honest workers))
+
+        The sensitivity is the largest change by one protected unit (a record or a worker): `privacy.factor` clipping
+        radii, times the unit's weight in the message, divided by the sampling rate.
         """
         assert self.privacy is not None
         privacy = self.privacy
-        # In a round of some clients, the network has other nodes than the layout.
+        # These are the workers that run on this rank now. If only some take part, they differ from `layout.nodes`.
         nodes = self._network.nodes
         shares = self._shares[nodes]
         if privacy.trust == "local":
@@ -253,27 +262,31 @@ class Guard(Feature):
             return self.message_deviations(request.charge, request.radius)
         return np.array([self.deviation(request.charge, request.radius)])
 
-    def _release(self, first: Release, requests: list[Any]) -> list[torch.Tensor]:
-        """Return the noisy weighted sum for each block. The workers or the server add the noise, as `trust` says.
+    def _release(self, release: Release, requests: list[Any]) -> list[torch.Tensor]:
+        """Return the weighted sum of the workers' messages, with noise for privacy, once for each block of workers.
 
-        `requests` has one `Release` for each block of rows. They differ only in their values, so `first` stands for
-        all. The release uses up privacy budget that an earlier `Spend` has reserved.
+        `requests` has a request for each block. They only differ in their messages `v`, so `release` stands for all.
         """
-        self._use_reserved_charge(first)
-        self._check_sampling(first)
-        values = [request.v for request in requests]
+        self._use_reserved_charge(release)  # The algorithm must have reserved privacy budget for this sum.
+        self._check_sampling(release)
+        messages = [request.v for request in requests]
         trust = None if self.privacy is None else self.privacy.trust
-        if trust in ("secagg", "local"):
-            self._refuse_missing_workers(first)
-            values = self._with_own_noise(first, values)
-        total = self._weighted_sum(values, first.rows)
+        workers_add_noise = trust in ("secagg", "local")
+        if workers_add_noise:
+            self._refuse_missing_workers(release)
+            messages = self._with_own_noise(release, messages)
+        total = self._weighted_sum(messages, senders=release.rows)
         if trust == "central":
-            total = self._with_server_noise(first, total)
-        # Audits listen through `taps`, and get what an observer would see.
-        for tap in self.taps:
-            observed = torch.cat(values) if trust == "local" else total
-            tap(first, observed.double().numpy())
+            total = self._with_server_noise(release, total)
+
+        # With local trust, an observer sees each message. Otherwise only the sum is visible.
+        self._notify_audits(release, lambda: torch.cat(messages) if trust == "local" else total)
         return [total] * len(requests)
+
+    def _notify_audits(self, request: Release | Perturb, observed: Callable[[], torch.Tensor]) -> None:
+        """Call each audit's callback with the values that an observer sees. Without audits, these are not computed."""
+        for callback in self.taps:
+            callback(request, observed().double().numpy())
 
     def _weighted_sum(self, values: list[torch.Tensor], senders: NDArray[np.bool_] | None) -> torch.Tensor:
         """Return the sum of the senders' rows (None: all rows), weighted by their shares of the objective."""
@@ -316,26 +329,22 @@ class Guard(Feature):
             )
 
     def _perturb(self, first: Perturb, requests: list[Any]) -> list[torch.Tensor]:
-        """Return each block's rows with noise that every worker adds to its own.
+        """Let workers add noise to their own rows, and return the rows of each block. Without privacy, none is added.
 
-        `requests` has one `Perturb` for each block of rows. They differ only in values and radii, so `first` stands for
-        all.
+        `requests` has a request for each block. They only differ in rows `v` and radii, so `first` stands for all.
         """
-        self._use_reserved_charge(first)
+        self._use_reserved_charge(first)  # The algorithm must have reserved privacy budget for this request.
         self._check_sampling(first)
         values = [request.v for request in requests]
         if self.privacy is None:
             return values
-        all_workers_release = first.charge.worker is None
-        if all_workers_release and self.privacy.trust != "local":
-            raise RunError("privacy.trust: every worker adds noise to its own row in this method. Set trust: local")
+        _require_local_trust(first.charge, self.privacy)
         self._last_perturbed_round = self._run.round
+
         radii = torch.cat([request.radius for request in requests])
-        of_all_blocks = Perturb(first.round, torch.cat(values), first.charge, radii)
-        noisy = self._noisy_rows(of_all_blocks)
-        # Audits listen through `taps`, and get what an observer would see.
-        for tap in self.taps:
-            tap(of_all_blocks, noisy.double().numpy())
+        joint_request = Perturb(first.round, torch.cat(values), first.charge, radii)
+        noisy = self._noisy_rows(joint_request)
+        self._notify_audits(joint_request, lambda: noisy)
         return list(noisy.split([len(v) for v in values]))
 
     def _noisy_rows(self, request: Perturb) -> torch.Tensor:
@@ -347,10 +356,10 @@ class Guard(Feature):
         return request.v + torch.from_numpy(noise).to(request.v.dtype)
 
     def row_deviations(self, charge: Charge, radius: torch.Tensor) -> NDArray[np.float64]:
-        """Return the standard deviation of the noise in each row of a `Perturb`, `[rows]`.
+        """Return the standard deviation of the noise that each worker adds to its own row, `[rows]`.
 
-        If the charge names one worker, the other rows get 0. Privacy protects one unit: a user, or one of its records.
-        A unit changes a row by at most `privacy.factor` (1 or 2) clipping radii, times its weight in the row.
+        A row is a mean over sampled units (users or records), each clipped to `radius [rows, 1]`. The deviation is a
+        multiplier times the largest effect of one unit. `charge` has the sampling rate, and may name a single worker.
         """
         assert self.privacy is not None
         nodes = self._network.nodes
@@ -359,32 +368,48 @@ class Guard(Feature):
         else:
             adds_noise = nodes == charge.worker
         units_per_row = 1 if self.privacy.unit == "user" else self._records[nodes]
-        weight = adds_noise / (charge.rate * units_per_row)
+        expected_sampled_units = charge.rate * units_per_row
+        unit_weight = np.where(adds_noise, 1.0, 0.0) / expected_sampled_units
+        radii_per_unit = self.privacy.factor  # Changing one unit moves its term by at most 1 or 2 radii.
         with np.errstate(invalid="ignore"):  # The radius of a run that diverges may be infinite.
-            return self.multipliers[charge.name] * self.privacy.factor * weight * radius[:, 0].double().numpy()
+            return self.multipliers[charge.name] * radii_per_unit * unit_weight * radius[:, 0].double().numpy()
 
     def _subsample(self, request: Subsample) -> list[Any]:
-        """Return a Poisson sample for each block: a mask of workers `[n]`, or weights `[rows, most records]`."""
-        charge = request.charge
+        """Draw a secret random sample of workers or of records, and return it for each block of rows.
+
+        Workers are returned as a mask `[n]`, and records as weights. The request is remembered for later checks.
+        """
         blocks = self._network.blocks
         # The requests of earlier rounds are no longer needed.
         self._sample_requests = [earlier for earlier in self._sample_requests if earlier.round == request.round]
         self._sample_requests.append(request)
         if request.of == "workers":
-            return [self._draws_of_workers(request) < charge.rate] * len(blocks)
-        n_records = self._records[self._network.nodes][:, None]
-        drawn = self.noise.uniform(
-            f"batch {charge.name}", self._noise_counter(request), self._most_records, self._network.nodes
-        )
-        is_sampled = (drawn < charge.rate) & (np.arange(self._most_records) < n_records)
-        weights = is_sampled / (charge.rate * n_records)
+            probability = request.charge.rate
+            is_sampled = self._draws_of_workers(request) < probability
+            return [is_sampled] * len(blocks)
+        weights = self._sample_records(request)
         return [weights[rows] for rows in blocks]
 
-    def _draws_of_workers(self, request: Subsample) -> NDArray[np.float64]:
-        """Return a uniform number for each worker, which decides whether the worker is sampled.
+    def _sample_records(self, request: Subsample) -> NDArray[np.float64]:
+        """Sample each record independently, and return its weight in its worker's mean, or 0 if it is not sampled.
 
-        The accounting needs independent numbers for each release, which `request.charge` identifies. The first release
-        of a round that samples workers uses the plain stream "workers". Further ones get streams of their own.
+        The result has a row for each worker of this rank, padded with zeros to the largest number of records.
+        """
+        charge = request.charge
+        probability = charge.rate
+        nodes = self._network.nodes
+        n_records = self._records[nodes][:, None]
+        drawn = self.noise.uniform(f"batch {charge.name}", self._noise_counter(request), self._most_records, nodes)
+        is_record = np.arange(self._most_records) < n_records
+        is_sampled = (drawn < probability) & is_record
+        return is_sampled / (probability * n_records)
+
+    def _draws_of_workers(self, request: Subsample) -> NDArray[np.float64]:
+        """Return a uniform random number for each worker, which decides whether the worker is sampled.
+
+        A round may publish several noisy results, told apart by `request.charge`, and each needs an independent sample.
+        The round alone identifies the first sample, which uses the stream "workers". Each further one needs a stream
+        with its own name, and a counter that encodes both its round and its step.
         """
         first_of_round = next(sample for sample in self._sample_requests if sample.of == "workers")
         if request.charge == first_of_round.charge:
@@ -417,17 +442,29 @@ class Guard(Feature):
         if self.ledger is None or self.privacy is None:
             return {}
         started = time.perf_counter()
-        if self.rough_until is None:
-            spent = self.ledger.epsilon_so_far()
+        last_round = self.rough_until  # This is only set if an upper bound of epsilon is enough.
+        if last_round is None:
+            epsilon = self.ledger.epsilon_so_far()
         else:
-            # A fast upper bound is enough. It rounds the numbers of releases up, but not beyond those that the run
-            # will have at its horizon, the round `rough_until`.
-            growth_until_horizon = max(1.0, self.rough_until / self._rounds)
-            spent = self.ledger.rough_epsilon(growth_until_horizon)
+            epsilon = self._fast_bound_of_epsilon(self.ledger, last_round)
         self.seconds += time.perf_counter() - started
-        return {"epsilon": spent, "epsilon_server": math.inf if self.privacy.trust == "central" else spent}
+        server_sees_raw_messages = self.privacy.trust == "central"  # Then there is no guarantee against it.
+        return {"epsilon": epsilon, "epsilon_server": math.inf if server_sees_raw_messages else epsilon}
+
+    def _fast_bound_of_epsilon(self, ledger: Ledger, last_round: float) -> float:
+        """Return an upper bound of epsilon, for which the numbers of noisy releases so far are rounded up.
+
+        They are not rounded beyond the numbers that the run will have in its `last_round`, if they grow evenly.
+        """
+        largest_rounding_factor = max(1.0, last_round / self._rounds)
+        return ledger.rough_epsilon(largest_rounding_factor)
 
     def notes(self) -> Sequence[str]:
+        """Warn of ways in which a custom algorithm may leak more than its epsilon says. Built-in ones are trusted.
+
+        It may send data without noise. Or it may claim to use only a random sample of the data (a rate below 1),
+        without drawing that sample by a `Subsample` request.
+        """
         if self.privacy is None or comes_with_fedsim(self._run.algorithm):
             return ()
         notes = []
@@ -440,7 +477,7 @@ class Guard(Feature):
         notes += [
             f"the release {name!r} has a rate below 1, but no Subsample with its charge. epsilon is too small unless"
             " each such release has its own secret Poisson sample"
-            for name in sorted(self._unsampled)
+            for name in sorted(self._releases_without_sample)
         ]
         return notes
 
@@ -459,24 +496,29 @@ class Guard(Feature):
         """
         if self.ledger is None or self.privacy is None:
             return
-        guarantee = {name: field_values(self.privacy)[name] for name in ("unit", "relation", "trust", "delta")}
-        # The exposure says how strongly each worker's data affects a release.
-        header = {**guarantee, "exposure": self.ledger.exposure.tolist()}
+        header = _ledger_header(self.privacy, self.ledger)
         is_writer = self._layout.rank == 0
         text_in_file = self.ledger.open(folder, again) if is_writer else ""
         existing_text = self._layout.transport.broadcast_object(text_in_file)
         try:
-            if existing_text:
-                stored_header, _ = read(existing_text)
-                self._refuse_other_ledger(stored_header, header, folder / FILE)
-            self.ledger.merge(existing_text, **_ledger_at_checkpoint(saved))
+            self._continue_ledger(existing_text, header, saved, folder / FILE)
         except RunError:
             # A rejected ledger must not stay open.
             self.close()
             raise
         if is_writer and not existing_text:
             self.ledger.begin(header)
-        self._refuse_missing_releases(observed("epsilon"), folder / FILE)
+        recorded_epsilon = observed("epsilon")
+        self._refuse_missing_releases(recorded_epsilon, folder / FILE)
+
+    def _continue_ledger(self, text: str, header: dict[str, Any], saved: Mapping[str, NDArray], file: Path) -> None:
+        """Take over the releases in the `text` of a ledger's file, if it fits `header` and the checkpoint `saved`."""
+        assert self.ledger is not None
+        if text:
+            stored_header, _ = read(text)
+            self._refuse_other_ledger(stored_header, header, file)
+        checkpoint = _ledger_at_checkpoint(saved)
+        self.ledger.merge(text, least=checkpoint.n_recorded, seal=checkpoint.digest, reached=checkpoint.n_executed)
 
     def _refuse_missing_releases(self, recorded_epsilon: float, file: Path) -> None:
         """Raise RunError unless the ledger explains at least the epsilon that the metrics already show."""
@@ -555,18 +597,34 @@ class Guard(Feature):
         }
 
 
-def _ledger_at_checkpoint(saved: Mapping[str, NDArray]) -> dict[str, Any]:
-    """Return what a checkpoint knows about the ledger, as keyword arguments of `Ledger.merge`.
+def _require_local_trust(charge: Charge, privacy: Privacy) -> None:
+    """Raise RunError if every worker publishes its own noisy row, but the guarantee is not made for that case."""
+    concerns_all_workers = charge.worker is None  # Otherwise only the named worker publishes its row.
+    if concerns_all_workers and privacy.trust != "local":
+        raise RunError("privacy.trust: every worker adds noise to its own row in this method. Set trust: local")
 
-    `least` is the number of releases at the checkpoint, so the ledger must have at least as many. `seal` is their hash.
-    `reached` says how many of them the run had arrived at: fewer, if it was repeating rounds after an interruption.
-    """
-    if "ledger.seal" in saved:
-        seal = saved["ledger.seal"].tobytes()
-    else:
-        seal = b""
-    least = int(saved.get("ledger.entries", 0))
-    return {"least": least, "seal": seal, "reached": int(saved.get("ledger.reached", least))}
+
+def _ledger_header(privacy: Privacy, ledger: Ledger) -> dict[str, Any]:
+    """Return the header of a ledger: the guarantee, and how strongly each worker's data affects a release."""
+    guarantee = {name: field_values(privacy)[name] for name in ("unit", "relation", "trust", "delta")}
+    return {**guarantee, "exposure": ledger.exposure.tolist()}
+
+
+class _LedgerSummary(NamedTuple):
+    """The numbers of releases that a ledger had recorded and that its run had executed, and a hash of the former."""
+
+    n_recorded: int
+    n_executed: int
+    digest: bytes
+
+
+def _ledger_at_checkpoint(saved: Mapping[str, NDArray]) -> _LedgerSummary:
+    """Read from a checkpoint how many releases the privacy ledger had, and their hash."""
+    digest = saved["ledger.seal"].tobytes() if "ledger.seal" in saved else b""
+    n_recorded = int(saved.get("ledger.entries", 0))
+    # A resumed run repeats rounds that are already in the ledger. Until it catches up, it has executed fewer releases.
+    n_executed = int(saved.get("ledger.reached", n_recorded))
+    return _LedgerSummary(n_recorded, n_executed, digest)
 
 
 SECURE = "from the operating system's entropy"

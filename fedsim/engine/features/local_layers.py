@@ -80,19 +80,23 @@ class _ServerWithoutLayers:
         # For each part of the server's result, the index of an uploaded part of the same shape; None if there is none.
         self.matching_uploads: list[int | None] = []
 
-    def compute(self, uploads: Any, *nodes: Any) -> Any:
+    def compute(self, uploads: Any, *client_ids: Any) -> Any:
         """Call the algorithm's server function on whole models, and cut the local layers from its result.
 
-        The uploads lack the columns of the local layers, so zeros fill these. `self.pieces` says where they belong in
-        each tensor (part) of the message. `Collect` returns single vectors, and `Serve` returns rows for the clients.
+        The uploads, a tensor or a tuple of them, lack the columns of the local layers. Zeros fill these. Only the
+        function of a `Serve` has a second argument, the ids of the clients.
         """
         server_function = self._request.of
-        padded = [_filled(part, pieces, own=None) for part, pieces in zip(_parts(uploads), self.pieces, strict=True)]
-        result = server_function(_packed_like(uploads, padded), *nodes)
+        padded = [
+            _filled(upload, column_ranges, own=None)  # Without `own` rows to copy from, the gaps get zeros.
+            for upload, column_ranges in zip(_parts(uploads), self.pieces, strict=True)
+        ]
+        result = server_function(_packed_like(uploads, padded), *client_ids)
         if isinstance(self._request, Collect):
             return self._shortened_vectors(result)
-        replies, memory = result
-        return (None if replies is None else self._shortened_rows(replies)), memory
+        # The function of a `Serve` returns rows for the clients, and what the server keeps to itself.
+        replies, server_memory = result
+        return (None if replies is None else self._shortened_rows(replies)), server_memory
 
     def _shortened_vectors(self, result: Any) -> Any:
         """Return a result without local numbers. Each part is a vector, and is treated as a single row."""
@@ -103,19 +107,24 @@ class _ServerWithoutLayers:
     def _shortened_rows(self, result: Any) -> Any:
         return _packed_like(result, [self._shortened_part(part, place) for place, part in enumerate(_parts(result))])
 
-    def _shortened_part(self, part: Any, index: int) -> Any:
-        """Cut the local layers from `part`, the tensor at `index` in the server's result.
+    def _shortened_part(self, tensor: Any, index: int) -> Any:
+        """Cut the local layers from the tensor at `index` in the server's result, and record where they were.
 
-        The part is assumed to have the columns of an uploaded tensor of the same shape: the one at the same index if
-        possible, or else the first. `matching_uploads` records the choice. A part without a match stays whole.
+        The result does not say which columns are local layers. They are assumed to be as in a matching upload.
         """
-        same_shape_indices = [i for i, shape in enumerate(self._upload_shapes) if shape == dense(part).shape[1:]]
+        upload_index = self._matching_upload(tensor, index)
+        self.matching_uploads.append(upload_index)  # The clients later put their own layers back into these columns.
+        if upload_index is None:
+            return tensor
+        column_ranges = self.pieces[upload_index]
+        return _without_local_numbers(tensor, column_ranges)
+
+    def _matching_upload(self, tensor: Any, preferred_index: int) -> int | None:
+        """Return the index of an uploaded tensor whose rows have the same shape, or None if there is none."""
+        same_shape_indices = [i for i, shape in enumerate(self._upload_shapes) if shape == dense(tensor).shape[1:]]
         if not same_shape_indices:
-            self.matching_uploads.append(None)
-            return part
-        upload_index = index if index in same_shape_indices else same_shape_indices[0]
-        self.matching_uploads.append(upload_index)
-        return _without_local_numbers(part, self.pieces[upload_index])
+            return None
+        return preferred_index if preferred_index in same_shape_indices else same_shape_indices[0]
 
 
 class LocalLayers(Feature):
@@ -147,8 +156,8 @@ class LocalLayers(Feature):
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Cut the local layers from the requests, pass the rest on, and put the layers back into the answers.
 
-        Local layers are the last numbers of a model, which a node never sends. For each tensor of the message, `pieces`
-        lists its ranges of columns. The list is empty if the tensor contains no model.
+        Local layers are the last columns of a model, which a node never sends. A message may be a tuple of tensors.
+        Later features expect a single tensor, so `_pass_on_joined` joins the tuple, even if nothing was cut.
 
         Raises:
             Unsupported: the request does not support local layers.
@@ -156,26 +165,28 @@ class LocalLayers(Feature):
         first = requests[0]
         if not isinstance(first, WithValues):
             return pass_on(requests)
-        pieces = self._pieces(first)
-        has_local_numbers = any(pieces)
-        if not has_local_numbers:
+        column_ranges = self._pieces(first)  # a list for each tensor, which is empty if it holds no model
+        has_local_layers = any(column_ranges)
+        if not has_local_layers:
             return _pass_on_joined(requests, pass_on)
-        self._refuse_unsupported(first)
-        shortened = [self._shortened(request, pieces) for request in requests]
-        if isinstance(first, Serve | Collect):
-            return self._through_server(requests, shortened, pieces, pass_on)
-        pairs = zip(_pass_on_joined(shortened, pass_on), requests, strict=True)
-        return [self._with_local_numbers(answer, request, pieces) for answer, request in pairs]
 
-    def _with_local_numbers(self, answer: Any, request: Any, pieces: Sequence[Pieces]) -> Any:
+        self._refuse_unsupported(first)
+        shortened = [self._shortened(request, column_ranges) for request in requests]
+        if isinstance(first, Serve | Collect):
+            return self._through_server(requests, shortened, column_ranges, pass_on)
+        pairs = zip(_pass_on_joined(shortened, pass_on), requests, strict=True)
+        return [self._with_local_layers(answer, request, column_ranges) for answer, request in pairs]
+
+    def _with_local_layers(self, answer: Any, request: Any, column_ranges: Sequence[Pieces]) -> Any:
         """Put the local layers, which were cut from a block's request before sending, back into its answer."""
-        if isinstance(request, Attacked):
-            # `Attacked` returns the nodes' own messages, perhaps forged, and these keep their local layers. So bypass
-            # the override in `ServerLayers`, which fills in zeros, as is right for a server's average.
-            return LocalLayers._completed(self, answer, pieces, _rows_with_local_numbers(request))
         if isinstance(request, Gather | Route):
-            return self._received(answer, request, pieces)
-        return self._completed(answer, pieces, _rows_with_local_numbers(request))
+            return self._with_layers_of_receivers(answer, request, column_ranges)
+        own_rows = _rows_with_local_numbers(request)
+        if isinstance(request, Attacked):
+            # `Attacked` returns the nodes' own messages, perhaps forged, and these always keep their local layers.
+            return _with_layers_from(own_rows, answer, column_ranges)
+        # Nodes on a graph get their own layers back. A server's average has zeros in their place.
+        return self._completed(answer, column_ranges, own_rows)
 
     def _refuse_unsupported(self, request: Any) -> None:
         if isinstance(request, Sum):
@@ -190,10 +201,10 @@ class LocalLayers(Feature):
             )
 
     def _pieces(self, request: Any) -> list[Pieces]:
-        """Find the models in each tensor (part) of a request's message, and return a list of pieces for each part.
+        """Find the models in a request's message. Return a list of column ranges (pieces) for each of its tensors.
 
-        A piece is a range of columns, of which only the first are sent. A model is one piece, and a part without a
-        model has none. A single tensor that is longer than a model is divided into several pieces.
+        A model of 100 columns, whose last 10 are local layers, is the piece `(width=100, sent=90)`. A tensor with two
+        such models side by side has two pieces. A tensor without any model has none.
         """
         parts = _parts(request.v)
         dim = self._model_piece.width
@@ -239,19 +250,21 @@ class LocalLayers(Feature):
 
     def _completed(self, answer: Any, pieces: Sequence[Pieces], own: Sequence[torch.Tensor | None]) -> Any:
         """Return the answer with the local numbers of the parts `own` in their places."""
-        return _packed_like(answer, [_filled(*part) for part in zip(_parts(answer), pieces, own, strict=True)])
+        return _with_layers_from(own, answer, pieces)
 
-    def _received(self, answer: Any, request: Any, pieces: Sequence[Pieces]) -> Any:
+    def _with_layers_of_receivers(self, answer: Any, request: Any, sent_columns: Sequence[Pieces]) -> Any:
         """Return the answer to `Gather` or `Route`, with the receiver's own local layers added to each received model.
 
-        For each tensor (part) of the message, `pieces` says which columns were sent.
+        The answer and `sent_columns` have an entry for each tensor of the message.
         """
         completed = []
+        # Receiver r has got the messages from `offsets[r]` up to `offsets[r + 1]`.
         offsets = _parts(answer)[0].offsets
-        receiver_of_item = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
-        own_rows_by_part = _rows_of_receivers(request, receiver_of_item)
-        for part, part_pieces, own_rows in zip(_parts(answer), pieces, own_rows_by_part, strict=True):
-            completed.append(replace(part, values=_filled(part.values, part_pieces, own_rows)))
+        n_messages_by_receiver = np.diff(offsets)
+        receiver_of_message = np.repeat(np.arange(len(n_messages_by_receiver)), n_messages_by_receiver)
+        own_rows_by_tensor = _rows_of_receivers(request, receiver_of_message)
+        for received, columns, own_rows in zip(_parts(answer), sent_columns, own_rows_by_tensor, strict=True):
+            completed.append(replace(received, values=_filled(received.values, columns, own_rows)))
         return _packed_like(answer, completed)
 
     def _through_server(
@@ -275,16 +288,20 @@ class LocalLayers(Feature):
     def _completed_reply(self, reply: Any, request: Any, server: _ServerWithoutLayers) -> Any:
         """Put a block's own local layers into the server's reply, which lacks them. A missing reply stays None.
 
-        For each tensor of the reply, `server.matching_uploads` has the index of the uploaded tensor of the same shape.
-        That upload provides the local layers and their columns (`pieces`). With the index None, nothing was cut.
+        Each tensor of the reply takes its local layers from the uploaded tensor of the same shape.
         """
         if reply is None:
             return None
-        local_rows = [
-            None if upload is None else _rows_with_local_numbers(request)[upload] for upload in server.matching_uploads
-        ]
-        reply_pieces = [() if upload is None else server.pieces[upload] for upload in server.matching_uploads]
-        return self._completed(reply, reply_pieces, local_rows)
+        column_ranges: list[Pieces] = []
+        own_rows: list[torch.Tensor | None] = []
+        for upload_index in server.matching_uploads:
+            if upload_index is None:  # No upload has this shape, so nothing was cut from the tensor.
+                column_ranges.append(())
+                own_rows.append(None)
+            else:
+                column_ranges.append(server.pieces[upload_index])
+                own_rows.append(_rows_with_local_numbers(request)[upload_index])
+        return self._completed(reply, column_ranges, own_rows)
 
 
 class ServerLayers(LocalLayers):
@@ -297,6 +314,12 @@ class ServerLayers(LocalLayers):
 
     def _completed(self, answer: Any, pieces: Sequence[Pieces], own: Sequence[torch.Tensor | None]) -> Any:
         return super()._completed(answer, pieces, [None] * len(own))
+
+
+def _with_layers_from(own_rows: Sequence[torch.Tensor | None], answer: Any, column_ranges: Sequence[Pieces]) -> Any:
+    """Widen each tensor of an answer by the columns that were not sent, copied from its `own_rows` (None: zeros)."""
+    triples = zip(_parts(answer), column_ranges, own_rows, strict=True)
+    return _packed_like(answer, [_filled(tensor, ranges, rows) for tensor, ranges, rows in triples])
 
 
 def _pass_on_joined(requests: list[Any], pass_on: PassOn) -> list[Any]:
@@ -321,50 +344,63 @@ def _rows_with_local_numbers(request: Any) -> list[torch.Tensor]:
 
 
 def _rows_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]:
-    """Return the receivers' own models, whose local layers complete the models that they receive.
+    """Return the own model of each message's receiver, whose local layers will complete that message.
 
-    `receivers` has the receiving row of each received item. The result has one tensor `[items, width]` for each tensor
-    of the message. A `Route` may name the nodes' own models in `request.own`.
+    `receivers` has the receiving row of each message. The result has a tensor `[messages, width]` for each tensor of
+    the request.
     """
-    if isinstance(request, Gather):
-        return [rows[receivers] for rows in _rows_with_local_numbers(request)]
-    if request.own is not None:
-        return [rows[receivers] for rows in _parts(request.own)]
-    # Without `own`, the first item that a receiver has sent stands for its row.
-    senders, first_items = np.unique(request.source, return_index=True)
-    if not np.isin(receivers, senders).all():
+    if isinstance(request, Gather):  # Each node sends its own model.
+        return [models[receivers] for models in _rows_with_local_numbers(request)]
+    if request.own is not None:  # A `Route` may name the nodes' own models.
+        return [models[receivers] for models in _parts(request.own)]
+    # Otherwise the first message that a receiver has sent stands for its own model.
+    message_indices = _first_message_sent_by(receivers, request.source)
+    return [models[message_indices] for models in _rows_with_local_numbers(request)]
+
+
+def _first_message_sent_by(rows: np.ndarray, sender_of_message: np.ndarray) -> np.ndarray:
+    """Return the index of the first message that each of these rows sends. Raise Unsupported if one sends none."""
+    senders, first_message_by_sender = np.unique(sender_of_message, return_index=True)
+    if not np.isin(rows, senders).all():
         raise Unsupported(
             "problem.local: a node receives a model by Route and sends none, so its own personal layers are not known."
             " Pass the rows that have them, as in Route(v, to, source, own=x)"
         )
-    first_item_of_receiver = first_items[senders.searchsorted(receivers)]
-    return [items[first_item_of_receiver] for items in _rows_with_local_numbers(request)]
+    return first_message_by_sender[senders.searchsorted(rows)]
 
 
-def _without_local_numbers(part: Any, pieces: Pieces) -> Any:
-    """Return a tensor or packet of a message without the columns of the local layers, which are never sent.
+def _without_local_numbers(message: Any, column_ranges: Pieces) -> Any:
+    """Return a tensor or a compressed packet without the columns of the local layers, which are never sent.
 
-    `pieces` are consecutive ranges of `width` columns, of which the first `sent` are kept. Without pieces, nothing is
-    cut.
+    The consecutive `column_ranges` have `width` columns each, of which the first `sent` are kept. Without ranges,
+    nothing is cut.
+    """
+    if not column_ranges:
+        return message
+    if not isinstance(message, torch.Tensor):
+        return _packet_without_local_layers(message, column_ranges)
+    segments = message.split([columns.width for columns in column_ranges], dim=1)
+    kept = [segment[:, : columns.sent] for segment, columns in zip(segments, column_ranges, strict=True)]
+    return torch.cat(kept, dim=1)
+
+
+def _packet_without_local_layers(wrapped: Any, column_ranges: Pieces) -> Any:
+    """Return the compressed packet inside a wrapper of whole models. It must encode just the columns that are sent.
 
     Raises:
-        Unsupported: the part is a packet that encodes the local layers.
+        Unsupported: the packet encodes the local layers.
     """
-    if not pieces:
-        return part
-    if isinstance(part, torch.Tensor):
-        columns = part.split([piece.width for piece in pieces], dim=1)
-        return torch.cat([one[:, : piece.sent] for one, piece in zip(columns, pieces, strict=True)], dim=1)
-    if not isinstance(part, WrappedPacket) or part.packet.dense.shape[1] != sum(piece.sent for piece in pieces):
+    n_sent = sum(columns.sent for columns in column_ranges)
+    if not isinstance(wrapped, WrappedPacket) or wrapped.packet.dense.shape[1] != n_sent:
         raise Unsupported(
             "problem.local: this algorithm encodes whole models, which would send the local layers. Remove them, or"
             " pass setting.tensor_sizes to `compressed` in a custom method"
         )
-    # `part.dense` holds one whole model per row, and `part.packet` encodes only the columns that are sent. The packet
-    # is on the CPU, so rows on another device still need a wrapper.
-    if part.dense.is_cpu:
-        return part.packet
-    return WrappedPacket(part.dense[:, : pieces[0].sent], part.packet)
+    if wrapped.dense.is_cpu:
+        return wrapped.packet
+    # The packet is on the CPU, so rows on another device still need a wrapper. Each row is one model, so one range.
+    model_columns = column_ranges[0]
+    return WrappedPacket(wrapped.dense[:, : model_columns.sent], wrapped.packet)
 
 
 def _filled(answer: torch.Tensor, pieces: Pieces, own: torch.Tensor | None) -> torch.Tensor:

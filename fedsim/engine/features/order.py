@@ -114,7 +114,7 @@ ALWAYS_SAVED = ("packets.packed", "packets.dense", "packets.excess")
 """Numbers that every checkpoint has had since version 0.1.0. They are 0 if a run does not use their feature."""
 
 
-def load(entry: Entry) -> Any:
+def import_feature_class(entry: Entry) -> Any:
     """Return the class of a feature."""
     module, _, name = entry.place.partition(":")
     return getattr(importlib.import_module(module), name)
@@ -122,7 +122,7 @@ def load(entry: Entry) -> Any:
 
 def sections() -> Mapping[str, Any]:
     """Return the classes of the features that have a section in scenarios, by its name."""
-    return {entry.name: load(entry) for entry in FEATURES if entry.section}
+    return {entry.name: import_feature_class(entry) for entry in FEATURES if entry.section}
 
 
 HOOKS = tuple(name for name in vars(FeatureCalls) if not name.startswith("_") and name != "answer")
@@ -140,9 +140,14 @@ class Features:
     """
 
     def __init__(self, run: Run, chosen: Iterable[Feature] = ()) -> None:
+        """Set up the `chosen` features and any others that the run needs, and attach them to the run.
+
+        The run's network and oracles get `hooks`, through which they call the features. Some features are only created
+        at the first call of the hook that their entry names in `waits_for`. Until then they are kept in `_waiting`.
+        """
         self._run = run
         self._active: dict[str, Feature] = {feature.name: feature for feature in chosen}
-        _refuse_unlisted(self._active)
+        _refuse_unlisted(self._active)  # Every feature needs an entry in `FEATURES`.
         self.hooks = FeatureCalls()
         run.features = self
         run.network.hooks = self.hooks
@@ -158,7 +163,7 @@ class Features:
         """Create the features that the run needs although the scenario does not name them."""
         for entry in FEATURES:
             if entry.used and entry.name not in self._active and entry.used(self._run):
-                self._active[entry.name] = load(entry)()
+                self._active[entry.name] = import_feature_class(entry)()
 
     def get(self, name: str) -> Any:
         """Return the feature of this name; None if the run does not use it."""
@@ -170,20 +175,21 @@ class Features:
         return self._active.keys()
 
     def _connect(self) -> None:
-        """Sort the active features into the order of `FEATURES`, and fill `hooks` with their methods.
-
-        The `answer` methods form a chain, in which each feature passes requests on to the next, and the last to the
-        network.
-        """
+        """Sort the active features into the order of `FEATURES`, and fill `hooks` with their methods."""
         self._active = {entry.name: self._active[entry.name] for entry in FEATURES if entry.name in self._active}
         if self._active:
             for hook in HOOKS:
                 setattr(self.hooks, hook, self._implementations(hook))
-        # A waiting feature is only created when a certain hook is first called. Until then, that hook is `_join_late`.
-        for entry in self._waiting.values():
-            assert entry.waits_for is not None
-            setattr(self.hooks, entry.waits_for, (partial(self._join_late, entry),))
+        self._set_triggers_of_waiting_features()
         self._chain_answers()
+
+    def _set_triggers_of_waiting_features(self) -> None:
+        """Make each feature that does not exist yet join the run at the first call of the hook that it waits for."""
+        for entry in self._waiting.values():
+            hook_name = entry.waits_for
+            assert hook_name is not None
+            create_and_call = partial(self._join_late, entry)
+            setattr(self.hooks, hook_name, (create_and_call,))  # A hook is a tuple of functions.
 
     def _implementations(self, hook: str) -> Called:
         """Return the methods of the active features that override a hook."""
@@ -203,7 +209,7 @@ class Features:
 
     def _wake(self, entry: Entry) -> Feature:
         """Create a feature that has been waiting for its first call, and let it join the run."""
-        feature = load(entry)()
+        feature = import_feature_class(entry)()
         self._active[entry.name] = feature
         del self._waiting[entry.name]
         self._connect()
@@ -213,7 +219,7 @@ class Features:
     @property
     def row_names(self) -> frozenset[str]:
         """Names of saved arrays that have one row for each node, also of features that may still join."""
-        classes = [*map(type, self._active.values()), *map(load, self._waiting.values())]
+        classes = [*map(type, self._active.values()), *map(import_feature_class, self._waiting.values())]
         return frozenset().union(*(cls.row_names for cls in classes))
 
     def save(self) -> dict[str, Any]:
@@ -226,9 +232,10 @@ class Features:
         Waiting features, which a run only creates at their first use, are created now if the checkpoint has their data.
         """
         for entry in list(self._waiting.values()):
-            feature_class = load(entry)
+            feature_class = import_feature_class(entry)
+            prefix = feature_class.saved_as
             # Zeros do not count, because every checkpoint has them for some unused features.
-            has_data = any(name.startswith(feature_class.saved_as) and value.any() for name, value in saved.items())
+            has_data = any(name.startswith(prefix) and value.any() for name, value in saved.items())
             if has_data:
                 self._wake(entry)
         for restore in self.hooks.load:
@@ -290,7 +297,7 @@ class Features:
 
 def _standalone_values(*arguments: Any) -> torch.Tensor:
     """Return function values outside of a run."""
-    return load(next(entry for entry in FEATURES if entry.waits_for == "query"))().query(*arguments)
+    return import_feature_class(next(entry for entry in FEATURES if entry.waits_for == "query"))().query(*arguments)
 
 
 STANDALONE = FeatureCalls()

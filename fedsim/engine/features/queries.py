@@ -115,17 +115,18 @@ class FunctionValues(Feature):
 
     def of(self, oracle: BlockOracle) -> Queries:
         """Return the counts and the log of queries that belong to an oracle, and create them if it has none."""
-        queries = oracle.memory.get(self.name)
-        if queries is None:
-            if self._run is None:
-                queries = Queries(oracle.n, self._limit)
-            else:
-                # An oracle for a round of some clients normally gets a copy of the run's counts when the round begins.
-                # If the first query of the run occurs in that round, there was nothing to copy yet.
-                queries_of_run = self.of(self._run.oracles[0])
-                queries = queries_of_run.copy()
-            oracle.memory[self.name] = queries
-        return queries
+        if oracle.memory.get(self.name) is None:
+            oracle.memory[self.name] = self._new_queries(oracle.n)
+        return oracle.memory[self.name]
+
+    def _new_queries(self, n: int) -> Queries:
+        """Return counts and a log of queries for an oracle that has none yet, in a problem with n nodes."""
+        if self._run is None:  # The oracle is used outside any run, so there are no earlier queries.
+            return Queries(n, self._limit)
+        # `join` has given counts to the run's own oracles. An oracle for a round's clients normally gets a copy
+        # when the round begins. If the run's first query occurs in that round, there was nothing to copy yet.
+        queries_of_run = self._run.oracles[0].memory[self.name]
+        return queries_of_run.copy()
 
     def query(
         self, oracle: BlockOracle, points: torch.Tensor, rows: NDArray[np.bool_] | None, batch: Minibatch | None
@@ -137,27 +138,31 @@ class FunctionValues(Feature):
         Raises:
             Spent: the budget ended within this call. The values that it allowed are counted and logged.
         """
-        queries = self.of(oracle)  # the counts and the log of earlier queries
+        history = self.of(oracle)  # the counts and the log of earlier queries
         count = points.shape[1]
         device = points.device
         points = points.cpu()  # Values and their log are on the CPU.
-        if oracle.cohort is not None:
-            is_member = np.isin(np.arange(oracle.n), oracle.cohort)
-            rows = is_member if rows is None else rows & is_member
-        allowed_by_node = queries.allowed(rows, count)
-        values = torch.zeros(points.shape[:2], dtype=torch.float64)
-        # At the end of the budget, some nodes get fewer values. Those with equal numbers are evaluated together.
-        for n_allowed in np.unique(allowed_by_node[oracle.nodes]):
-            block_rows = np.flatnonzero(allowed_by_node[oracle.nodes] == n_allowed)
-            if n_allowed and len(block_rows):
-                values[block_rows, :n_allowed] = self._values(
-                    oracle, queries, points[block_rows, :n_allowed], block_rows, batch
-                )
-        queries.asked += allowed_by_node
-        wanted = count * (oracle.n if rows is None else int(np.count_nonzero(rows)))
-        if int(allowed_by_node.sum()) < wanted:
+        is_asking = _participating(rows, oracle)
+        allowed_by_node = history.allowed(is_asking, count)
+        values = self._first_values(oracle, history, points, allowed_by_node[oracle.nodes], batch)
+
+        history.asked += allowed_by_node
+        n_asking = oracle.n if is_asking is None else int(np.count_nonzero(is_asking))
+        if int(allowed_by_node.sum()) < count * n_asking:
             raise Spent("queries", str(self._limit))
         return values.to(device)
+
+    def _first_values(
+        self, oracle: BlockOracle, history: Queries, points: torch.Tensor, allowed_by_row: Ints, batch: Minibatch | None
+    ) -> torch.Tensor:
+        """Evaluate the first `allowed_by_row[i]` of the `points [rows, count, dim]` of each row i. The rest get 0."""
+        values = torch.zeros(points.shape[:2], dtype=torch.float64)
+        # At the end of the budget, some rows get fewer values. Those with equal numbers are evaluated together.
+        for n_allowed in np.unique(allowed_by_row):
+            group = np.flatnonzero(allowed_by_row == n_allowed)
+            if n_allowed and len(group):
+                values[group, :n_allowed] = self._values(oracle, history, points[group, :n_allowed], group, batch)
+        return values
 
     def _values(
         self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, block_rows: Ints, batch: Minibatch | None
@@ -260,6 +265,14 @@ class FunctionValues(Feature):
             for node in oracle.nodes.tolist():
                 queries.log[node] = _restored(saved, saved_row, int(count_by_node[node]))
                 saved_row += 1
+
+
+def _participating(mask: NDArray[np.bool_] | None, oracle: BlockOracle) -> NDArray[np.bool_] | None:
+    """Restrict a mask of all nodes to the clients of this round (`oracle.cohort`), if any. None stands for all."""
+    if oracle.cohort is None:
+        return mask
+    is_member = np.isin(np.arange(oracle.n), oracle.cohort)
+    return is_member if mask is None else mask & is_member
 
 
 def _dealt_out(n_points: int, takes_part: NDArray[np.bool_]) -> Ints:

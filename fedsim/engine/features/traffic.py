@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -18,6 +18,21 @@ if TYPE_CHECKING:
 PATTERNS = 16
 
 
+class _Repeated(NamedTuple):
+    """An exchange: the senders and receivers of its messages, their bytes, and how often it has occurred."""
+
+    ends: Ends
+    sizes: Ints
+    repetitions: int
+
+
+class _KnownEdges(NamedTuple):
+    """The edge of each message, cached by `id(ends)`. Holding `ends` keeps Python from reusing that id."""
+
+    ends: Ends
+    edges: Ints
+
+
 class Traffic(Feature):
     """The bytes that this rank's nodes have sent over each edge. Messages to other nodes than neighbours are left out.
 
@@ -27,6 +42,7 @@ class Traffic(Feature):
     name: ClassVar[str] = "traffic"
 
     def join(self, run: Run) -> None:
+        """Attach this feature to a run, and prepare to count the bytes that each edge of the graph carries."""
         topology = run.layout.topology
         self._n = topology.n
         self._bytes_by_edge = np.zeros(topology.m)
@@ -36,10 +52,9 @@ class Traffic(Feature):
         self._sorted_keys = keys[self._edge_of_sorted_key]
         # An exchange is `(ends, sizes)`: the senders and receivers of its messages, and their bytes.
         self._exchanges_of_round: list[tuple[Ends, Ints]] = []
-        # Exchanges that are not yet in `_bytes_by_edge`: (id(ends), id(sizes)) -> (ends, sizes, repetitions).
-        self._pending: dict[tuple[int, int], tuple[Ends, Ints, int]] = {}
-        # For recent exchanges: id(ends) -> (ends, the edge of each message). The number m stands for no edge.
-        self._edge_cache: dict[int, tuple[Ends, Ints]] = {}
+        # Most rounds repeat the very same arrays, so `id` recognises an exchange that has occurred before.
+        self._pending: dict[tuple[int, int], _Repeated] = {}  # exchanges that are not yet in `_bytes_by_edge`
+        self._edge_cache: dict[int, _KnownEdges] = {}
 
     def exchanged(self, ends: Ends, sizes: Ints) -> None:
         self._exchanges_of_round.append((ends, sizes))
@@ -56,7 +71,7 @@ class Traffic(Feature):
         for ends, sizes in self._exchanges_of_round:
             key = (id(ends), id(sizes))
             _, _, repetitions = self._pending.get(key, (ends, sizes, 0))
-            self._pending[key] = ends, sizes, repetitions + 1
+            self._pending[key] = _Repeated(ends, sizes, repetitions + 1)
         self._exchanges_of_round.clear()
         has_too_many_distinct_exchanges = len(self._pending) > PATTERNS
         if has_too_many_distinct_exchanges:
@@ -68,23 +83,22 @@ class Traffic(Feature):
         return self._bytes_by_edge
 
     def _add_pending_bytes(self) -> None:
-        """Add the bytes of the pending exchanges to their edges, and clear these exchanges.
-
-        `ends` are the senders and receivers of an exchange. Finding their edges is slow, so the result is cached by
-        `id(ends)`. The new cache only keeps what this call has used.
-        """
-        old_cache = self._edge_cache
-        self._edge_cache = {}
+        """Add the bytes of the pending exchanges to their edges, and clear these exchanges."""
         for ends, sizes, repetitions in self._pending.values():
-            ends_id = id(ends)
-            if ends_id not in old_cache:
-                old_cache[ends_id] = (ends, self._edges_of(ends))
-            self._edge_cache[ends_id] = old_cache[ends_id]
-            _, edges = old_cache[ends_id]
+            edges = self._cached_edges_of(ends)
             sent_bytes = np.full(len(edges), repetitions * sizes, float)
             # The last bin collects the messages between nodes without an edge.
             self._bytes_by_edge += np.bincount(edges, sent_bytes, len(self._bytes_by_edge) + 1)[:-1]
+        # To limit its memory, the cache only keeps what this call has used.
+        used_keys = [id(exchange.ends) for exchange in self._pending.values()]
+        self._edge_cache = {key: self._edge_cache[key] for key in used_keys}
         self._pending.clear()
+
+    def _cached_edges_of(self, ends: Ends) -> Ints:
+        """Return the edge between each sender and receiver in `ends`. The search is slow, so its result is cached."""
+        if id(ends) not in self._edge_cache:
+            self._edge_cache[id(ends)] = _KnownEdges(ends, self._edges_of(ends))
+        return self._edge_cache[id(ends)].edges
 
     def _edges_of(self, ends: Ends) -> Ints:
         """Return the edge between each sender and receiver, or the number of all edges if they are no neighbours."""

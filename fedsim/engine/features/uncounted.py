@@ -41,14 +41,15 @@ class UncountedWork(Feature):
     def advancing(self) -> Iterator[None]:
         """While the algorithm runs, watch for direct calls of the problem's costly methods, which no oracle counts.
 
-        If the problem has a mapping of further functions, those that are problems themselves are watched too.
+        The engine enters this context whenever it advances the run. Subproblems are watched too, such as the inner
+        problem `functions["inner"]` of bilevel optimisation.
         """
         # A problem with a composite term stores its smooth part in the attribute `smooth`, and passes all calls on.
         problem = vars(self._run.problem).get("smooth", self._run.problem)
         functions = problem.functions.values() if isinstance(problem.functions, Mapping) else ()
-        others = [function for function in functions if isinstance(function, Problem)]
+        subproblems = [function for function in functions if isinstance(function, Problem)]
         with ExitStack() as watches:
-            for watched in (problem, *others):
+            for watched in (problem, *subproblems):
                 watches.enter_context(self._watching(watched))
             yield
 

@@ -76,15 +76,21 @@ class DeviceNetwork(LocalNetwork):
         return DeviceRoutes(self._layout, self._blocks, self._counts, self._links)
 
     def _plan_on_device(self, plan: Plan) -> _OnDevice:
-        """Return the parts of a plan on the device."""
+        """Copy a mixing matrix and the indices of the rows to send to the device, once for each plan.
+
+        The matrix is split by rows. Inner rows need no data from other ranks, and all other rows are outer ones.
+        """
         if plan.on_device is None:
             rows = np.arange(self._layout.rows)
-            inner = plan.inner
-            outer = np.concatenate([rows[: inner.start], rows[inner.stop :]])
+            inner_rows = rows[plan.inner]
+            outer_rows = np.concatenate([rows[: plan.inner.start], rows[plan.inner.stop :]])
             kernel = Fused if can_fuse(self._device) else Passes
-            sent = {peer: torch.from_numpy(indices).to(self._device) for peer, indices in plan.ghosts.sent.items()}
+            rows_for_peer = plan.ghosts.sent
+            sent = {peer: torch.from_numpy(indices).to(self._device) for peer, indices in rows_for_peer.items()}
             plan.on_device = _OnDevice(
-                kernel.of(plan.csr, rows[inner], self._device), kernel.of(plan.csr, outer, self._device), sent
+                inner=kernel.of(plan.csr, inner_rows, self._device),
+                outer=kernel.of(plan.csr, outer_rows, self._device),
+                sent=sent,
             )
         return plan.on_device
 
@@ -118,13 +124,14 @@ class DeviceNetwork(LocalNetwork):
         return self._start_device_exchange(local, plan)
 
     def _decoded_ghosts(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> torch.Tensor:
-        """Exchange compressed rows through the CPU, which encodes and decodes them. Return the ghosts on the device."""
+        """Exchange compressed rows through the CPU. Return those of other ranks (ghosts), decoded and on the device."""
         on_cpu = [value.cpu() for value in values]
-        base, addresses = self._addresses(on_cpu)
-        underway = self._send(requests, on_cpu, base, addresses, plan)
-        assert underway is not None
-        underway.finish()
-        return rows_at(underway.addresses, on_cpu[0]).to(self._device)
+        base_address, own_row_offsets = self._addresses(on_cpu)  # where this rank's rows are in memory
+        transfer = self._send(requests, on_cpu, base_address, own_row_offsets, plan)
+        assert transfer is not None
+        transfer.finish()  # This waits for the packets, and decodes them.
+        received_row_addresses = transfer.addresses
+        return rows_at(received_row_addresses, like=on_cpu[0]).to(self._device)
 
     def _start_device_exchange(self, local: torch.Tensor, plan: Plan) -> tuple[torch.Tensor, Callable[[], None]]:
         """Start to send rows between devices. Return `local` with room for the ghosts, and a function that waits.
@@ -134,7 +141,7 @@ class DeviceNetwork(LocalNetwork):
         """
         ghosts = plan.ghosts
         row_bytes = local[:1].nbytes
-        ghosts.compare(row_bytes)  # raises RunError if a peer makes another request
+        ghosts.check_headers(row_bytes)  # raises RunError if a peer makes another request
         all_rows = local.new_empty(len(local) + len(ghosts.positions), local.shape[1])
         all_rows[: len(local)] = local
         ghost_rows = all_rows[len(local) :]
@@ -219,7 +226,7 @@ class DeviceRoutes(Routes):
         """Exchange the items as the base class does, but directly between the devices."""
         sources = np.concatenate(self._sources)
         bytes_per_item = values.shape[1:].numel() * values.element_size()
-        incoming_counts_by_rank = self._tables(table, bytes_per_item)
+        incoming_counts_by_rank = self._exchange_counts(table, bytes_per_item)
         arrival_order, counts = merged(incoming_counts_by_rank, np.argsort(sources))
         n_sent = [int(table[lo:hi].sum()) for lo, hi in pairwise(self._layout.ranges)]
         n_received = [int(incoming.sum()) for incoming in incoming_counts_by_rank]

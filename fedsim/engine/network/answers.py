@@ -83,6 +83,15 @@ def _only_among(present: NDArray[np.bool_], requests: list[Any]) -> list[Any]:
     return [replace(request, rows=taking_part) for request in requests]
 
 
+def _bytes_of_result(result: torch.Tensor, request: Sum | Mean) -> int:
+    """Return the bytes of the message in which a server sends the result of a sum or a mean."""
+    size_function = request.length  # An algorithm provides it if it compresses the result.
+    if size_function is not None:
+        return size_function(result)
+    # The result is counted in the type of the messages, even if the sum was computed in another one.
+    return result.numel() * dense(request.v).element_size()
+
+
 def _divided(total: torch.Tensor, mass: float, request: Mean) -> torch.Tensor:
     """Return the mean, given the sum and the total weight. A sum of real numbers is divided in place."""
     if mass == 0.0:
@@ -126,8 +135,13 @@ class LocalNetwork:
         self.routes_anywhere = True  # whether `Route` may connect nodes that have no edge
         self.joins_parts = True  # whether a tuple of tensors becomes one message before the features see it
         self.dtype = torch.float64
-        # Ranks compare the number and the description of their current request. The first of every run has number 1.
-        layout.transport.request = 0, ""
+        self._restart_request_numbers()
+
+    def _restart_request_numbers(self) -> None:
+        """Reset the number and the description of the latest request, which ranks compare to detect disagreement."""
+        n_requests_so_far = 0
+        no_description = ""
+        self._layout.transport.request = n_requests_so_far, no_description
 
     @cached_property
     def _routes(self) -> Routes:
@@ -152,28 +166,28 @@ class LocalNetwork:
         return self._blocks
 
     def answer(self, requests: list[Any]) -> list[Any]:
-        """Return each block's answer to its request. The features see the requests first, and then `respond`.
+        """Return each block's answer to its request. Requests pass through the run's features, and then the network.
 
-        A message may be a tuple of tensors (parts), and so may the result of a server's function in `Serve` or
-        `Collect`. `answered_together` joins such parts into one message, and splits the answer again.
+        A message may be a tuple of tensors, and so may the result of a server's function in `Serve` or `Collect`.
+        `answered_together` joins such a tuple into one tensor, calls the given function, and splits its answer again.
 
         Raises:
             RunError: blocks make different requests, or a request does not fit its block.
         """
         first = requests[0]
-        is_download = isinstance(first, Serve) and first.v is None
-        if is_download:  # Features act on the messages of nodes, and a download has none.
-            return answered_together(requests, self.respond)
+        network_alone = self.respond
+        uploads_nothing = isinstance(first, Serve) and first.v is None
+        if uploads_nothing:  # Features act on the messages of nodes, and there are none.
+            return answered_together(requests, network_alone)
 
-        through_features = self.hooks.answer or self.respond
+        features_then_network = self.hooks.answer or network_alone
         if not isinstance(first, WithValues):
-            return through_features(requests)
-
+            return features_then_network(requests)
         self._check_requests(requests)
-        may_have_parts = isinstance(first.v, tuple) or isinstance(first, Serve | Collect)
-        if self.joins_parts and may_have_parts:
-            return answered_together(requests, through_features)
-        return through_features(requests)
+        may_have_tuples = isinstance(first.v, tuple) or isinstance(first, Serve | Collect)
+        if may_have_tuples and self.joins_parts:  # If the network does not join tuples, a feature does.
+            return answered_together(requests, features_then_network)
+        return features_then_network(requests)
 
     def _check_requests(self, requests: list[Any]) -> None:
         """Raise RunError unless each request fits its block, all have one type, and all or none of them have parts."""
@@ -237,51 +251,59 @@ class LocalNetwork:
         return self._plans.of(request.matrix, request.rows)
 
     def _mix(self, requests: list[Any], plan: Plan) -> list[torch.Tensor]:
-        """Return each block's weighted sums over its nodes' neighbours, and count the messages.
-
-        The kernel reads row i at the memory address `base + addresses[i]`. Ghosts are the rows that arrive from other
-        ranks, so a single process has none. `plan.inner` is a range of rows that need no ghost.
-        """
-        offsets, columns, weights = plan.csr
-        values = [visible(r).contiguous() for r in requests]
+        """Return each block's weighted sums over its nodes' neighbours, and count the messages."""
+        # Neighbours use the rows that are sent or, if packets only update their copies of a model, these copies.
+        values = [visible(request).contiguous() for request in requests]
         self._charge_edges(requests, values, plan)
-        base, addresses = self._addresses(values)
-        mixed = empty_array((self._layout.rows, *values[0].shape[1:]), NUMPY[values[0].dtype])
-        ghosts = self._send(requests, values, base, addresses, plan)
-        if ghosts is None:
-            mix_rows(0, offsets, columns, weights, base, addresses, mixed)
-        else:
-            # Rows that need no message are mixed while the messages are on their way.
-            addresses = np.concatenate([addresses, ghosts.addresses - base])
-            inner = plan.inner
-            mix_rows(inner.start, offsets, columns, weights, base, addresses, mixed[inner])
-            ghosts.finish()
-            mix_rows(0, offsets, columns, weights, base, addresses, mixed[: inner.start])
-            mix_rows(inner.stop, offsets, columns, weights, base, addresses, mixed[inner.stop :])
-        out = torch.from_numpy(mixed)
+        mixed = torch.from_numpy(self._exchange_and_mix(requests, values, plan))
         if len(self._blocks) == 1:
-            return [out]
-        return [out[rows] for rows in self._blocks]
+            return [mixed]
+        return [mixed[rows] for rows in self._blocks]
+
+    def _exchange_and_mix(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> NDArray:
+        """Exchange rows with other ranks, and return this rank's rows of the mixing matrix times all rows.
+
+        To avoid copies, the kernel reads row i where it is, at the memory address `base + row_offsets[i]`.
+        """
+        base, row_offsets = self._addresses(values)
+        mixed = empty_array((self._layout.rows, *values[0].shape[1:]), NUMPY[values[0].dtype])
+        incoming = self._send(requests, values, base, row_offsets, plan)
+        if incoming is None:  # There are no other ranks.
+            mix_rows(0, *plan.csr, base, row_offsets, mixed)
+            return mixed
+
+        row_offsets = np.concatenate([row_offsets, incoming.addresses - base])
+
+        def mix_range(start: int, stop: int) -> None:
+            mix_rows(start, *plan.csr, base, row_offsets, mixed[start:stop])
+
+        # The inner rows need nothing from other ranks, so they are mixed while the messages are on their way.
+        mix_range(plan.inner.start, plan.inner.stop)
+        incoming.finish()
+        mix_range(0, plan.inner.start)
+        mix_range(plan.inner.stop, len(mixed))
+        return mixed
 
     def _send(
-        self, requests: list[Any], values: list[torch.Tensor], base: int, addresses: NDArray[np.int64], plan: Plan
+        self, requests: list[Any], values: list[torch.Tensor], base: int, row_offsets: NDArray[np.int64], plan: Plan
     ) -> Underway | None:
-        """Start to exchange rows with other ranks. Return the expected rows (ghosts), or None for a single process.
+        """Start to exchange rows with other ranks. Return a handle to wait for theirs, or None for a single process.
 
-        A message is a plain tensor, a compressed packet, or a packet that updates the receivers' copies of the
-        senders' models. The values are stored at `base + addresses`. The first row shows their shape and type.
+        Row i of `values` lies at the memory address `base + row_offsets[i]`.
         """
         if self._layout.size == 1:
             return None
+        exchange = plan.ghosts  # It knows which rows each rank needs.
         is_compressed = not isinstance(requests[0].v, torch.Tensor)
         if not is_compressed:
-            return plan.ghosts.send(base + addresses, like=values[0][0].detach().numpy())
+            return exchange.send(base + row_offsets, like=values[0][0].detach().numpy())
         packets = [request.v for request in requests]
+        # In some methods, receivers keep a copy of each sender's model, and a packet is a change of that copy.
         updates_copies = requests[0].copies is not None
         if not updates_copies:
-            return plan.ghosts.send_packed(packets, self._blocks)
+            return exchange.send_packed(packets, self._blocks)
         first_row = values[0][0].detach().numpy()
-        return plan.ghosts.send_copies(requests[0].name, base + addresses, first_row, packets, self._blocks)
+        return exchange.send_copies(requests[0].name, base + row_offsets, first_row, packets, self._blocks)
 
     def forget(self) -> None:
         """Remove the copies of other ranks' rows after the state was replaced. The next exchange sends new ones."""
@@ -302,17 +324,21 @@ class LocalNetwork:
     def _gather(self, requests: list[Any], plan: Plan) -> list[Gathered]:
         """Return the rows of each node's neighbours, by block, and count the messages.
 
-        Row i is at the memory address `base + addresses[i]`. The rows that arrive from other ranks (ghosts) follow this
-        rank's own in that table. `rows_at` copies the chosen rows from their addresses into one tensor.
+        Row i is at the memory address `base + row_offsets[i]`. Rows that arrive from other ranks follow this rank's.
         """
-        values = [dense(r.v).detach().contiguous() for r in requests]
-        self._charge_edges(requests, values, plan)
-        base, addresses = self._addresses(values)
-        ghosts = self._send(requests, values, base, addresses, plan)
-        if ghosts is not None:
-            ghosts.finish()
-            addresses = np.concatenate([addresses, ghosts.addresses - base])
-        return self._neighbours(plan, lambda chosen: rows_at(base + addresses[chosen], values[0]))
+        messages = [dense(request.v).detach().contiguous() for request in requests]
+        self._charge_edges(requests, messages, plan)
+        base, row_offsets = self._addresses(messages)
+        incoming = self._send(requests, messages, base, row_offsets, plan)
+        if incoming is not None:
+            incoming.finish()
+            incoming_offsets = incoming.addresses - base
+            row_offsets = np.concatenate([row_offsets, incoming_offsets])
+
+        def copy_rows_at(indices: NDArray[np.int64]) -> torch.Tensor:
+            return rows_at(base + row_offsets[indices], like=messages[0])
+
+        return self._neighbours(plan, rows_of=copy_rows_at)
 
     def _neighbours(self, plan: Plan, rows_of: Callable[[NDArray[np.int64]], torch.Tensor]) -> list[Gathered]:
         """Return each block's neighbours. `rows_of` selects rows from this rank's rows, followed by the ghosts."""
@@ -347,11 +373,7 @@ class LocalNetwork:
         if isinstance(first, Mean):
             total_weight = self._total_weight(weight, mask_of_own_rows, mask_of_all_nodes)
             result = _divided(result, total_weight, request=first)
-        # The answer is counted in the type of the messages, even if the sum was computed in another one.
-        element_bytes = dense(requests[0].v).element_size()
-        count_bytes = first.length  # a function, if the algorithm compresses the result
-        result_bytes = result.numel() * element_bytes if count_bytes is None else count_bytes(result)
-        self._charge_sum(requests, weight, mask_of_own_rows, result_bytes)
+        self._charge_sum(requests, weight, mask_of_own_rows, _bytes_of_result(result, request=first))
         return [result] * len(requests)
 
     def _weighted_total(
@@ -363,12 +385,22 @@ class LocalNetwork:
         if is_plain_sum and has_one_node_per_rank and self._can_sum_without_copy(values):
             # A rank's only row needs no weighted copy.
             return self.total(values[0])[None]
-        # To save memory, long rows are weighted and summed a few columns at a time. All ranks must cut them at the same
-        # columns, so the cuts depend on the average number of rows per rank, which every rank knows.
+        return self._weighted_total_in_chunks(values, weight, mask)
+
+    def _weighted_total_in_chunks(
+        self, values: list[torch.Tensor], weight: torch.Tensor | None, mask: NDArray[np.bool_] | None
+    ) -> torch.Tensor:
+        """Weight and sum the rows of all ranks a few columns at a time, so that the weighted copies stay small."""
+        contributes = _senders(weight, mask)  # This also leaves out rows of weight 0, whose values may be NaN.
+
+        def sum_chunk(columns: Sequence[torch.Tensor]) -> torch.Tensor:
+            return self.total(weighted(columns, weight, contributes))
+
+        # `sum_columns` derives the width of a chunk from a number of rows. All ranks must cut at the same columns, so
+        # they all pass the average.
         n_nodes = self._layout.n if self._cohort is None else len(self._cohort.members)
-        rows_per_rank = max(1, n_nodes // self._layout.size)
-        senders = _senders(weight, mask)
-        return sum_columns(values, lambda columns: self.total(weighted(columns, weight, senders)), rows_per_rank)
+        average_rows_per_rank = max(1, n_nodes // self._layout.size)
+        return sum_columns(values, sum_chunk, average_rows_per_rank)
 
     def _can_sum_without_copy(self, values: list[torch.Tensor]) -> bool:
         """Return whether `total` can read the only row of each rank without a copy. A cohort would overwrite it."""
@@ -407,11 +439,15 @@ class LocalNetwork:
         return [(answer, memory) for answer in answers]
 
     def _replies_by_block(self, replies: Any, clients: NDArray[np.int64]) -> tuple[list[torch.Tensor], NDArray]:
-        """Return each block's rows of the server's replies to `clients`, and the bytes of the reply to each node."""
-        values = dense(replies)
-        # Absent nodes get any row, because the engine discards their new state.
-        place = np.searchsorted(clients, self.nodes).clip(max=len(values) - 1)
-        return [values[place[rows]] for rows in self._blocks], lengths_of(replies)[place]
+        """Return each block's rows of the server's replies, and the bytes of the reply to each of this rank's nodes.
+
+        `clients` are the sorted numbers of the participating nodes of all ranks. `replies` has a row for each of them.
+        """
+        reply_rows = dense(replies)
+        # A node that is absent gets any valid row, because the engine discards its new state.
+        reply_index_of_node = np.searchsorted(clients, self.nodes).clip(max=len(reply_rows) - 1)
+        replies_by_block = [reply_rows[reply_index_of_node[block]] for block in self._blocks]
+        return replies_by_block, lengths_of(replies)[reply_index_of_node]
 
     def _charge_serving(self, up: NDArray | None, down: NDArray | None, clients: NDArray, host: int | None) -> None:
         """Count the messages between a server and its clients.
@@ -511,17 +547,20 @@ class LocalNetwork:
         number if all messages are equally long.
         """
         row_bytes = values[0].nbytes // values[0].shape[0]
-        if isinstance(requests[0].v, torch.Tensor):
-            sizes = same_size(row_bytes)
-            sent_bytes = plan.messages * row_bytes
-        else:
-            sizes = lengths(requests)
+        uncompressed_bytes = plan.messages * row_bytes
+        is_compressed = not isinstance(requests[0].v, torch.Tensor)
+        if is_compressed:
+            sizes = lengths(requests)  # one for each row
             sent_bytes = int((plan.receivers * sizes).sum())
             for listener in self.hooks.compressed:
-                listener(sent_bytes, plan.messages * row_bytes)
+                listener(sent_bytes, uncompressed_bytes)
+        else:
+            sizes = same_size(row_bytes)  # a single one for all rows
+            sent_bytes = uncompressed_bytes
         for listener in self.hooks.exchanged:
-            senders_and_receivers = plan.told
-            listener(senders_and_receivers, sizes if len(sizes) == 1 else np.repeat(sizes, plan.receivers))
+            senders_and_receivers = plan.told  # two arrays, with an entry for each message
+            message_sizes = sizes if len(sizes) == 1 else np.repeat(sizes, plan.receivers)
+            listener(senders_and_receivers, message_sizes)
         self._counts.charge(messages=plan.messages, bytes=sent_bytes)
         # Counts are added up over ranks, so only one rank counts what all of them do together.
         if self._layout.rank == 0:
@@ -536,19 +575,25 @@ class LocalNetwork:
         sends = takes_part if weight is None else takes_part & (weight.cpu().numpy() != 0)
         sizes_up = sizes[sends]
         bytes_up = int(sizes_up.sum())
-        # Sampled clients that have missed a deadline are not in the mask `self.here`. They receive the answer as well,
-        # before their next round.
-        may_have_late_clients = self._cohort is not None and self.here is not None
-        n_receivers = len(sizes) if may_have_late_clients else int(takes_part.sum())
+        n_receivers = self._n_receivers_of_sum(takes_part)
         # With `forward`, the server passes on the uploaded packets if they are together shorter than their sum.
         size_down = self._shorter_reply(bytes_up, result_bytes) if requests[0].forward else result_bytes
         self._counts.charge_sum(len(sizes_up), n_receivers, bytes_up, n_receivers * size_down)
         for listener in self.hooks.summed:
-            senders, receivers = self.nodes[sends], self.nodes[takes_part]
+            # Listeners, such as the simulated clock, only get the nodes that receive the result in this round.
+            receivers_now = self.nodes[takes_part]
             gradients_while_waiting = requests[0].behind
-            listener(senders, sizes_up, receivers, size_down, gradients_while_waiting)
+            listener(self.nodes[sends], sizes_up, receivers_now, size_down, gradients_while_waiting)
         if self._layout.rank == 0:
             self._counts.charge(exchanges=2)
+
+    def _n_receivers_of_sum(self, takes_part: NDArray[np.bool_]) -> int:
+        """Return how many of this rank's nodes are charged for downloading a sum, given the mask of participants.
+
+        Sampled clients that have missed a deadline take no part, but download the result before their next round.
+        """
+        may_have_late_clients = self._cohort is not None and self.here is not None
+        return len(takes_part) if may_have_late_clients else int(takes_part.sum())
 
     def _shorter_reply(self, bytes_up: int, result_bytes: int) -> int:
         """Return the bytes of the reply of a server that passes on all ranks' packets if their sum would be longer."""

@@ -18,6 +18,8 @@ from fedsim.errors import Unsupported
 from fedsim.parallel.layout import Layout
 from fedsim.topology.weights import NAMES, Weights, WeightSequence, without
 
+_RECEIVER = 0  # the side of an edge, as `without` numbers them
+
 
 class Plan:
     """The communication plan of one matrix on this rank.
@@ -73,16 +75,19 @@ class Plan:
 
     @cached_property
     def told(self) -> tuple[Ints, Ints]:
-        """Who tells whom: the node numbers of the sender and the receiver of each message from this rank's nodes.
+        """The node numbers `(senders, receivers)` of all messages that this rank's nodes send.
 
         The messages are sorted by the sender's position, and then by the receiver's. A position is a node's index in
-        the order in which nodes are stored, and `topology.order` converts it to the node number.
+        the order in which nodes are stored.
         """
-        receivers, senders = self._message_ends
-        sent_here = np.flatnonzero((senders >= self._layout.lo) & (senders < self._layout.hi))
-        sent_here = sent_here[np.argsort(senders[sent_here], kind="stable")]
-        order = self._layout.topology.order
-        return order[senders[sent_here]], order[receivers[sent_here]]
+        receiver_positions, sender_positions = self._message_ends
+        is_outgoing = (sender_positions >= self._layout.lo) & (sender_positions < self._layout.hi)
+        outgoing = np.flatnonzero(is_outgoing)
+        outgoing = outgoing[np.argsort(sender_positions[outgoing], kind="stable")]
+        node_at_position = self._layout.topology.order
+        senders = node_at_position[sender_positions[outgoing]]
+        receivers = node_at_position[receiver_positions[outgoing]]
+        return senders, receivers
 
     @cached_property
     def neighbours(self) -> Csr:
@@ -162,21 +167,23 @@ class Plans:
             raise Unsupported(f"this scenario has no matrix {name!r} for Mix or Gather (it has {available})")
         if awake is None:
             return self._given[name]
-        # The weight of each unused edge moves to the diagonal entry of its receiver, which is side 0.
-        return without(self._given[name], used=_both_ends_awake(awake), side=0)
+        # `without` drops all other edges, and moves the weight of each to the diagonal entry of its receiver.
+        is_edge_kept = _both_ends_awake(awake)
+        return without(self._given[name], is_edge_kept, side=_RECEIVER)
 
-    def _mixing_matrix(self, name: str, awake: NDArray[np.bool_] | None) -> Any:
+    def _mixing_matrix(self, normalisation: str, awake: NDArray[np.bool_] | None) -> Any:
         """Return this round's mixing matrix, without the edges of nodes outside the mask `awake`.
 
-        `name` says what must sum to 1: each row ("row"), each column ("column"), or both ("W"). All three variants come
-        from the sequence of weights in `_given["W"]`, which may lack some of them.
+        `normalisation` says what must sum to 1: each row ("row"), each column ("column"), or both ("W").
         """
-        weights = self._given["W"].at(self._round)
+        weight_sequence = self._given["W"]  # This one entry provides all three normalisations, where they exist.
+        weights = weight_sequence.at(self._round)
         if awake is not None:
             weights = weights.only(_both_ends_awake(awake))
-        matrix = weights.named(name)
+        matrix = weights.named(normalisation)
         if matrix is None:
-            sums = "rows and columns" if name == "W" else f"{name}s"
+            is_doubly_stochastic = normalisation == "W"
+            sums = "rows and columns" if is_doubly_stochastic else f"{normalisation}s"
             raise Unsupported(
                 f"Mix needs weights whose {sums} sum to 1, but those of round {self._round} do not. The edges are"
                 " directed, or some nodes skip the round and the weights are not symmetric. Use matrix='row' to"

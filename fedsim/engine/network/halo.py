@@ -84,20 +84,23 @@ class Ghosts:
     """
 
     def __init__(self, layout: Layout, csr: Csr) -> None:
+        """Find the rows that this rank must receive from other ranks (its ghosts), and those that it must send.
+
+        The matrix `csr` is indexed by position: a node's index in the stored order of all nodes. This rank has the
+        positions from `layout.lo` up to `layout.hi`.
+        """
         self._layout = layout
-        receivers, senders = _crossing_entries(csr, layout)
-        is_received_here = (receivers >= layout.lo) & (receivers < layout.hi)
-        # Ghosts are the nodes of other ranks from which this rank receives. A position is a node's index in the stored
-        # order of all nodes, and a row is its index on its own rank.
-        self.positions: Ints = np.unique(senders[is_received_here])
+        # Each of these entries has one end on this rank, and one on another rank.
+        receiver_positions, sender_positions = _crossing_entries(csr, layout)
+        is_received_here = (receiver_positions >= layout.lo) & (receiver_positions < layout.hi)
+        is_sent_from_here = ~is_received_here
+
+        self.positions: Ints = np.unique(sender_positions[is_received_here])
         self.nodes: Ints = layout.topology.order[self.positions]
-        owners = layout.owner(self.positions)
-        # For each other rank, the indices of the ghosts that come from it.
-        self._ghosts_from_peer = {int(r): np.flatnonzero(owners == r) for r in np.unique(owners)}
-        receiving_ranks = layout.owner(receivers[~is_received_here])
-        sent_rows = senders[~is_received_here] - layout.lo
-        # For each other rank, the rows that this rank sends to it.
-        self._rows_for_peer = {int(r): np.unique(sent_rows[receiving_ranks == r]) for r in np.unique(receiving_ranks)}
+        self._ghosts_from_peer = _indices_by_rank(self.positions, layout)
+        self._rows_for_peer = _sent_rows_by_rank(
+            sender_positions[is_sent_from_here], receiver_positions[is_sent_from_here], layout
+        )
         self.copies: dict[str, NDArray] = {}  # copies of the ghosts' models, which compressed messages update
         self._messages: dict[int, Messages] = {}  # for the width of the last request
 
@@ -142,7 +145,7 @@ class Ghosts:
         """Places of each peer's rows among the ghosts."""
         return {peer: slice(int(place[0]), int(place[-1]) + 1) for peer, place in self._ghosts_from_peer.items()}
 
-    def compare(self, width: int) -> None:
+    def check_headers(self, width: int) -> None:
         """Exchange headers with the neighbouring ranks, to check that all make the same request.
 
         Use this method when the rows, of `width` bytes each, travel without a header, as between devices.
@@ -156,42 +159,50 @@ class Ghosts:
         for peer, message in theirs.items():
             refuse_other_request(self._layout.transport, peer, message, head)
 
-    def send(self, places: Ints, like: NDArray) -> Underway | None:
-        """Start to exchange rows with other ranks. Return the expected rows (ghosts), or None for a single rank.
+    def send(self, row_addresses: Ints, like: NDArray) -> Underway | None:
+        """Start to exchange rows with other ranks. Return a handle to wait for theirs, or None for a single rank.
 
         Args:
-            places: `[rows]`, the memory address of each own row. Rows must not change until the ghosts have arrived.
+            row_addresses: the memory address of each own row. Rows must not change until the exchange has finished.
             like: this rank's first row. It shows the size of all rows.
         """
         if self._layout.size == 1:
             return None
-        # With one node per rank, `like` is the only row. If it is long, a copy takes longer than a second message.
+        # Copying a long row behind a header takes longer than sending the header and the row separately.
         has_one_node_per_rank = self._layout.size == self._layout.n
         if like.nbytes >= LONG and has_one_node_per_rank:
             return self._send_only_row(like)
-        head = header(self._layout.transport, like.nbytes)
-        messages = self._messages.get(like.nbytes)
-        if messages is None:
-            messages = self._buffers(like.nbytes)
-            self._messages = {like.nbytes: messages}
-        # A message is a header of int64, followed by the rows.
-        for peer, message in messages.sends.items():
-            message[:HEADER_BYTES] = head
-            address_after_header = message.ctypes.data + HEADER_BYTES
-            copy_rows(places[self._rows_for_peer[peer]], like.nbytes, address_after_header)
+        own_header = header(self._layout.transport, like.nbytes)
+        messages = self._filled_messages(own_header, row_addresses, like.nbytes)
         wait = self._layout.transport.start(messages.sends, messages.receives)
 
         def finish() -> None:
             wait()
             for peer, message in messages.receives.items():
-                refuse_other_request(self._layout.transport, peer, message[:HEADER_BYTES], head)
+                refuse_other_request(self._layout.transport, peer, message[:HEADER_BYTES], own_header)
 
         return Underway(messages.addresses, finish)
 
+    def _filled_messages(self, own_header: Bytes, row_addresses: Ints, row_bytes: int) -> Messages:
+        """Write the header and then the rows that each peer needs into its message. Return the buffers of all messages.
+
+        The buffers of the last request are reused if its rows had the same size.
+        """
+        messages = self._messages.get(row_bytes)
+        if messages is None:
+            messages = self._buffers(row_bytes)
+            self._messages = {row_bytes: messages}
+        for peer, message in messages.sends.items():
+            message[:HEADER_BYTES] = own_header
+            address_after_header = message.ctypes.data + HEADER_BYTES
+            copy_rows(row_addresses[self._rows_for_peer[peer]], row_bytes, address_after_header)
+        return messages
+
     def _send_only_row(self, row: NDArray) -> Underway:
-        """Start to send the long row of a rank's only node from its own memory, and to receive those of its peers."""
+        """Start to exchange rows when each rank has a single node. The row is sent without copying it first."""
         # The message has no room for a header, so headers are exchanged and checked first.
-        self.compare(row.nbytes)
+        self.check_headers(row.nbytes)
+        # Only the receive buffers of the latest row size are kept, because most requests repeat it.
         messages = self._messages.get(row.nbytes)
         if messages is None:
             receives = {peer: np.empty(row.nbytes, np.uint8) for peer in self._ghosts_from_peer}
@@ -215,12 +226,18 @@ class Ghosts:
         return Messages(sends, receives, addresses)
 
     def send_packed(
-        self, packets: Sequence[Packet], blocks: Sequence[slice], onto: NDArray | None = None, name: str = ""
+        self,
+        packets: Sequence[Packet],
+        blocks: Sequence[slice],
+        previous_copies: NDArray | None = None,
+        copies_name: str = "",
     ) -> Underway | None:
-        """Send the compressed rows that other ranks need, and decode those of the ghosts.
+        """Start to exchange compressed rows with other ranks. Return a handle to wait for theirs, or None for one rank.
 
         Args:
-            onto: rows `[ghosts, dim]` to which the decoded ones are added. The sums become the copies called `name`.
+            packets, blocks: the compressed rows of each block, and the block's range among this rank's rows.
+            previous_copies: this rank's copies of the senders' models, if the packets are changes of these. The
+                changes are added, and the sums are stored as `self.copies[copies_name]`.
 
         Raises:
             RunError: as `Underway.finish`.
@@ -236,42 +253,50 @@ class Ghosts:
         receives = {rank: np.empty(int(length.sum()), np.uint8) for rank, length in lengths.items()}
         wait = self._layout.transport.start(sends, receives)
         dense = packets[0].dense
-        ghost_rows = torch.empty(len(self.positions), *dense.shape[1:], dtype=dense.dtype).numpy()
+        received_rows = torch.empty(len(self.positions), *dense.shape[1:], dtype=dense.dtype).numpy()
 
         def finish() -> None:
-            """Wait for the packets of other ranks, and decode them into `ghost_rows`.
-
-            All packets share one format, so the first local packet can decode any row. If `onto` has earlier copies of
-            these rows, the decoded values are changes. They are added, and the sums are stored as the new copies.
-            """
             wait()
-            for peer, body in receives.items():
-                for place, encoded in zip(self._ghosts_from_peer[peer], _split_bytes(body, lengths[peer]), strict=True):
-                    ghost_rows[place] = packets[0].decode(encoded)
-            if onto is not None:
-                np.add(onto, ghost_rows, out=ghost_rows)
-                self.copies[name] = ghost_rows
+            # All packets share one format, so the first local packet can decode any row.
+            self._decode_into(received_rows, receives, lengths, decoder=packets[0])
+            if previous_copies is not None:
+                np.add(previous_copies, received_rows, out=received_rows)
+                self.copies[copies_name] = received_rows
 
-        return Underway(addresses_of(ghost_rows), finish)
+        return Underway(addresses_of(received_rows), finish)
+
+    def _decode_into(
+        self, rows: NDArray, messages: dict[int, Bytes], lengths: dict[int, Ints], decoder: Packet
+    ) -> None:
+        """Cut each peer's message into encoded rows of the given `lengths`, and decode them into `rows`."""
+        for peer, message in messages.items():
+            encoded_rows = _split_bytes(message, lengths[peer])
+            for index, encoded in zip(self._ghosts_from_peer[peer], encoded_rows, strict=True):
+                rows[index] = decoder.decode(encoded)
 
     def _exchange_lengths(self, bodies: dict[int, list[bytes]]) -> dict[int, Ints]:
-        """Tell each peer the lengths of its packets, so that it can allocate memory. Return those that peers send."""
+        """Tell each peer the lengths of its packets, so that it can allocate memory. Return those that peers send.
+
+        A message is an array of int64: a header that identifies the request, and then the length of each packet.
+        """
         transport = self._layout.transport
-        # A message is the header, followed by the length of each packet, all as int64.
-        header_bytes = header(transport, width=-1)  # The rows have no common width.
-        header_words = header_bytes.view(np.int64)
-        sent = {peer: np.array([*header_words, *map(len, parts)], np.int64) for peer, parts in bodies.items()}
-        # The transport fills buffers of bytes, 8 for each int64.
-        received = {
-            peer: np.empty(8 * (HEADER + len(places)), np.uint8) for peer, places in self._ghosts_from_peer.items()
-        }
-        transport.exchange({peer: as_bytes(message) for peer, message in sent.items()}, received)
+        no_common_width = -1
+        own_header = header(transport, no_common_width).view(np.int64)
+        header_length = len(own_header)
+        sent = {peer: np.array([*own_header, *map(len, packets)], np.int64) for peer, packets in bodies.items()}
+        n_packets_by_peer = {peer: len(indices) for peer, indices in self._ghosts_from_peer.items()}
+        received = {peer: np.empty(header_length + count, np.int64) for peer, count in n_packets_by_peer.items()}
+        # The transport works on bytes, so it gets views of these arrays.
+        transport.exchange(
+            {peer: as_bytes(message) for peer, message in sent.items()},
+            {peer: message.view(np.uint8) for peer, message in received.items()},
+        )
         for peer, message in received.items():
-            refuse_other_request(transport, peer, theirs=message[:HEADER_BYTES], mine=header_bytes)
-        return {peer: message.view(np.int64)[HEADER:] for peer, message in received.items()}
+            refuse_other_request(transport, peer, theirs=as_bytes(message[:header_length]), mine=as_bytes(own_header))
+        return {peer: message[header_length:] for peer, message in received.items()}
 
     def send_copies(
-        self, name: str, places: Ints, like: NDArray, packets: Sequence[Packet], blocks: Sequence[slice]
+        self, name: str, own_row_addresses: Ints, like: NDArray, packets: Sequence[Packet], blocks: Sequence[slice]
     ) -> Underway | None:
         """Start to update this rank's copies of the models of other ranks' nodes. Return None for a single rank.
 
@@ -280,8 +305,9 @@ class Ghosts:
 
         Args:
             name: the algorithm's name for the copies.
-            places: the memory address of the current copy of each own node's model.
-            like: the first of these copies. It shows their shape and type.
+            own_row_addresses: the memory address of each own node's model, as its neighbours should see it.
+            like: the first of these models. It shows their shape and type.
+            packets, blocks: the compressed changes of each block, and the block's range among this rank's rows.
 
         Raises:
             RunError: as `Underway.finish`.
@@ -289,17 +315,17 @@ class Ghosts:
         old_copies = self.copies.get(name)
         if old_copies is not None:
             return self.send_packed(packets, blocks, old_copies, name)
-        ghosts = self.send(places, like)
-        if ghosts is None:
+        transfer = self.send(own_row_addresses, like)
+        if transfer is None:
             return None
-        copies = np.empty((len(self.positions), *like.shape), like.dtype)
+        remote_models = np.empty((len(self.positions), *like.shape), like.dtype)
 
         def finish() -> None:
-            ghosts.finish()
-            copy_rows(ghosts.addresses, like.nbytes, copies.ctypes.data)
-            self.copies[name] = copies
+            transfer.finish()
+            copy_rows(transfer.addresses, like.nbytes, remote_models.ctypes.data)
+            self.copies[name] = remote_models
 
-        return Underway(addresses_of(copies), finish)
+        return Underway(addresses_of(remote_models), finish)
 
 
 def header(transport: Transport, width: int) -> Bytes:
@@ -334,6 +360,19 @@ def _crossing_entries(csr: Csr, layout: Layout) -> tuple[Ints, Ints]:
     has_own_column = (columns >= layout.lo) & (columns < layout.hi)
     crosses = has_own_row != has_own_column
     return rows[crosses], columns[crosses]
+
+
+def _indices_by_rank(positions: Ints, layout: Layout) -> dict[int, Ints]:
+    """Group the indices into `positions` by the rank that stores the node at each position."""
+    owners = layout.owner(positions)
+    return {int(rank): np.flatnonzero(owners == rank) for rank in np.unique(owners)}
+
+
+def _sent_rows_by_rank(sender_positions: Ints, receiver_positions: Ints, layout: Layout) -> dict[int, Ints]:
+    """Return the rows of this rank that each other rank needs, given both ends of every outgoing message."""
+    receiving_ranks = layout.owner(receiver_positions)
+    sent_rows = sender_positions - layout.lo
+    return {int(rank): np.unique(sent_rows[receiving_ranks == rank]) for rank in np.unique(receiving_ranks)}
 
 
 def _split_bytes(message: Bytes, lengths: Ints) -> Iterator[bytes]:

@@ -51,7 +51,11 @@ CLAIMED = 384, 1280
 
 @intrinsic
 def _pointer(_context: Any, _address: Any, like: Any = None) -> Any:
-    """Return a pointer to numbers of the type of `like` at an address."""
+    """Define the numba intrinsic `_pointer(address, like)`: a pointer to numbers of the type of the array `like`.
+
+    numba calls this function at compile time with the types of the arguments. It expects the signature, and a function
+    that emits the instructions. The address itself only arrives there, as `args[0]`.
+    """
     target = types.CPointer(like.dtype)
 
     def code(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
@@ -109,7 +113,11 @@ def _stream(_context: Any, _to: Any, _source: Any = None) -> Any:
 
 @intrinsic
 def _fence(_context: Any = None) -> Any:
-    """Make the values of `_stream` visible to other threads before any later write."""
+    """Define the numba intrinsic `_fence()`, a memory barrier after writes that have bypassed the caches.
+
+    Other threads then see those writes before any later one. numba calls this function at compile time. It expects the
+    signature, and a function that emits the instructions.
+    """
 
     def code(context: Any, builder: Any, _signature: Any, _args: Any) -> Any:
         builder.fence("seq_cst")
@@ -161,42 +169,58 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
         input_base = base + column_offset
         input_prefetch_bytes = min(pass_width, dim - start - n) * itemsize if prefetches else 0
         for row in range(out.shape[0]):
+            # Ask the CPU for the cache lines (64 bytes each) that will be needed soon. This changes no result.
             for line in range(0, input_prefetch_bytes, 64):
                 _fetch(input_base + addresses[first + row] + n * itemsize + line)
             for line in range(0, output_prefetch_bytes, 64):
                 _fetch_for_writing(out_address + (row + 2) * dim * itemsize + line)
-            p = offsets[first + row]  # the next entry of this row of the matrix
+            entry = offsets[first + row]  # the next entry of this row of the matrix
             end = offsets[first + row + 1]
             target = out_address + row * dim * itemsize + column_offset
             total = _pointer(piece.ctypes.data if bypasses_caches else target, out)
-            if p + 5 <= end:
-                a = _pointer(input_base + addresses[columns[p]], out)
-                b = _pointer(input_base + addresses[columns[p + 1]], out)
-                c = _pointer(input_base + addresses[columns[p + 2]], out)
-                d = _pointer(input_base + addresses[columns[p + 3]], out)
-                e = _pointer(input_base + addresses[columns[p + 4]], out)
+            # Start the row's sum with five terms, with its only three, or with 0. This is unrolled for speed.
+            if entry + 5 <= end:
+                a = _pointer(input_base + addresses[columns[entry]], out)
+                b = _pointer(input_base + addresses[columns[entry + 1]], out)
+                c = _pointer(input_base + addresses[columns[entry + 2]], out)
+                d = _pointer(input_base + addresses[columns[entry + 3]], out)
+                e = _pointer(input_base + addresses[columns[entry + 4]], out)
                 _write_five(
-                    n, total, a, b, c, d, e, weights[p], weights[p + 1], weights[p + 2], weights[p + 3], weights[p + 4]
+                    n,
+                    total,
+                    a,
+                    b,
+                    c,
+                    d,
+                    e,
+                    weights[entry],
+                    weights[entry + 1],
+                    weights[entry + 2],
+                    weights[entry + 3],
+                    weights[entry + 4],
                 )
-                p += 5
-            elif p + 3 == end:
-                a = _pointer(input_base + addresses[columns[p]], out)
-                b = _pointer(input_base + addresses[columns[p + 1]], out)
-                c = _pointer(input_base + addresses[columns[p + 2]], out)
-                _write_three(n, total, a, b, c, weights[p], weights[p + 1], weights[p + 2])
-                p += 3
+                entry += 5
+            elif entry + 3 == end:
+                a = _pointer(input_base + addresses[columns[entry]], out)
+                b = _pointer(input_base + addresses[columns[entry + 1]], out)
+                c = _pointer(input_base + addresses[columns[entry + 2]], out)
+                _write_three(n, total, a, b, c, weights[entry], weights[entry + 1], weights[entry + 2])
+                entry += 3
             else:
                 _clear(n, total)
-            while p + 4 <= end:
-                a = _pointer(input_base + addresses[columns[p]], out)
-                b = _pointer(input_base + addresses[columns[p + 1]], out)
-                c = _pointer(input_base + addresses[columns[p + 2]], out)
-                d = _pointer(input_base + addresses[columns[p + 3]], out)
-                _add_four(n, total, a, b, c, d, weights[p], weights[p + 1], weights[p + 2], weights[p + 3])
-                p += 4
-            while p < end:
-                _add(n, total, _pointer(input_base + addresses[columns[p]], out), weights[p])
-                p += 1
+            # Add the remaining terms, four at a time and then singly.
+            while entry + 4 <= end:
+                a = _pointer(input_base + addresses[columns[entry]], out)
+                b = _pointer(input_base + addresses[columns[entry + 1]], out)
+                c = _pointer(input_base + addresses[columns[entry + 2]], out)
+                d = _pointer(input_base + addresses[columns[entry + 3]], out)
+                _add_four(
+                    n, total, a, b, c, d, weights[entry], weights[entry + 1], weights[entry + 2], weights[entry + 3]
+                )
+                entry += 4
+            while entry < end:
+                _add(n, total, _pointer(input_base + addresses[columns[entry]], out), weights[entry])
+                entry += 1
             if bypasses_caches:
                 _stream_to_memory(piece, n, target)
     if bypasses_caches:
@@ -204,22 +228,24 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
 
 
 @njit(error_model="numpy")
-def _stream_to_memory(piece, count, target):  # pragma: no cover - compiled
-    """Copy `count` numbers to the target. Complete cache lines are written directly to memory."""
+def _stream_to_memory(piece, count, target_address):  # pragma: no cover - compiled
+    """Copy `count` numbers of `piece` to a memory address. Whole cache lines (64 bytes) bypass the caches.
+
+    The numbers before `lines_begin` and from `lines_end` on do not fill a line, and are copied one by one.
+    """
     itemsize = piece.itemsize
-    source = piece.ctypes.data
-    destination = _pointer(target, piece)
-    # The numbers from `lines_begin` to `lines_end` fill whole lines of 64 bytes. Those around them are copied singly.
-    # `-target % 64` is the distance in bytes from the target to the next start of a line.
-    lines_begin = min(count, -target % 64 // itemsize)
+    source_address = piece.ctypes.data
+    target_pointer = _pointer(target_address, piece)
+    # `-target_address % 64` is the distance in bytes to the next start of a line. `// itemsize` counts it in numbers.
+    lines_begin = min(count, -target_address % 64 // itemsize)
     # The remaining bytes are rounded down to whole lines, and converted back to a count of numbers.
     lines_end = lines_begin + (count - lines_begin) * itemsize // 64 * 64 // itemsize
     for i in range(lines_begin):
-        destination[i] = piece[i]
+        target_pointer[i] = piece[i]
     for line in range(lines_begin * itemsize, lines_end * itemsize, 64):
-        _stream(target + line, source + line)
+        _stream(target_address + line, source_address + line)
     for i in range(lines_end, count):
-        destination[i] = piece[i]
+        target_pointer[i] = piece[i]
 
 
 @njit(error_model="numpy")
@@ -236,7 +262,11 @@ def _write_five(count, total, a, b, c, d, e, wa, wb, wc, wd, we):  # pragma: no 
 
 @njit(error_model="numpy")
 def _write_three(count, total, a, b, c, wa, wb, wc):  # pragma: no cover - compiled
-    """Write the sum of three rows, rounded after every term as by `_add`."""
+    """Write the weighted sum `wa a + wb b + wc c` to `total`, with the same bits as adding each term to zeros.
+
+    So the sum starts from 0.0, which turns a negative zero into 0.0, and is rounded to the type of `total` after every
+    term. The inputs are read first, because the compiler must assume that a write to `total` could change them.
+    """
     for i in range(count):
         x = a[i]
         y = b[i]

@@ -25,48 +25,55 @@ class _Form(NamedTuple):
 
 
 def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
-    """Join the tensors (parts) of each tuple message into one, get the answers, and split these into parts again.
+    """Answer requests whose messages are tuples of tensors: join each tuple, call `answer`, and split the results.
 
-    Call this function only for a tuple message, or for `Serve` or `Collect`, whose server may return a tuple. `forms`
-    has the shape and type of each part, or is None if the message is no tuple.
+    For `Serve` and `Collect`, the message may also be a single tensor, because their server may still return a tuple.
 
     Args:
         requests: the request of each block.
         answer: answers requests with a single tensor or packet.
     """
     first = requests[0]
-    forms = _forms(first.v)
-    if forms is not None:
-        # `models` has one flag for each part, so it no longer applies to the joined message.
+    shapes_and_types = _forms(first.v)
+    if shapes_and_types is not None:  # The message is a tuple.
+        # `request.models` marks which tensors of the tuple are models, so it does not apply to the joined message.
         requests = [replace(request, v=_joined(request.v, type(first).__name__), models=None) for request in requests]
     if isinstance(first, Serve):
-        return _served(requests, forms, answer)
+        return _served(requests, shapes_and_types, answer)
     if isinstance(first, Collect):
-        return _collected(requests, forms, answer)
-    assert forms is not None
-    return _split_answers(requests, forms, answer)
+        return _collected(requests, shapes_and_types, answer)
+    assert shapes_and_types is not None
+    return _split_answers(requests, shapes_and_types, answer)
 
 
 def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
     """Answer requests whose tensors (parts) were joined into one message, and split each answer into parts again.
 
-    `forms` has the shape and type of each part as it was sent. In the answer, integers become float64 if they are
-    averaged, and int64 if they are summed. `Attacked` only replaces values, so its types stay.
+    `forms` has the shape and type of each part as it was sent. The answer may need other types for integers.
     """
     first = requests[0]
-    if first.copies is not None:
+    if first.copies is not None:  # These are the receivers' copies of a model, which a single packet updates.
         raise RunError("Mix: got copies for a message with several parts. Use one request for each packet")
     if isinstance(first, Gather | Route):
         return [_split_received(received, forms) for received in answer(requests)]
 
-    is_average = not isinstance(first, Sum | Attacked)
-    counted_forms = _with_integers_as(torch.float64, forms) if is_average else forms
-    if isinstance(first, Sum | Mean):
-        # The network asks the first request for the bytes of the reply.
-        requests[0] = replace(first, length=_length(first.length, counted_forms))
-    # Sums of integers need a wide type, but their bytes are counted in the type that was sent.
-    answer_forms = _with_integers_as(torch.int64, forms) if isinstance(first, Sum) else counted_forms
+    if isinstance(first, Attacked):  # This request only replaces values.
+        answer_forms = forms
+    elif isinstance(first, Sum):
+        # Sums of integers need a wide type, but their bytes are counted in the type that was sent.
+        answer_forms = _with_integers_as(torch.int64, forms)
+        _declare_reply_bytes(requests, forms)
+    elif isinstance(first, Mean):
+        answer_forms = _with_integers_as(torch.float64, forms)
+        _declare_reply_bytes(requests, answer_forms)
+    else:  # `Mix` averages over neighbours.
+        answer_forms = _with_integers_as(torch.float64, forms)
     return [_split(joined, answer_forms) for joined in answer(requests)]
+
+
+def _declare_reply_bytes(requests: list[Any], forms: Sequence[_Form]) -> None:
+    """Make the network count the server's reply in these shapes and types. It only asks the first request."""
+    requests[0] = replace(requests[0], length=_length(requests[0].length, forms))
 
 
 def _split_received(received: Any, forms: Sequence[_Form]) -> tuple[Any, ...]:
@@ -86,33 +93,40 @@ def _length(declared: Callable[[Any], int] | None, forms: Sequence[_Form]) -> Ca
 
 
 def _served(requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
-    """Answer `Serve`, although its uploads and replies may be tuples of tensors (parts), and the network's are not.
+    """Answer `Serve` requests whose uploads or replies may be tuples of tensors. `answer` only handles single tensors.
 
-    `forms` has the shape and type of each uploaded part, or is None for a single tensor. The network only calls the
-    server function of the first request, so only that one is wrapped. The wrapper leaves the forms of its reply in
-    `reply_forms`. The server's `memory` passes through unchanged.
+    `forms` has the shape and type of each uploaded tensor, or is None if the upload is no tuple.
     """
-    function = requests[0].of
-    reply_forms = None
+    server = _TupleServer(server_function=requests[0].of, upload_forms=forms)
+    # The network only calls the server function (`of`) of the first request, so only that one is wrapped.
+    answers = answer([replace(requests[0], of=server.serve), *requests[1:]])
+    return [(_split(reply, server.reply_forms), memory) for reply, memory in answers]
 
-    def server(uploads: Any, nodes: Any) -> Any:
-        """Split the uploads into their tensors, call the algorithm's server function, and join its replies.
 
-        The shapes and types of the replies are stored in `reply_forms`, so that the caller can split them again.
-        """
-        nonlocal reply_forms
-        result = function(_split(uploads, forms), nodes)
-        # A result other than `(replies, memory)` is passed on, so that the network raises its error for it.
+class _TupleServer:
+    """Adapts a server function that takes and returns tuples of tensors to a network that sends single tensors.
+
+    Attributes:
+        reply_forms: the shape and type of each tensor of the replies, once they are joined; None if they are no tuple.
+    """
+
+    def __init__(self, server_function: Callable[..., Any], upload_forms: Sequence[_Form] | None) -> None:
+        self._server_function = server_function
+        self._upload_forms = upload_forms
+        self.reply_forms: list[_Form] | None = None
+
+    def serve(self, uploads: Any, nodes: Any) -> Any:
+        """Split the uploads into their tensors, call the algorithm's server function, and join its replies."""
+        result = self._server_function(_split(uploads, self._upload_forms), nodes)
         is_pair = isinstance(result, tuple) and len(result) == 2
-        if not is_pair or not isinstance(result[0], tuple):
-            return result
+        if not is_pair:
+            return result  # The network raises its error for anything but `(replies, memory)`.
         replies, memory = result
-        reply_forms = _forms(replies)
+        if not isinstance(replies, tuple):
+            return result  # There is nothing to join.
+        self.reply_forms = _forms(replies)
         rows = max(len(dense(part)) for part in replies)
         return _joined([_repeated_for_clients(part, rows) for part in replies], request_name="Serve"), memory
-
-    answers = answer([replace(requests[0], of=server), *requests[1:]])
-    return [(_split(reply, reply_forms), memory) for reply, memory in answers]
 
 
 def _collected(

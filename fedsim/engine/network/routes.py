@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.requests import Routed
 from fedsim.engine.feature_calls import Called
-from fedsim.engine.network.halo import HEADER, header, refuse_other_request
+from fedsim.engine.network.halo import header, refuse_other_request
 from fedsim.engine.network.request_rows import dense, lengths_of
 from fedsim.engine.network.row_addresses import addresses_of, copy_rows
 from fedsim.errors import RunError
@@ -37,9 +37,12 @@ class Routes:
         self._layout = layout
         self._blocks = blocks
         self._counts = counts
-        # For each row, the index of its node among this rank's node numbers in ascending order.
-        self._source_index_of_row = np.argsort(np.argsort(layout.nodes))
-        self._sources = [np.sort(layout.topology.order[a:b]) for a, b in pairwise(layout.ranges)]
+        # A source is a node that sends items. Each rank lists its sources by ascending node number.
+        nodes_by_rank = [layout.topology.order[begin:end] for begin, end in pairwise(layout.ranges)]
+        self._sources = [np.sort(nodes) for nodes in nodes_by_rank]
+        # The inverse of the sorting permutation gives the index of each row in this rank's list.
+        row_of_source = np.argsort(layout.nodes)
+        self._source_index_of_row = np.argsort(row_of_source)
 
     def answer(self, requests: list[Any], listeners: Called = ()) -> list[Routed]:
         """Deliver the items of all `Route` requests, and return those that each block receives.
@@ -55,40 +58,41 @@ class Routes:
             values = torch.cat([dense(r.v) for r in requests])
         values = values.detach().contiguous()
         to, source = self._addresses(requests, len(values))
-        # `table` counts the items, and `sizes` their bytes, both as `[destinations, sources]`.
-        order, table = sorted_items(to, source, self._layout.n, self._layout.rows)
-        if isinstance(requests[0].v, torch.Tensor):
-            sizes = table * _width(values)
-        else:
-            sizes = np.zeros_like(table)
-            np.add.at(sizes, (to, source), np.concatenate([lengths_of(r.v) for r in requests]))
-        self._charge(sizes, listeners)
+        # `order` is None if the items are sorted already. `item_counts` is `[destinations, sources]`.
+        order, item_counts = sorted_items(to, source, self._layout.n, self._layout.rows)
+        self._charge(_bytes_by_pair(requests, to, source, item_counts, _width(values)), listeners)
         if self._layout.size > 1:
-            received_items, received_counts, source_nodes = self._across(values, order, table)
+            received_items, received_counts, source_nodes = self._across(values, order, item_counts)
             return self._split_by_block(received_items, received_counts, source_nodes)
         # In a single process, delivering the items only means sorting them by destination.
         received_items = values if order is None else self._taken(values, order)
-        return self._split_by_block(received_items, table, np.sort(self._layout.nodes))
+        return self._split_by_block(received_items, item_counts, np.sort(self._layout.nodes))
 
     def _taken(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
         return taken(values, order)
 
-    def _addresses(self, requests: list[Any], items: int) -> tuple[Ints, Ints]:
+    def _addresses(self, requests: list[Any], n_items: int) -> tuple[Ints, Ints]:
         """Check the destination and the source of each item in the `Route` requests, and return both as indices.
 
-        A destination becomes its position in the stored order of all nodes. A source, given as a row of its block,
-        becomes its index among this process's nodes, sorted by node number. `items` is the number of items.
+        Returns:
+            Each destination's position in the stored order of all nodes, and each source's index among this rank's
+            nodes, sorted by node number.
         """
-        to = np.concatenate([r.to for r in requests]).astype(np.int64)
-        source = np.concatenate([r.source + rows.start for r, rows in zip(requests, self._blocks, strict=True)])
-        for r, rows in zip(requests, self._blocks, strict=True):
-            _refuse_outside("source", np.asarray(r.source), rows.stop - rows.start, "rows in its block")
-        _refuse_outside("to", to, self._layout.n, "nodes")
-        if not len(to) == len(source) == items:
+        destination_nodes = np.concatenate([request.to for request in requests]).astype(np.int64)
+        # A request counts its sources from the first row of its block.
+        pairs = list(zip(requests, self._blocks, strict=True))
+        source_rows = np.concatenate([request.source + block.start for request, block in pairs])
+        for request, block in pairs:
+            _refuse_outside("source", np.asarray(request.source), block.stop - block.start, "rows in its block")
+        _refuse_outside("to", destination_nodes, self._layout.n, "nodes")
+        if not len(destination_nodes) == len(source_rows) == n_items:
             raise RunError(
-                f"Route: got {items} items, {len(to)} destinations and {len(source)} sources. Use equal numbers"
+                f"Route: got {n_items} items, {len(destination_nodes)} destinations and {len(source_rows)} sources."
+                " Use equal numbers"
             )
-        return self._layout.topology.position[to], self._source_index_of_row[source]
+        destination_positions = self._layout.topology.position[destination_nodes]
+        source_indices = self._source_index_of_row[source_rows]
+        return destination_positions, source_indices
 
     def _across(self, values: torch.Tensor, order: Ints | None, table: Ints) -> tuple[torch.Tensor, Ints, Ints]:
         """Send items to the ranks of their destinations, and receive the items for this rank's nodes.
@@ -102,13 +106,16 @@ class Routes:
             The received items, sorted by destination and source; their counts `[own rows, sources]`; and the node
             numbers of the sources, which are all n nodes.
         """
-        incoming_counts_by_rank = self._tables(table, _width(values))
-        bounds = [int(table[:first_node].sum()) for first_node in self._layout.ranges]  # of the items for each rank
+        outgoing_counts = table
+        incoming_counts_by_rank = self._exchange_counts(outgoing_counts, _width(values))
+        # Rank r gets the sorted items from `bounds[r]` up to `bounds[r + 1]`.
+        bounds = [int(outgoing_counts[:first_node].sum()) for first_node in self._layout.ranges]
         if order is None:
             items, counts = self._exchange_sorted(values, bounds, incoming_counts_by_rank)
         else:
-            items, counts = self._exchange_unsorted(values, order, bounds, incoming_counts_by_rank)
-        return items, counts, np.sort(np.concatenate(self._sources))
+            items, counts = self._sort_and_exchange(values, order, bounds, incoming_counts_by_rank)
+        all_node_numbers = np.sort(np.concatenate(self._sources))  # `_sources` has the node numbers of each rank.
+        return items, counts, all_node_numbers
 
     def _exchange_sorted(self, items: torch.Tensor, bounds: list[int], tables: list[Ints]) -> tuple[torch.Tensor, Ints]:
         """Send each rank its range of the items, as they are. Return the received ones in order, with their counts."""
@@ -116,7 +123,7 @@ class Routes:
         arrived = self._all_to_all(items, np.diff(bounds), [table.sum() for table in tables])
         return (arrived if item_order is None else taken(arrived, item_order)), counts
 
-    def _exchange_unsorted(
+    def _sort_and_exchange(
         self, items: torch.Tensor, send_order: Ints, bounds: list[int], incoming_counts_by_rank: list[Ints]
     ) -> tuple[torch.Tensor, Ints]:
         """Exchange items between ranks. Return this rank's items, sorted by destination and source, and their counts.
@@ -125,10 +132,7 @@ class Routes:
         once, directly to their final place.
         """
         rank = self._layout.rank
-        # Work out how to sort the items, if those from other ranks come first, and those that stay come last.
-        ranks = [peer for peer in range(self._layout.size) if peer != rank] + [rank]
-        source_nodes = np.concatenate([self._sources[r] for r in ranks])
-        final_order, counts = merged([incoming_counts_by_rank[r] for r in ranks], np.argsort(source_nodes))
+        final_order, counts = self._order_with_own_items_last(incoming_counts_by_rank)
 
         n_sent = np.diff(bounds)
         n_received = [incoming.sum() for incoming in incoming_counts_by_rank]
@@ -139,9 +143,19 @@ class Routes:
         # Sort the memory addresses of the items, and only then copy the items.
         staying_addresses = addresses_of(items.numpy())[send_order[staying]]
         addresses = np.concatenate([addresses_of(arrived.numpy()), staying_addresses])
-        if final_order is not None:
+        if final_order is not None:  # Otherwise they are sorted already.
             addresses = addresses[final_order]
-        return rows_at(addresses, items), counts
+        return rows_at(addresses, like=items), counts
+
+    def _order_with_own_items_last(self, incoming_counts_by_rank: list[Ints]) -> tuple[Ints | None, Ints]:
+        """Return the indices that sort incoming items by destination and source (None: sorted), and their counts.
+
+        Before sorting, the items from other ranks come first, rank by rank, and those from this rank come last.
+        """
+        own_rank = self._layout.rank
+        ranks = [peer for peer in range(self._layout.size) if peer != own_rank] + [own_rank]
+        source_nodes = np.concatenate([self._sources[rank] for rank in ranks])
+        return merged([incoming_counts_by_rank[rank] for rank in ranks], np.argsort(source_nodes))
 
     def _all_to_all(self, items: torch.Tensor, n_sent: Iterable[Any], n_received: Iterable[Any]) -> torch.Tensor:
         """Send the given numbers of consecutive items to the ranks, and return those that arrive, rank by rank."""
@@ -151,28 +165,33 @@ class Routes:
         received = self._layout.transport.all_to_all(as_bytes(items.numpy()), sent_bytes, received_bytes)
         return torch.from_numpy(received.view(items.numpy().dtype).reshape(-1, *items.shape[1:]))
 
-    def _tables(self, table: Ints, width: int) -> list[Ints]:
+    def _exchange_counts(self, sent_counts: Ints, item_bytes: int) -> list[Ints]:
         """Tell all ranks how many items they will get. Return how many items this rank will get from each rank.
 
-        Each returned table of counts has a row for each node of this rank, and a column for each node of the sender.
-
         Args:
-            table: the number of items that this rank sends, `[position of the destination, own source]`.
-            width: the bytes of an item. It goes into the header, by which ranks check that they agree.
+            sent_counts: the number of items that this rank sends, `[position of the destination, own source]`.
+            item_bytes: goes into the header of each message, by which ranks check that they make the same request.
+
+        Returns:
+            For each sending rank, the counts `[nodes of this rank, nodes of the sender]`.
         """
         layout = self._layout
-        head = header(layout.transport, width)
-        # A message is the header and a table, all as int64. The transport counts in bytes.
-        messages = [np.concatenate([head.view(np.int64), table[a:b].ravel()]) for a, b in pairwise(layout.ranges)]
+        own_header = header(layout.transport, item_bytes)
+        messages = [
+            np.concatenate([own_header.view(np.int64), sent_counts[begin:end].ravel()])
+            for begin, end in pairwise(layout.ranges)
+        ]
+        # A message is the header and the counts, all as int64. The transport counts in bytes, 8 for each.
         sent_bytes = [message.nbytes for message in messages]
-        received_words = [HEADER + layout.rows * len(sources) for sources in self._sources]
-        received_bytes = [8 * n_words for n_words in received_words]
+        received_bytes = [own_header.nbytes + 8 * layout.rows * len(sources) for sources in self._sources]
         received = layout.transport.all_to_all(as_bytes(np.concatenate(messages)), sent_bytes, received_bytes)
-        tables = []
-        for rank, message in enumerate(np.split(received, np.cumsum(received_bytes)[:-1])):
-            refuse_other_request(layout.transport, rank, message[: head.nbytes], head)
-            tables.append(message[head.nbytes :].view(np.int64).reshape(layout.rows, -1))
-        return tables
+        received_messages = np.split(received, np.cumsum(received_bytes)[:-1])
+        return [self._unpack_counts(message, rank, own_header) for rank, message in enumerate(received_messages)]
+
+    def _unpack_counts(self, message: NDArray[np.uint8], sender: int, own_header: NDArray[np.uint8]) -> Ints:
+        """Check the header of another rank's message, and return the counts behind it, with a row for each own node."""
+        refuse_other_request(self._layout.transport, sender, message[: own_header.nbytes], own_header)
+        return message[own_header.nbytes :].view(np.int64).reshape(self._layout.rows, -1)
 
     def _split_by_block(self, values: torch.Tensor, table: Ints, nodes: Ints) -> list[Routed]:
         """Split the received items, which are sorted by receiving row and then by source, into one answer per block.
@@ -211,6 +230,17 @@ class Routes:
         # Counts are summed over ranks.
         if self._layout.rank == 0:
             self._counts.charge(exchanges=1)
+
+
+def _bytes_by_pair(requests: list[Any], to: Ints, source: Ints, item_counts: Ints, plain_item_bytes: int) -> Ints:
+    """Return the bytes that each source sends to each destination, in the shape of `item_counts`."""
+    is_compressed = not isinstance(requests[0].v, torch.Tensor)
+    if not is_compressed:
+        return item_counts * plain_item_bytes
+    item_bytes = np.concatenate([lengths_of(request.v) for request in requests])
+    sizes = np.zeros_like(item_counts)
+    np.add.at(sizes, (to, source), item_bytes)
+    return sizes
 
 
 def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: Layout) -> None:
@@ -292,25 +322,27 @@ def _counting_sort(to, source, table, order):  # pragma: no cover - compiled
     return moved
 
 
-def merged(tables: list[Ints], by_node: Ints) -> tuple[Ints | None, Ints]:
+def merged(counts_by_rank: list[Ints], source_order: Ints) -> tuple[Ints | None, Ints]:
     """Return the indices that sort the items from all ranks by destination, and then by source node.
 
-    The items arrive one rank after the other. Those of each rank are already sorted in this way.
+    The items arrive one rank after the other. Those of each rank are already sorted in this way. For example, if two
+    ranks each send one item to each of two destinations, the indices are `[0, 2, 1, 3]` or `[2, 0, 3, 1]`.
 
     Args:
-        tables: for each sending rank, the numbers of its items, `[destinations, its sources]`.
-        by_node: the indices that sort the columns of all tables, side by side, by the node number of the source.
+        counts_by_rank: for each sending rank, how many items it sends, `[destinations, its sources]`.
+        source_order: the indices that sort the columns of all these arrays, side by side, by node number.
 
     Returns:
         The indices, or None if the items are already sorted, and the counts `[destinations, sorted sources]`.
     """
     # The items with one destination and source form a group, which stays together.
-    starts_by_rank, n_items = _group_starts(tables)
-    counts = np.concatenate(tables, axis=1)[:, by_node]
+    starts_by_rank, n_items = _group_starts(counts_by_rank)
+    counts = np.concatenate(counts_by_rank, axis=1)[:, source_order]
     # From here on, the groups are in the wanted order.
     group_sizes = counts.ravel()
-    old_starts = np.concatenate(starts_by_rank, axis=1)[:, by_node].ravel()
-    if (np.diff(old_starts[group_sizes > 0]) > 0).all():
+    old_starts = np.concatenate(starts_by_rank, axis=1)[:, source_order].ravel()
+    is_sorted = (np.diff(old_starts[group_sizes > 0]) > 0).all()
+    if is_sorted:
         return None, counts
     new_starts = np.cumsum(group_sizes) - group_sizes
     # All items of a group move by the same distance, so an item's old index is its new index plus this shift.

@@ -21,15 +21,21 @@ def addresses_of(array: NDArray) -> NDArray[np.int64]:
 
 @intrinsic
 def _copy(_context: Any, _to: Any, _from: Any, _count: Any = None) -> Any:
-    """Copy bytes between addresses."""
+    """Define the numba intrinsic `_copy(target_address, source_address, n_bytes)`, which is a `memcpy`.
 
-    def code(_context: Any, builder: Any, _signature: Any, args: Any) -> Any:
-        byte = ir.IntType(8).as_pointer()
-        target, source = (builder.inttoptr(place, byte) for place in args[:2])
-        cgutils.raw_memcpy(builder, target, source, args[2], 1)
-        return _context.get_dummy_value()
+    numba calls this function at compile time with the types of the arguments, which are not needed. It expects the
+    signature, and a function that emits the instructions.
+    """
 
-    return types.void(types.int64, types.int64, types.int64), code
+    def emit(context: Any, builder: Any, _signature: Any, args: Any) -> Any:
+        target_address, source_address, n_bytes = args
+        byte_pointer = ir.IntType(8).as_pointer()
+        target = builder.inttoptr(target_address, byte_pointer)
+        source = builder.inttoptr(source_address, byte_pointer)
+        cgutils.raw_memcpy(builder, target, source, n_bytes, 1)
+        return context.get_dummy_value()
+
+    return types.void(types.int64, types.int64, types.int64), emit
 
 
 @njit(cache=True, nogil=True)

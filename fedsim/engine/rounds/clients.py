@@ -8,8 +8,9 @@ the data of the clients between their rounds.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from inspect import signature
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -37,6 +38,13 @@ BLOCK_BYTES = 4 << 20
 BLOCKS_AT_START = 8
 
 
+class _Played(NamedTuple):
+    """The state that each block of clients returned in a round, and the block's node numbers."""
+
+    states: Sequence[Any] = ()
+    nodes_by_block: Sequence[NDArray[np.int64]] = ()
+
+
 class Clients:
     """Asks an algorithm for the participating clients of a round, and runs it on their rows.
 
@@ -62,8 +70,7 @@ class Clients:
         self._cohort_needs_state = "s" in signature(run.algorithm.cohort).parameters
         self._rows_per_block: int | Literal["auto"] = block
         self.idle: bool | None = None  # whether all rounds so far had no client; None before the first round
-        # The last round's state of each block, and the node numbers of each block.
-        self.played: tuple[Sequence[Any], Sequence[NDArray[np.int64]]] = (), ()
+        self.played = _Played()
 
     def start(self, algorithm: SyncAlgorithm, step: int) -> Any:
         """Run the algorithm's `start` on all clients, and return the state of all nodes before round 0.
@@ -92,15 +99,35 @@ class Clients:
         Args:
             needs_old: whether `state` may be needed again. Otherwise, clients can reuse its memory.
         """
-        layout = self._layout
         sampled = self._sample_clients(algorithm, state, k)
         members = sampled if here is None else sampled[here[sampled]]
-        had_clients_before = self.idle is False  # `idle` is None before the first round.
-        self.idle = not len(members) and not had_clients_before
+        self._update_idle(n_members=len(members))
         if len(members) < algorithm.min_clients:
             return state
+
         work = algorithm.work(self._oracle_of_all.problem.records[members])
-        cohort = Cohort(layout, members, work, shared=True)
+        cohort = Cohort(self._layout, members, work, shared=True)
+        states_of_blocks = partial(self._protected_states, state, cohort, needs_old)
+        try:
+            # Only built-in algorithms may reuse the memory of the old state, and only if all clients replace theirs.
+            is_state_replaced = not needs_old and len(members) == self._layout.n
+            self._oracle_of_all.may_overwrite = is_state_replaced and comes_with_fedsim(algorithm)
+            return self._play(cohort, state, k, states_of_blocks, lambda s, f, rng: algorithm.round(s, k, f, rng))
+        except TooFewClients:
+            return state
+        finally:
+            self._network.here = None
+            self._oracle_of_all.may_overwrite = False
+
+    def _update_idle(self, n_members: int) -> None:
+        """Keep `idle` true for as long as no round has had a client. It is None before the first round."""
+        if n_members:
+            self.idle = False
+        elif self.idle is None:
+            self.idle = True
+
+    def _protected_states(self, state: Any, cohort: Cohort, needs_old: bool, blocks: Sequence[slice]) -> list[Any]:
+        """Return the state of each block of clients. `needs_old` says whether `state` must survive the round."""
 
         def protected(tensor: torch.Tensor) -> torch.Tensor:
             """Return the tensor, or a copy if it is needed again and a custom algorithm could change it in place."""
@@ -108,20 +135,7 @@ class Clients:
             is_needed_again = needs_old or (tensor.dim() > 0 and alike(tensor))
             return self._player.kept_safe(tensor) if is_needed_again else tensor
 
-        def states_of(blocks: Sequence[slice]) -> list[Any]:
-            states_of_members = taken(state, cohort, blocks)
-            return copies(states_of_members, protected)
-
-        try:
-            # Only built-in algorithms may reuse the memory of the old state, and only if all clients replace theirs.
-            is_state_replaced = not needs_old and len(members) == layout.n
-            self._oracle_of_all.may_overwrite = is_state_replaced and comes_with_fedsim(algorithm)
-            return self._play(cohort, state, k, states_of, lambda s, f, rng: algorithm.round(s, k, f, rng))
-        except TooFewClients:
-            return state
-        finally:
-            self._network.here = None
-            self._oracle_of_all.may_overwrite = False
+        return copies(taken(state, cohort, blocks), protected)
 
     def _sample_clients(self, algorithm: SyncAlgorithm, state: Any, k: int) -> NDArray[np.int64]:
         """Return the clients that the algorithm selects for round k."""
@@ -153,7 +167,7 @@ class Clients:
         Raises:
             TooFewClients: too many clients were late.
         """
-        self.played = (), ()  # This frees the states of the last round.
+        self.played = _Played()  # This frees the states of the last round.
         is_start = before is None
         blocks = self._blocks_of(cohort, self._block_bytes_at_start(cohort) if is_start else BLOCK_BYTES)
         oracles = self._prepare_oracles(cohort, blocks, before)
@@ -163,15 +177,20 @@ class Clients:
                 for finish in self._network.hooks.end_blocks:
                     finish(oracles, cohort)
         finally:
-            # The oracles of the blocks end with this round, so their count of draws and their features' data move back.
+            # The blocks' oracles end with this round. The lasting oracle continues from the first one's count of
+            # random draws and its features' data.
             self._oracle_of_all.take_over(oracles[0])
-        share(states)  # All blocks now refer to one copy of each shared field.
-        for oracle in oracles:
-            oracle.server = None  # This frees the old model.
-        nodes_by_block = [oracle.nodes for oracle in oracles]
-        self.played = states, nodes_by_block
+        self._free_copies_and_old_model(states, oracles)
+        self.played = _Played(states, nodes_by_block=[oracle.nodes for oracle in oracles])
         # Late clients keep the state that they had before the round.
         return merged(states, before, cohort, changes=self._in_time(cohort))
+
+    @staticmethod
+    def _free_copies_and_old_model(states: list[Any], oracles: Sequence[BlockOracle]) -> None:
+        """Let all blocks refer to one copy of each shared field, and drop the server's model from before the round."""
+        share(states)
+        for oracle in oracles:
+            oracle.server = None
 
     def _block_bytes_at_start(self, cohort: Cohort) -> int:
         """Return the bytes of one variable in a block at the start. It is larger, since all clients compute."""

@@ -8,11 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from fedsim.engine.states import parts_of
+
+
+class _Fingerprint(NamedTuple):
+    """The memory address of a tensor, and torch's count of its changes in place. Any update changes one of them."""
+
+    address: int
+    version: int
+
+    @classmethod
+    def of(cls, tensor: torch.Tensor) -> _Fingerprint:
+        return cls(tensor.data_ptr(), tensor._version)
 
 
 class Downloads:
@@ -25,13 +36,15 @@ class Downloads:
     """
 
     def __init__(self, state: Any, model_size: int, server_only_fields: tuple[str, ...]) -> None:
+        """Remember the state's large shared tensors before a round, to detect later which of them have changed."""
         self._state_class: Any = type(state)
-        # The address, the version and the size of each shared tensor that has at least the size of a model.
-        self._shared_vectors = {}
-        for name, value, is_rows in parts_of(state):
-            is_vector = not is_rows and isinstance(value, torch.Tensor) and value.numel() >= model_size
-            if is_vector and name not in server_only_fields:
-                self._shared_vectors[name] = (value.data_ptr(), value._version, value.numel())
+        self._shared_vectors: dict[str, _Fingerprint] = {}
+        self._sizes: dict[str, int] = {}
+        for name, value, has_row_per_node in parts_of(state):
+            is_shared_tensor = not has_row_per_node and isinstance(value, torch.Tensor)
+            if is_shared_tensor and value.numel() >= model_size and name not in server_only_fields:
+                self._shared_vectors[name] = _Fingerprint.of(value)
+                self._sizes[name] = value.numel()
         self._model_size = model_size
         self._fields_read: set[str] = set()
         self._fields_needed_by_clients: set[str] = set()
@@ -83,16 +96,14 @@ class Downloads:
     def unsent(self, state: Any) -> list[str]:
         """Return the names of shared fields that clients have used in this round, but apparently have not received.
 
-        Only fields that the round has changed count. They are reported if their total size exceeds the numbers that a
-        client has received by at least the size of one model.
+        A client must download each field that it uses and that the round changes. Only total sizes can be compared.
         """
-        sizes = {}
+        changed_fields = []
         for name in sorted(self._fields_needed_by_clients & self._shared_vectors.keys()):
-            address, version, size = self._shared_vectors[name]
             value = getattr(state, name, None)
-            # A field has changed if it is another tensor, or if torch's version counter shows a change in place.
-            if isinstance(value, torch.Tensor) and (value.data_ptr(), value._version) != (address, version):
-                sizes[name] = size
-        if sum(sizes.values()) < self._n_numbers_received + self._model_size:
-            return []
-        return list(sizes)
+            if isinstance(value, torch.Tensor) and _Fingerprint.of(value) != self._shared_vectors[name]:
+                changed_fields.append(name)
+        n_numbers_needed = sum(self._sizes[name] for name in changed_fields)
+        shortfall = n_numbers_needed - self._n_numbers_received
+        # Each of these fields is at least as large as a model, so a smaller shortfall cannot be a whole missing field.
+        return changed_fields if shortfall >= self._model_size else []

@@ -100,7 +100,11 @@ class Outputs:
         return self._as_models(field.blocks()) if isinstance(field, ClientRows) else self._models_of_server(field)
 
     def _default_models(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
-        """Return the models of an algorithm without named models: from `final_model`, or else from `local_model`."""
+        """Return the models of an algorithm that has just one kind: from `final_model`, or else from `local_model`.
+
+        `blocks` has the state of each block of nodes. To save memory, local models are computed for some rows at a
+        time.
+        """
         overrides_final_model = type(algorithm).final_model is not SyncAlgorithm.final_model
         if overrides_final_model:
             return self._with_buffers_and_layers(self._models_of_coroutine(blocks, algorithm.final_model))
@@ -138,7 +142,7 @@ class Outputs:
         return in_blocks(self._features.complete(zeros))
 
     def _observing_oracle(self, nodes: NDArray[np.int64], whole_models: torch.Tensor) -> BlockOracle:
-        """Return an uncounted oracle for these nodes, with the buffers from their `whole_models`.
+        """Return an oracle whose work is not counted, with the buffers from these nodes' `whole_models`.
 
         A whole model has the common parameters, then the personal layers (`local_dim` of the `dim` parameters), then
         the buffers. Only oracles of a server's clients store personal layers. Other nodes keep them in their own
@@ -205,20 +209,20 @@ class Outputs:
         return self._as_models(parts)
 
     def _as_models(self, parts: list[torch.Tensor]) -> Models:
-        """Combine the models of all blocks into one tensor, or into `RowBlocks` if they are large or on a device.
-
-        The models of a server's clients are always observed on the CPU. `torch.cat` always copies the rows, which
-        protects them from custom code, whereas `joined` avoids a copy where possible.
-        """
-        if self._run.algorithm.plays_in_cohorts:
+        """Combine the models of all blocks into one tensor, or keep them as `RowBlocks` if that saves a costly copy."""
+        if self._run.algorithm.plays_in_cohorts:  # The models of a server's clients are always observed on the CPU.
             parts = [moved(part, "cpu") for part in parts]
-        # The metrics of a custom problem could change the models.
-        if not comes_with_fedsim(self._run.problem):
+        has_custom_problem = not comes_with_fedsim(self._run.problem)
+        if has_custom_problem:
+            # Its metrics could change the models, so they always get a copy, as one tensor.
             return torch.cat(parts).cpu()
-        if not parts[0].is_cpu or are_large(self._run.layout.rows, self._row_bytes):
+        is_copy_costly = not parts[0].is_cpu or are_large(self._run.layout.rows, self._row_bytes)
+        if is_copy_costly:
             return RowBlocks(parts)
-        # The next round of a custom algorithm could change the models, too, so `cat` copies them.
-        return joined(parts) if self._has_no_custom_code else torch.cat(parts)
+        has_custom_algorithm = not self._has_no_custom_code
+        if has_custom_algorithm:
+            return torch.cat(parts)  # Its next round could change the models, so they are copied.
+        return joined(parts)  # This avoids a copy where possible.
 
     def _models_of_coroutine(self, blocks: Sequence[Any], model: Callable[[Any, Any], Any]) -> list[torch.Tensor]:
         """Return the models of each block from an algorithm's method that may communicate.

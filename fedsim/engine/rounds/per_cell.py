@@ -54,8 +54,9 @@ class PerCell:
         divides_by_tensor = operation is operator.truediv and is_self_left
         if divides_by_tensor or operation is operator.pow:
             return NotImplemented
-        # The tensor must be a float64 matrix with one row for each node and cell, like the column of values.
-        if rows.dtype is not torch.float64 or rows.shape[:-1] != self._column.shape[:1]:
+        # `_column [nodes * runs, 1]` has the number for each row, so the tensor must be `[nodes * runs, dim]`.
+        has_matching_rows = rows.ndim == 2 and len(rows) == len(self._column)
+        if rows.dtype is not torch.float64 or not has_matching_rows:
             return NotImplemented
         return operation(self._column, rows) if is_self_left else operation(rows, self._column)
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fedsim.api.problem import Problem
     from fedsim.engine.feature import Feature
 
-ONE = Topology.server(1)
+SINGLE_NODE = Topology.server(1)
 
 
 class PooledRounds(Runner):
@@ -52,14 +52,26 @@ class PooledRounds(Runner):
         stop: Mapping[str, float] | None = None,
         features: Iterable[Feature] = (),
     ) -> None:
-        one = Layout(ONE)
+        """Prepare the rounds of one node that has all records. Every process runs them on its own."""
+        single_process_layout = Layout(SINGLE_NODE)
         self._rows = layout.rows
         self._leads = layout.rank == 0
         if x0.device.type == "cpu":
             links = None
         else:
-            links = ThroughHost(one.transport)
-        self._rounds = Rounds(algorithm, problem, one, {}, x0, seed, stop=stop, links=links, features=features)
+            # A run on an accelerator needs links between devices, even if nothing is sent. These use host memory.
+            links = ThroughHost(single_process_layout.transport)
+        self._rounds = Rounds(
+            algorithm,
+            problem,
+            single_process_layout,
+            matrices={},
+            x0=x0,
+            seed=seed,
+            stop=stop,
+            links=links,
+            features=features,
+        )
 
     def feature(self, name: str) -> Any:
         """Return a feature of the single node by its name; None if the run does not use it."""

@@ -41,15 +41,23 @@ class _Watched:
 
     Attributes:
         name: how messages call it.
-        counter: an empty tensor that shares its version, so that the algorithm can still free the numbers.
-        version: the version at the last look.
+        handle: an empty tensor that shares its version, so that the algorithm can still free the numbers.
+        last_seen_version: the version at the last look.
         is_common: whether several blocks have these numbers, so that each one sees the changes of the others.
     """
 
     name: str
-    counter: torch.Tensor
-    version: int
+    handle: torch.Tensor
+    last_seen_version: int
     is_common: bool
+
+    @property
+    def was_changed_in_place(self) -> bool:
+        """Whether the tensor has changed since the last look. torch increments `_version` at each change in place."""
+        return self.handle._version != self.last_seen_version
+
+    def mark_as_seen(self) -> None:
+        self.last_seen_version = self.handle._version
 
 
 class CheckedPlayer(Player):
@@ -97,11 +105,12 @@ class CheckedPlayer(Player):
         Args:
             step: the number of the round, or `START`.
             begin: the algorithm's start or round, which returns the coroutine of a block.
-            given: each block's state or initial models.
+            given: each block's state or initial models. The algorithm must not change them in place.
         """
         self._begin_watching(step, given, oracles)
         try:
-            with self._downloads.watching() if self._downloads else nullcontext():
+            recording_of_read_fields = self._downloads.watching() if self._downloads else nullcontext()
+            with recording_of_read_fields:
                 states = super().play(step, begin, given, oracles)
         except RuntimeError as error:
             self._raise_if_field_type_is_cause(error)
@@ -110,13 +119,17 @@ class CheckedPlayer(Player):
             self._look_for_changes()
         finally:
             self._watched = []
-        self._check_fields(states, oracles, is_start=step == START)
-        self._check_downloads(states[0])
-        self._compare_shared_fields(states[0])
+        self._check_new_states(states, oracles, is_start=step == START)
         self._has_played_round = step != START
         # Watch the new states until the next round, because observations could change them in place.
         self._watch_given(states)
         return states
+
+    def _check_new_states(self, states: list[Any], oracles: Sequence[BlockOracle], is_start: bool) -> None:
+        """Check the types of the fields, and that shared fields were sent to the clients and are equal everywhere."""
+        self._check_fields(states, oracles, is_start=is_start)
+        self._check_downloads(states[0])
+        self._compare_shared_fields(states[0])
 
     def _begin_watching(self, step: int, given: list[Any], oracles: Sequence[BlockOracle]) -> None:
         """Start to watch a step's inputs for changes in place, and to track what its clients download.
@@ -139,8 +152,11 @@ class CheckedPlayer(Player):
             raise RunError(f"algorithm: {causes[0]}. It has failed {self._when}: {error}") from error
 
     def _note_changes_by_observations(self) -> None:
-        """Note changes of the state since the last round. Only observations run code of the algorithm in between."""
-        changed = [watched.name for watched in self._watched if watched.counter._version != watched.version]
+        """Note tensors of the state that were changed in place between two rounds.
+
+        The cause must be an observation: a call such as `local_model`, by which metrics are recorded.
+        """
+        changed = [watched.name for watched in self._watched if watched.was_changed_in_place]
         for name in dict.fromkeys(changed):
             self._note(
                 f"observed {name}",
@@ -150,22 +166,21 @@ class CheckedPlayer(Player):
         self._watched = []
 
     def answer(self, requests: list[Any]) -> list[Any]:
-        """Answer the requests, check the type of the message, and watch the answers for changes in place.
-
-        Around a server's function, the watched tensors are checked twice, to tell its changes from those of the blocks.
-        `Attacked` returns the algorithm's own message, so its answer is not watched.
-        """
+        """Answer the requests, check the type of the message, and watch the answers for changes in place."""
         first = requests[0]
         request_name = type(first).__name__
         calls_server = isinstance(first, Serve | Collect)
+        # Looking before and after the server's function shows which changes in place it has made itself.
         if calls_server:
             self._look_for_changes()
         answers = self._answer_with_downloads(requests)
         if calls_server:
             self._look_for_changes(by_server=True)
-        message = getattr(first, "v", None)
+        message = getattr(first, "v", None)  # Not every request sends values.
         self._check_message(request_name, message)
-        if not isinstance(first, Attacked):
+        # `Attacked` only lets an adversary forge values. It returns the algorithm's own tensors, which it may change.
+        returns_own_message = isinstance(first, Attacked)
+        if not returns_own_message:
             self._watch(f"the answer to {request_name}", [list(_tensors(answer)) for answer in answers])
         return answers
 
@@ -234,30 +249,26 @@ class CheckedPlayer(Player):
             self._watch("f.weights", [[f.weights] for f in oracles if f.weights is not None])
 
     def _watch(self, name: str, by_block: Sequence[Sequence[torch.Tensor]]) -> None:
-        """Remember the version counter of each tensor, which torch increases with every change in place."""
-        for tensors in zip(*by_block, strict=True):
-            first = tensors[0]
-            # A tensor that all blocks share is watched once.
-            is_common = len(tensors) > 1 and first.numel() > 0 and first.data_ptr() == tensors[1].data_ptr()
-            for tensor in tensors[:1] if is_common else tensors:
-                if not tensor.is_inference():
-                    # A detached tensor shares the counter. Without its data, it keeps no memory alive.
-                    counter = tensor.detach()
-                    counter.data = tensor.new_empty(0)
-                    self._watched.append(_Watched(name, counter, counter._version, is_common))
+        """Start to watch tensors for changes in place. `by_block` lists corresponding tensors for each block."""
+        for one_per_block in zip(*by_block, strict=True):
+            is_common = _share_memory(one_per_block)
+            distinct_tensors = one_per_block[:1] if is_common else one_per_block
+            for tensor in distinct_tensors:
+                if not tensor.is_inference():  # torch does not count the changes of inference tensors.
+                    handle = _version_handle(tensor)
+                    self._watched.append(_Watched(name, handle, handle._version, is_common))
 
     def _look_for_changes(self, by_server: bool = False) -> None:
         """Report watched tensors that were changed in place since the last look.
 
-        torch raises `counter._version` with every such change, and `version` is its value at the last look. Changing a
-        tensor that several blocks share (`is_common`) is an error, because each block applies the change again. With
-        `by_server`, the change comes from a server's function. That runs only once, so a note is enough.
+        Changing a tensor that several blocks share (`is_common`) is an error, because each block applies the change
+        again. All other changes only get a note. So do those `by_server`, because a server's function runs only once.
         """
-        changed = [watched for watched in self._watched if watched.counter._version != watched.version]
+        changed = [watched for watched in self._watched if watched.was_changed_in_place]
         if not changed:
             return
         for watched in changed:
-            watched.version = watched.counter._version
+            watched.mark_as_seen()
         names = list(dict.fromkeys(watched.name for watched in changed))
         common = [watched.name for watched in changed if watched.is_common]
         if common and not by_server:
@@ -321,15 +332,16 @@ class CheckedPlayer(Player):
         self._note(f"start of {name}", f"{field} differs between nodes at the start, and all use the first one")
 
     def _note_rows_in_shared_field(self, states: Sequence[Any], name: str, first_oracle: BlockOracle) -> None:
-        """Note a field that is declared as shared by all nodes, but seems to hold one row for each node.
-
-        A shared model `x` must be a single row. Other fields may have several, such as a server's table of all n
-        clients. They are only suspicious if they have exactly one row for each of the fewer nodes in this block.
-        """
+        """Note a field that is declared as shared by all nodes, but seems to hold one row for each node."""
         n_rows = _rows_in(getattr(states[0], name))
+        is_model = name == "x"  # A shared model must be a single row.
+        # Other fields may be a server's table of all n clients. A table of just the block's nodes is suspicious.
+        n_nodes_in_block = len(first_oracle.nodes)
+        block_lacks_some_nodes = n_nodes_in_block < first_oracle.n
+        is_table_of_block = block_lacks_some_nodes and n_rows == n_nodes_in_block
         # With several blocks, such rows would differ between the blocks, which another check has already reported.
-        has_row_per_client = len(states) == 1 and n_rows == len(first_oracle.nodes) and n_rows < first_oracle.n
-        if n_rows > 1 and (name == "x" or has_row_per_client):
+        is_only_block = len(states) == 1
+        if n_rows > 1 and (is_model or (is_only_block and is_table_of_block)):
             field = f"{type(states[0]).__name__}.{name}"
             text = f"{field} has {n_rows} rows {self._when}, which only works with a single block of nodes"
             self._note(f"rows of {name}", f"{text}. {self._advice_on_shared_field}")
@@ -369,16 +381,17 @@ class CheckedPlayer(Player):
             raise error
 
     def compare_processes(self, state: Any) -> None:
-        """Merge the violations that all ranks have found, so that each rank knows them all. All ranks call this.
-
-        `state` belongs to the signature of the `Player` hook, and is not needed here.
-        """
+        """Let the ranks share their findings. `state` is unused, and belongs to the signature of the `Player` hook."""
         if self._run.layout.size > 1:
-            by_rank = self._run.layout.transport.gather_objects(self.violations)
-            self.violations = {}
-            for violations in by_rank:
-                for key, text in violations.items():
-                    self._note(key, text)
+            self._merge_violations_of_all_ranks()
+
+    def _merge_violations_of_all_ranks(self) -> None:
+        """Give each rank the violations of the rules that any rank has found. All ranks must call this together."""
+        by_rank = self._run.layout.transport.gather_objects(self.violations)
+        self.violations = {}
+        for violations in by_rank:
+            for key, text in violations.items():
+                self._note(key, text)
 
     def notes(self) -> list[str]:
         return list(self.violations.values())
@@ -396,6 +409,19 @@ class CheckedPlayer(Player):
         record = json.loads(saved[SAVED].tobytes())
         self.violations = record["violations"]
         self._options_read.update(record["read"])
+
+
+def _share_memory(one_per_block: Sequence[torch.Tensor]) -> bool:
+    """Return whether several blocks hold the very same numbers. The first two blocks stand for all."""
+    first = one_per_block[0]
+    return len(one_per_block) > 1 and first.numel() > 0 and first.data_ptr() == one_per_block[1].data_ptr()
+
+
+def _version_handle(tensor: torch.Tensor) -> torch.Tensor:
+    """Return an empty tensor whose `_version` counts the changes in place of `tensor`. It keeps no memory alive."""
+    handle = tensor.detach()  # A detached tensor shares the version counter.
+    handle.data = tensor.new_empty(0)
+    return handle
 
 
 def _tensors(answer: Any) -> Iterator[torch.Tensor]:
