@@ -111,18 +111,20 @@ def _safe_root(decreasing: Callable[[float], float]) -> float:
 
 
 def promised(z: dict[str, float], plan: Sequence[Planned]) -> Events:
-    """Return the releases that a plan promises not to exceed, as events (noise multiplier, sampling rate, count).
+    """Return the planned noisy releases as events for the accountant: (noise multiplier, sampling rate, count).
 
-    `z` has the noise multiplier of each kind of release. It refers to the most exposed unit, so the events bound those
-    of every unit. All releases without sampling are combined into one Gaussian release.
+    `z` has the noise multiplier of each kind of release. It holds for the record or client with the least protection,
+    so the events bound the privacy loss of all. Gaussian releases without sampling compose to a single one, whose noise
+    multiplier is `1 / sqrt(sum count / z^2)`.
     """
     occurring = [kind for kind in plan if kind.count]
-    mu_squared = sum(kind.count / z[kind.name] ** 2 for kind in occurring if kind.rate == 1)
+    sum_of_inverse_squares = sum(kind.count / z[kind.name] ** 2 for kind in occurring if kind.rate == 1)
     sampled_events = tuple((z[kind.name], kind.rate, kind.count) for kind in occurring if kind.rate < 1)
-    if mu_squared == 0:
+    if sum_of_inverse_squares == 0:
         return sampled_events
-    joint_z = mu_squared**-0.5 / (1 + 1e-12)  # slightly less noise, as a margin for rounding
-    return (joint_z, 1.0, 1), *sampled_events
+    composed_z = sum_of_inverse_squares**-0.5 / (1 + 1e-12)  # slightly less noise, as a margin for rounding
+    composed_event = (composed_z, 1.0, 1)  # no sampling, one release
+    return composed_event, *sampled_events
 
 
 def spent(privacy: Privacy, z: dict[str, float], plan: Sequence[Planned]) -> float:
@@ -131,11 +133,12 @@ def spent(privacy: Privacy, z: dict[str, float], plan: Sequence[Planned]) -> flo
 
 
 def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, float]:
-    """Return the noise multipliers from the closed formula of the DIFF2 paper, with the constants of its code.
+    """Return the noise multiplier z of each kind of release, by the closed formula of the DIFF2 paper.
 
-    The formula uses Renyi DP at the single order alpha. Refreshes get the share 1/u of the budget; the published code
-    has u = 1.25. That code calls the noise `sigma = 2 z / (P n_min)`, for a multiplier z, P workers and at least n_min
-    records per worker.
+    A "refresh" or a "gradient" releases a whole gradient, and a "difference" its change since the last round. The
+    formula uses Renyi DP at the single order alpha: a kind with a share of the budget gets `z^2 = alpha count / (share
+    epsilon)`, where count is the number of all rounds for differences. The constants are those of the published code,
+    which gives refreshes the share 1/1.25, and calls `2 z / (workers * fewest records of a worker)` sigma.
     """
     counts = {kind.name: kind.count for kind in plan}
     if not set(counts) <= {"refresh", "difference", "gradient"}:
@@ -145,9 +148,9 @@ def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, fl
     full_gradient_kind = next(name for name in counts if name != "difference")
     if not counts.get("difference"):
         return {full_gradient_kind: math.sqrt(alpha * rounds / epsilon)}
-    period = rounds / counts["refresh"]
-    u = 1 / next(kind.share for kind in plan if kind.name == "refresh")
+    rounds_per_refresh = rounds / counts["refresh"]
+    inverse_share = 1 / next(kind.share for kind in plan if kind.name == "refresh")
     return {
-        "refresh": math.sqrt(u * alpha * rounds / (period * epsilon)),
-        "difference": math.sqrt(u / (u - 1) * alpha * rounds / epsilon),
+        "refresh": math.sqrt(inverse_share * alpha * rounds / (rounds_per_refresh * epsilon)),
+        "difference": math.sqrt(inverse_share / (inverse_share - 1) * alpha * rounds / epsilon),
     }

@@ -54,11 +54,14 @@ def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: V
         errors = chances - one_hot
         return ridge * x - linear + weight * (a.T @ errors).T.ravel(), chances
 
-    def margins(step: Vector) -> Vector:
-        # The curvature depends on the differences between the logits.
+    def logit_spread(step: Vector) -> Vector:
+        """Return for each record the most by which a step changes a difference between two of its logits.
+
+        The curvature depends on these differences, so Newton's method uses the result to limit its steps and to stop.
+        """
         return np.ptp(_logits(a, step), axis=1)
 
-    return _newton(gradient, partial(_softmax_step, a, weight=weight, ridge=ridge), margins, len(linear))
+    return _newton(gradient, partial(_softmax_step, a, weight=weight, ridge=ridge), logit_spread, len(linear))
 
 
 def _logits(a: Any, x: Vector) -> Vector:
@@ -109,22 +112,34 @@ def _newton(
     with np.errstate(all="ignore"):
         g, curvature = gradient(x)
         for _ in range(MOST_STEPS):
+            # A gradient that is 0 or not finite serves as the step itself. It keeps x, or makes x not finite too.
             has_direction = np.isfinite(g).all() and g.any()
             step = step_for(curvature, g=g) if has_direction else g
             # If no margin changes by more than 1e-8, the loss is quadratic up to rounding, and this step is the last.
             change = float(np.abs(margins(step)).max(initial=0.0))
             if not change > 1e-8:  # also true for nan
                 return x - step
-            size = 1.0
-            g, curvature = gradient(x - step)
-            # The curvature of a record changes by at most the factor exp(change), so short steps always descend. Longer
-            # ones do if the slope at their end is not positive, because the function is convex.
-            # x moves along `-step`, so `g @ step < 0` means a positive slope: the step has passed the minimum.
-            while size * change > 0.5 and g @ step < 0:
-                size /= 2
-                g, curvature = gradient(x - size * step)
+            size, g, curvature = _halve_until_descent(gradient, x, step, margin_change=change)
             x = x - size * step
     return x
+
+
+def _halve_until_descent(
+    gradient: Callable[[Vector], tuple[Vector, Vector]], x: Vector, step: Vector, margin_change: float
+) -> tuple[float, Vector, Vector]:
+    """Return a size at which `x - size * step` is sure to descend, and the gradient and curvature at that point.
+
+    `margin_change` is the most by which the whole step changes the argument of a record's loss, such as `a'x`. The
+    curvature changes by at most the factor `exp(margin_change)`, so short steps always descend. Longer ones do unless
+    they pass the minimum along their line, because the function is convex.
+    """
+    size = 1.0
+    g, curvature = gradient(x - step)
+    # x moves along `-step`, so `g @ step < 0` means a positive slope: the step has passed the minimum.
+    while size * margin_change > 0.5 and g @ step < 0:
+        size /= 2
+        g, curvature = gradient(x - size * step)
+    return size, g, curvature
 
 
 def newton_step(a: Any, curvature: Vector, ridge: Vector, g: Vector) -> Vector:

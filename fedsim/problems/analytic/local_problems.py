@@ -29,11 +29,14 @@ class LocallySolved(RecordsProblem):
         Raises:
             Unsupported: the functions are not strongly convex.
         """
-        if not (self.l2 and self.penalised.all() and self.scale.all()):
+        # l2 must apply to every feature, and no node may have the weight (`scale`) 0.
+        is_strongly_convex = self.l2 and self.penalised.all() and self.scale.all()
+        if not is_strongly_convex:
             raise Unsupported(
                 f"problem {self.kind!r} only has dual gradients if it is strongly convex. Set l2 and penalise_bias"
             )
-        return self._minimisers(s, np.zeros(len(s)), nodes)
+        # The point minimises `f_i(x) - s_i'x`, which has no further ridge term.
+        return self._minimisers(linear=s, ridges=np.zeros(len(s)), nodes=nodes)
 
     def local_prox(self, v: torch.Tensor, step: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the minimiser of `f_i(x) + |x - v_i|^2 / (2 step_i)` for each row of v.

@@ -39,24 +39,26 @@ def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: 
 
 @njit(LOSS, cache=True)
 def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
-    """Return `(x - b_i)' A_i (x - b_i) / 2`.
+    """Return `(x - b)' A (x - b) / 2` for the matrix A and centre b of one node. `slot` is the caller's index of it.
 
-    `reals` has the matrices of all nodes, and then their centres. Diagonal matrices only store their d diagonal
-    entries. `ints` has d, n, the entries per matrix, and then a table from the index `slot` to the node i.
+    `reals` has the matrices of all n nodes, and then their centres. A diagonal matrix only stores its d diagonal
+    entries. `scratch` holds `x - b`.
     """
     d = ints[0]
     n = ints[1]
     matrix_size = ints[2]
-    node = ints[3 + slot]
+    node = ints[3 + slot]  # the rest of `ints` is a table from slots to nodes
+    is_diagonal = matrix_size == d
+    matrix_begin = node * matrix_size
     centre_begin = n * matrix_size + node * d
     for c in range(d):
         scratch[c] = x[c] - reals[centre_begin + c]
     value = 0.0
     for c in range(d):
-        if matrix_size == d:
-            product = reals[node * d + c] * scratch[c]
+        if is_diagonal:
+            product = reals[matrix_begin + c] * scratch[c]
         else:
-            product = dot(reals, node * matrix_size + c * d, scratch, 0, d)  # row c of A_i times `x - b_i`
+            product = dot(reals, matrix_begin + c * d, scratch, 0, d)  # row c of A times `x - b`
         value += product * scratch[c]
     return 0.5 * value
 
@@ -102,22 +104,23 @@ class Quadratic(CompiledProblem):
         self._set_constants(self._extreme_eigenvalues(curvature) if extremes is None else extremes)
 
     def _store_coefficients(
-        self, curvature: NDArray[np.float64], centre: NDArray[np.float64], numbers: NDArray[np.float64] | None
+        self, curvature: NDArray[np.float64], centre: NDArray[np.float64], backing_array: NDArray[np.float64] | None
     ) -> None:
         """Pack the problem into `_reals` and `_ints`, the two flat arrays that the compiled functions read.
 
-        If `numbers` is given, `curvature` and `centre` are views of its two halves. A slot is the index by which
-        compiled code asks for a node. Here slot i is node i.
+        `_reals` has the curvatures and then the centres. If both are already the two halves of one `backing_array`,
+        that array is used without a copy.
         """
-        # `_reals` has the curvatures and then the centres. `numbers` already has this layout, which saves a copy.
-        if numbers is None:
+        if backing_array is None:
             self._reals = np.concatenate([curvature.ravel(), centre.ravel()])
         else:
-            self._reals = numbers.reshape(-1)
+            self._reals = backing_array.reshape(-1)
         self._curvature = self._reals[: curvature.size].reshape(curvature.shape)
         self._centre = self._reals[curvature.size :].reshape(centre.shape)
-        # `_ints` has dim, n, the number of entries of one curvature, and the node of each slot.
-        self._ints = np.concatenate([[self.dim, self.n, curvature[0].size], np.arange(self.n)]).astype(np.int64)
+        entries_per_matrix = curvature[0].size
+        header = [self.dim, self.n, entries_per_matrix]
+        node_numbers = np.arange(self.n)
+        self._ints = np.concatenate([header, node_numbers]).astype(np.int64)
 
     def _extreme_eigenvalues(self, curvature: NDArray[np.float64]) -> NDArray[np.float64]:
         """Return the smallest and the largest eigenvalue of each node's curvature, `[n, 2]`."""
@@ -195,25 +198,32 @@ class Consensus(Quadratic):
 
     def __init__(self, values: NDArray[np.float64]) -> None:
         # One buffer has the diagonal curvatures and the centres, so that `Quadratic` need not copy them.
-        numbers = np.empty((2, *values.shape))
-        numbers[0] = 1.0
-        numbers[1] = values
-        super().__init__(numbers[0], numbers[1], extremes=np.ones((len(values), 2)), numbers=numbers)
+        buffer = np.empty((2, *values.shape))
+        curvature, centre = buffer
+        curvature[:] = 1.0
+        centre[:] = values
+        mu_and_L_by_node = np.ones((len(values), 2))
+        super().__init__(curvature, centre, extremes=mu_and_L_by_node, numbers=buffer)
 
 
 @njit(cache=True)
-def _swap(values, last, draws):  # pragma: no cover - compiled
-    """Continue a Fisher-Yates shuffle of `values[: last + 1]` until the draws run out, and return the new `last`."""
-    # As in NumPy, a draw is cut to the bits of the largest allowed index, and rejected if it is still too large.
-    # The accepted indices overwrite the start of `draws`.
+def _continue_shuffle(values, last, draws):  # pragma: no cover - compiled
+    """Continue a Fisher-Yates shuffle of `values[: last + 1]` until the draws run out, and return the new `last`.
+
+    The first loop turns the random words `draws` into indices, and the second loop swaps. As in NumPy, a word is cut to
+    the bits of the largest allowed index, and rejected if it is still too large. The accepted indices overwrite the
+    words that have already been read.
+    """
     mask = 2 ** int(np.log2(last) + 1) - 1
     n_accepted = 0
     for draw in draws:
-        # The mask loses one bit as soon as half of it covers the largest allowed index.
-        # This index is `last - n_accepted`. Comparisons count as 0 or 1, so that the loop has no branches.
-        mask >>= (mask >> 1) >= (last - n_accepted)  # shift by 1 if the comparison is true
+        # Booleans count as 0 or 1, so that the loop has no branches.
+        largest_index = last - n_accepted
+        has_spare_bit = (mask >> 1) >= largest_index
+        mask >>= has_spare_bit
         draws[n_accepted] = draw & mask
-        n_accepted += draws[n_accepted] <= last - n_accepted  # if rejected, the next draw overwrites the entry
+        is_accepted = draws[n_accepted] <= largest_index
+        n_accepted += is_accepted  # if rejected, the next draw overwrites the entry
     # Without branches between them, the processor waits for the memory of many swaps at once.
     for k in range(n_accepted):
         values[last - k], values[draws[k]] = values[draws[k]], values[last - k]
@@ -223,13 +233,13 @@ def _swap(values, last, draws):  # pragma: no cover - compiled
 def shuffle(values: NDArray[np.float64], rng: np.random.Generator) -> None:
     """Do the same as `rng.shuffle(values)`, but several times as fast if the values do not fit into the cache.
 
-    This is a Fisher-Yates shuffle from the end, and `values[: last + 1]` is still unshuffled. `_swap` continues it with
+    This is a Fisher-Yates shuffle from the end, and `values[: last + 1]` is still unshuffled. `_continue_shuffle` continues it with
     a batch of `CACHED` random words, each of which places at most one value. NumPy shuffles the rest once it fits into
     the cache.
     """
     last = len(values) - 1
     while last > CACHED:
-        last = _swap(values, last, rng.integers(2**32, size=CACHED, dtype=np.uint32))
+        last = _continue_shuffle(values, last, rng.integers(2**32, size=CACHED, dtype=np.uint32))
     rng.shuffle(values[: last + 1])
 
 
@@ -243,19 +253,25 @@ def random_quadratic(
     the standard deviation of the random centres.
     """
     # Diagonal curvatures and centres share one buffer, which `Quadratic` can keep instead of copying both.
-    numbers = np.empty((2, n, dim))
-    curvature, centre = numbers
+    buffer = np.empty((2, n, dim))
+    diagonals, centre = buffer
     rng.standard_normal(out=centre)
     centre *= heterogeneity
     if dim == 1:
         return Quadratic(rng.permutation(np.geomspace(1.0, condition, n))[:, None], centre)
-    values = np.geomspace(1.0, condition, dim)
-    extremes = np.repeat([[values[0], values[-1]]], n, axis=0)
-    if diagonal:
-        curvature[:] = values
-        for row in curvature:
-            shuffle(row, rng)
-        return Quadratic(curvature, centre, extremes, numbers)
+    eigenvalues = np.geomspace(1.0, condition, dim)
+    mu_and_L_by_node = np.repeat([[eigenvalues[0], eigenvalues[-1]]], n, axis=0)
+    if not diagonal:
+        return Quadratic(_in_random_bases(eigenvalues, n, rng), centre, extremes=mu_and_L_by_node)
+    diagonals[:] = eigenvalues
+    for row in diagonals:
+        shuffle(row, rng)
+    return Quadratic(diagonals, centre, extremes=mu_and_L_by_node, numbers=buffer)
+
+
+def _in_random_bases(eigenvalues: NDArray[np.float64], n: int, rng: np.random.Generator) -> NDArray[np.float64]:
+    """Return n symmetric matrices with these eigenvalues, each with its own random orthonormal eigenvectors."""
+    dim = len(eigenvalues)
     basis = np.linalg.qr(rng.standard_normal((n, dim, dim)))[0]
-    curvature = np.einsum("nik,k,njk->nij", basis, values, basis)
-    return Quadratic((curvature + curvature.transpose(0, 2, 1)) / 2, centre, extremes)
+    matrices = np.einsum("nik,k,njk->nij", basis, eigenvalues, basis)
+    return (matrices + matrices.transpose(0, 2, 1)) / 2  # removes the asymmetry from rounding
