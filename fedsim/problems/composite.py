@@ -199,12 +199,17 @@ class SCAD(Term):
         return 1.0 / (self.a - 1.0)
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
-        w = self.weight
+        """Return the penalty of each row, summed over its coordinates.
+
+        It is linear in |x| up to `weight`, quadratic up to `a * weight`, and constant beyond.
+        """
+        weight = self.weight
         a = self.a
-        t = x.abs()
-        middle = (2 * a * w * t - t * t - w * w) / (2 * (a - 1))
-        flat = torch.full_like(t, 0.5 * (a + 1) * w * w)
-        return row_sums(torch.where(t <= w, w * t, torch.where(t <= a * w, middle, flat)))
+        magnitude = x.abs()
+        quadratic = (2 * a * weight * magnitude - magnitude * magnitude - weight * weight) / (2 * (a - 1))
+        constant = torch.full_like(magnitude, 0.5 * (a + 1) * weight * weight)
+        beyond_linear = torch.where(magnitude <= a * weight, quadratic, constant)
+        return row_sums(torch.where(magnitude <= weight, weight * magnitude, beyond_linear))
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Apply soft thresholding, a linear function or the identity, depending on |v|. It needs `step < a - 1`."""

@@ -100,29 +100,34 @@ class _LayerDifference(NamedTuple):
     input_change: torch.Tensor | None  # w, or None in the first layer, whose input is the record itself
 
     def squared_norm_bounds(self, has_bias: bool) -> torch.Tensor:
-        """Return upper bounds `[m]` of `|u a' + s_ w'|^2`, including rounding. A bias is an input of 1.
+        """Return an upper bound of the squared norm of each record's gradient difference in this layer, `[m]`.
 
-        u is the change of the output gradient, a the new input, s_ the old output gradient, and w the change of the
-        input. `SUMMING` allows for the error of this formula in float64, and `ROUNDING` for that of the entries in
-        their own data type.
+        The difference is `outer(signal_change, new_input) + outer(old_signal, input_change)`, where a signal is the
+        gradient of the layer's output. A bias counts as a further input of 1.
         """
-        u, a, s_, w = self
-        first = _square(u) * (_square(a) + has_bias)
-        if w is None:
-            return first
-        second = _square(s_) * _square(w)
-        mixed = 2 * _inner(u, s_) * _inner(a, w)
-        # The mixed term can cancel the others, so the bound allows for rounding in proportion to their sizes.
-        square = first + second + mixed + SUMMING * (first + second)
-        rounding_error = ROUNDING * torch.finfo(u.dtype).eps * (first.sqrt() + second.sqrt())
-        return (square.clamp(min=0).sqrt() + rounding_error).square()
+        first = _square(self.signal_change) * (_square(self.new_input) + has_bias)
+        if self.input_change is None:
+            return first  # A single term has nothing to cancel against, so it needs no allowance for rounding.
+        second = _square(self.old_signal) * _square(self.input_change)
+        mixed = 2 * _inner(self.signal_change, self.old_signal) * _inner(self.new_input, self.input_change)
+        # The mixed term can cancel the others, so the bound allows for two errors in proportion to their sizes.
+        error_of_float64_sum = SUMMING * (first + second)
+        square = first + second + mixed + error_of_float64_sum
+        error_of_entries = ROUNDING * torch.finfo(self.signal_change.dtype).eps * (first.sqrt() + second.sqrt())
+        return (square.clamp(min=0).sqrt() + error_of_entries).square()
 
 
 class DenseDifference(Signals):
     """Differences `u a' + s_ w'` of every layer. In the first layer, `w` is zero and omitted."""
 
     def __init__(self, new: DenseSignals, old: DenseSignals) -> None:
-        """Store `new - old` by layer. `a` is a layer's input, and `s`, its signal, the gradient of its output."""
+        """Store the difference between the per-record gradients at two models, as factors for each layer.
+
+        A layer's gradient is `outer(s, a)`, for its input a and the gradient s of its output (the signal). The product
+        rule splits the difference into two terms with these factors:
+
+            outer(s_new, a_new) - outer(s_old, a_old) = outer(s_new - s_old, a_new) + outer(s_old, a_new - a_old)
+        """
         self.layers = new.layers
         self._parts: list[_LayerDifference] = []
         for place, (after, before) in enumerate(zip(new.parts, old.parts, strict=True)):
@@ -139,10 +144,12 @@ class DenseDifference(Signals):
         return torch.stack([part.squared_norm_bounds(layer.bias) for layer, part in pairs], dim=1)
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
-        """Return the sum `[dim]` of the records' gradient differences, with `weights [m, layers]`.
+        """Return the sum `[dim]` of the records' gradients at a new model minus those at an old one.
 
-        A layer's signal is the gradient of its output. A record's difference is `signal_change new_input' + old_signal
-        input_change'`, so the sum takes at most two matrix products per layer.
+        `weights` is `[records, layers]`. The sum takes at most two matrix products per layer, because one record's
+        difference has this form, where a signal is the gradient of the layer's output:
+
+            outer(signal_change, new_input) + outer(old_signal, input_change)
         """
         sums = []
         for layer_index, (layer, part) in enumerate(zip(self.layers, self._parts, strict=True)):

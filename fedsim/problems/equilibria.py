@@ -81,22 +81,23 @@ class AllocationParameters(Parameters):
     phase: Finite = 0.0
 
     def problem(self, n: int, seed: int, base: Path) -> Problem:
-        """Return the game for n nodes that minimises the costs `sum_i a_i'x_i^2 / 2` with `sum x_i = sum demand_i`.
+        """Return the game in which n nodes meet their total demand for resources at the least total cost.
 
-        `waves` gives reproducible irregular numbers for the cost factors a and the demands. The last part, the amounts
-        x, is private: each node has its own, and never sends it.
+        Its variables are the prices y, which all nodes share, and each node's own amounts x, which it never sends
+        (`private`). Node i pays `sum_j cost_factors[i, j] * x[j]^2 / 2`.
         """
-        w = torch.from_numpy(waves(self.phase, n, self.dim, 2))
-        a = 2 + w[..., 0]
-        demand = 1 + w[..., 1]
-        # The multiplier y of the constraint is a price. At the solution, `x_i = -y / a_i` meets the total demand.
-        price = -demand.sum(0) / (1 / a).sum(0)
+        # `waves` gives reproducible irregular numbers between -1 and 1, and `phase` acts as their seed.
+        irregular = torch.from_numpy(waves(self.phase, n, self.dim, 2))
+        cost_factors = 2 + irregular[..., 0]
+        demand = 1 + irregular[..., 1]
+        # The multiplier y of the constraint is a price. The amounts `-price / cost_factors` meet the total demand.
+        price = -demand.sum(0) / (1 / cost_factors).sum(0)
 
         def value(i: int, y: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
-            return a[i] @ x**2 / 2 + y @ (x - demand[i])
+            return cost_factors[i] @ x**2 / 2 + y @ (x - demand[i])
 
         parts = {"y": self.dim, "x": self.dim}
-        solution = torch.cat([price.expand_as(a), -price / a], 1)
+        solution = torch.cat([price.expand_as(cost_factors), -price / cost_factors], 1)
         allocation = Formula(value, n, parts, maximised=["y"], private=True, solution=solution)
         allocation.kind = "allocation"
         return allocation

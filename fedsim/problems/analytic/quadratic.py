@@ -233,7 +233,7 @@ def _continue_shuffle(values, last, draws):  # pragma: no cover - compiled
 def shuffle(values: NDArray[np.float64], rng: np.random.Generator) -> None:
     """Do the same as `rng.shuffle(values)`, but several times as fast if the values do not fit into the cache.
 
-    This is a Fisher-Yates shuffle from the end, and `values[: last + 1]` is still unshuffled. `_continue_shuffle` continues it with
+    This is a Fisher-Yates shuffle from the end, and `values[: last + 1]` is still unshuffled. `_continue_shuffle` gets
     a batch of `CACHED` random words, each of which places at most one value. NumPy shuffles the rest once it fits into
     the cache.
     """

@@ -52,29 +52,32 @@ class SharedCurvature(Problem):
     kind = "shared_curvature"
 
     def __init__(self, n: int, records: int, dim: int, seed: int) -> None:
-        """Draw the records b of the loss `sum_j lam_j (w_j^2/2 - 1.5 cos w_j) - b'w`.
+        """Draw random records, and deal them to the n nodes in turn.
 
-        The second derivative is at most `2.5 lam_j`, so a largest lam of 1/2.5 gives L = 1. Before clipping, the
-        records have a mean of norm 0.5, and noise with a norm of about 0.4.
+        A record is a vector b in the unit ball. Its loss at the model w is
+        `sum_j curvature_j (w_j^2/2 - 1.5 cos w_j) - b'w`.
         """
         self.n = n
         self.dim = dim
         rng = np.random.default_rng(seed)
-        lam = np.logspace(0, -2, dim) / 2.5
-        mean = rng.normal(size=dim) * np.sqrt(lam)
-        mean *= 0.5 / np.linalg.norm(mean)
-        # Each row of b is a record in the unit ball. The records are dealt to the nodes in turn.
-        b = mean + 0.4 * rng.normal(size=(records, dim)) / np.sqrt(dim)
+        # The second derivative along coordinate j is at most `2.5 curvature_j`, so dividing by 2.5 gives L = 1.
+        curvatures = np.logspace(0, -2, dim) / 2.5
+        mean_norm = 0.5
+        noise_norm = 0.4  # approximately
+        # The mean record has a random direction, whose variance along each coordinate is proportional to the curvature.
+        mean = rng.normal(size=dim) * np.sqrt(curvatures)
+        mean *= mean_norm / np.linalg.norm(mean)
+        b = mean + noise_norm * rng.normal(size=(records, dim)) / np.sqrt(dim)
         b /= np.maximum(np.linalg.norm(b, axis=1, keepdims=True), 1.0)
         self.parts = [torch.from_numpy(np.ascontiguousarray(b[node::n])) for node in range(n)]
         self.records = np.array([len(part) for part in self.parts], dtype=np.int64)
         self.L = np.ones(n)
-        self._lam = torch.from_numpy(lam)
+        self._curvatures = torch.from_numpy(curvatures)
         self._means = torch.stack([part.mean(dim=0) for part in self.parts])
 
     def slope(self, w: torch.Tensor) -> torch.Tensor:
         """Return the part of the gradient that is the same for all records, `[..., dim]`."""
-        return self._lam * (w + 1.5 * torch.sin(w))
+        return self._curvatures * (w + 1.5 * torch.sin(w))
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         """Return the mean, or the weighted sum over a minibatch, of the records' gradients `slope(x) - b`.
@@ -92,7 +95,7 @@ class SharedCurvature(Problem):
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         x = x.expand(len(nodes), -1)
-        shared = (self._lam * (x * x / 2 - 1.5 * torch.cos(x))).sum(dim=1)
+        shared = (self._curvatures * (x * x / 2 - 1.5 * torch.cos(x))).sum(dim=1)
         return shared - (self._means[nodes] * x).sum(dim=1)
 
     def per_record(self) -> SharedCurvatureRecords:

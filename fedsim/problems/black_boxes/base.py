@@ -100,34 +100,48 @@ class BlackBox(Problem):
     def answers(self, points: torch.Tensor, nodes: Nodes) -> tuple[torch.Tensor, int]:
         """Return the values at the points, after retries and penalties, and the number of failed evaluations.
 
-        `self.failures` has the settings for retries and penalties, and `self.reason` describes the last failure.
-        `_seeds` are the random seeds of the current query, which end with this call.
+        A failed evaluation gives nan. The setting `failures.penalty`, if any, replaces it after the last retry.
 
         Raises:
             RunError: the function of a client has failed many times and never returned a value.
         """
-        query_seeds = self._seeds  # retries overwrite the attribute
+        query_seeds = self._seeds  # the random seeds of the current query, if any
         values = self.values(points, nodes)
         # Infinite points come from a diverging method, not from a broken function.
         is_finite_point = points.isfinite().all(dim=2)
-        n_failed = 0
-        for retries_left in reversed(range(self.failures.retries + 1)):
-            rows, places = (values.isnan() & is_finite_point).nonzero(as_tuple=True)
-            if not len(rows):
-                break
-            is_first_failure = n_failed == 0 and not self._missing.any()
-            if is_first_failure:
-                warnings.warn(f"{self.reason}; further failures are counted as `failures`", stacklevel=2)
-            n_failed += len(rows)
-            if retries_left:
-                seeds = None if query_seeds is None else query_seeds[rows.numpy(), places.numpy()]
-                values[rows, places] = self._retry(points[rows, places], nodes[rows.numpy()], seeds, retries_left)
-        self._seeds = None
-
+        n_failed = self._retry_failures(values, points, nodes, is_finite_point, query_seeds)
+        self._seeds = None  # The seeds only serve one query.
         self._refuse_broken(values.isnan() & is_finite_point, nodes)
         if self.failures.penalty is not None:
             values = values.nan_to_num(self.failures.penalty)
         return values, n_failed
+
+    def _retry_failures(
+        self,
+        values: torch.Tensor,
+        points: torch.Tensor,
+        nodes: Nodes,
+        is_finite_point: torch.Tensor,
+        query_seeds: NDArray[np.uint64] | None,
+    ) -> int:
+        """Evaluate the finite points whose `values` are nan again, in place. Return the number of failed attempts.
+
+        The problem's first failure gives a warning with its reason.
+        """
+        n_failed = 0
+        # The last iteration has no retries left, and only counts the failures.
+        for retries_left in reversed(range(self.failures.retries + 1)):
+            rows, columns = (values.isnan() & is_finite_point).nonzero(as_tuple=True)
+            if not len(rows):
+                break
+            is_first_failure = n_failed == 0 and not self._missing.any()  # `_missing` counts those of earlier calls
+            if is_first_failure:
+                warnings.warn(f"{self.reason}; further failures are counted as `failures`", stacklevel=3)
+            n_failed += len(rows)
+            if retries_left:
+                seeds = None if query_seeds is None else query_seeds[rows.numpy(), columns.numpy()]
+                values[rows, columns] = self._retry(points[rows, columns], nodes[rows.numpy()], seeds, retries_left)
+        return n_failed
 
     def _retry(
         self, points: torch.Tensor, nodes: Nodes, query_seeds: NDArray[np.uint64] | None, retries_left: int

@@ -73,14 +73,18 @@ class Polytope:
     """
 
     def __init__(self, matrix: Reals, upper: Reals) -> None:
+        """Store the feasible set: the points z with `matrix z <= upper` and `0 <= z <= 1`. It must not be empty."""
         row_norms = np.linalg.norm(matrix, axis=1)
         row_norms[row_norms == 0.0] = 1.0
         self._matrix = matrix / row_norms[:, None]
         self._upper = upper / row_norms
         dim = matrix.shape[1]
-        self._sides = np.vstack([-self._matrix, np.eye(dim), -np.eye(dim)])  # sides z >= bounds
+        # The solver needs the form `sides z >= bounds`: `-matrix z >= -upper`, `z >= 0` and `-z >= -1`.
+        self._sides = np.vstack([-self._matrix, np.eye(dim), -np.eye(dim)])
         self._bounds = np.concatenate([-self._upper, np.zeros(dim), -np.ones(dim)])
-        if self._nearest(np.full(dim, 0.5)) is None:
+        cube_centre = np.full(dim, 0.5)
+        is_empty = self._nearest(cube_centre) is None
+        if is_empty:
             raise InputError("problem.constraints: no point between lower and upper satisfies all constraints")
 
     def __call__(self, points: Reals) -> Reals:

@@ -124,7 +124,10 @@ class InProcesses:
             return _started(self._name, self._base)
 
     def _ask(self, child: Child, question: tuple[Point, int, int]) -> tuple[float, str]:
-        """Return the answer of a process. If it takes too long or crashes, end it and raise `Failed`."""
+        """Send a process the question `(x, node, seed)`, and return its answer `(value, reason of a failure or "")`.
+
+        If the process takes too long or crashes, end it and raise `Failed`.
+        """
         try:
             return child.ask(question, self._timeout)
         except TimeoutError:
@@ -143,12 +146,16 @@ class InProcesses:
             child.end()
 
 
-def _started(name: str, base: str) -> Child:
-    """Return a process that evaluates one function. It ends together with the current process."""
-    child = Child(f"from {__name__} import serve; serve({name!r}, {base!r})")
-    # The imports do not count towards the time limit. If the process fails to start, the first evaluation reports it.
+def _started(function_name: str, base_folder: str) -> Child:
+    """Start a process that evaluates a user function, and wait until it has finished its imports.
+
+    `function_name` is `file.py:name` or `package.module:name`, relative to `base_folder`. The process ends together
+    with the current one.
+    """
+    child = Child(f"from {__name__} import serve; serve({function_name!r}, {base_folder!r})")
+    # Waiting here keeps the imports out of the time limit. The first evaluation reports a failure to start.
     with suppress(EOFError):
-        child.receive()
+        child.receive()  # The first message only says that the process is ready.
     return child
 
 

@@ -55,16 +55,26 @@ class SyntheticQuadratic(BlackBox):
     has_gradient = True
 
     def __init__(self, n: int, dim: int, heterogeneity: float, noise: float, seed: int) -> None:
+        """Draw the factors of `f_i = (sum_j (square_ij u_j^2 + linear_ij u_j) + 1) / (10 dim)`, where `u = 20 x - 10`.
+
+        Each factor has the mean 1 over the n clients, and `heterogeneity` scales its deviations.
+        """
         super().__init__(n, dim, noise)
-        rng = np.random.RandomState(seed % 2**32)  # same random numbers as in the authors' code
-        # a and b are `[n, dim]`, and each of their columns adds up to 1.
-        a, b = (rng.dirichlet(np.full(n, 1.0 / n), size=dim).T for _ in range(2))
+        rng = np.random.RandomState(seed % 2**32)  # same random numbers as in the code of the FZooS paper
+
+        def draw_factors() -> torch.Tensor:
+            shares = rng.dirichlet(np.full(n, 1.0 / n), size=dim).T  # `[n, dim]`, and each column adds up to 1
+            return torch.from_numpy(1.0 + heterogeneity * (shares - 1.0 / n))
+
+        self._square_factors = draw_factors()
+        self._linear_factors = draw_factors()
         self._start = torch.from_numpy(rng.uniform(0.0, 1.0, dim))
-        self._square, self._linear = (torch.from_numpy(1.0 + heterogeneity * (c - 1.0 / n)) for c in (a, b))
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         u = 20.0 * points - 10.0
-        return ((self._square[node] * u + self._linear[node]) * u).sum(dim=1).add(1.0) / (10.0 * self.dim)
+        return ((self._square_factors[node] * u + self._linear_factors[node]) * u).sum(dim=1).add(1.0) / (
+            10.0 * self.dim
+        )
 
     def optimum(self) -> torch.Tensor:
         """Return the minimiser of the mean."""

@@ -68,21 +68,23 @@ class Ranking(OwnBlackBox):
         self._rank = rank
 
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
-        """Return the rank of each point, `[rows, count]`, with 0 for the best. Unlisted points get `count`.
+        """Return the rank of each point among those of its node, `[rows, count]`, with 0 for the best.
 
-        The user's function gets the points projected onto the feasible set (`inside`), in the user's units (`real`).
-        `follow` seeds the global generators for each node, and `seeded` restores them afterwards.
+        The user's function returns the indices of the points, best first. It may list only the best ones, and all
+        others then get the rank `count`.
         """
-        inside = self.inside(points.double())
+        feasible_points = self.inside(points.double())
         rows, count = points.shape[:2]
         ranks = np.full((rows, count), float(count))
-        seeds = self.seeds_of(inside, nodes)
-        with seeded():
+        # One call ranks all points of a node, so it only needs the seed of the first point.
+        point_seeds = self.seeds_of(feasible_points, nodes)
+        with seeded():  # restores the global random generators afterwards
             for row, node in enumerate(nodes.tolist()):
-                follow(seeds[row, 0])
-                answer = self._rank(self.real(inside[row].numpy()), node)
-                order = _checked_order(answer, count, node)
-                ranks[row, order] = np.arange(len(order))
+                follow(point_seeds[row, 0])  # seeds them
+                points_in_user_units = self.real(feasible_points[row].numpy())
+                answer = self._rank(points_in_user_units, node)
+                best_first = _checked_order(answer, count, node)
+                ranks[row, best_first] = np.arange(len(best_first))
                 self.evaluations += 1
         return torch.from_numpy(ranks)
 

@@ -129,10 +129,11 @@ def _words(command: str) -> list[str]:
 
 
 def code_of_command(command: str) -> list[str]:
-    """Return the scripts that a command names, and its program if this is given by a path.
+    """Return the files of the user's own code that a command names: its scripts, and possibly its program.
 
-    Other arguments are left out, because the command may write to these files. So is an interpreter with an absolute
-    path, which may differ between the hosts of a job.
+    The program counts if it is a script or is given by a path. An absolute path followed by a script, as in
+    `/usr/bin/python f.py`, is taken for an interpreter. It does not count, because it may differ between the hosts of a
+    job. Arguments other than scripts never count, because the command may write to these files.
     """
     try:
         program, *arguments = _words(command)
@@ -141,7 +142,8 @@ def code_of_command(command: str) -> list[str]:
     scripts = [word for word in arguments if word.endswith(SCRIPTS)]
     is_path = Path(program).name != program
     is_interpreter = Path(program).is_absolute() and bool(scripts)
-    if program.endswith(SCRIPTS) or (is_path and not is_interpreter):
+    is_program_user_code = program.endswith(SCRIPTS) or (is_path and not is_interpreter)
+    if is_program_user_code:
         return [program, *scripts]
     return scripts
 

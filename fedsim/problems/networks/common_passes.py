@@ -36,54 +36,61 @@ class CommonPasses:
 
         `rows` is the object that runs the network. `_is_known` marks the passes that are already computed.
         """
-        self._rows = rows
+        self._evaluator = rows
         self._task = task
-        self._lists = lists
-        self._model = x.clone(), buffers.clone()
-        # The records of all nodes are cut into passes of `_size` records, which start at `_begins`.
-        self._size = min(rows.evaluation_size, RECORDS)
-        self._losses = np.zeros(len(lists.records))
-        self._begins = np.arange(0, len(lists.records), self._size)
-        self._is_known = np.zeros(len(self._begins), bool)
+        self._node_records = lists
+        self._parameters = x.clone()
+        self._buffers = buffers.clone()
+        # The records of all nodes are cut into passes of `_pass_size` records, which start at `_pass_begins`.
+        self._pass_size = min(rows.evaluation_size, RECORDS)
+        self._record_losses = np.zeros(len(lists.records))
+        self._pass_begins = np.arange(0, len(lists.records), self._pass_size)
+        self._is_known = np.zeros(len(self._pass_begins), bool)
         # The numbers of right answers and of all labels, added up over the passes that are computed so far.
-        self._hits = np.zeros(2, np.int64)
+        self._n_correct = 0
+        self._n_labels = 0
 
     def is_of(self, x: torch.Tensor, buffers: torch.Tensor) -> bool:
         """Return whether these are the passes of this model."""
-        return all(map(torch.equal, self._model, (x, buffers)))
+        return all(map(torch.equal, (self._parameters, self._buffers), (x, buffers)))
 
     def losses(self, nodes: Nodes) -> NDArray[np.float64]:
-        """Return the mean loss of each of these nodes."""
-        lists = self._lists
-        is_wanted = np.zeros(len(lists), bool)
-        is_wanted[nodes] = True
-        # A pass is needed if any of its records belongs to a wanted node.
-        is_pass_wanted = np.logical_or.reduceat(is_wanted.repeat(lists.sizes), self._begins)
+        """Return the mean loss of each of these nodes.
+
+        The records of all nodes lie one after another. A pass evaluates a fixed range of them, and only runs if it has
+        a record of one of these nodes. `reduceat(values, begins)` reduces the values from each begin to the next.
+        """
+        node_records = self._node_records
+        is_node_wanted = np.zeros(len(node_records), bool)
+        is_node_wanted[nodes] = True
+        is_record_wanted = is_node_wanted.repeat(node_records.sizes)
+        is_pass_wanted = np.logical_or.reduceat(is_record_wanted, self._pass_begins)
         self._compute(is_pass_wanted)
-        sums_by_node = np.add.reduceat(self._losses, lists.ends[:-1])
-        return (sums_by_node / lists.sizes)[nodes]
+        node_begins = node_records.ends[:-1]  # `ends` starts with 0
+        sums_by_node = np.add.reduceat(self._record_losses, node_begins)
+        return (sums_by_node / node_records.sizes)[nodes]
 
     def hits(self) -> tuple[int, int]:
         """Return the number of right answers on the records of all nodes, and that of all labels."""
         self._compute(np.ones_like(self._is_known))
-        return int(self._hits[0]), int(self._hits[1])
+        return int(self._n_correct), int(self._n_labels)
 
     @torch.no_grad()
     def _compute(self, is_wanted: NDArray[np.bool_]) -> None:
         """Run the forward passes that `is_wanted [passes]` marks, unless they are known already.
 
-        Pass k evaluates the k-th range of `_size` records. It stores their losses, and adds to the two counts in the
-        array `_hits`: right answers and labels.
+        Pass k evaluates the k-th range of records. It stores their losses, and counts the correct predictions.
         """
-        evaluator = self._rows
-        x, buffers = self._model
-        for number in np.flatnonzero(is_wanted & ~self._is_known):
-            part = slice(number * self._size, (number + 1) * self._size)
-            with evaluator.evaluating(x, buffers, None):
-                losses, outputs, labels = evaluator.of_records(torch.from_numpy(self._lists.records[part]).to(x.device))
-            self._losses[part] = losses.numpy(force=True)
+        for k in np.flatnonzero(is_wanted & ~self._is_known):
+            part = slice(k * self._pass_size, (k + 1) * self._pass_size)
+            with self._evaluator.evaluating(self._parameters, self._buffers, None):
+                records = torch.from_numpy(self._node_records.records[part]).to(self._parameters.device)
+                losses, outputs, labels = self._evaluator.of_records(records)
+            self._record_losses[part] = losses.numpy(force=True)
             if self._task.has_accuracy:
                 answers = Answers(self._task)
                 answers.add(Outcome(losses.mean(), outputs, labels, len(losses)))
-                self._hits += hits_of(answers.predictions())
-            self._is_known[number] = True
+                n_correct, n_labels = hits_of(answers.predictions())
+                self._n_correct += n_correct
+                self._n_labels += n_labels
+            self._is_known[k] = True

@@ -29,24 +29,28 @@ class Samples(NamedTuple):
 
 
 def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
-    """Choose the numbers of a few records on which fedsim compares a shortcut with the plain loop.
+    """Choose a few records on which fedsim tests whether a faster computation agrees with ordinary training.
 
-    `batches` are two small batches of different lengths, from the first and the last node. `further` are 48 random
-    records. `labels` are records that cover many different labels, and 8 random ones.
+    `parts` has the record numbers of each node. All fields of the result contain record numbers too.
     """
 
     def on_device(records: Any) -> torch.Tensor:
         return torch.as_tensor(records).to(labels.device)
 
+    n_random = 48
+    n_random_besides_covering = 8
     # The candidates are random records with about a million labels in total.
-    n_candidates = max(48, (1 << 20) // labels[0].numel())
+    n_candidates = max(n_random, (1 << 20) // labels[0].numel())
     candidates = np.random.default_rng(0).permutation(len(labels))[:n_candidates]
+    # These are two small batches of different lengths.
     of_first_node = _evenly_spaced(parts[0], count=4)
     of_last_node = _evenly_spaced(parts[len(parts) - 1], count=3)
+    random_records = np.resize(candidates, n_random)  # repeats records if there are too few
+    records_with_many_labels = np.r_[_covering_the_labels(candidates, labels), candidates[:n_random_besides_covering]]
     return Samples(
         batches=(on_device(of_first_node), on_device(of_last_node)),
-        further=on_device(np.resize(candidates, 48)),
-        labels=on_device(np.r_[_covering_the_labels(candidates, labels), candidates[:8]]),
+        further=on_device(random_records),
+        labels=on_device(records_with_many_labels),
     )
 
 

@@ -29,7 +29,7 @@ class Recorded:
         function: function of tensors on one device that returns a new tensor. It must only depend on their values.
     """
 
-    _holder: ClassVar[weakref.ref[Recorded] | None] = None  # the function whose graphs currently use memory
+    _owner_reference: ClassVar[weakref.ref[Recorded] | None] = None  # the function whose graphs currently use memory
 
     def __init__(self, function: Function) -> None:
         self._function = function
@@ -56,21 +56,25 @@ class Recorded:
         self._calls[shapes] += 1
         if self._calls[shapes] <= CALLS or len(self._graphs) == GRAPHS:
             return
-        self._delete_graphs_of_other_functions()
+        self._take_over_graph_memory()
         try:
             self._graphs[shapes] = self._record(arguments)
         except RuntimeError:
             # The function cannot be captured, so it runs directly from now on.
             self._refused = True
 
-    def _delete_graphs_of_other_functions(self) -> None:
-        """Delete the graphs of other functions, because a study keeps all its problems but runs them one by one."""
-        last_recorder = None if Recorded._holder is None else Recorded._holder()
-        if last_recorder is not None and last_recorder is not self:
-            last_recorder._graphs = {}
-            last_recorder._calls = Counter()
-            last_recorder._pool = None
-        Recorded._holder = weakref.ref(self)
+    def _take_over_graph_memory(self) -> None:
+        """Make this object the only owner of CUDA graphs, and delete those of the previous owner.
+
+        A study keeps all its problems but runs them one by one, so the old graphs would only use up memory.
+        """
+        weak_reference = Recorded._owner_reference
+        previous_owner = None if weak_reference is None else weak_reference()  # None if it no longer exists
+        if previous_owner is not None and previous_owner is not self:
+            previous_owner._graphs = {}
+            previous_owner._calls = Counter()
+            previous_owner._pool = None
+        Recorded._owner_reference = weakref.ref(self)
 
     def _record(self, arguments: tuple[torch.Tensor, ...]) -> Function:
         """Return a function that replays the kernels on copies of its arguments, in memory that all graphs share."""

@@ -66,38 +66,40 @@ def _gradients(widths, tanh, records, labels, x, places, weights, out):  # pragm
 
 
 @njit(inline="always")
-def _gradient(widths, tanh, records, labels, x, which, weights, out):  # pragma: no cover - compiled
-    """Write the gradient of one network with the parameters x to `out`, by backpropagation.
+def _gradient(widths, uses_tanh, records, labels, parameters, batch, weights, out):  # pragma: no cover - compiled
+    """Write the gradient of one network's weighted cross-entropy to `out`, by backpropagation.
 
-    `which` are the numbers of m records, and `weights` their factors in the loss. `_layer` gives views of a layer's
-    matrix w and its bias. Outputs of layers, and the gradients with respect to them (slopes), are `[outputs, m]`.
+    `batch` has the numbers of m records, and `weights` their factors in the loss. Outputs of layers, and the gradients
+    with respect to them (slopes), are `[outputs, m]`. For a few records, the first layer uses loops that read them
+    where they are. Otherwise it uses matrix products with a copy of them.
     """
-    m = len(which)
+    m = len(batch)
     has_few_records = m <= FEW
     # Plain constants have types of their own, for which numba would compile `_layer` again.
     start = np.int64(0)
     first_layer = np.int64(1)
+    n_copied = 0 if has_few_records else m
+    copied_inputs = _taken(records, batch, n_copied)
 
-    # With few records, the first layer reads them where they are, so the copy `a` stays empty.
-    a = _taken(records, which, 0 if has_few_records else m)
-    w, bias = _layer(x, start, widths, first_layer)
-    z = np.empty((len(w), m), x.dtype)
+    # Forward pass
+    matrix, bias = _layer(parameters, start, widths, first_layer)
+    first_outputs = np.empty((len(matrix), m), parameters.dtype)
     if has_few_records:
-        _products(w, records, which, z)
+        _products(matrix, records, batch, first_outputs)
     else:
-        np.dot(w, a.T, z)
-    _add_bias(z, bias)
+        np.dot(matrix, copied_inputs.T, first_outputs)
+    _add_bias(first_outputs, bias)
+    outputs, activations = _forward_through_later_layers(widths, uses_tanh, parameters, first_outputs)
 
-    outputs, activations = _forward_through_later_layers(widths, tanh, x, z)
-    _softmax_slopes(outputs, labels, which, weights)  # overwrites the outputs with their slopes
-    slopes = _back_through_later_layers(widths, tanh, x, activations, outputs, out)
-
-    dw, db = _layer(out, start, widths, first_layer)
+    # Backward pass
+    _softmax_slopes(outputs, labels, batch, weights)  # overwrites the outputs with their slopes
+    slopes = _back_through_later_layers(widths, uses_tanh, parameters, activations, outputs, out)
+    matrix_gradient, bias_gradient = _layer(out, start, widths, first_layer)
     if has_few_records:
-        _write_sums(slopes, records, which, dw)
+        _write_sums(slopes, records, batch, matrix_gradient)
     else:
-        np.dot(slopes, a, dw)
-    _sum_records(slopes, db)
+        np.dot(slopes, copied_inputs, matrix_gradient)
+    _sum_records(slopes, bias_gradient)
 
 
 @njit(inline="always")
@@ -118,24 +120,27 @@ def _forward_through_later_layers(widths, tanh, x, first_outputs):  # pragma: no
 
 
 @njit(inline="always")
-def _back_through_later_layers(widths, tanh, x, activations, last_slopes, out):  # pragma: no cover - compiled
+def _back_through_later_layers(
+    widths, uses_tanh, parameters, activations, last_slopes, out
+):  # pragma: no cover - compiled
     """Write the gradients of all layers after the first to `out`. Return the slopes of the first layer's outputs.
 
-    Slopes `[outputs, m]` are the gradients of the loss with respect to a layer's outputs. `layer` counts from 0 and
-    maps `widths[layer]` inputs, which are `activations[layer - 1]`, to `widths[layer + 1]` outputs. `_layer` counts
-    from 1. The flag `tanh` chooses tanh instead of ReLU.
+    Slopes `[outputs, m]` are the gradients of the loss with respect to a layer's outputs. Layers count from 1, and a
+    layer maps `widths[layer - 1]` inputs to `widths[layer]` outputs. The activation is tanh, or otherwise ReLU.
     """
     slopes = last_slopes
-    begin = len(x)  # the start of the current layer's parameters in x
-    for layer in range(len(widths) - 2, 0, -1):
-        begin -= (widths[layer] + 1) * widths[layer + 1]
-        w, _ = _layer(x, begin, widths, layer + 1)
-        dw, db = _layer(out, begin, widths, layer + 1)
-        np.dot(slopes, activations[layer - 1].T, dw)
-        _sum_records(slopes, db)
-        earlier_slopes = np.empty((widths[layer], last_slopes.shape[1]), x.dtype)
-        np.dot(w.T, slopes, earlier_slopes)
-        _through_activation(earlier_slopes, activations[layer - 1], tanh)
+    begin = len(parameters)  # moves back to the start of each layer's weights and biases
+    for previous_layer in range(len(widths) - 2, 0, -1):
+        layer = previous_layer + 1
+        begin -= (widths[previous_layer] + 1) * widths[layer]
+        matrix, _ = _layer(parameters, begin, widths, layer)
+        matrix_gradient, bias_gradient = _layer(out, begin, widths, layer)
+        # `activations[previous_layer - 1]` are the activated outputs of the previous layer.
+        np.dot(slopes, activations[previous_layer - 1].T, matrix_gradient)
+        _sum_records(slopes, bias_gradient)
+        earlier_slopes = np.empty((widths[previous_layer], last_slopes.shape[1]), parameters.dtype)
+        np.dot(matrix.T, slopes, earlier_slopes)
+        _through_activation(earlier_slopes, activations[previous_layer - 1], uses_tanh)
         slopes = earlier_slopes
     return slopes
 
@@ -200,14 +205,18 @@ def _through_activation(s, values, tanh):  # pragma: no cover - compiled
 
 @_part(error_model="numpy")
 def _softmax_slopes(z, labels, which, weights):  # pragma: no cover - compiled
-    """Replace the outputs of the last layer by the gradient of the weighted cross-entropies with respect to them."""
+    """Overwrite the `logits [classes, records]` with `weight * (softmax(logits) - one_hot(label))`.
+
+    The result is the gradient of the weighted cross-entropies. Column j belongs to the record `batch[j]`.
+    """
     for j in range(len(which)):
         largest = z[0, j]
         total = z.dtype.type(0)
         for c in range(1, len(z)):
-            # With a nan, all slopes become nan.
+            # Only nan differs from itself. It counts as the largest, so that the whole column becomes nan.
             if z[c, j] > largest or z[c, j] != z[c, j]:
                 largest = z[c, j]
+        # Subtracting the largest logit avoids an overflow.
         for c in range(len(z)):
             z[c, j] = math.exp(z[c, j] - largest)
             total += z[c, j]
@@ -293,21 +302,23 @@ def _add_five(to, factors, p, q, r, s, t, fresh):  # pragma: no cover - compiled
             to[i] += (a * p[i] + b * q[i]) + (c * r[i] + d * s[i] + e * t[i])
 
 
-def dense_rows(layout: ModelLayout, per_record: PerRecord, a: object, b: torch.Tensor) -> DenseRows | None:
-    """Return the compiled gradients of a model, or None if they do not support the model, its loss or its records."""
-    if per_record is not cross_entropy or not isinstance(a, torch.Tensor) or a.ndim != 2 or a.device.type != "cpu":
+def dense_rows(layout: ModelLayout, loss: PerRecord, features: object, labels: torch.Tensor) -> DenseRows | None:
+    """Return compiled gradients for a perceptron with cross-entropy on a CPU matrix of features, or otherwise None."""
+    if loss is not cross_entropy:
+        return None
+    if not isinstance(features, torch.Tensor) or features.ndim != 2 or features.device.type != "cpu":
         return None
     model = layout.model
     layers: list[Any] = list(model) if type(model) is torch.nn.Sequential else [model]
     if not _is_in_order_without_hooks(layout) or not _is_perceptron(layers):
         return None
-    linear = layers[::2]
+    linear = layers[::2]  # In a perceptron, linear layers and activations alternate.
     n_parameters = sum((layer.in_features + 1) * layer.out_features for layer in linear)
     if n_parameters != layout.dim:  # Some parameters are tied or frozen.
         return None
     widths = [linear[0].in_features, *(layer.out_features for layer in linear)]
     activation = type(layers[1]) if len(layers) > 1 else torch.nn.ReLU  # a single layer does not use it
-    return DenseRows(widths, activation, a, b)
+    return DenseRows(widths, activation, features, labels)
 
 
 def _is_in_order_without_hooks(layout: ModelLayout) -> bool:
