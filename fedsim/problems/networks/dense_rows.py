@@ -204,25 +204,25 @@ def _through_activation(s, values, tanh):  # pragma: no cover - compiled
 
 
 @_part(error_model="numpy")
-def _softmax_slopes(z, labels, which, weights):  # pragma: no cover - compiled
+def _softmax_slopes(logits, labels, batch, weights):  # pragma: no cover - compiled
     """Overwrite the `logits [classes, records]` with `weight * (softmax(logits) - one_hot(label))`.
 
     The result is the gradient of the weighted cross-entropies. Column j belongs to the record `batch[j]`.
     """
-    for j in range(len(which)):
-        largest = z[0, j]
-        total = z.dtype.type(0)
-        for c in range(1, len(z)):
+    for j in range(len(batch)):
+        largest = logits[0, j]
+        total = logits.dtype.type(0)
+        for c in range(1, len(logits)):
             # Only nan differs from itself. It counts as the largest, so that the whole column becomes nan.
-            if z[c, j] > largest or z[c, j] != z[c, j]:
-                largest = z[c, j]
+            if logits[c, j] > largest or logits[c, j] != logits[c, j]:
+                largest = logits[c, j]
         # Subtracting the largest logit avoids an overflow.
-        for c in range(len(z)):
-            z[c, j] = math.exp(z[c, j] - largest)
-            total += z[c, j]
-        for c in range(len(z)):
-            z[c, j] *= weights[j] / total
-        z[labels[which[j]], j] -= weights[j]
+        for c in range(len(logits)):
+            logits[c, j] = math.exp(logits[c, j] - largest)
+            total += logits[c, j]
+        for c in range(len(logits)):
+            logits[c, j] *= weights[j] / total
+        logits[labels[batch[j]], j] -= weights[j]
 
 
 @_part

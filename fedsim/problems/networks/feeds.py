@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -71,22 +72,20 @@ class Converted(Feed):
             self.inputs = self._typed(torch.as_tensor(data.features))
 
     def _labels_in(self, form: LabelForm) -> torch.Tensor:
-        """Return the labels of all records on the device, in the form that the loss gets.
-
-        `form.values` maps class numbers to labels, `form.are_numbers` asks for floats, and `form.has_axis` for a column
-        `[N, 1]`.
-        """
+        """Return the labels of all records on the device, with the values, type and shape that `form` asks for."""
         data = self._data
         if form.values is not None:
-            labels = torch.as_tensor(form.values[data.labels])
+            labels = torch.as_tensor(form.values[data.labels])  # maps each class number to its label
         else:
             labels = torch.as_tensor(data.labels)
-            # Partitions need numbers from 0, so records with a negative label form the last class.
-            is_last_class_ignored = data.classes[-1:] == (str(form.ignored),)
-            if is_last_class_ignored:
-                labels = labels.masked_fill(labels == len(data.classes) - 1, form.ignored)
-        are_numbers = data.task == "regression" or form.are_numbers or labels.is_floating_point()
-        labels = labels.to(self._device, self._dtype if are_numbers else torch.int64)
+            # The data store a negative label that the loss ignores, such as -100, as an extra last class, because
+            # partitions need class numbers from 0. Restore that label.
+            has_class_for_ignored_label = bool(data.classes) and data.classes[-1] == str(form.ignored)
+            if has_class_for_ignored_label:
+                last_class = len(data.classes) - 1
+                labels = labels.masked_fill(labels == last_class, form.ignored)
+        needs_floats = data.task == "regression" or form.are_numbers or labels.is_floating_point()
+        labels = labels.to(self._device, self._dtype if needs_floats else torch.int64)
         return labels[:, None] if form.has_axis else labels
 
     def __call__(self, places: torch.Tensor) -> tuple[Any, torch.Tensor]:
@@ -161,28 +160,32 @@ class AsGiven(Feed):
         except FAILURES:
             return batch, None
 
-    def _collated(self, records: Originals, places: torch.Tensor) -> Any:
-        """Return the batch that a DataLoader would make of the records with the numbers `places`.
-
-        If the records are rows of arrays, `records.stacked` is a faster way to the same batch. It takes indices into
-        the original data, which `records.places` has for each record number.
-        """
-        numbers = places.numpy(force=True)
+    def _collated(self, records: Originals, record_numbers: torch.Tensor) -> Any:
+        """Return the batch that a DataLoader would make of the user's records with these numbers."""
+        numbers = record_numbers.numpy(force=True)
         if self._collate is not None:
             return self._collate(records.fetch(numbers))
-        if records.stacked is not None:
-            return records.stacked(records.places[numbers])
+        # Records that are rows of arrays have a function that makes the same batch faster. For others, it is None.
+        stack_rows = records.stacked
+        if stack_rows is not None:
+            indices_in_users_arrays = records.places[numbers]
+            return stack_rows(indices_in_users_arrays)
         return default_collate(records.fetch(numbers))
 
-    def _batch_of_pairs(self, places: torch.Tensor) -> tuple[Any, Any]:
-        """Return a batch of converted records and its labels. A custom `collate` gets them as single pairs."""
+    def _batch_of_pairs(self, record_numbers: torch.Tensor) -> tuple[Any, Any]:
+        """Return the batch that a custom step gets, and separately the labels that it contains.
+
+        By default the batch is `[inputs, labels]`. A custom `collate` makes it from one `(input, label)` per record.
+        """
         if self._collate is None:
-            inputs, labels = self._converted(places)
-            return [inputs, labels], labels
-        pair = self._converted(places.cpu())
-        records = [tree_map(lambda values, k=k: values[k], pair) for k in range(len(places))]
+            inputs, labels = self._converted(record_numbers)
+            batch = [inputs, labels]
+            return batch, labels
+        inputs_and_labels = self._converted(record_numbers.cpu())
+        # Record k consists of entry k of every tensor.
+        records = [tree_map(itemgetter(k), inputs_and_labels) for k in range(len(record_numbers))]
         batch = self._to_device(self._collate(records))
-        return batch, label_in(batch, None)
+        return batch, label_in(batch, label=None)  # None: look for the labels in the usual places
 
     def _to_device(self, value: Any) -> Any:
         """Return a batch on the device. Graphs, packed sequences and outputs of tokenizers move themselves."""

@@ -44,18 +44,25 @@ class Custom(NamedTuple):
 
 
 def _class_names_of(data: Data) -> tuple[Any, ...]:
-    """Return the names of the classes by their number. Classes that are just numbers have no names.
-
-    `data.class_names` are explicit names. `data.classes` are the distinct labels as text, and `data.label_values` is
-    set if they come from the numbers in a frame.
-    """
-    if data.class_names:
-        return data.class_names
-    # Class k is called "k". The ignored label, such as -100, forms an extra class, which only partitions use.
-    are_own_numbers = all(name == str(k) or (k > 0 and name.startswith("-")) for k, name in enumerate(data.classes))
-    if are_own_numbers or data.label_values is not None:
+    """Return the names of the classes by their number, or an empty tuple if the labels are just numbers."""
+    explicit_names = data.class_names
+    if explicit_names:
+        return explicit_names
+    labels_as_text = data.classes
+    are_numbers_of_data_frame = data.label_values is not None
+    if are_numbers_of_data_frame or all(_is_unnamed_class(k, text) for k, text in enumerate(labels_as_text)):
         return ()
-    return data.classes
+    return labels_as_text
+
+
+def _is_unnamed_class(number: int, label_text: str) -> bool:
+    """Return whether a class is labelled with its own number, or stands for a label that the loss ignores.
+
+    An ignored label, such as -100, forms an extra class after the real ones, which only partitions use. A negative
+    label of class 0, as in the classes -1 and 1, is therefore a real name.
+    """
+    is_ignored_label = number > 0 and label_text.startswith("-")
+    return label_text == str(number) or is_ignored_label
 
 
 def _is_binary_cross_entropy(function: Any) -> bool:
@@ -154,31 +161,36 @@ class ShortForm(Form):
         predict: Predict | None,
         renumbers: bool,
     ) -> None:
-        """Run the model on four records (the trials) to decide on the loss, the form of the labels and the task.
+        """Run the model on four trial records to decide on the loss, the form of the labels and the task.
 
-        `asked` is the user's argument `loss`, and `function` is that loss or the default for the data. With
-        `renumbers`, a frame's integer labels always become 0, 1, ... `_joins_parts` tells whether the model may read a
-        large batch in parts, whose outputs are joined for the loss.
+        Args:
+            function: the candidate loss: that of the user, or the default for the data.
+            asked: the user's argument `loss` as it was given, possibly None.
+            renumbers: whether the integer labels of a pandas frame always become 0, 1, ...
         """
         super().__init__(model, data, precision)
-        self._asked = asked
+        self._users_loss_argument = asked
         self._names = data.features.names if isinstance(data.features, Batches) else ()
         self._loss = Loss(function, data)
         self._label_form = LabelForm(self._loss.ignored, are_numbers=asked == "mean_square")
-        self._trial_records = torch.arange(4) % len(data)  # the records of all trials
-
+        self._trial_records = torch.arange(4) % len(data)
         self._create_lazy_layers(model, lambda: self._trial_outputs(model))
         if data.label_values is not None:
             self._choose_label_numbers(model, data.label_values.astype(np.int64), renumbers)
         output, labels = self._choose_loss(model, function)
         self.task = self._task_of(output, labels, predict, type(model).__name__)
-        # The trial's copy of the loss could keep its copy of the model in memory.
+        # `_loss` now wraps the trial's copy of `function`, which could keep a copy of the model in memory.
+        # So move what the trial has found to a new wrapper of the original.
         self._loss = self._loss.like(function, data)
-
-        self.notes += self._notes_on_model_parts(model)
-        if self._loss.is_of_user or not renumbers:
-            self.notes += _renumbering_notes(data)
+        self._add_notes(model, renumbers)
         self._joins_parts = self._may_join_parts(model, function) and isinstance(output, torch.Tensor)
+
+    def _add_notes(self, model: torch.nn.Module, renumbers: bool) -> None:
+        """Note the parts of the model that need attention, and labels that are renumbered unexpectedly."""
+        self.notes += self._notes_on_aux_loss()
+        self.notes += self._notes_on_unused_inputs(model)
+        if self._loss.is_of_user or not renumbers:
+            self.notes += _renumbering_notes(self._data)
 
     def _trial_outputs(self, model: torch.nn.Module) -> Any:
         """Return the model's outputs for the few records of the trials."""
@@ -186,19 +198,15 @@ class ShortForm(Form):
         inputs, _ = self.feed(self._data, CPU)(self._trial_records)
         return read(inputs)
 
-    def _may_join_parts(self, model: torch.nn.Module, function: Any) -> bool:
-        """Return whether a large batch may be read in parts, whose outputs are joined for the loss."""
-        # The loss must not refer to the model, for example to a stored activation, which is that of the last part.
-        is_separate = isinstance(function, torch.nn.Module) and model not in function.modules()
-        if not is_separate:
-            # `copied` only copies a loss that refers to the model, and returns any other loss as it is.
-            _, function_of_copy = copied(model, function, share_frozen=True)
-            is_separate = function_of_copy is function
+    def _may_join_parts(self, model: torch.nn.Module, loss_function: Any) -> bool:
+        """Return whether the model may read a large batch in parts, with one loss on the joined scores of all parts."""
+        # A loss that refers to the model could read a stored activation, which is only that of the last part.
+        is_independent = _is_independent_of_model(loss_function, model)
         loss = self._loss
-        # A mean over records needs no joining. A loss that the model computes, that adds its `aux_loss`, or that
-        # gets its whole result instead of a tensor of scores does not allow it.
-        needs_joined_scores = not (loss.by_records or loss.of_model or loss.auxiliary or loss.gets_all)
-        return needs_joined_scores and is_separate
+        is_mean_over_records = loss.by_records  # Such a loss needs no joining.
+        # The model computes the loss itself, adds its `aux_loss`, or hands its whole result to the loss.
+        needs_more_than_scores = loss.of_model or loss.auxiliary or loss.gets_all
+        return is_independent and not is_mean_over_records and not needs_more_than_scores
 
     def step(self, model: torch.nn.Module, function: Any) -> DefaultStep:
         return DefaultStep(self._reader(model), self._loss.like(function, self._data), self._joins_parts)
@@ -226,30 +234,28 @@ class ShortForm(Form):
     def _reader(self, model: torch.nn.Module) -> Reader:
         return Reader(model, self._names, self._precision)
 
-    def _choose_label_numbers(self, model: torch.nn.Module, values: Any, renumbers: bool) -> None:
-        """Decide whether the loss gets a frame's integer labels as they are, or renumbered as 0, 1, ...
+    def _choose_label_numbers(self, model: torch.nn.Module, values: Any, always_renumber: bool) -> None:
+        """Decide whether the loss gets the integer labels of a pandas frame as they are, or renumbered as 0, 1, ...
 
-        `values` are the distinct labels in ascending order. They are renumbered if `renumbers` is set, or if the model
-        has too few outputs for them. The user gets a note if this was not asked for, or if the loss is `mean_square`,
-        whose targets then change.
+        `values` are the distinct labels in ascending order. Without `always_renumber`, they are only renumbered if the
+        model has too few outputs for them.
         """
         is_ignored = values == self._loss.ignored
         counted_values = values[~is_ignored]
         # The rank of a label is its place among the labels that count. The ignored label stays as it is.
         ranks = np.where(is_ignored, values, np.searchsorted(counted_values, values))
-        self._label_form = self._label_form._replace(values=values)
-        if np.array_equal(ranks, values):
-            return
-        if not renumbers and not self._exceeds_outputs(model, counted_values):
-            return
-
-        self._label_form = self._label_form._replace(values=ranks)
-        self.class_names = tuple(compress(self._data.classes, ~is_ignored))
-        if not renumbers or self._loss.function is mean_square:
-            self.notes.append(
-                f"the labels {few(map(str, counted_values))} count as classes, so the loss gets the numbers 0 to "
-                f"{len(counted_values) - 1} in their place. To keep them, use step"
-            )
+        self._label_form = self._label_form._replace(values=values)  # the default, also for the test of the outputs
+        would_change = not np.array_equal(ranks, values)
+        if would_change and (always_renumber or self._exceeds_outputs(model, counted_values)):
+            self._label_form = self._label_form._replace(values=ranks)
+            self.class_names = tuple(compress(self._data.classes, ~is_ignored))
+            # The targets of `mean_square` change with the labels. "step" is the argument for a custom training step.
+            may_surprise_user = not always_renumber or self._loss.function is mean_square
+            if may_surprise_user:
+                self.notes.append(
+                    f"the labels {few(map(str, counted_values))} count as classes, so the loss gets the numbers 0 to "
+                    f"{len(counted_values) - 1} in their place. To keep them, use step"
+                )
 
     def _exceeds_outputs(self, model: torch.nn.Module, labels: Any) -> bool:
         """Return whether some label is no valid index into the model's outputs, or True if the model fails.
@@ -264,39 +270,48 @@ class ShortForm(Form):
             return n_outputs > 1 and bool(labels.min() < 0 or labels.max() >= n_outputs)
         return True
 
-    def _choose_loss(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor]:
-        """Choose the loss and the shape of its labels. Return the scores and labels `[m, ...]` of the trial records.
+    def _choose_loss(self, model: torch.nn.Module, candidate_loss: Any) -> tuple[Any, torch.Tensor]:
+        """Choose between the candidate and a loss that the model computes itself, and choose the shape of the labels.
 
-        `function` is the candidate loss, and `_asked` the user's argument `loss`. `settle` runs the model, and decides
-        between that loss and one that the model computes itself. This method updates `_loss`, `_label_form` and
-        `notes`.
+        Labels `[N, 1]` keep their axis if a loss of the user or of the model accepts it. The choices are stored. Return
+        the scores and labels `[m, ...]` of the trial records.
         """
-        may_use_models_loss = self._asked == OF_MODEL or (self._asked is None and self._reader(model).label_name)
+        has_named_no_loss = self._users_loss_argument is None
+        may_use_models_loss = self._users_loss_argument == OF_MODEL or (
+            has_named_no_loss and self._reader(model).label_name
+        )
         prefers_axis = self._data.has_label_axis and (self._loss.is_of_user or may_use_models_loss)
-        # Labels [N, 1] are tried as they are first, and then without their axis.
         if prefers_axis:
-            result = self._choose_loss_with_label_axis(model, function)
-            if result is not None:
-                return result
+            scores_and_labels = self._choose_loss_with_label_axis(model, candidate_loss)
+            if scores_and_labels is not None:
+                return scores_and_labels
+        return self._choose_loss_without_label_axis(model, candidate_loss, has_tried_axis=bool(prefers_axis))
 
-        step, feed = self._prepare_trial(model, function, has_axis=False)
-        output, notes = settle(step.read, step.loss, self._asked, feed, self._trial_records)
+    def _choose_loss_without_label_axis(
+        self, model: torch.nn.Module, candidate_loss: Any, has_tried_axis: bool
+    ) -> tuple[Any, torch.Tensor]:
+        """Choose and store the loss for labels without an added axis. Return the trial records' scores and labels."""
+        self._label_form = self._label_form._replace(has_axis=False)
+        step, feed = self._prepare_trial(model, candidate_loss)
+        # `settle` runs the model, and records in `step.loss` which loss to use.
+        scores, notes = settle(step.read, step.loss, self._users_loss_argument, feed, self._trial_records)
         self._loss = step.loss
         self.notes += notes
-        if prefers_axis and (step.loss.is_of_user or step.loss.of_model):
+        if has_tried_axis and (step.loss.is_of_user or step.loss.of_model):
             self.notes.append("the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step")
         _, labels = feed(self._trial_records)
-        return output, labels
+        return scores, labels
 
     def _choose_loss_with_label_axis(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor] | None:
         """Try the loss with labels `[m, 1]`. Return the scores and labels `[m]` of the trial records, or None.
 
-        `settle` runs the model, and decides on the loss from `_asked`, the user's argument `loss`. If the loss fits
-        such labels, this method stores it in `_loss` and adds to `notes`.
+        `settle` runs the model, and decides on the loss. If the loss fits such labels, this method stores it in `_loss`
+        and adds to `notes`.
         """
-        step, feed = self._prepare_trial(model, function, has_axis=True)
+        self._label_form = self._label_form._replace(has_axis=True)
+        step, feed = self._prepare_trial(model, function)
         try:
-            output, notes = settle(step.read, step.loss, self._asked, feed, self._trial_records)
+            output, notes = settle(step.read, step.loss, self._users_loss_argument, feed, self._trial_records)
         except InputError:
             return None
         # Only a loss of the user or the model keeps the label axis, and only if it does not broadcast it.
@@ -308,46 +323,51 @@ class ShortForm(Form):
         _, labels = feed(self._trial_records)
         return output, labels[:, 0]
 
-    def _prepare_trial(self, model: torch.nn.Module, function: Any, has_axis: bool) -> tuple[DefaultStep, Feed]:
-        """Return a training step on copies of the model and the loss, and a source of batches, for a test run.
-
-        It also records in `_label_form` whether labels are a column `[m, 1]`. The step reads each batch in one piece.
-        """
-        twin, twin_function = copied(model, function, share_frozen=True)
-        step = DefaultStep(self._reader(twin), Loss(twin_function, self._data), joins_parts=False)
-        self._label_form = self._label_form._replace(has_axis=has_axis)
+    def _prepare_trial(self, model: torch.nn.Module, loss_function: Any) -> tuple[DefaultStep, Feed]:
+        """Return a training step on copies of the model and the loss, and a source of batches, for a test run."""
+        model_copy, loss_copy = copied(model, loss_function, share_frozen=True)
+        # With `joins_parts=False`, the step reads each batch in one piece.
+        step = DefaultStep(self._reader(model_copy), Loss(loss_copy, self._data), joins_parts=False)
         return step, self.feed(self._data, CPU)
 
-    def _task_of(self, output: Any, labels: torch.Tensor, predict: Predict | None, model: str) -> Task:
-        """Return how the outputs predict the labels. The loss decides this, unless there is `predict`.
-
-        There are three cases: one-hot labels, classes with an accuracy, and real-valued targets (`has_numbers`). The
-        last case still gets a rule for classes if all targets are 0 or 1. On the way, `find_ignored` may change which
-        label the loss counts as ignored.
-        """
+    def _task_of(self, output: Any, labels: torch.Tensor, predict: Predict | None, model_name: str) -> Task:
+        """Check the model's trial `output`, find the label that the loss ignores, and return the prediction task."""
         loss = self._loss
         all_labels = self.feed(self._data, CPU).labels
-        refuse_width(output, labels, self._data, model, loss)
+        refuse_width(output, labels, self._data, model_name, loss)
         if not loss.of_model:
             stride = 1 + all_labels.numel() // 2**20  # About a million labels suffice.
             loss.find_ignored(output, all_labels[::stride])
+        return self._infer_task(output, labels, all_labels, predict)
 
+    def _infer_task(self, output: Any, labels: torch.Tensor, all_labels: torch.Tensor, predict: Predict | None) -> Task:
+        """Return the rule by which outputs predict labels: one-hot labels, classes, or real-valued targets.
+
+        `output` and `labels` belong to the trial records. `predict` is the user's function from outputs to classes.
+        """
         has_one_output_per_label = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
-        has_binary_outputs = has_one_output_per_label and _are_zero_or_one(all_labels, loss.ignored)
-        if has_binary_outputs and predict is None and self._has_one_hot(output, labels, all_labels):
+        predicts_zero_or_one = has_one_output_per_label and _are_zero_or_one(all_labels, self._loss.ignored)
+        if predicts_zero_or_one and predict is None and self._has_one_hot(output, labels, all_labels):
             return Task(_with_class_numbers, Classes(axis=1), has_accuracy=not labels.is_floating_point())
+        is_real_valued = labels.is_floating_point() or (has_one_output_per_label and not predicts_zero_or_one)
+        if not is_real_valued or predict is not None:
+            task = self._task_with_accuracy(output, labels, predict, is_real_valued)
+            if task is not None:
+                return task
+        # Losses of torch need two classes as the numbers 0.0 and 1.0. They get a rule for scores such as the AUC.
+        rule = classes_of(output, labels.long(), self._loss, predict=None) if predicts_zero_or_one else None
+        return Task(self._with_targets, rule, has_numbers=is_real_valued)
 
-        # Labels are amounts if they are floats, or if a single output predicts values other than 0 and 1.
-        has_numbers = labels.is_floating_point() or (has_one_output_per_label and not has_binary_outputs)
-        if not has_numbers or predict is not None:
-            rule = classes_of(output, loss.targets(labels), loss, predict)
-            if rule is not None:
-                if rule.note:
-                    self.notes.append(rule.note)
-                return Task(self._with_targets, rule, has_accuracy=True, has_numbers=has_numbers)
-        # Losses of torch need two classes as the numbers 0.0 and 1.0. Such labels have scores such as the AUC.
-        rule = classes_of(output, labels.long(), loss, predict=None) if has_binary_outputs else None
-        return Task(self._with_targets, rule, has_numbers=has_numbers)
+    def _task_with_accuracy(
+        self, output: Any, labels: torch.Tensor, predict: Predict | None, is_real_valued: bool
+    ) -> Task | None:
+        """Return the task of predicting classes, or None if neither `predict` nor the loss gives a rule for them."""
+        rule = classes_of(output, self._loss.targets(labels), self._loss, predict)
+        if rule is None:
+            return None
+        if rule.note:
+            self.notes.append(rule.note)
+        return Task(self._with_targets, rule, has_accuracy=True, has_numbers=is_real_valued)
 
     def _with_targets(self, outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
         """Return the outputs, and the labels that the loss compares them with."""
@@ -363,20 +383,30 @@ class ShortForm(Form):
             return False
         return bool((all_labels.sum(dim=1) == 1).all())
 
-    def _notes_on_model_parts(self, model: torch.nn.Module) -> Iterator[str]:
-        """Yield notes on whether the model's `aux_loss` counts, and on inputs of the model that the data lack.
-
-        `has_auxiliary` says that the model returns an `aux_loss`, and `auxiliary` is its factor in the loss. With
-        `gets_all`, the user's loss sees it and decides itself. "step" is the argument for a custom training step.
-        """
-        loss = self._loss
-        if loss.auxiliary:
-            yield f"the loss includes the model's aux_loss, with the factor {loss.auxiliary:g}"
-        elif loss.has_auxiliary and not loss.gets_all:
+    def _notes_on_aux_loss(self) -> Iterator[str]:
+        """Yield a note on whether the `aux_loss` that a model returns counts in the loss."""
+        aux_factor = self._loss.auxiliary
+        model_returns_aux = self._loss.has_auxiliary
+        loss_sees_whole_output = self._loss.gets_all  # The user's loss then decides for itself.
+        if aux_factor:
+            yield f"the loss includes the model's aux_loss, with the factor {aux_factor:g}"
+        elif model_returns_aux and not loss_sees_whole_output:
             yield "the model returns an aux_loss, which the loss leaves out. To add it, use step"
+
+    def _notes_on_unused_inputs(self, model: torch.nn.Module) -> Iterator[str]:
+        """Yield a note if the data leave out keys that the model accepts as inputs."""
         unused = [key for key in self._data.left_out if key in accepted_by(model).names]
         if unused:
             yield f"the model accepts {few(unused)}, which the data leave out. Pass these keys to as_data as `accepted`"
+
+
+def _is_independent_of_model(loss_function: Any, model: torch.nn.Module) -> bool:
+    """Return whether a loss has no reference to the model."""
+    if isinstance(loss_function, torch.nn.Module) and model not in loss_function.modules():
+        return True
+    # `copied` only copies a loss that refers to the model, and returns any other loss as it is.
+    _, loss_for_copy = copied(model, loss_function, share_frozen=True)
+    return loss_for_copy is loss_function
 
 
 def _are_zero_or_one(labels: torch.Tensor, ignored: int) -> bool:
@@ -389,8 +419,9 @@ def _with_class_numbers(outputs: Any, one_hot_labels: torch.Tensor) -> tuple[Any
 
 def _renumbering_notes(data: Data) -> list[str]:
     """Return a note if the labels of a file are numbers, and the user's code gets other ones."""
-    # `label` is the name of a table's label column. `label_values` marks a frame, whose own numbers are still known.
-    if data.label_values is not None or not data.label:
+    has_label_column = bool(data.label)
+    keeps_original_numbers = data.label_values is not None  # as for a pandas frame, which gets its own note
+    if keeps_original_numbers or not has_label_column:
         return []
     try:
         values = [float(name) for name in data.classes]

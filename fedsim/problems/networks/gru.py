@@ -26,16 +26,21 @@ class CompiledGRU(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def _supports(x: torch.Tensor, *others: Any) -> bool:
-    """Return whether the arguments of `torch.gru` are those of padded sequences without dropout."""
-    # Packed sequences have other arguments.
-    if len(others) != 8 or not isinstance(others[1], Sequence):
+def _supports(x: torch.Tensor, *other_arguments: Any) -> bool:
+    """Return whether the compiled code supports a call of `torch.gru` with these arguments.
+
+    It needs padded sequences x, biases, no active dropout, and float32 or float64 on the CPU.
+    """
+    # For packed sequences, the initial state is in the place of the list of parameters.
+    is_padded_call = len(other_arguments) == 8 and isinstance(other_arguments[1], Sequence)
+    if not is_padded_call:
         return False
-    start, _, has_biases, layers, dropout, training, _, _ = others
-    if not has_biases or (layers > 1 and dropout > 0 and training):
+    initial_state, _parameters, has_biases, n_layers, dropout, is_training, *_ = other_arguments
+    has_active_dropout = n_layers > 1 and dropout > 0 and is_training
+    if not has_biases or has_active_dropout:
         return False
     # torch reports an error for empty sequences and for different data types.
-    is_valid = x.numel() > 0 and start.dtype == x.dtype
+    is_valid = x.numel() > 0 and initial_state.dtype == x.dtype
     return is_valid and x.device.type == "cpu" and x.dtype in (torch.float32, torch.float64)
 
 
@@ -94,23 +99,28 @@ class _Recurrence(torch.autograd.Function):
         return states[1:].clone()
 
     @staticmethod
-    def backward(ctx: Any, slopes: torch.Tensor) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Return the gradients for `(inputs, start, w, b)`, given the gradients (`slopes`) for the states."""
+    def backward(ctx: Any, grad_states: torch.Tensor) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return the gradients for the arguments of `forward`, from those for the states `[steps, batch, hidden]`.
+
+        The arguments are the inputs to the three gates, the initial state, and the recurrent weights w and biases b.
+        """
         *arguments, states, gates = ctx.saved_tensors
         # With `create_graph=True`, the gradients must be differentiable, too.
         if torch.is_grad_enabled():
-            return _differentiable_gradients(arguments, slopes, ctx.needs_input_grad)
-        _, _, w, _ = arguments
-        steps, batch, hidden = slopes.shape
-        input_slopes, product_slopes = (slopes.new_empty(steps, batch, 3 * hidden) for _ in range(2))
-        start_slopes = slopes.new_zeros(batch, hidden)
-        parts = slopes.contiguous(), w.contiguous(), states, gates, input_slopes, product_slopes, start_slopes
-        _backward(*(part.detach().numpy() for part in parts))  # writes to the last three parts
-        # The products are `state @ w.T + b`, so their gradients give those of w and b.
-        flat = product_slopes.view(-1, 3 * hidden)
-        w_slopes = flat.T @ states[:-1].reshape(-1, hidden)
-        b_slopes = flat.sum(dim=0)
-        return input_slopes, start_slopes, w_slopes, b_slopes
+            return _differentiable_gradients(arguments, grad_states, ctx.needs_input_grad)
+        _inputs, _initial_state, w, _b = arguments
+        steps, batch, hidden = grad_states.shape
+        # The kernel fills these three. The products are `state @ w.T + b`, with `hidden` numbers for each gate.
+        grad_inputs = grad_states.new_empty(steps, batch, 3 * hidden)
+        grad_products = grad_states.new_empty(steps, batch, 3 * hidden)
+        grad_initial_state = grad_states.new_zeros(batch, hidden)
+        read = grad_states.contiguous(), w.contiguous(), states, gates
+        written = grad_inputs, grad_products, grad_initial_state
+        _backward(*(tensor.detach().numpy() for tensor in (*read, *written)))
+        flat_grad_products = grad_products.view(-1, 3 * hidden)
+        grad_w = flat_grad_products.T @ states[:-1].reshape(-1, hidden)
+        grad_b = flat_grad_products.sum(dim=0)
+        return grad_inputs, grad_initial_state, grad_w, grad_b
 
 
 def _differentiable_gradients(
