@@ -200,8 +200,8 @@ class Adversary(Feature):
         if isinstance(first, ToServer) and self._look_like_models(true_rows[0]):
             self._has_forged_whole_models = True  # The result gets a note that this attack is unusually strong.
 
-        differs_by_receiver = isinstance(first, Mix | Gather) and "receiver" in self._attack_keywords
-        if differs_by_receiver:
+        attack_differs_by_receiver = "receiver" in self._attack_keywords
+        if attack_differs_by_receiver and isinstance(first, Mix | Gather):
             # The network sends one row to all neighbours. So it sends the true rows, and its answers are corrected.
             return self._by_receiver(first, torch.cat(true_rows), answers=pass_on(requests))
 

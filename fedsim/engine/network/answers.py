@@ -83,8 +83,8 @@ def _only_among(present: NDArray[np.bool_], requests: list[Any]) -> list[Any]:
     return [replace(request, rows=taking_part) for request in requests]
 
 
-def _bytes_of_result(result: torch.Tensor, request: Sum | Mean) -> int:
-    """Return the bytes of the message in which a server sends the result of a sum or a mean."""
+def _bytes_of_result(result: torch.Tensor, request: Any) -> int:
+    """Return the bytes of the message in which a server sends the result of a `Sum` or `Mean` with a single part."""
     size_function = request.length  # An algorithm provides it if it compresses the result.
     if size_function is not None:
         return size_function(result)

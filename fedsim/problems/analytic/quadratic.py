@@ -199,7 +199,8 @@ class Consensus(Quadratic):
     def __init__(self, values: NDArray[np.float64]) -> None:
         # One buffer has the diagonal curvatures and the centres, so that `Quadratic` need not copy them.
         buffer = np.empty((2, *values.shape))
-        curvature, centre = buffer
+        curvature = buffer[0]
+        centre = buffer[1]
         curvature[:] = 1.0
         centre[:] = values
         mu_and_L_by_node = np.ones((len(values), 2))

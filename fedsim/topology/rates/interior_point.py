@@ -405,7 +405,8 @@ class _Direction:
         side_of_caps = self.mu / point.cap_dual + arcs.caps_pull + loads_per_edge @ edges.constant
         threshold_pull = self.mu * (np.trace(point.inverse_slack) - (1 / point.resistance_slack).sum())
         side_of_threshold = threshold_pull - self.threshold_column @ edges.constant
-        return np.linalg.solve(matrix, np.concatenate([side_of_caps, [side_of_threshold, 1.0]]))
+        right_side = np.concatenate([side_of_caps, [side_of_threshold, 1.0]])
+        return np.asarray(np.linalg.solve(matrix, right_side), np.float64)
 
     def _reduced_matrix(self, block: Matrix, border: Vector, corner: float) -> Matrix:
         """Assemble the symmetric matrix of Newton's system that remains after the rates are eliminated.
