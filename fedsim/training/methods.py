@@ -236,10 +236,9 @@ def _refuse_needs_beyond_gradients(algorithm: Algorithm) -> None:
         raise cannot_give(needs, name)
     if isinstance(algorithm, PrivateAlgorithm):
         raise cannot_give(PRIVACY, name)
-    one_node_has_all_records = algorithm.pools_records
-    only_some_nodes_take_part = getattr(algorithm, "participants", None) is not None
-    # Both cases leave nodes idle, and share one message.
-    if one_node_has_all_records or only_some_nodes_take_part:
+    if algorithm.pools_records:  # One node computes on the records of all.
+        raise cannot_give(IDLE_NODES, name)
+    if getattr(algorithm, "participants", None) is not None:
         raise cannot_give(IDLE_NODES, f"{name} with participants")
     if getattr(algorithm, "safeguard", False):
         raise cannot_give(FUNCTION_VALUES, f"{name} with safeguard")

@@ -398,9 +398,8 @@ def _packet_without_local_layers(wrapped: Any, column_ranges: Pieces) -> Any:
         )
     if wrapped.dense.is_cpu:
         return wrapped.packet
-    # The packet is on the CPU, so rows on another device still need a wrapper. Each row is one model, so one range.
-    model_columns = column_ranges[0]
-    return WrappedPacket(wrapped.dense[:, : model_columns.sent], wrapped.packet)
+    # The packet is on the CPU, so rows on another device still need a wrapper.
+    return WrappedPacket(_without_local_numbers(wrapped.dense, column_ranges), wrapped.packet)
 
 
 def _filled(answer: torch.Tensor, pieces: Pieces, own: torch.Tensor | None) -> torch.Tensor:

@@ -56,10 +56,9 @@ class RateSet:
         """
         if self.kind != "node_rate":
             return rates
-        all_costs_are_zero = not self.costs.any()
-        is_too_large = len(rates) > 200_000
-        # The linear program can handle neither case. The message only names the size.
-        if all_costs_are_zero or is_too_large:
+        if not self.costs.any():
+            raise InputError("set node_rate: no edge has a cost, so no node has a load. Give the edges positive costs")
+        if len(rates) > 200_000:  # The linear program would take too long.
             raise InputError(f"set node_rate: the limit is 200,000 edges, got {len(rates)}; use set node_bandwidth")
         return self._least_loaded_split(rates)
 

@@ -189,7 +189,7 @@ def _without_groups(
     for group in mere_groups:
         del nodes[str(group)]
     if mere_groups:
-        notes = (f"{file}: {len(mere_groups)} groups of nodes are no nodes themselves; the nodes in them are",)
+        notes = (f"{file}: {len(mere_groups)} groups of nodes are left out. The nodes in them stay in the graph",)
     else:
         notes = ()
     return listed_graph(file, nodes, edges, two_way, form=form, notes=notes)
