@@ -23,7 +23,7 @@ import numpy as np
 import torch
 
 from fedsim.algorithms.dproxsgt import GradientTracking
-from fedsim.engine.network.halo import HEADER
+from fedsim.engine.network.halo import N_HEADER_WORDS
 from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.detect import connect
 from fedsim.parallel.launchers import command
@@ -58,7 +58,7 @@ class _Idle:
             if buffer.ctypes.data not in self._known:  # they are kept from exchange to exchange
                 self._known.add(buffer.ctypes.data)
                 buffer[:] = 0
-            buffer[: 8 * HEADER] = sends[peer][: 8 * HEADER]
+            buffer[: 8 * N_HEADER_WORDS] = sends[peer][: 8 * N_HEADER_WORDS]
         if self._bare is not None:
             return self._bare
         self._flags[self.rank] += 1

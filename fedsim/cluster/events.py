@@ -61,7 +61,7 @@ class ClusterEvents(Events):
     def __init__(self, *arguments: Any, time: GossipTime, **named: Any) -> None:
         """Set up the runner. `time` has the speeds and rates that determine when the nodes compute and exchange."""
         super().__init__(*arguments, **named)
-        if self._table is None or self._is_dual:
+        if self._table is None or self._uses_dual_gradients:
             raise Unsupported(
                 "schedule.kind: cluster supports only algorithms with a table of coefficients (Dynamics) and primal "
                 "gradients"
@@ -82,7 +82,9 @@ class ClusterEvents(Events):
         self._answerer_of_edge = nodes_of_edges[edges, 1 - starting_end]
         self._owner = layout.owner(layout.topology.position)
         self._reserve_messages()
-        self._kernel_arrays = self._arrays()  # the state and the coefficients, in the form that compiled code needs
+        self._kernel_arrays = (
+            self._kernel_arguments()
+        )  # the state and the coefficients, in the form that compiled code needs
 
     def _reserve_messages(self) -> None:
         """Allocate the buffers for messages under way. `_buffer_row_of_node` maps a node to its row in them, or to -1.
@@ -105,7 +107,7 @@ class ClusterEvents(Events):
 
     def _seconds_of_setup(self) -> float:
         """Return the seconds for the initial state, which may need a full gradient, and its mean over a server."""
-        needed_names = self._start_takes()  # "gradient", "mean_gradient", both or neither
+        needed_names = self._start_gradient_names()  # "gradient", "mean_gradient", both or neither
         nodes = np.arange(self._layout.n)
         clocks = NodeClocks(self._time.platform, self._seed)
         message_bytes = np.full(len(nodes), self._time.size)
@@ -156,7 +158,7 @@ class ClusterEvents(Events):
         """Return the work to count: gradients that end, and exchanges that are accepted."""
         counted = entries.part((entries.kind == APPLY) | (entries.kind == ACCEPT))
         other = np.where(counted.kind == APPLY, NO_PEER, REMOTE)
-        return Batch(counted.time, self._row[counted.node], other, counted.edge)
+        return Batch(counted.time, self._row_of_node[counted.node], other, counted.edge)
 
     def _play_entries(self, events: Entries) -> None:
         """Simulate the scheduled events of this rank's nodes, and count their costs.
@@ -191,7 +193,7 @@ class ClusterEvents(Events):
     def _raise_if_diverged(self, played: Entries, first_diverged: int) -> None:
         """Raise `Diverged` on all ranks if any has diverged. `first_diverged` is an index into `played`, or -1."""
         # The batch only serves to name the time and the node in the error, so the row also stands in for the peer.
-        rows = self._row[played.node]
+        rows = self._row_of_node[played.node]
         self._refuse_divergence(Batch(played.time, rows, rows, played.edge), first_diverged)
 
     def _moves(self, events: Entries) -> MoveTable:
@@ -201,7 +203,7 @@ class ClusterEvents(Events):
         starter = self._starter_of_edge[edge]
         buffer_row = self._buffer_row_of_node[starter]
         is_first_end = self._ends[edge, 0] == events.node
-        return MoveTable(events.time, events.kind, self._row[events.node], edge, buffer_row, is_first_end)
+        return MoveTable(events.time, events.kind, self._row_of_node[events.node], edge, buffer_row, is_first_end)
 
     def _play_moves(self, moves: MoveTable) -> int:
         """Simulate a table of events in order. Return the index of the first with a non-finite value, or -1.
@@ -332,7 +334,7 @@ class ClusterEvents(Events):
         sample_counter = self._underway.spent  # a one-element array, to which the compiled code adds
         self.counts.samples += int(sample_counter[0])
         sample_counter[0] = 0
-        self._events += n_gradients + len(exchange_edges)
+        self._n_events += n_gradients + len(exchange_edges)
 
     def state_metrics(self) -> dict[str, float]:
         """Return the time that has passed on the cluster."""

@@ -39,7 +39,7 @@ class Worked(NamedTuple):
     metrics: torch.Tensor
 
 
-NEEDED = "(model, number of samples, metrics)"
+EXPECTED_RESULT = "(model, number of samples, metrics)"
 Work = Callable[[Any, ClientData | None, np.random.Generator], Any]
 
 
@@ -56,7 +56,7 @@ def train_rows(oracle: Block, work: Work, x: torch.Tensor, metrics: Sequence[str
     trained = delegate(work, problem, nodes, models_with_buffers, seeds, metrics)
     # The work of a user's function is timed as one pass of each client, but its gradients are unknown.
     oracle.spend(rows=slice(None), passes=1, records=np.ceil(trained.samples.numpy()).astype(np.int64))
-    oracle.keep_buffers(trained.rows[:, problem.dim :].to(oracle.buffers))
+    oracle.set_buffers(trained.rows[:, problem.dim :].to(oracle.buffers))
     models = trained.rows[:, : problem.dim].to(x.device)
     oracle.keep_layers(models)
     return trained._replace(rows=models)
@@ -84,7 +84,7 @@ def delegate(
             samples[row] = _checked_sample_count(count)
             metric_rows.append([float(metrics[name]) for name in names])
         except Exception as error:
-            hint = f". Return {NEEDED}" if isinstance(error, TypeError) else ""
+            hint = f". Return {EXPECTED_RESULT}" if isinstance(error, TypeError) else ""
             raise _client_error(node, f"{type(error).__name__}: {error}{hint}") from error
     metrics = torch.tensor(metric_rows, dtype=torch.float64).reshape(len(rows), len(names))
     return Worked(new_rows, samples, metrics)
@@ -110,9 +110,9 @@ def _train_client(work: Work, problem: Problem, node: int, row: torch.Tensor, se
 def _as_triple(answer: Any, node: int) -> tuple[Any, ...]:
     """Return the answer of a client's function as `(model, number of samples, metrics)`. Metrics are optional."""
     if not isinstance(answer, tuple | list):
-        raise _client_error(node, f"returned {type(answer).__name__}. Return {NEEDED}")
+        raise _client_error(node, f"returned {type(answer).__name__}. Return {EXPECTED_RESULT}")
     if len(answer) not in (2, 3):
-        raise _client_error(node, f"returned {len(answer)} values. Return {NEEDED}")
+        raise _client_error(node, f"returned {len(answer)} values. Return {EXPECTED_RESULT}")
     return (*answer, {}) if len(answer) == 2 else tuple(answer)
 
 

@@ -39,7 +39,7 @@ from fedsim.errors import RunError
 from fedsim.system.memory import memory
 
 Ints = NDArray[np.int64]
-SMALL = 1 << 20  # bytes below which an ordinary array is used
+MIN_MAPPED_BYTES = 1 << 20  # bytes below which an ordinary array is used
 
 
 class Kept(NamedTuple):
@@ -216,7 +216,7 @@ class ClientRows:
 
 def _frugal_copy(row: torch.Tensor) -> torch.Tensor:
     """Return a copy of a tensor, which takes no memory if it is large and 0."""
-    is_worth_mapping = row.device.type == "cpu" and row.nbytes > SMALL
+    is_worth_mapping = row.device.type == "cpu" and row.nbytes > MIN_MAPPED_BYTES
     if sys.platform == "win32" or not is_worth_mapping or row.any():
         return row.clone()
     # Pages of a private mapping take no memory before they are written.
@@ -237,12 +237,12 @@ class Store:
         self.version = 0
         self._shape: tuple[int, ...] = tuple(first.shape[1:])
         self._space = Space((nodes, *self._shape), self._initial_row.dtype)
-        self._written = np.zeros(nodes, bool)
+        self._is_written = np.zeros(nodes, bool)
 
     @property
     def nodes(self) -> int:
         """Number of rows."""
-        return len(self._written)
+        return len(self._is_written)
 
     @property
     def row_bytes(self) -> int:
@@ -258,7 +258,7 @@ class Store:
         """Return another store of the same size, before its rows are written."""
         other = copy(self)
         other._space = Space((self.nodes, *self._shape), self._initial_row.dtype)
-        other._written = np.zeros(self.nodes, bool)
+        other._is_written = np.zeros(self.nodes, bool)
         other.version = 0
         return other
 
@@ -279,7 +279,7 @@ class Store:
             rows_of_part = rows[begin : begin + len(part)]
             self._space.array[(rows_of_part, *self._used_columns)] = part.detach().cpu().numpy()
             begin += len(part)
-        self._written[rows] = True
+        self._is_written[rows] = True
 
     def _adapt_to(self, part: torch.Tensor) -> None:
         """Change the shape and the type of the stored rows, if they cannot hold rows like these."""
@@ -291,9 +291,9 @@ class Store:
 
     def take(self, rows: Ints) -> torch.Tensor:
         """Return copies of the rows with these numbers. While the store is empty, broadcast its default row instead."""
-        if len(rows) and not self._written.any():
+        if len(rows) and not self._is_written.any():
             return repeated(torch.from_numpy(self._initial_row).to(self.device), len(rows))
-        is_written = self._written[rows]
+        is_written = self._is_written[rows]
         without_spare_capacity = self._used_columns  # a slice for each axis of a row
         if is_written.all():
             values = self._space.array[(rows, *without_spare_capacity)]
@@ -308,11 +308,11 @@ class Store:
 
         If all rows were written, the result is the store's own memory. Otherwise the written rows are copied.
         """
-        if self.nodes == 1 and not self._written[0]:
+        if self.nodes == 1 and not self._is_written[0]:
             # Here the initial row is the single node's own value. A checkpoint keeps just one initial row (`others`)
             # for all ranks, so this value would be lost unless it is listed as a written row at index 0.
             return Kept(at=np.zeros(1, np.int64), rows=self._initial_row, others=self._initial_row)
-        written = np.flatnonzero(self._written)
+        written = np.flatnonzero(self._is_written)
         rows = self._all_rows if len(written) == self.nodes else self._copy_of_rows(written)
         return Kept(at=written, rows=rows, others=self._initial_row)
 
@@ -337,10 +337,10 @@ class Store:
         """Return views of all rows on the CPU. Consecutive rows that were never written are one expanded row."""
         first = torch.from_numpy(self._initial_row)
         rows = torch.from_numpy(self._all_rows)
-        changes = np.flatnonzero(np.diff(self._written)) + 1
+        changes = np.flatnonzero(np.diff(self._is_written)) + 1
         blocks = []
         for begin, end in pairwise([0, *changes.tolist(), self.nodes]):
-            blocks.append(rows[begin:end] if self._written[begin] else repeated(first, end - begin))
+            blocks.append(rows[begin:end] if self._is_written[begin] else repeated(first, end - begin))
         return blocks
 
     @property
@@ -356,7 +356,7 @@ class Store:
         before = self._space.array
         self._initial_row = self._initial_row.astype(dtype)
         self._space = Space(before.shape, dtype)
-        rows = np.flatnonzero(self._written)
+        rows = np.flatnonzero(self._is_written)
         self._space.reserve(rows)
         self._space.array[rows] = before[rows]
 
@@ -374,7 +374,7 @@ class Store:
         """Move the written rows to a new space, in which a row can grow to the shape `capacity`."""
         old_array = self._space.array
         self._space = Space((len(old_array), *capacity), old_array.dtype)
-        rows = np.flatnonzero(self._written)
+        rows = np.flatnonzero(self._is_written)
         self._space.reserve(rows)
         self._space.array[(rows, *self._used_columns)] = old_array[(rows, *self._used_columns)]
 
@@ -399,9 +399,9 @@ class Space:
     def __init__(self, shape: tuple[int, ...], dtype: np.dtype) -> None:
         size = math.prod(shape) * dtype.itemsize
         self._row_bytes = size // max(shape[0], 1)
-        self._file = -1
-        self.is_file = size > max(SMALL, memory() // 2)
-        if size <= SMALL:
+        self._file_descriptor = -1
+        self.is_file = size > max(MIN_MAPPED_BYTES, memory() // 2)
+        if size <= MIN_MAPPED_BYTES:
             self.array = np.zeros(shape, dtype)
             return
         pages = self._map_file(size) if self.is_file else self._map_memory(size)
@@ -423,8 +423,8 @@ class Space:
         with self._reporting(size), tempfile.TemporaryFile(dir=self._folder) as file:
             file.truncate(size)
             pages = mmap.mmap(file.fileno(), size)
-            self._file = os.dup(file.fileno())
-            weakref.finalize(self, os.close, self._file)
+            self._file_descriptor = os.dup(file.fileno())
+            weakref.finalize(self, os.close, self._file_descriptor)
         return pages
 
     def reserve(self, rows: Ints | None = None) -> None:
@@ -440,7 +440,7 @@ class Space:
             size = len(run) * self._row_bytes
             if size:
                 with self._reporting(size):
-                    os.posix_fallocate(self._file, int(run[0]) * self._row_bytes, size)
+                    os.posix_fallocate(self._file_descriptor, int(run[0]) * self._row_bytes, size)
 
     @contextmanager
     def _reporting(self, size: int) -> Iterator[None]:

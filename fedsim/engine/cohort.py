@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 Ints = NDArray[np.int64]
 # Number of columns that are summed at a time, so that those of all rows fit into a cache.
-COLUMNS = 1024
+COLUMNS_PER_PASS = 1024
 
 
 class _Tile(NamedTuple):
@@ -77,7 +77,7 @@ class Cohort:
         nodes: int64 `[rows]`, the members that this rank runs, most work first.
         rows: the rows of this rank's part of the state that belong to participating clients, in the order of `nodes`
             unless rows move between ranks.
-        moves: whether any rank runs clients whose rows are stored on another one.
+        has_moved_clients: whether any rank runs clients whose rows are stored on another one.
     """
 
     def __init__(self, layout: Layout, members: Ints, work: Ints | None = None, shared: bool = False) -> None:
@@ -107,13 +107,13 @@ class Cohort:
         The clients are sorted by their position in the topology. Rank r gets those from `bounds[r]` to `bounds[r + 1]`.
         """
         layout = self._layout
-        self._ranges = layout.ranges
+        self._position_ranges = layout.ranges
         if balance_work and layout.size > 1 and sorted_work is not None and len(self.members):
-            self._ranges = _boundaries_of_equal_work(self._member_positions, sorted_work, layout)
+            self._position_ranges = _boundaries_of_equal_work(self._member_positions, sorted_work, layout)
         self._stored_bounds = np.searchsorted(self._member_positions, layout.ranges)
-        self._running_bounds = np.searchsorted(self._member_positions, self._ranges)
+        self._running_bounds = np.searchsorted(self._member_positions, self._position_ranges)
         # This says whether some client runs on another rank than the one that stores it.
-        self.moves = not np.array_equal(self._stored_bounds, self._running_bounds)
+        self.has_moved_clients = not np.array_equal(self._stored_bounds, self._running_bounds)
 
     def _rows_of_stored_members(self) -> Ints:
         """Return the rows of this rank's state that belong to participating clients.
@@ -124,7 +124,7 @@ class Cohort:
         stored_here = slice(self._stored_bounds[rank], self._stored_bounds[rank + 1])
         first_position_here = self._layout.lo
         ascending_rows = self._member_positions[stored_here] - first_position_here
-        clients_change_rank = self.moves
+        clients_change_rank = self.has_moved_clients
         if clients_change_rank:
             return ascending_rows  # Rows are sent to other ranks in this order.
         return ascending_rows[self._work_order]  # Clients run in this order, most work first.
@@ -136,7 +136,7 @@ class Cohort:
 
     def fetched(self, rows: torch.Tensor) -> torch.Tensor:
         """Return the rows of the clients that this rank runs, given those that it holds (`self.rows`)."""
-        if not self.moves:
+        if not self.has_moved_clients:
             return rows
         return self._redistributed(rows, self._stored_bounds, self._running_bounds)[torch.from_numpy(self._work_order)]
 
@@ -146,7 +146,7 @@ class Cohort:
         `parts` are consecutive pieces of this rank's results, with a row for each client that ran here. The returned
         pieces have a row for each client that is stored here.
         """
-        if not self.moves:  # Every client ran on the rank that stores it.
+        if not self.has_moved_clients:  # Every client ran on the rank that stores it.
             return parts
         # Clients ran in the order of descending work, but rows are sent in the order in which they are stored.
         undo_work_order = torch.from_numpy(np.argsort(self._work_order))
@@ -182,7 +182,7 @@ class Cohort:
         Sums follow a fixed binary tree over the positions of all nodes. A tile is a complete subtree of it: block
         `number` among the blocks of `2**height` consecutive positions.
         """
-        low, high = int(self._ranges[rank]), int(self._ranges[rank + 1])
+        low, high = int(self._position_ranges[rank]), int(self._position_ranges[rank + 1])
         subtrees = intervals(low, high, self._layout.n)
         first_positions = [number * 2**height for height, number in subtrees]
         member_bounds = np.searchsorted(self._member_positions, [*first_positions, high]).tolist()
@@ -326,9 +326,9 @@ def _boundaries_of_equal_work(positions: Ints, work: Ints, layout: Layout) -> In
 @njit(cache=True)
 def _add(values, into, other):  # pragma: no cover - compiled
     """Add rows `other` of `values [rows, d]` to rows `into`."""
-    for begin in range(0, values.shape[1], COLUMNS):
+    for begin in range(0, values.shape[1], COLUMNS_PER_PASS):
         for pair in range(len(into)):
-            target = values[into[pair], begin : begin + COLUMNS]
-            addend = values[other[pair], begin : begin + COLUMNS]
+            target = values[into[pair], begin : begin + COLUMNS_PER_PASS]
+            addend = values[other[pair], begin : begin + COLUMNS_PER_PASS]
             for c in range(len(target)):
                 target[c] += addend[c]

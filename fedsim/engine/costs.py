@@ -18,7 +18,7 @@ from fedsim.columns import COUNTS, Account, Counts, sum_over
 Ints = NDArray[np.int64]
 
 # A cluster's clock times the gradients of a node with their mean number of records, so late nodes keep this mean, too.
-AVERAGED = frozenset(["samples"])
+AVERAGED_COSTS = frozenset(["samples"])
 
 
 class Computation(NamedTuple):
@@ -44,11 +44,11 @@ class RoundCosts(Account):
     def __init__(self) -> None:
         self._settled_costs: dict[str, int] = {}  # costs that no deadline can change
         self._computations: list[Computation] = []
-        self._collected: Collection[str] = frozenset(COUNTS)
+        self._counted_names: Collection[str] = frozenset(COUNTS)
 
     def charge(self, **amounts: int) -> None:
         for name, amount in amounts.items():
-            if name in self._collected:
+            if name in self._counted_names:
                 self._settled_costs[name] = self._settled_costs.get(name, 0) + amount
 
     def charge_nodes(self, nodes: Ints, passes: int, costs: Mapping[str, Ints | int]) -> None:
@@ -57,12 +57,12 @@ class RoundCosts(Account):
     @contextmanager
     def only(self, names: Collection[str]) -> Iterator[None]:
         """Return a context in which messages are charged for these counts alone."""
-        before = self._collected
-        self._collected = names
+        before = self._counted_names
+        self._counted_names = names
         try:
             yield
         finally:
-            self._collected = before
+            self._counted_names = before
 
     def has_computed(self, name: str) -> bool:
         """Return whether a computation of this round has a cost of this name."""
@@ -78,7 +78,7 @@ class RoundCosts(Account):
         self._computations = []
         cancelled = {}
         for name, tally in tallies.items():
-            if name in AVERAGED:
+            if name in AVERAGED_COSTS:
                 # Such costs (samples) are spread evenly over all passes of a node, whichever pass caused them.
                 finished_passes = tally.passes - tally.cancelled_passes
                 all_passes = np.maximum(tally.passes, 1)  # An idle node must not cause a division by 0.

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 LONG_ROW = 1 << 14  # bytes of a row from which on a call for each block costs less than a copy
 LARGE = 1 << 22  # bytes of all rows from which on their copy matters
-PIECE = 1 << 26  # bytes of the models of the clients that are computed together in an observation
+PIECE_BYTES = 1 << 26  # bytes of the models of the clients that are computed together in an observation
 
 
 def are_large(rows: int, row_bytes: int) -> bool:
@@ -34,7 +34,7 @@ def are_large(rows: int, row_bytes: int) -> bool:
 
 def rows_of_piece(row_bytes: int) -> int:
     """Return the number of models of this size that an observation computes together."""
-    return max(2, PIECE // row_bytes)
+    return max(2, PIECE_BYTES // row_bytes)
 
 
 @dataclass(frozen=True)

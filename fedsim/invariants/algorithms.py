@@ -17,7 +17,7 @@ from fedsim.api.frozen import field_values
 from fedsim.api.problem import Problem
 from fedsim.api.requests import Gathered, Request, Routed
 from fedsim.certify.answer import at_once
-from fedsim.engine.events.run import gradients_taken
+from fedsim.engine.events.run import start_gradient_names
 from fedsim.engine.rounds.run import Rounds
 from fedsim.engine.runner import Runner
 from fedsim.engine.states import parts_of
@@ -352,7 +352,7 @@ def _random_arguments(
     n_earlier_gradients = draws.integers("count", 1, 100)
     optional_at_start = {"gradient": gradient, "mean_gradient": mean_gradient}
     return {
-        "start": (x0, *(optional_at_start[name] for name in gradients_taken(algorithm))),
+        "start": (x0, *(optional_at_start[name] for name in start_gradient_names(algorithm))),
         "flow": (variables, elapsed_time),
         "point": (variables,),
         "gradient": (variables, gradient, n_earlier_gradients),

@@ -63,7 +63,7 @@ class LiveEvents(Events):
 
     def __init__(self, *arguments: Any, unit: float | None, pace: Pace, **named: Any) -> None:
         super().__init__(*arguments, **named)
-        if self._table is None or self._is_dual:
+        if self._table is None or self._uses_dual_gradients:
             raise Unsupported(
                 "schedule.kind: live supports only algorithms with a table of coefficients "
                 "(DynamicsAlgorithm) and primal gradients"
@@ -90,17 +90,19 @@ class LiveEvents(Events):
     def _clocks_of_own_edges(self) -> Clocks:
         """Return the clocks of the edges whose exchanges a node of this rank starts. The rank needs no others."""
         edges = self._own_edges()
-        return Clocks(self._seed, self._layout.nodes, edges, self._ends, self._rates, self._row, node_clocks=False)
+        return Clocks(
+            self._seed, self._layout.nodes, edges, self._ends, self._rates, self._row_of_node, node_clocks=False
+        )
 
     def _moves_on_state(self) -> Moves:
         """Return the object that applies gradients and exchanges to the state, with a message buffer for each row."""
         variables = self.state.v
         message_buffers = np.zeros(self._layout.rows * self._problem.dim, variables.dtype)
-        state, coefficients, scratch = self._arrays()
+        state, coefficients, scratch = self._kernel_arguments()
         return Moves(state=state, table=coefficients, room=scratch, messages=message_buffers)
 
     def _own_edges(self) -> NDArray[np.int64]:
-        return np.flatnonzero(self._row[self._ends[np.arange(len(self._ends)), self._starting_side]] >= 0)
+        return np.flatnonzero(self._row_of_node[self._ends[np.arange(len(self._ends)), self._starting_side]] >= 0)
 
     def _connect(self) -> None:
         """Connect to the ranks of the neighbours, if this has not happened yet, and prepare the exchanges."""
@@ -110,7 +112,7 @@ class LiveEvents(Events):
             self._mesh = Mesh(layout.transport, list(edges), self._problem.dim, self.state.v.dtype)
             self._mesh.share(layout.transport, edges)
         self._gossip = Gossip(
-            layout, self._row, self._ends, self._starting_side, self.moves, self._log, self._mesh, self._lock
+            layout, self._row_of_node, self._ends, self._starting_side, self.moves, self._log, self._mesh, self._lock
         )
 
     def _edges_by_peer(self) -> dict[int, list[int]]:
@@ -143,7 +145,7 @@ class LiveEvents(Events):
         gradient_seconds = self._gradient_seconds() if has_gradient_events else 0.0
         exchange_seconds = self._exchange_seconds()
         # Nodes of other ranks have negative rows.
-        has_own_end = (self._row[self._ends] >= 0).any(axis=1)
+        has_own_end = (self._row_of_node[self._ends] >= 0).any(axis=1)
         exchanges_per_unit = self._rates[has_own_end].sum()
         own_seconds = np.array([gradient_seconds * self._layout.rows, exchange_seconds * exchanges_per_unit])
         computing_by_rank, gossiping_by_rank = np.stack(self._layout.transport.gather(own_seconds), axis=1)
@@ -283,7 +285,7 @@ class LiveEvents(Events):
     def _charge(self, done: NDArray[np.int64]) -> None:
         self._count_exchanges(np.repeat(np.arange(len(done)), done))
         self._exchanges_by_edge = self._exchanges_by_edge + done
-        self._events += int(done.sum())
+        self._n_events += int(done.sum())
 
     def write_trace(self, folder: Path) -> None:
         """Write the events since the last call into a run's folder. All ranks call this, and rank 0 writes."""
@@ -345,7 +347,7 @@ class LiveEvents(Events):
             largest = int(numbers.max(initial=-1))
             if largest >= count:
                 raise Unsupported(f"the trace mentions {name} {largest}, which this scenario does not have")
-        # The function of `live.replay` changes the state in `self.moves`. `_row` has the row of each node in it.
-        exchanges = replay(trace, moves=self.moves, gradients=self._gradients, row=self._row, ends=self._ends)
+        # The function of `live.replay` changes the state in `self.moves`.
+        exchanges = replay(trace, moves=self.moves, gradients=self._gradients, row=self._row_of_node, ends=self._ends)
         self._now = now
         self._charge(exchanges)

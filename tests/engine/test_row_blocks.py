@@ -59,7 +59,7 @@ def in_blocks(monkeypatch):
     def begin():
         monkeypatch.setattr(row_blocks, "LONG_ROW", 0)
         monkeypatch.setattr(row_blocks, "LARGE", 0)
-        monkeypatch.setattr(row_blocks, "PIECE", 1000)
+        monkeypatch.setattr(row_blocks, "PIECE_BYTES", 1000)
 
     return begin
 
@@ -89,9 +89,11 @@ def test_metrics_and_digest_copy_no_personal_models(in_blocks, monkeypatch, tmp_
 
 def test_models_with_personal_layers_are_computed_in_pieces(in_blocks, monkeypatch, tmp_path):
     """An observation of FedPer joins the common layers with those of at most one piece of clients."""
-    with_own = ClientBuffers._with_own
+    with_own = ClientBuffers._with_personal_state
     counts = []
-    monkeypatch.setattr(ClientBuffers, "_with_own", lambda *given: counts.append(len(given[-1])) or with_own(*given))
+    monkeypatch.setattr(
+        ClientBuffers, "_with_personal_state", lambda *given: counts.append(len(given[-1])) or with_own(*given)
+    )
     monkeypatch.delattr(buffers, "zeros")
     in_blocks()
     algorithm = CASES["fedper"]["algorithm"] | {"participants": 21}

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 Ints = NDArray[np.int64]
 # Number of int64 words at the start: messages of open exchanges of the two ranks, messages that follow, and dim.
-HEADER = 3
+N_HEADER_WORDS = 3
 
 
 @dataclass
@@ -58,7 +58,7 @@ class LocalExecutor(Protocol):
         """Return the exchanges with other ranks that the last step started: events, messages `[., dim]`, depths."""
         ...
 
-    def meet(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
+    def complete_exchanges(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
         """Complete exchanges with the messages at `slots` of the inbox, and return the first bad event."""
         ...
 
@@ -81,7 +81,7 @@ class CrossRankExchanges:
         self._layout = layout
         self._dim = dim
         self._dtype = dtype
-        self._owner = layout.owner(layout.topology.position[ends])  # the rank of both ends of each edge
+        self._rank_of_ends = layout.owner(layout.topology.position[ends])  # the rank of both ends of each edge
         # A received message waits in a row ("slot") of the inbox until it is used. The inbox grows when it is full.
         # The `depth` of a message is the length of its sender's longest chain of consecutive exchanges so far.
         self._inbox = Inbox(message=np.zeros((0, dim), dtype), depth=np.zeros(0, np.int64))
@@ -119,7 +119,9 @@ class CrossRankExchanges:
         if not len(ready):
             return len(batch.time)
         slots = self._inbox_slot[ready]
-        first_bad = self._executor.meet(batch, ready, self._inbox, slots)  # This updates the nodes' variables.
+        first_bad = self._executor.complete_exchanges(
+            batch, ready, self._inbox, slots
+        )  # This updates the nodes' variables.
         self._free_slots = np.concatenate([self._free_slots, slots])
         self._open_exchanges = self._open_exchanges[~is_ready]
         return first_bad
@@ -133,7 +135,7 @@ class CrossRankExchanges:
         is_first_end_remote = batch.a == REMOTE
         is_second_end_remote = batch.b == REMOTE
         self._open_exchanges: Ints = np.flatnonzero(is_first_end_remote | is_second_end_remote)
-        ranks_of_ends = self._owner[batch.edge[self._open_exchanges]]
+        ranks_of_ends = self._rank_of_ends[batch.edge[self._open_exchanges]]
         peer = np.where(is_first_end_remote[self._open_exchanges], ranks_of_ends[:, 0], ranks_of_ends[:, 1])
         self._peer_of_event = np.full(n_events, -1, np.int64)
         self._peer_of_event[self._open_exchanges] = peer
@@ -174,7 +176,7 @@ class CrossRankExchanges:
             peer: np.array([open_messages.total, sent_counts[peer], self._dim], np.int64)
             for peer, open_messages in self._open_messages.items()
         }
-        received = {peer: np.empty(HEADER * 8, np.uint8) for peer in self._open_messages}
+        received = {peer: np.empty(N_HEADER_WORDS * 8, np.uint8) for peer in self._open_messages}
         self._layout.transport.exchange({peer: as_bytes(header) for peer, header in own_headers.items()}, received)
         return {
             peer: self._announced_count(peer, own_headers[peer], received[peer].view(np.int64))

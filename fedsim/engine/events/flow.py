@@ -98,12 +98,12 @@ class Flow:
     """`exp(A t)` of one generator A `[k, k]`.
 
     Attributes:
-        generator: A. still: True where A = 0, so that nothing flows. table: what compiled code evaluates.
+        generator: A. is_still: True where A = 0, so that nothing flows. table: what compiled code evaluates.
         pattern: bool `[k, k]`, where `exp(A t)` can differ from 0: which variable depends on which.
     """
 
     generator: Matrix
-    still: bool
+    is_still: bool
     pattern: NDArray[np.bool_]
     table: FlowTable
 

@@ -79,10 +79,10 @@ class Table(NamedTuple):
 
     `gradient_jump [counts * k]` and `gradient_map [counts * k * k]` (row by row) hold one part for each number of
     gradients that a node has taken before; `gradient_map` and `edge_scale` are empty if the algorithm has none.
-    Coordinates from `travels` on stay with their node.
+    Coordinates from `n_sent_coordinates` on stay with their node.
     """
 
-    still: bool
+    is_still: bool
     flow: CompiledFlow
     pattern: Pattern
     full: Pattern
@@ -94,7 +94,7 @@ class Table(NamedTuple):
     gossip_jump: Reals
     edge_jump: Reals
     edge_scale: Reals
-    travels: int
+    n_sent_coordinates: int
 
 
 class Data(NamedTuple):
@@ -176,7 +176,7 @@ def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int) -> Table:
     absent = np.zeros(0)
     k = dynamics.k
     return Table(
-        still=flow.still,  # whether the variables are constant between events
+        is_still=flow.is_still,  # whether the variables are constant between events
         flow=flow.compiled,
         pattern=_pattern(flow.pattern),  # the entries of the flow matrix that can differ from 0
         full=_pattern(np.ones((k, k), dtype=bool)),  # all entries, for products with `gradient_map`
@@ -189,7 +189,7 @@ def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int) -> Table:
         # `edge_jump` is only read if `edge_scale` is not empty, so its zeros are mere placeholders.
         edge_jump=np.zeros(k) if dynamics.edge_jump is None else dynamics.edge_jump,
         edge_scale=absent if dynamics.edge_scale is None else np.ascontiguousarray(dynamics.edge_scale, np.float64),
-        travels=n_sent_coordinates,  # Nodes exchange only this many leading coordinates of a model.
+        n_sent_coordinates=n_sent_coordinates,
     )
 
 
@@ -513,11 +513,11 @@ def _copy_plus(out, to, values, start, factor, m, size):  # pragma: no cover - c
 
 
 @flat
-def _elapse(state, table, i, t, flow, at):  # pragma: no cover - compiled
+def _advance_time(state, table, i, t, flow, at):  # pragma: no cover - compiled
     """Set the time of row i to t, and write its flow matrix to `flow[at:]`. Return whether the row changes."""
     elapsed = t - state.last[i]
     state.last[i] = t
-    if table.still or elapsed == 0.0:
+    if table.is_still or elapsed == 0.0:
         return False
     write_flow(table.flow, elapsed, flow, at)
     return True
@@ -567,8 +567,8 @@ def gossip(state, table, buffers, i, j, edge, t):  # pragma: no cover - compiled
     factors = buffers.jump
     flow_matrices = buffers.flow
     # Each node gets the matrix `[k, k]` that evolves it from its last event to t. The two are stored in succession.
-    has_flowed_i = _elapse(state, table, i, t, flow_matrices, FIRST)
-    has_flowed_j = _elapse(state, table, j, t, flow_matrices, k * k)
+    has_flowed_i = _advance_time(state, table, i, t, flow_matrices, FIRST)
+    has_flowed_j = _advance_time(state, table, j, t, flow_matrices, k * k)
     _write_jump(table, factors, edge)
     # The coordinates are handled in pieces (tiles) that fit into the cache. Loading a tile applies the flow matrix.
     for lo in range(0, dim, TILE):
@@ -580,8 +580,8 @@ def gossip(state, table, buffers, i, j, edge, t):  # pragma: no cover - compiled
         _write_weighted_sum(difference, FIRST, table.message, tile_i, FIRST, TILE, size)  # at first, the message of i
         _write_weighted_sum(message_j, FIRST, table.message, tile_j, FIRST, TILE, size)
         add(difference, FIRST, -1.0, message_j, FIRST, size)
-        # Only the first `travels` coordinates are sent, so the difference is set to 0 in the others.
-        _zero_local_coordinates(difference, table.travels - lo, size)
+        # Only the first `n_sent_coordinates` are sent, so the difference is set to 0 in the others.
+        _zero_local_coordinates(difference, table.n_sent_coordinates - lo, size)
         is_finite &= _all_finite(difference, FIRST, size)
         _store_tile(v, at_i, dim, tile_i, factors, 1.0, difference, size)
         _store_tile(v, at_j, dim, tile_j, factors, -1.0, difference, size)
@@ -622,12 +622,12 @@ def _advance_and_combine(state, table, buffers, i, t, weights, out, out_at):  # 
     k = len(table.point)
     dim = len(buffers.x)
     v = state.v
-    has_flowed = _elapse(state, table, i, t, buffers.flow, FIRST)
+    has_flowed = _advance_time(state, table, i, t, buffers.flow, FIRST)
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
         offset_in_v = i * k * dim + tile_start
         if has_flowed:
-            # Multiply the variables by the flow matrix that `_elapse` has written. `own` and `total` are buffers.
+            # Multiply the variables by the flow matrix that `_advance_time` has written. `own` and `total` are buffers.
             _multiply_part(v, offset_in_v, dim, buffers.flow, FIRST, table.pattern, buffers.own, buffers.total, size)
         _write_weighted_sum(out, out_at + tile_start, weights, v, offset_in_v, dim, size)
 
@@ -642,7 +642,7 @@ def read(state, table, room, i, t):  # pragma: no cover - compiled
 def to_time(state, table, room, i, t):  # pragma: no cover - compiled
     """Update row i to the time t."""
     dim = len(room.x)
-    if _elapse(state, table, i, t, room.flow, FIRST):
+    if _advance_time(state, table, i, t, room.flow, FIRST):
         _multiply(state.v, i * len(table.point) * dim, dim, room.flow, table.pattern, room.own, room.total)
 
 
@@ -682,8 +682,8 @@ def finish_remote_exchange(
         else:
             _copy(difference, FIRST, inbox, other_at + lo, size)
             add(difference, FIRST, -1.0, own_messages, own_at + lo, size)
-        # Only the first `travels` coordinates of a model are exchanged. This tile starts at the coordinate `lo`.
-        _zero_local_coordinates(difference, table.travels - lo, size)
+        # Only the first `n_sent_coordinates` of a model are exchanged. This tile starts at the coordinate `lo`.
+        _zero_local_coordinates(difference, table.n_sent_coordinates - lo, size)
         is_finite &= _all_finite(difference, FIRST, size)
         # Variable a of row i starts at (i k + a) dim.
         for a in range(k):

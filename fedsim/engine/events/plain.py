@@ -129,7 +129,7 @@ class PlainHand:
 
     def _start_remote_exchange(self, event: int, row: int, t: float) -> None:
         """Start an exchange with another rank at time t. The row keeps its message, and waits for the reply."""
-        _elapse(self._rules, self._state, row, t)
+        _advance_to(self._rules, self._state, row, t)
         rules = _rules_of_node(self._rules, self._state, row)
         self._message_of_row[row] = rules.message(self._state.v[row], row)
         self._awaits_reply[row] = True
@@ -151,7 +151,7 @@ class PlainHand:
             messages = np.empty((0, 0))
         return events, messages, self._state.depth[rows]
 
-    def meet(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
+    def complete_exchanges(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
         """Complete exchanges with other ranks, whose replies are in the `slots` of the inbox.
 
         Return the first event with a value that is not finite. If there is none, return the number of events in the
@@ -180,14 +180,14 @@ def _rules_of_node(rules: Rules, state: State, i: int) -> Rules:
     return rules.after(int(state.gradients[i]))
 
 
-def _elapse(rules: Rules, state: State, i: int, t: float) -> None:
+def _advance_to(rules: Rules, state: State, i: int, t: float) -> None:
     _rules_of_node(rules, state, i).flow(state.v[i], t - state.last[i])
     state.last[i] = t
 
 
 def _gradient(rules: Rules, oracle: RowGradients, state: State, i: int, t: float) -> bool:
     """Compute a gradient for row i at time t, and update its variables. Return whether the update is finite."""
-    _elapse(rules, state, i, t)
+    _advance_to(rules, state, i, t)
     rules = _rules_of_node(rules, state, i)
     gradient_counts = state.gradients
     x = torch.from_numpy(rules.point(state.v[i])[None])
@@ -203,7 +203,7 @@ def _gossip(rules: Rules, state: State, i: int, j: int, edge: int, t: float) -> 
     Return False if the run has diverged. One test of the difference of the messages covers both of them.
     """
     for node in (i, j):
-        _elapse(rules, state, node, t)
+        _advance_to(rules, state, node, t)
     rules_i = _rules_of_node(rules, state, i)
     rules_j = _rules_of_node(rules, state, j)
     m_i = rules_i.message(state.v[i], i)
@@ -218,16 +218,16 @@ def _gossip(rules: Rules, state: State, i: int, j: int, edge: int, t: float) -> 
 class TableRules:
     """The rules of a table of coefficients. Every result is rounded to the type of the state when it is stored."""
 
-    def __init__(self, table: Dynamics, flow: Flow, gradients: RowGradients, travels: int) -> None:
+    def __init__(self, table: Dynamics, flow: Flow, gradients: RowGradients, n_sent_coordinates: int) -> None:
         self._coefficients = table
         self._flow = flow
         self._gradients = gradients
-        self._n_sent_coordinates = travels
-        self._jumps = table.gradient_jump.reshape(-1, table.k)
+        self._n_sent_coordinates = n_sent_coordinates
+        self._gradient_jumps = table.gradient_jump.reshape(-1, table.k)
         if table.gradient_map is None:
-            self._maps = None
+            self._gradient_maps = None
         else:
-            self._maps = table.gradient_map.reshape(-1, table.k, table.k)
+            self._gradient_maps = table.gradient_map.reshape(-1, table.k, table.k)
 
     def after(self, count: int) -> Rules:
         """Return the same rules, because only the gradient events of a table depend on the count."""
@@ -235,7 +235,7 @@ class TableRules:
 
     def flow(self, v: Reals, elapsed: float) -> None:
         """`v <- exp(A elapsed) v`."""
-        if elapsed != 0.0 and not self._flow.still:
+        if elapsed != 0.0 and not self._flow.is_still:
             v[:] = _ordered_product(self._flow.at(elapsed), self._flow.pattern, v)
 
     def point(self, v: Reals) -> Reals:
@@ -253,12 +253,12 @@ class TableRules:
         """
         corrected = g.copy()
         # The coefficients may differ for a node's first, second, ... gradient. The last set applies to all later ones.
-        coefficient_set = min(count, len(self._jumps) - 1)
+        coefficient_set = min(count, len(self._gradient_jumps) - 1)
         _add(corrected, self._coefficients.residual, v)
-        if self._maps is not None:
-            matrix = self._maps[coefficient_set]
+        if self._gradient_maps is not None:
+            matrix = self._gradient_maps[coefficient_set]
             v[:] = _ordered_product(matrix, used=np.ones((len(v), len(v)), bool), v=v)  # No entry is skipped.
-        factors = self._jumps[coefficient_set]
+        factors = self._gradient_jumps[coefficient_set]
         _jump(v, factors, corrected)
         return corrected
 
@@ -327,9 +327,9 @@ def _jump(v: Reals, jump: Reals, d: Reals) -> None:
 class FunctionRules:
     """The rules of an algorithm that is defined by functions of rows."""
 
-    def __init__(self, algorithm: EventAlgorithm, travels: int) -> None:
+    def __init__(self, algorithm: EventAlgorithm, n_sent_coordinates: int) -> None:
         self._algorithm = algorithm
-        self._n_sent_coordinates = travels
+        self._n_sent_coordinates = n_sent_coordinates
 
     def after(self, count: int) -> Rules:
         return FunctionRules(self._algorithm.in_round(count), self._n_sent_coordinates)

@@ -16,9 +16,9 @@ from fedsim.engine.events.clocks import Batch
 from fedsim.parallel.machine import COMPILATION
 from fedsim.system.kernels import is_saved
 
-PATIENCE = 3.0
+SWITCH_AFTER_SECONDS = 3.0
 """Seconds of simple code after which a run switches. This is about as long as to compile the kernel."""
-SHORT = 0.3
+SHORT_RUN_SECONDS = 0.3
 """If a run takes more seconds of simple code than this, the next run compiles the kernel when it starts."""
 EVENTS = 10
 """Number of events between two looks at the clock. With large models, simple code takes a second for a few events."""
@@ -75,17 +75,17 @@ class PlainFirst:
     def _add_seconds(self, seconds: float) -> None:
         """Add to the time spent on events in uncompiled code, and react if the run proves to be long.
 
-        After `SHORT` seconds, a marker file tells later runs to compile from the start. After `PATIENCE` seconds, this
-        run compiles too.
+        After `SHORT_RUN_SECONDS`, a marker file tells later runs to compile from the start. After
+        `SWITCH_AFTER_SECONDS`, this run compiles too.
         """
-        was_short = self._uncompiled_seconds <= SHORT
+        was_short = self._uncompiled_seconds <= SHORT_RUN_SECONDS
         self._uncompiled_seconds += seconds
-        is_long = self._uncompiled_seconds > SHORT
+        is_long = self._uncompiled_seconds > SHORT_RUN_SECONDS
         if was_short and is_long:
             # The folder may not be writable.
             with suppress(OSError):
                 self._marker_file.touch()
-        if self._uncompiled_seconds >= PATIENCE:
+        if self._uncompiled_seconds >= SWITCH_AFTER_SECONDS:
             self._compiled = self._make_compiled()
 
 

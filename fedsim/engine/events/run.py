@@ -23,8 +23,8 @@ from fedsim.engine.events.flow import Flow
 from fedsim.engine.events.gradients import RowGradients
 from fedsim.engine.events.plain_first import plain_first
 from fedsim.engine.events.waves import Compiled, Waves
-from fedsim.engine.features.budget import NAMES, Budget
-from fedsim.engine.features.buffers import BUFFERS
+from fedsim.engine.features.budget import BUDGET_NAMES, Budget
+from fedsim.engine.features.buffers import BUFFERS_FIELD
 from fedsim.engine.runner import Runner
 from fedsim.engine.states import refuse_missing_model
 from fedsim.engine.sums import total
@@ -41,8 +41,8 @@ PlayerName = Literal["auto", "plain", "kernel", "waves"]
 Reals = NDArray[np.float64]
 Ints = NDArray[np.int64]
 
-TOGETHER = 1 << 26  # bytes of the state that are set to their initial values together
-GRADIENTS = ("gradient", "mean_gradient")  # gradients that `start` may request after x0
+START_CHUNK_BYTES = 1 << 26  # bytes of the state that are set to their initial values together
+START_GRADIENTS = ("gradient", "mean_gradient")  # gradients that `start` may request after x0
 
 
 class Events(Runner):
@@ -110,12 +110,12 @@ class Events(Runner):
         # A `DynamicsAlgorithm` is a table of coefficients. An `EventAlgorithm` consists of functions, and has None.
         self._table = _checked_table(algorithm, setting, n_edges=len(rates))
         # Only a table can ask to exchange dual gradients, or switch off the clocks that trigger the nodes' gradients.
-        self._is_dual = self._table is not None and self._table.dual
+        self._uses_dual_gradients = self._table is not None and self._table.dual
         self._node_clocks = self._table is None or self._table.node_clocks
         if isinstance(algorithm, EventAlgorithm):
             refuse_missing_model(algorithm.variables, algorithm)
-        self._row = np.full(layout.n, REMOTE, np.int64)
-        self._row[layout.nodes] = np.arange(layout.rows)
+        self._row_of_node = np.full(layout.n, REMOTE, np.int64)
+        self._row_of_node[layout.nodes] = np.arange(layout.rows)
         self._choose_player(player)
 
     def _choose_player(self, wanted: PlayerName) -> None:
@@ -126,7 +126,7 @@ class Events(Runner):
         """
         sampling.check(self._sampling, self._problem)
         nodes = self._layout.nodes
-        can_compile = not self._is_dual and self._problem.dtype == torch.float64
+        can_compile = not self._uses_dual_gradients and self._problem.dtype == torch.float64
         self._compiled = self._problem.compiled(nodes) if can_compile else None
         self._gradients = RowGradients(self._problem, nodes, self._sampling, self._seed, self.counts, self._compiled)
         self._may_start_uncompiled = wanted == "auto"
@@ -145,7 +145,7 @@ class Events(Runner):
             raise InputError(f"engine.player: {self.player} only supports tables of coefficients (Dynamics). Use plain")
         if self.player == "kernel" and self._compiled is None:
             without_compiled_gradient = f"problem {self._problem.kind!r}, which has no compiled gradient"
-            obstacle = "dual gradients" if self._is_dual else without_compiled_gradient
+            obstacle = "dual gradients" if self._uses_dual_gradients else without_compiled_gradient
             raise InputError(f"engine.player: kernel does not support {obstacle}. Use waves or auto")
 
     @cached_property
@@ -161,7 +161,7 @@ class Events(Runner):
     @property
     def events(self) -> int:
         """Number of events that this rank has run. An exchange counts on the rank of its first end."""
-        return self._events
+        return self._n_events
 
     @property
     def row_names(self) -> frozenset[str]:
@@ -176,7 +176,7 @@ class Events(Runner):
         rows = self._layout.rows
         self._clocks = self.clocks()
         self._now = 0.0
-        self._events = 0
+        self._n_events = 0
         variables = self._start_values()
         # A node's depth is its longest chain of exchanges. So far there are only those for the mean gradient, if any.
         depth = np.full(rows, self.counts.exchanges, np.int64)
@@ -191,9 +191,11 @@ class Events(Runner):
 
     def clocks(self) -> Clocks:
         """Return the clocks of this rank's nodes and edges, at time 0."""
-        here = np.flatnonzero((self._row[self._ends] >= 0).any(axis=1))
+        here = np.flatnonzero((self._row_of_node[self._ends] >= 0).any(axis=1))
         ticks = self._node_clocks
-        return Clocks(self._seed, self._layout.nodes, here, self._ends, self._rates, self._row, ticks, self._node_rates)
+        return Clocks(
+            self._seed, self._layout.nodes, here, self._ends, self._rates, self._row_of_node, ticks, self._node_rates
+        )
 
     def _start_values(self) -> NDArray:
         """Return the k variables of this rank's nodes at time 0, `[rows, k, dim]`.
@@ -201,7 +203,7 @@ class Events(Runner):
         Besides the initial models x0, an algorithm may require the gradients at x0, or their mean over all nodes.
         """
         x0 = self._x0
-        required_inputs = self._start_takes()
+        required_inputs = self._start_gradient_names()
         gradient = mean = x0.new_zeros((1, x0.shape[1]))  # An input that is not required stays 0.
         if "gradient" in required_inputs or "mean_gradient" in required_inputs:
             gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
@@ -216,7 +218,7 @@ class Events(Runner):
         by_name = {"gradient": gradient, "mean_gradient": mean}
         return _start_of_functions(self._algorithm, separate(x0), {name: by_name[name] for name in required_inputs})
 
-    def _start_takes(self) -> list[str]:
+    def _start_gradient_names(self) -> list[str]:
         """Return the names of what the initial state needs besides x0: "gradient", "mean_gradient", both or neither.
 
         Only these are computed and counted.
@@ -224,9 +226,9 @@ class Events(Runner):
         if self._table is not None:
             # `start [k, 3]` has each variable's weights for x0, for its gradient, and for the mean gradient.
             weights = self._table.start[:, 1:].T
-            return [name for name, column in zip(GRADIENTS, weights, strict=True) if column.any()]
+            return [name for name, column in zip(START_GRADIENTS, weights, strict=True) if column.any()]
         assert isinstance(self._algorithm, EventAlgorithm)
-        return gradients_taken(self._algorithm)
+        return start_gradient_names(self._algorithm)
 
     def _mean(self, gradient: torch.Tensor) -> torch.Tensor:
         """Return the mean of the gradients of all nodes, `[1, dim]`, and count one row sent and received by each node.
@@ -283,7 +285,7 @@ class Events(Runner):
         rules = plain.TableRules(self._table, self._flow, self._gradients, self._n_sent_coordinates)
         return rules, self._gradients, self.state
 
-    def _arrays(self) -> kernel.Nodes:
+    def _kernel_arguments(self) -> kernel.Nodes:
         """Bundle what compiled code needs: the nodes' state as flat arrays, the coefficients, and new working memory.
 
         The coefficients include `self._flow`, which evolves a node's variables between its events.
@@ -302,8 +304,8 @@ class Events(Runner):
         compiled_gradient = self._compiled_gradient() if self.player == "kernel" else None
         has_other_ranks = self._layout.size > 1
         return Waves(
-            self._arrays(),
-            self._is_dual,
+            self._kernel_arguments(),
+            self._uses_dual_gradients,
             self._gradients,
             self.counts,
             compiled_gradient=compiled_gradient,
@@ -317,7 +319,7 @@ class Events(Runner):
 
     def _make_kernel_player(self) -> Callable[[Batch], int]:
         """Return a function that runs a batch of events in compiled code, and counts their gradients and samples."""
-        state, table, scratch = self._arrays()
+        state, table, scratch = self._kernel_arguments()
         gradient, data = self._compiled_gradient()
 
         def play(batch: Batch) -> int:
@@ -378,8 +380,8 @@ class Events(Runner):
         is_gradient = peers == NO_PEER
         is_exchange = ~is_gradient
         message_bytes = self._n_sent_coordinates * self.state.v.itemsize
-        dual_gradients_per_exchange = 2 if self._is_dual else 0
-        costs = {name: np.zeros(len(events.time), np.int64) for name in NAMES}
+        dual_gradients_per_exchange = 2 if self._uses_dual_gradients else 0
+        costs = {name: np.zeros(len(events.time), np.int64) for name in BUDGET_NAMES}
         costs["gradients"] = is_gradient.astype(np.int64)
         costs["dual_gradients"] = dual_gradients_per_exchange * is_exchange
         costs["communications"] = is_exchange.astype(np.int64)
@@ -431,8 +433,8 @@ class Events(Runner):
         """
         is_exchange = kind == 1
         edge = self._edges_of_trace(is_exchange, a, b)
-        first_row = self._row[a]
-        second_row = np.where(is_exchange, self._row[b], NO_PEER)
+        first_row = self._row_of_node[a]
+        second_row = np.where(is_exchange, self._row_of_node[b], NO_PEER)
         is_here = (first_row >= 0) | (second_row >= 0)  # Nodes on other ranks have negative rows, as does `NO_PEER`.
         return Batch(time[is_here], first_row[is_here], second_row[is_here], edge[is_here])
 
@@ -456,7 +458,7 @@ class Events(Runner):
         is_exchange = batch.b[played] != NO_PEER
         self._count_exchanges(batch.edge[played][is_counted & is_exchange])
         self._refuse_divergence(batch, first_bad)
-        self._events += int(np.count_nonzero(is_counted))
+        self._n_events += int(np.count_nonzero(is_counted))
 
     def _count_exchanges(self, edges: Ints) -> None:
         """Add the costs of one pairwise exchange, with a message in each direction, for each entry of `edges`."""
@@ -476,7 +478,7 @@ class Events(Runner):
         """
 
         def n_own_events_before(moment: float) -> int:
-            return self._events + _earlier(batch, moment)
+            return self._n_events + _earlier(batch, moment)
 
         event = self._non_finite_event(batch, first_bad)
         if self._layout.size > 1:
@@ -493,7 +495,7 @@ class Events(Runner):
         # The two ends of an event are rows of this rank. An end that is absent or on another rank is negative.
         own_row = max(batch.a[index], batch.b[index])
         node = int(self._layout.nodes[own_row])
-        return NonFiniteEvent(time=float(batch.time[index]), node=node, number=self._events + index)
+        return NonFiniteEvent(time=float(batch.time[index]), node=node, number=self._n_events + index)
 
     def traffic(self) -> NDArray[np.float64]:
         return self._traffic
@@ -571,7 +573,7 @@ class Events(Runner):
         They are the models' buffers (such as running statistics), the algorithm's state, the time, and the totals of
         all ranks.
         """
-        counts = reduce_counts({"events": self._events, **self.counts.as_dict()}, self._layout)
+        counts = reduce_counts({"events": self._n_events, **self.counts.as_dict()}, self._layout)
         return {
             **self._model_buffers(),
             **{name: np.array(array) for name, array in self.state._asdict().items()},
@@ -593,7 +595,7 @@ class Events(Runner):
 
     def _own_edges(self) -> Ints:
         """Return the edges whose clocks this rank saves: those whose first end it holds."""
-        return np.flatnonzero(self._row[self._ends[:, 0]] >= 0)
+        return np.flatnonzero(self._row_of_node[self._ends[:, 0]] >= 0)
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
         """Restore the state that `save` returned, for the same scenario, after `start`."""
@@ -603,12 +605,12 @@ class Events(Runner):
     def _load_state(self, saved: dict[str, np.ndarray]) -> None:
         for name, array in self.state._asdict().items():
             array[:] = saved[name]
-        if BUFFERS in saved:
-            self._gradients.buffers = torch.from_numpy(np.array(saved[BUFFERS]))
+        if BUFFERS_FIELD in saved:
+            self._gradients.buffers = torch.from_numpy(np.array(saved[BUFFERS_FIELD]))
         self._now = float(saved["now"])
         # Events and counts are summed over ranks, so rank 0 continues with those of all.
         numbers = saved["numbers"] if self._layout.rank == 0 else np.zeros_like(saved["numbers"])
-        self._events = int(numbers[0])
+        self._n_events = int(numbers[0])
         counts = numbers[1:]
         # Older checkpoints contain fewer counts.
         self.counts.restore(dict(zip(COUNTS, counts.tolist(), strict=False)))
@@ -627,7 +629,7 @@ class Events(Runner):
     def _model_buffers(self) -> dict[str, np.ndarray]:
         if not self._problem.buffers:
             return {}
-        return {BUFFERS: self._gradients.buffers.numpy().copy()}
+        return {BUFFERS_FIELD: self._gradients.buffers.numpy().copy()}
 
 
 def _checked_table(algorithm: DynamicsAlgorithm | EventAlgorithm, setting: Setting, n_edges: int) -> Dynamics | None:
@@ -645,7 +647,7 @@ def _start_of_table(table: Dynamics, x0: torch.Tensor, gradient: torch.Tensor, m
     v = np.empty((len(x0), table.k, x0.shape[1]), x0.numpy().dtype)
     terms = [repeated(term, len(x0)) if len(term) == 1 else term for term in (x0, gradient, mean)]
     # A few rows at a time, since each sum needs temporary copies.
-    rows_at_once = max(1, TOGETHER // v[:1].nbytes)
+    rows_at_once = max(1, START_CHUNK_BYTES // v[:1].nbytes)
     for begin in range(0, len(x0), rows_at_once):
         rows = slice(begin, begin + rows_at_once)
         for variable, weights in enumerate(table.start):
@@ -666,12 +668,13 @@ def _earlier(batch: Batch, time: float) -> int:
     return int(np.count_nonzero((batch.a >= 0) & (batch.time < time)))
 
 
-def gradients_taken(algorithm: EventAlgorithm) -> list[str]:
+def start_gradient_names(algorithm: EventAlgorithm) -> list[str]:
     """Return the gradients that a custom `start` needs: its parameters after `x0`. Reject unknown ones (InputError)."""
     taken = list(signature(algorithm.start).parameters)[1:]
     for name in taken:
-        if name not in GRADIENTS:
+        if name not in START_GRADIENTS:
             raise InputError(
-                f"{type(algorithm).__name__}.start: parameter {name!r} is unknown. After x0, use {', '.join(GRADIENTS)}"
+                f"{type(algorithm).__name__}.start: parameter {name!r} is unknown."
+                f" After x0, use {', '.join(START_GRADIENTS)}"
             )
     return taken

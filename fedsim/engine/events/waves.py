@@ -119,7 +119,7 @@ class Waves:
         rows = len(nodes.state.last)
         dim = len(nodes.room.x)
         self._nodes = nodes
-        self._dual = dual
+        self._uses_dual_gradients = dual
         self._gradients = gradients
         self._state = state
         self._counts = counts
@@ -174,11 +174,13 @@ class Waves:
         """Call the compiled loop over the events. Without a compiled gradient, it leaves gradients to torch."""
         if self._compiled_gradient:
             gradient, data = self._compiled_gradient
-            numbers = with_gradient(_pass, gradient, self._nodes, data, batch, remaining, self._wave, self._dual)
+            numbers = with_gradient(
+                _pass, gradient, self._nodes, data, batch, remaining, self._wave, self._uses_dual_gradients
+            )
         else:
             gradient = data = None
             numbers = _pass_without_compiled_gradient(
-                gradient, self._nodes, data, batch, remaining, self._wave, self._dual
+                gradient, self._nodes, data, batch, remaining, self._wave, self._uses_dual_gradients
             )
         return _PassResult(*numbers)
 
@@ -187,7 +189,7 @@ class Waves:
         messages = self._wave.message.reshape(-1, len(self._nodes.room.x))
         return self._started_events, messages[rows], self._state.depth[rows]
 
-    def meet(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
+    def complete_exchanges(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
         return _complete_remote_exchanges(
             self._nodes, batch, events, self._wave, inbox.message.reshape(-1), inbox.depth, slots
         )

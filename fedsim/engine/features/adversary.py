@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from fedsim.api.byzantine import Attack
 
 Nodes = NDArray[np.int64]
-SAVED = "adversary."  # prefix of the last honest messages in a checkpoint
+CHECKPOINT_PREFIX = "adversary."  # prefix of the last honest messages in a checkpoint
 
 
 class _Forgery(NamedTuple):
@@ -93,12 +93,14 @@ class Adversary(Feature):
 
     def __init__(self, attack: Attack, base: Path = Path()) -> None:
         self._attack = attack
-        self._function: Callable[..., torch.Tensor] | None = None
+        self._custom_attack: Callable[..., torch.Tensor] | None = None
         assert attack.kind is not None
         if callable(attack.kind) or ":" in attack.kind:  # a custom function, or its name as `file.py:function`
-            self._function = registry.find("adversary", attack.kind, base)
+            self._custom_attack = registry.find("adversary", attack.kind, base)
         # A custom attack gets three arguments by position. Its further parameters ask for facts, such as `round`.
-        self._attack_keywords = [] if self._function is None else list(signature(self._function).parameters)[3:]
+        self._attack_keywords = (
+            [] if self._custom_attack is None else list(signature(self._custom_attack).parameters)[3:]
+        )
         self._round = -1
         self._request_number = 0  # counts the attacked requests of this round
         self._n_requests_to_skip = 0  # the next requests, whose values have been forged in advance
@@ -108,7 +110,7 @@ class Adversary(Feature):
         self._honest_of_this_round: dict[str, torch.Tensor] = {}  # the same for the current round
         # These three only decide which notes the result gets.
         self._sends_running_statistics = False
-        self._custom_method: str | None = None
+        self._custom_method_name: str | None = None
         self._has_forged_whole_models = False
         self._server_model: torch.Tensor | None = None  # the server's model in a round of a custom method
 
@@ -119,8 +121,8 @@ class Adversary(Feature):
         n_sent_buffers = run.problem.buffers - run.problem.local_buffers  # such as the statistics of batch norm
         self._sends_running_statistics = n_sent_buffers > 0
         is_built_in = registry.comes_with_fedsim(run.algorithm)
-        self._custom_method = None if is_built_in else run.algorithm.called  # the name of a custom algorithm
-        self._dim = run.problem.dim - run.problem.local_dim
+        self._custom_method_name = None if is_built_in else run.algorithm.called  # the name of a custom algorithm
+        self._sent_dim = run.problem.dim - run.problem.local_dim
 
     def begin_round(self, k: int) -> None:
         self._round = k
@@ -128,33 +130,39 @@ class Adversary(Feature):
         self._honest_of_this_round = {}
 
     def begin_blocks(self, oracles: Sequence[Any], cohort: Any) -> None:
-        self._server_model = oracles[0].server if self._custom_method else None
+        self._server_model = oracles[0].server if self._custom_method_name else None
 
     def _look_like_models(self, uploads: torch.Tensor) -> bool:
         """Return whether uploads are much nearer to the server's model than to 0. This only leads to a note."""
-        if self._server_model is None or uploads.shape[1] != self._dim:
+        if self._server_model is None or uploads.shape[1] != self._sent_dim:
             return False
-        return bool(4 * (uploads - self._server_model[:, : self._dim]).norm() < uploads.norm())
+        return bool(4 * (uploads - self._server_model[:, : self._sent_dim]).norm() < uploads.norm())
 
     def end_round(self) -> None:
         self._server_model = None
         self._honest_of_earlier_rounds |= self._honest_of_this_round
 
     def save(self) -> Mapping[str, NDArray]:
-        return {SAVED + place: rows.numpy(force=True) for place, rows in self._honest_of_earlier_rounds.items()}
+        return {
+            CHECKPOINT_PREFIX + place: rows.numpy(force=True) for place, rows in self._honest_of_earlier_rounds.items()
+        }
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
-        ours = {name.removeprefix(SAVED): rows for name, rows in saved.items() if name.startswith(SAVED)}
+        ours = {
+            name.removeprefix(CHECKPOINT_PREFIX): rows
+            for name, rows in saved.items()
+            if name.startswith(CHECKPOINT_PREFIX)
+        }
         self._honest_of_earlier_rounds = {place: torch.from_numpy(rows.copy()) for place, rows in ours.items()}
 
     def notes(self) -> Sequence[str]:
         notes = []
         if self._sends_running_statistics:
             notes += ["adversary: the attack forges parameters, but not the running statistics that are sent with them"]
-        if self._has_forged_whole_models and self._custom_method:
+        if self._has_forged_whole_models and self._custom_method_name:
             notes += [
-                f"adversary: the attack forges the messages of {self._custom_method} as they are sent. If these are"
-                " models, it is far stronger than in fedavg, where it forges their changes. To declare this, write"
+                f"adversary: the attack forges the messages of {self._custom_method_name} as they are sent. If these"
+                " are models, it is far stronger than in fedavg, where it forges their changes. To declare this, write"
                 " `change = await Attacked(change)` before the request"
             ]
         return notes
@@ -203,7 +211,7 @@ class Adversary(Feature):
         attack_differs_by_receiver = "receiver" in self._attack_keywords
         if attack_differs_by_receiver and isinstance(first, Mix | Gather):
             # The network sends one row to all neighbours. So it sends the true rows, and its answers are corrected.
-            return self._by_receiver(first, torch.cat(true_rows), answers=pass_on(requests))
+            return self._forge_per_receiver(first, torch.cat(true_rows), answers=pass_on(requests))
 
         forged = self.replaced(torch.cat(true_rows), self._network.nodes, self._sending(requests))
         forged_by_block = forged.split([len(rows) for rows in true_rows])
@@ -256,7 +264,7 @@ class Adversary(Feature):
         """
         if self._attack.kind == "sign_flip":
             forged = -self._attack.strength * v
-        elif self._function is not None:
+        elif self._custom_attack is not None:
             forged = self._rows_of_custom_attack(v, nodes, sends)  # a row for each node
         else:
             forged = self._row_of_statistical_attack(v, nodes, sends)  # one row for all Byzantine nodes
@@ -337,7 +345,7 @@ class Adversary(Feature):
 
         The honest messages are also remembered for later rounds, even if there is nothing to forge.
         """
-        assert self._function is not None
+        assert self._custom_attack is not None
         is_byzantine = self._is_bad[senders]
         byzantine_mask = torch.from_numpy(is_byzantine)
         byzantine_rows = rows[byzantine_mask]
@@ -350,7 +358,7 @@ class Adversary(Feature):
         # If no honest node has ever sent, the Byzantine nodes only know their own true messages.
         known_rows = byzantine_rows if honest_rows is None else honest_rows
         # The function gets a copy, because it may change its arguments, and the honest rows are needed again.
-        forged = self._function(known_rows.clone(), byzantine_rows, self._attack.strength, **keywords)
+        forged = self._custom_attack(known_rows.clone(), byzantine_rows, self._attack.strength, **keywords)
         _check_forged_shape(forged, byzantine_rows)
         result = rows.clone()
         result[byzantine_mask] = forged.to(rows)
@@ -367,7 +375,7 @@ class Adversary(Feature):
         honest = rows[torch.from_numpy(~self._is_bad[senders])]
         self._remember_or_recall_honest(honest if len(honest) else None, rows)
 
-    def _by_receiver(self, request: Mix | Gather, v: torch.Tensor, answers: list[Any]) -> list[Any]:
+    def _forge_per_receiver(self, request: Mix | Gather, v: torch.Tensor, answers: list[Any]) -> list[Any]:
         """Correct the `answers` that true messages would give, for an attack that sends each receiver its own forgery.
 
         `v` has the true messages of this rank's nodes. There is one answer for each block of nodes.
@@ -424,7 +432,7 @@ class Adversary(Feature):
         all_items, all_senders = self._network.everyone(items, own_senders)
         if not len(all_items):
             return items
-        is_built_in_attack = self._function is None
+        is_built_in_attack = self._custom_attack is None
         if not is_built_in_attack:
             return self._items_of_custom_attack(items, own_senders, receivers, all_items, all_senders)
         # A built-in attack computes one item for all Byzantine nodes.

@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 Reals = NDArray[np.float64]
 Ints = NDArray[np.int64]
 # `queries.py` checks the budget of function values at every call.
-NAMES = tuple(name for name in COUNTS if name in CONDITIONS and name != "queries")
+BUDGET_NAMES = tuple(name for name in COUNTS if name in CONDITIONS and name != "queries")
 
 
 class Budget:
     """The bounds of `stop` for counts over all ranks. All ranks call these methods at the same time."""
 
     def __init__(self, bounds: Mapping[str, float], layout: Layout) -> None:
-        self.bounds = {name: float(bound) for name, bound in bounds.items() if name in NAMES}
+        self.bounds = {name: float(bound) for name, bound in bounds.items() if name in BUDGET_NAMES}
         self._layout = layout
 
     def __bool__(self) -> bool:
@@ -39,7 +39,7 @@ class Budget:
 
     def passed(self, counts: Counts) -> str | None:
         """Return the first count that exceeds its bound."""
-        return self._first(counts, lambda spent, bound: spent > bound)
+        return self._first_ending_budget(counts, lambda spent, bound: spent > bound)
 
     def refuse_start(self, counts: Counts) -> None:
         """Raise an `InputError` if the start of the algorithm alone exceeds a bound."""
@@ -49,9 +49,9 @@ class Budget:
 
     def reached(self, counts: Counts) -> str | None:
         """Return the first count that has reached its bound."""
-        return self._first(counts, lambda spent, bound: spent >= bound)
+        return self._first_ending_budget(counts, lambda spent, bound: spent >= bound)
 
-    def _first(self, counts: Counts, ends: Callable[[float, float], bool]) -> str | None:
+    def _first_ending_budget(self, counts: Counts, ends: Callable[[float, float], bool]) -> str | None:
         """Return the first count for which `ends(total of all ranks, bound)` holds, or None."""
         if not self.bounds:
             return None

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from fedsim.engine.oracle import BlockOracle
 
 
-BUFFERS = "model buffers"  # their name in a saved state
+BUFFERS_FIELD = "model buffers"  # their name in a saved state
 NO_VALUES_YET = torch.empty(0, 0)
 
 
@@ -69,15 +69,15 @@ class _Averaged(Feature):
         # is only known at the first call of `answer`. Until then they go directly to the network.
         self._pass_on: PassOn = run.network.respond
         self._is_training = False
-        self._forget_exchanges(oracles=())  # This creates the empty records. No round has begun yet.
+        self._reset_round_state(oracles=())  # This creates the empty records. No round has begun yet.
 
     def begin_round(self, k: int) -> None:
-        self._forget_exchanges(self._oracles)
+        self._reset_round_state(self._oracles)
 
-    def _forget_exchanges(self, oracles: Sequence[BlockOracle]) -> None:
+    def _reset_round_state(self, oracles: Sequence[BlockOracle]) -> None:
         """Clear the records of the last round's exchanges, which say how the models' buffers are averaged."""
         self._averaging_requests: list[Any] = []
-        self._times_buffers_separately = False
+        self._is_timed_separately = False
         # A client whose buffers later differ from these has trained.
         self._buffers_when_last_received = [oracle.buffers for oracle in oracles]
         # An offer is a provisional download of mean buffers. Its bytes only count if a client then trains with them.
@@ -111,7 +111,7 @@ class _Averaged(Feature):
         """
         first = requests[0]
         # A `Serve` may send nothing in one direction, so buffers cannot be timed as a part of its messages.
-        self._times_buffers_separately = isinstance(first, Serve)
+        self._is_timed_separately = isinstance(first, Serve)
         if isinstance(first, Collect | Serve):
             self._remember_server_function(requests)
         elif isinstance(first, Sum | Mean):
@@ -212,7 +212,7 @@ class _Averaged(Feature):
         senders_buffers = [
             oracle.buffers[request.source] for oracle, request in zip(self._oracles, requests, strict=True)
         ]
-        self._times_buffers_separately = False  # The simulated clock treats them as a part of the routed messages.
+        self._is_timed_separately = False  # The simulated clock treats them as a part of the routed messages.
         answers = self._send_buffers(requests, senders_buffers)
         means = [self._means_of_received(oracle, answer) for oracle, answer in zip(self._oracles, answers, strict=True)]
         self._receive(means)
@@ -257,7 +257,7 @@ class _Averaged(Feature):
     def _appending_to_last_messages(self) -> Iterator[None]:
         """Treat what is sent in this context as a part of the last messages: it costs bytes, but no further message."""
         # The simulated clock reads this flag, and then times the bytes together with the last messages.
-        self._run.extends_messages = not self._times_buffers_separately
+        self._run.extends_messages = not self._is_timed_separately
         with self._run.costs.only(("bytes", "bytes_up", "bytes_down")):
             yield
         self._run.extends_messages = False
@@ -267,7 +267,7 @@ class Buffers(_Averaged):
     """The buffers of nodes that mix with their neighbours. The oracle of each block holds those of its rows."""
 
     name: ClassVar[str] = "buffers"
-    row_names: ClassVar[frozenset[str]] = frozenset([BUFFERS, f"state.{BUFFERS}"])
+    row_names: ClassVar[frozenset[str]] = frozenset([BUFFERS_FIELD, f"state.{BUFFERS_FIELD}"])
 
     def join(self, run: Run) -> None:
         """Attach this feature to a run: give every node the initial buffers, and keep a snapshot to undo a round."""
@@ -296,13 +296,13 @@ class Buffers(_Averaged):
         return torch.cat([x, self._rows().to(x.device)], dim=1)
 
     def fields(self) -> Mapping[str, NDArray]:
-        return {BUFFERS: self._rows().numpy(force=True)}
+        return {BUFFERS_FIELD: self._rows().numpy(force=True)}
 
     def _rows(self) -> torch.Tensor:
         return torch.cat([oracle.buffers for oracle in self._oracles])
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
-        rows = np.ascontiguousarray(saved[f"state.{BUFFERS}"])
+        rows = np.ascontiguousarray(saved[f"state.{BUFFERS_FIELD}"])
         whole = torch.from_numpy(rows).to(self._oracles[0].buffers)
         self._restore(whole.split([len(oracle.nodes) for oracle in self._oracles]))
 
@@ -315,7 +315,7 @@ class ClientBuffers(_Averaged):
     """
 
     name: ClassVar[str] = "client_buffers"
-    row_names: ClassVar[frozenset[str]] = frozenset([BUFFERS])
+    row_names: ClassVar[frozenset[str]] = frozenset([BUFFERS_FIELD])
 
     def join(self, run: Run) -> None:
         """Attach this feature to a run, and split the initial buffers between the server and the clients.
@@ -363,7 +363,7 @@ class ClientBuffers(_Averaged):
             personal_states = cohort.fetched(personal_states)  # of those that run here, which may be other clients
             self._hand_out_own_rows(oracles, personal_states)
         self._oracles = oracles
-        self._forget_exchanges(oracles)  # The last round's way of averaging buffers no longer applies.
+        self._reset_round_state(oracles)  # The last round's way of averaging buffers no longer applies.
         self._buffers_and_layers_before_training = [(oracle.buffers, oracle.layers) for oracle in oracles]
 
     def _hand_out_own_rows(self, oracles: Sequence[BlockOracle], rows: torch.Tensor) -> None:
@@ -388,7 +388,7 @@ class ClientBuffers(_Averaged):
         if not has_personal_state:
             return
         # If clients ran on other ranks than those that store them, all ranks must send rows back, even unchanged ones.
-        clients_ran_elsewhere = cohort.moves
+        clients_ran_elsewhere = cohort.has_moved_clients
         if self._have_changed(oracles) or clients_ran_elsewhere:
             states_to_store_here = cohort.returned(self._own_rows(oracles))
             self._client_rows = self._client_rows.after(rows=cohort.rows, latest=states_to_store_here)
@@ -422,7 +422,7 @@ class ClientBuffers(_Averaged):
         # The metrics of a custom problem always need one tensor. Otherwise large models are assembled on demand.
         is_lazy = have_same_parameters and are_large(len(x), row_bytes) and comes_with_fedsim(self._run.problem)
         if is_lazy:
-            assemble_from_personal_state = partial(self._with_own, x[:1], server_buffers)
+            assemble_from_personal_state = partial(self._with_personal_state, x[:1], server_buffers)
             return deferred(self._client_rows.blocks(), assemble_from_personal_state, row_bytes)
         return torch.from_numpy(self._whole_models_as_array(x, server_buffers.numpy()))
 
@@ -451,7 +451,7 @@ class ClientBuffers(_Averaged):
         models[clients.at, local_columns] = clients.rows[:, n_personal:]
         return models
 
-    def _with_own(
+    def _with_personal_state(
         self, server_model: torch.Tensor, server_buffers: torch.Tensor, client_rows: torch.Tensor
     ) -> torch.Tensor:
         """Assemble whole models from the server's part and `client_rows`: `[personal layers | local buffers]`."""
@@ -475,14 +475,14 @@ class ClientBuffers(_Averaged):
 
         stored_rows = prepend_server_buffers(clients.rows)
         default_row = prepend_server_buffers(clients.others)
-        return {BUFFERS: Kept(at=clients.at, rows=stored_rows, others=default_row)}
+        return {BUFFERS_FIELD: Kept(at=clients.at, rows=stored_rows, others=default_row)}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
         """Restore the server's buffers, and the clients' personal layers and local buffers, from a checkpoint."""
         layout = self._run.layout
         device = self._server_buffers.device
         # Only some clients have a stored row. All others share the default row.
-        client_indices, stored_rows, default_row = Kept.of_rank(saved, BUFFERS, layout.lo, layout.hi)
+        client_indices, stored_rows, default_row = Kept.of_rank(saved, BUFFERS_FIELD, layout.lo, layout.hi)
         server_columns = slice(None, self._n_sent_buffers)
         client_columns = slice(self._n_sent_buffers, None)
         # Every row repeats the server's buffers. The default row exists even if no client has taken part.

@@ -14,7 +14,7 @@ import numpy as np
 from fedsim.engine.feature import Feature, Run
 from fedsim.system.generators import follow, seeded
 
-AHEAD = 64  # number of seeds that are computed in one call
+SEEDS_PER_CALL = 64  # number of seeds that are computed in one call
 
 
 class GlobalGenerators(Feature):
@@ -43,11 +43,11 @@ class GlobalGenerators(Feature):
         return nullcontext()
 
     def _seed_of(self, step: int) -> int:
-        """Return the seed of a round. Seeds are computed for `AHEAD` rounds at once."""
+        """Return the seed of a round. Seeds are computed for `SEEDS_PER_CALL` rounds at once."""
         is_computed = 0 <= step - self._first_step < len(self._seeds)
         if not is_computed:
-            nodes = np.full(AHEAD, self._run.layout.lo)
-            steps = step + np.arange(AHEAD)
+            nodes = np.full(SEEDS_PER_CALL, self._run.layout.lo)
+            steps = step + np.arange(SEEDS_PER_CALL)
             self._first_step = step
             self._seeds = self._run.oracles[0].streams.seeds("global generators", nodes, steps).tolist()
         return self._seeds[step - self._first_step]

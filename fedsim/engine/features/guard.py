@@ -53,7 +53,7 @@ class Guard(Feature):
         ledger: record of all releases; None without privacy.
         refusal: description of the release that exceeded the budget, or None.
         noise: source of all secret random numbers.
-        rough_until: the horizon of a run whose columns only need an upper bound of epsilon, or None.
+        upper_bound_until: the horizon of a run whose columns only need an upper bound of epsilon, or None.
         taps: functions that receive every release, and the values that an observer sees. Audits use them.
     """
 
@@ -72,8 +72,8 @@ class Guard(Feature):
         self.multipliers = dict(multipliers)
         self.budget = budget
         self._layout = layout
-        self._shares = problem.shares
-        self._records = problem.records  # the number of records of each worker
+        self._worker_weights = problem.shares
+        self._n_records_by_worker = problem.records  # the number of records of each worker
         self._most_records = int(problem.records.max())
         secure = privacy is not None and privacy.secure_noise
         self.noise = Noise(layout, None if secure else seed)
@@ -83,7 +83,7 @@ class Guard(Feature):
         self.ledger: Ledger | None = None
         self.seconds = 0.0  # time spent on accounting
         # If this is set to the last round of the run, the metrics show a fast upper bound instead of the exact epsilon.
-        self.rough_until: float | None = None
+        self.upper_bound_until: float | None = None
         self._start_records_of_releases()
         if privacy is not None:
             self.ledger = self._new_ledger(privacy)
@@ -92,7 +92,7 @@ class Guard(Feature):
         """Create the empty records by which releases (noisy results that the algorithm publishes) are checked."""
         self._last_perturbed_round = -1  # the last round in which workers added noise to their own rows
         self._is_releasing = False
-        self._unprotected = set[str]()  # the kinds of requests that have sent data without any noise
+        self._unprotected_requests = set[str]()  # the kinds of requests that have sent data without any noise
         self._reserved_charges: set[tuple[int, Charge]] = set()
         # The round, name, step and worker of all releases of this process.
         self._released: set[tuple[int, str, int, int | None]] = set()
@@ -118,8 +118,8 @@ class Guard(Feature):
     def _unit_weights(self) -> NDArray[np.float64]:
         """Weight of one unit (record, or worker) of each worker in a sum over workers, `[n]`."""
         if self.privacy is not None and self.privacy.unit == "user":
-            return self._shares
-        return self._shares / self._records
+            return self._worker_weights
+        return self._worker_weights / self._n_records_by_worker
 
     def join(self, run: Run) -> None:
         self._network: LocalNetwork = run.network
@@ -146,7 +146,7 @@ class Guard(Feature):
         sends_nothing = isinstance(request, Attacked)
         rows_got_noise_this_round = self._last_perturbed_round >= self._run.round
         if not (self._is_releasing or sends_nothing or rows_got_noise_this_round):
-            self._unprotected.add(type(request).__name__)
+            self._unprotected_requests.add(type(request).__name__)
 
     def _reserve_budget(self, request: Spend) -> None:
         """Write the charges of a round to the ledger before anything is released, unless they exceed the budget."""
@@ -242,7 +242,7 @@ class Guard(Feature):
         privacy = self.privacy
         # These are the workers that run on this rank now. If only some take part, they differ from `layout.nodes`.
         nodes = self._network.nodes
-        shares = self._shares[nodes]
+        shares = self._worker_weights[nodes]
         if privacy.trust == "local":
             weight_in_message = self._unit_weights[nodes] / shares
             return self.multipliers[charge.name] * privacy.factor * radius * weight_in_message / charge.rate
@@ -291,7 +291,7 @@ class Guard(Feature):
     def _weighted_sum(self, values: list[torch.Tensor], senders: NDArray[np.bool_] | None) -> torch.Tensor:
         """Return the sum of the senders' rows (None: all rows), weighted by their shares of the objective."""
         network = self._network
-        weights = [torch.from_numpy(self._shares[network.nodes[rows]]) for rows in network.blocks]
+        weights = [torch.from_numpy(self._worker_weights[network.nodes[rows]]) for rows in network.blocks]
         # The sum is a request like any other, so the features that follow see it, too.
         sums: list[Request] = [Sum(v, weight=w, rows=senders) for v, w in zip(values, weights, strict=True)]
         self._is_releasing = True
@@ -320,7 +320,7 @@ class Guard(Feature):
         if self.privacy.trust == "local":
             return
         # Workers with the weight 0 send nothing.
-        has_weight = self._shares > 0
+        has_weight = self._worker_weights > 0
         present = self._network.participants(has_weight if request.rows is None else has_weight & request.rows)
         if present < (self.privacy.honest or self._layout.n):
             raise RunError(
@@ -367,7 +367,7 @@ class Guard(Feature):
             adds_noise = np.full(len(nodes), True)
         else:
             adds_noise = nodes == charge.worker
-        units_per_row = 1 if self.privacy.unit == "user" else self._records[nodes]
+        units_per_row = 1 if self.privacy.unit == "user" else self._n_records_by_worker[nodes]
         expected_sampled_units = charge.rate * units_per_row
         unit_weight = np.where(adds_noise, 1.0, 0.0) / expected_sampled_units
         radii_per_unit = self.privacy.factor  # Changing one unit moves its term by at most 1 or 2 radii.
@@ -398,7 +398,7 @@ class Guard(Feature):
         charge = request.charge
         probability = charge.rate
         nodes = self._network.nodes
-        n_records = self._records[nodes][:, None]
+        n_records = self._n_records_by_worker[nodes][:, None]
         drawn = self.noise.uniform(f"batch {charge.name}", self._noise_counter(request), self._most_records, nodes)
         is_record = np.arange(self._most_records) < n_records
         is_sampled = (drawn < probability) & is_record
@@ -442,7 +442,7 @@ class Guard(Feature):
         if self.ledger is None or self.privacy is None:
             return {}
         started = time.perf_counter()
-        last_round = self.rough_until  # This is only set if an upper bound of epsilon is enough.
+        last_round = self.upper_bound_until  # This is only set if an upper bound of epsilon is enough.
         if last_round is None:
             epsilon = self.ledger.epsilon_so_far()
         else:
@@ -468,8 +468,8 @@ class Guard(Feature):
         if self.privacy is None or comes_with_fedsim(self._run.algorithm):
             return ()
         notes = []
-        if self._unprotected:
-            names = ", ".join(sorted(self._unprotected))
+        if self._unprotected_requests:
+            names = ", ".join(sorted(self._unprotected_requests))
             notes.append(
                 f"epsilon only covers Release and Perturb, but the algorithm also sends {names} without noise. If these"
                 " messages depend on records, the run is not differentially private"
@@ -525,7 +525,7 @@ class Guard(Feature):
         assert self.ledger is not None
         # If the metrics show a rough upper bound of epsilon, compare them with the same bound for the whole ledger.
         # The message names the ledger's exact epsilon in both cases.
-        metrics_are_exact = self.rough_until is None
+        metrics_are_exact = self.upper_bound_until is None
         comparable_epsilon = self.ledger.epsilon() if metrics_are_exact else self.ledger.rough_epsilon(so_far=False)
         if comparable_epsilon < recorded_epsilon * (1 - 1e-9):
             raise RunError(
@@ -591,7 +591,7 @@ class Guard(Feature):
             "releases": len(ledger.entries),
             "accountant": "privacy loss distributions (dp-accounting)" if ledger.sampled else "exact Gaussian",
             "calibration": p.calibration if p.epsilon is not None else "multipliers given",
-            "noise": SECURE if p.secure_noise else REPRODUCIBLE,
+            "noise": SECURE_NOISE_TEXT if p.secure_noise else SEEDED_NOISE_TEXT,
             "refused": self.refusal,
             "accounting_seconds": self.seconds,
         }
@@ -627,5 +627,7 @@ def _ledger_at_checkpoint(saved: Mapping[str, NDArray]) -> _LedgerSummary:
     return _LedgerSummary(n_recorded, n_executed, digest)
 
 
-SECURE = "from the operating system's entropy"
-REPRODUCIBLE = "from the seed of the scenario, for research only. To protect real data, set privacy.secure_noise: true"
+SECURE_NOISE_TEXT = "from the operating system's entropy"
+SEEDED_NOISE_TEXT = (
+    "from the seed of the scenario, for research only. To protect real data, set privacy.secure_noise: true"
+)

@@ -88,7 +88,7 @@ class _ServerWithoutLayers:
         """
         server_function = self._request.of
         padded = [
-            _filled(upload, column_ranges, own=None)  # Without `own` rows to copy from, the gaps get zeros.
+            _with_gaps_filled(upload, column_ranges, own=None)  # Without `own` rows to copy from, the gaps get zeros.
             for upload, column_ranges in zip(_parts(uploads), self.pieces, strict=True)
         ]
         result = server_function(_packed_like(uploads, padded), *client_ids)
@@ -264,7 +264,7 @@ class LocalLayers(Feature):
         receiver_of_message = np.repeat(np.arange(len(n_messages_by_receiver)), n_messages_by_receiver)
         own_rows_by_tensor = _rows_of_receivers(request, receiver_of_message)
         for received, columns, own_rows in zip(_parts(answer), sent_columns, own_rows_by_tensor, strict=True):
-            completed.append(replace(received, values=_filled(received.values, columns, own_rows)))
+            completed.append(replace(received, values=_with_gaps_filled(received.values, columns, own_rows)))
         return _packed_like(answer, completed)
 
     def _through_server(
@@ -319,7 +319,7 @@ class ServerLayers(LocalLayers):
 def _with_layers_from(own_rows: Sequence[torch.Tensor | None], answer: Any, column_ranges: Sequence[Pieces]) -> Any:
     """Widen each tensor of an answer by the columns that were not sent, copied from its `own_rows` (None: zeros)."""
     triples = zip(_parts(answer), column_ranges, own_rows, strict=True)
-    return _packed_like(answer, [_filled(tensor, ranges, rows) for tensor, ranges, rows in triples])
+    return _packed_like(answer, [_with_gaps_filled(tensor, ranges, rows) for tensor, ranges, rows in triples])
 
 
 def _pass_on_joined(requests: list[Any], pass_on: PassOn) -> list[Any]:
@@ -402,7 +402,7 @@ def _packet_without_local_layers(wrapped: Any, column_ranges: Pieces) -> Any:
     return WrappedPacket(_without_local_numbers(wrapped.dense, column_ranges), wrapped.packet)
 
 
-def _filled(answer: torch.Tensor, pieces: Pieces, own: torch.Tensor | None) -> torch.Tensor:
+def _with_gaps_filled(answer: torch.Tensor, pieces: Pieces, own: torch.Tensor | None) -> torch.Tensor:
     """Widen an answer by the columns that were not sent. These are copied from `own`, or are zeros if it is None.
 
     `pieces` are consecutive ranges of `width` columns in `own`. The answer has only the first `sent` columns of each.

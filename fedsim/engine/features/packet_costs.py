@@ -43,9 +43,9 @@ class PacketStatistics(Feature):
 
     def __init__(self) -> None:
         self.stats = CompressionStats()
-        self._accepted = CompressionStats()
+        self._accepted_stats = CompressionStats()
         # Sums over all ranks at the last record of metrics. A failing rank reports them without communicating.
-        self._recorded = CompressionStats()
+        self._recorded_stats = CompressionStats()
         self._has_warned = False
 
     def join(self, run: Run) -> None:
@@ -55,10 +55,10 @@ class PacketStatistics(Feature):
         self.stats.add(sent, dense)
 
     def begin_round(self, k: int) -> None:
-        self._accepted = replace(self.stats)
+        self._accepted_stats = replace(self.stats)
 
     def undo_round(self) -> None:
-        self.stats = self._accepted
+        self.stats = self._accepted_stats
 
     def columns(self) -> Mapping[str, float]:
         """Add up the bytes of all ranks for `facts`, and warn once if compression has made messages longer.
@@ -67,7 +67,7 @@ class PacketStatistics(Feature):
         bytes by which compressed messages were longer than uncompressed ones.
         """
         total = self._total()
-        self._recorded = total
+        self._recorded_stats = total
         if total.excess and not self._has_warned and self._layout.rank == 0:
             ratio = total.packed / total.dense
             warnings.warn(
@@ -81,8 +81,8 @@ class PacketStatistics(Feature):
 
     def facts(self) -> Mapping[str, Any]:
         """Return the compressed bytes divided by the uncompressed bytes, or nothing if no packet was sent."""
-        compressed_bytes = self._recorded.packed
-        uncompressed_bytes = self._recorded.dense
+        compressed_bytes = self._recorded_stats.packed
+        uncompressed_bytes = self._recorded_stats.dense
         if not uncompressed_bytes:
             return {}
         return {"compression_ratio": compressed_bytes / uncompressed_bytes}

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from fedsim.engine.oracle import BlockOracle
 
 # The log contains the points in addition to the values up to this dimension.
-POINTS_UP_TO = 100
-LOGGED = ("round", "value", "x")
+MAX_LOGGED_DIM = 100
+LOG_COLUMNS = ("round", "value", "x")
 
 Ints = NDArray[np.int64]
 Logged = tuple[int, NDArray[np.float64], NDArray[np.float64] | None]  # round, values, and the points if they are short
@@ -85,7 +85,7 @@ class Queries:
         round_of_call = [number for number, _, _ in log]
         rounds = np.repeat(round_of_call, [len(of_call) for of_call in values_by_call]).astype(np.int64)
         table = {"node": np.full(len(values), node), "number": np.arange(len(values)), "round": rounds, "value": values}
-        if dim <= POINTS_UP_TO:
+        if dim <= MAX_LOGGED_DIM:
             points_by_call = [points for _, _, points in log if points is not None]
             table["x"] = np.concatenate(points_by_call) if points_by_call else np.empty((0, dim))
         return table
@@ -99,7 +99,7 @@ class FunctionValues(Feature):
     """
 
     name: ClassVar[str] = "function_values"
-    row_names: ClassVar[frozenset[str]] = frozenset(f"query.{name}" for name in LOGGED)
+    row_names: ClassVar[frozenset[str]] = frozenset(f"query.{name}" for name in LOG_COLUMNS)
     saved_as: ClassVar[str] = "query."
 
     def __init__(self, limit: int | None = None) -> None:
@@ -192,7 +192,7 @@ class FunctionValues(Feature):
     def _log_values(self, queries: Queries, nodes: Ints, points: torch.Tensor, values: torch.Tensor) -> None:
         """Add an entry to the log of each node: the round, its values, and its points if these are short."""
         round_number = -1 if self._run is None else self._run.round
-        are_points_logged = points.shape[2] <= POINTS_UP_TO
+        are_points_logged = points.shape[2] <= MAX_LOGGED_DIM
         for place, node in enumerate(nodes.tolist()):
             logged_points = points[place].numpy().astype(np.float64) if are_points_logged else None
             queries.log.setdefault(node, []).append((round_number, values[place].numpy().copy(), logged_points))
@@ -243,7 +243,7 @@ class FunctionValues(Feature):
         longest = int(self.asked.max())
         nodes = np.concatenate([oracle.nodes for oracle in self._run.oracles])
         saved: dict[str, NDArray] = {"query.asked": self.asked[None]}
-        for name in LOGGED:
+        for name in LOG_COLUMNS:
             if name in log:
                 saved[f"query.{name}"] = _padded_by_node(log[name], log["node"], nodes, longest)
         return saved

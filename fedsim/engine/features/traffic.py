@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     Ends = tuple[Ints, Ints]
 
 # Number of different patterns of messages whose edges are remembered.
-PATTERNS = 16
+MAX_CACHED_PATTERNS = 16
 
 
 class _Repeated(NamedTuple):
@@ -73,7 +73,7 @@ class Traffic(Feature):
             _, _, repetitions = self._pending.get(key, (ends, sizes, 0))
             self._pending[key] = _Repeated(ends, sizes, repetitions + 1)
         self._exchanges_of_round.clear()
-        has_too_many_distinct_exchanges = len(self._pending) > PATTERNS
+        has_too_many_distinct_exchanges = len(self._pending) > MAX_CACHED_PATTERNS
         if has_too_many_distinct_exchanges:
             self._add_pending_bytes()
 

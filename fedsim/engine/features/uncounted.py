@@ -13,7 +13,7 @@ import numpy as np
 from fedsim.api.problem import Problem
 from fedsim.engine.feature import Feature, Run
 
-COSTLY = ("gradient", "hessian_product", "dual_gradient", "local_prox", "loss", "values")
+COSTLY_METHODS = ("gradient", "hessian_product", "dual_gradient", "local_prox", "loss", "values")
 ADVICE = "Call the oracle `f` instead, or count the work by f.charge(gradients, samples)"
 
 
@@ -32,10 +32,10 @@ class UncountedWork(Feature):
     def join(self, run: Run) -> None:
         self._run = run
         # Whether each costly method was called past the oracle, and lastly whether the algorithm has counted work.
-        self._seen = self._seen_by_all = np.zeros(len(COSTLY) + 1, np.int64)
+        self._call_flags = self._call_flag_totals = np.zeros(len(COSTLY_METHODS) + 1, np.int64)
 
     def charged(self) -> None:
-        self._seen[-1] = 1
+        self._call_flags[-1] = 1
 
     @contextmanager
     def advancing(self) -> Iterator[None]:
@@ -61,8 +61,8 @@ class UncountedWork(Feature):
         overrides by an attribute is left alone.
         """
         attributes = vars(problem)
-        watched = [name for name in COSTLY if name not in attributes]
-        wrappers = {name: self._watcher(COSTLY.index(name), getattr(problem, name)) for name in watched}
+        watched = [name for name in COSTLY_METHODS if name not in attributes]
+        wrappers = {name: self._watcher(COSTLY_METHODS.index(name), getattr(problem, name)) for name in watched}
         attributes.update(wrappers)
         try:
             yield
@@ -71,25 +71,25 @@ class UncountedWork(Feature):
                 del attributes[name]
 
     def _watcher(self, number: int, method: Callable[..., Any]) -> Callable[..., Any]:
-        """Return a wrapper of `method` that sets `_seen[number]` if the algorithm calls it directly."""
+        """Return a wrapper of `method` that sets `_call_flags[number]` if the algorithm calls it directly."""
 
         def call(*arguments: Any, **named: Any) -> Any:
             if _bypasses_oracle(sys._getframe(1)):
-                self._seen[number] = 1
+                self._call_flags[number] = 1
             return method(*arguments, **named)
 
         return call
 
     def columns(self) -> Mapping[str, float]:
         """Record nothing, but combine the observations of all ranks, which `notes` must not do."""
-        self._seen_by_all = self._run.total(self._seen)
+        self._call_flag_totals = self._run.total(self._call_flags)
         return {}
 
     def notes(self) -> Sequence[str]:
         """Return a warning if the algorithm has called the problem directly, instead of the oracle that counts work."""
         # There is one count for each costly method, and a last one for `f.charge`.
-        *direct_calls_by_method, has_charged = self._seen_by_all
-        names = [f"problem.{name}" for name, count in zip(COSTLY, direct_calls_by_method, strict=True) if count]
+        *direct_calls_by_method, has_charged = self._call_flag_totals
+        names = [f"problem.{name}" for name, count in zip(COSTLY_METHODS, direct_calls_by_method, strict=True) if count]
         # An algorithm that calls `f.charge` counts this work itself.
         if has_charged or not names:
             return []

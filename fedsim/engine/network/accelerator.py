@@ -219,10 +219,12 @@ class DeviceRoutes(Routes):
         super().__init__(layout, blocks, counts)
         self._links = links
 
-    def _taken(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
+    def _in_order(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
         return values[torch.from_numpy(order).to(values.device)]
 
-    def _across(self, values: torch.Tensor, order: Ints | None, table: Ints) -> tuple[torch.Tensor, Ints, Ints]:
+    def _exchange_across_ranks(
+        self, values: torch.Tensor, order: Ints | None, table: Ints
+    ) -> tuple[torch.Tensor, Ints, Ints]:
         """Exchange the items as the base class does, but directly between the devices."""
         sources = np.concatenate(self._sources)
         bytes_per_item = values.shape[1:].numel() * values.element_size()
@@ -230,8 +232,8 @@ class DeviceRoutes(Routes):
         arrival_order, counts = merged(incoming_counts_by_rank, np.argsort(sources))
         n_sent = [int(table[lo:hi].sum()) for lo, hi in pairwise(self._layout.ranges)]
         n_received = [int(incoming.sum()) for incoming in incoming_counts_by_rank]
-        outgoing = values if order is None else self._taken(values, order)
+        outgoing = values if order is None else self._in_order(values, order)
         arrived = self._links.all_to_all(outgoing, n_sent, n_received)
         if arrival_order is not None:
-            arrived = self._taken(arrived, arrival_order)
+            arrived = self._in_order(arrived, arrival_order)
         return arrived, counts, np.sort(sources)

@@ -25,7 +25,7 @@ from fedsim.engine.network.halo import Underway
 from fedsim.engine.network.mixing import mix_rows
 from fedsim.engine.network.parts import answered_together
 from fedsim.engine.network.request_rows import (
-    NUMPY,
+    NUMPY_DTYPES,
     dense,
     describe,
     lengths,
@@ -266,7 +266,7 @@ class LocalNetwork:
         To avoid copies, the kernel reads row i where it is, at the memory address `base + row_offsets[i]`.
         """
         base, row_offsets = self._addresses(values)
-        mixed = empty_array((self._layout.rows, *values[0].shape[1:]), NUMPY[values[0].dtype])
+        mixed = empty_array((self._layout.rows, *values[0].shape[1:]), NUMPY_DTYPES[values[0].dtype])
         incoming = self._send(requests, values, base, row_offsets, plan)
         if incoming is None:  # There are no other ranks.
             mix_rows(0, *plan.csr, base, row_offsets, mixed)
@@ -351,7 +351,9 @@ class LocalNetwork:
             chosen = columns[begin:end]
             block_offsets = offsets[rows.start : rows.stop + 1] - begin
             answers.append(
-                Gathered(rows_of(chosen), block_offsets, nodes[chosen], weights[begin:end].astype(NUMPY[self.dtype]))
+                Gathered(
+                    rows_of(chosen), block_offsets, nodes[chosen], weights[begin:end].astype(NUMPY_DTYPES[self.dtype])
+                )
             )
         return answers
 
@@ -558,7 +560,7 @@ class LocalNetwork:
             sizes = same_size(row_bytes)  # a single one for all rows
             sent_bytes = uncompressed_bytes
         for listener in self.hooks.exchanged:
-            senders_and_receivers = plan.told  # two arrays, with an entry for each message
+            senders_and_receivers = plan.outgoing_pairs  # two arrays, with an entry for each message
             message_sizes = sizes if len(sizes) == 1 else np.repeat(sizes, plan.receivers)
             listener(senders_and_receivers, message_sizes)
         self._counts.charge(messages=plan.messages, bytes=sent_bytes)

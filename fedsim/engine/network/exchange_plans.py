@@ -34,7 +34,7 @@ class Plan:
 
     def __init__(self, layout: Layout, whole: Csr) -> None:
         self._layout = layout
-        self._whole = whole  # the matrix with the rows of all ranks
+        self._global_matrix = whole  # the matrix with the rows of all ranks
         self.on_device: Any = None  # a copy of the plan, which a network on an accelerator stores here
         # A single process holds the whole matrix. Otherwise, the lazy property `ghosts` cuts out this rank's rows.
         self.csr = whole if layout.size == 1 else self.ghosts.local(whole)
@@ -42,7 +42,7 @@ class Plan:
     @cached_property
     def ghosts(self) -> Ghosts:
         """The rows of other ranks that this rank's rows need."""
-        return Ghosts(self._layout, self._whole)
+        return Ghosts(self._layout, self._global_matrix)
 
     @cached_property
     def inner(self) -> slice:
@@ -52,7 +52,7 @@ class Plan:
     @cached_property
     def _message_ends(self) -> tuple[Ints, Ints]:
         """Receivers and senders of all messages between nodes, by position."""
-        offsets, columns, _ = self._whole
+        offsets, columns, _ = self._global_matrix
         rows = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
         is_off_diagonal = rows != columns
         return rows[is_off_diagonal], columns[is_off_diagonal]
@@ -74,7 +74,7 @@ class Plan:
         return int(self.receivers.sum())
 
     @cached_property
-    def told(self) -> tuple[Ints, Ints]:
+    def outgoing_pairs(self) -> tuple[Ints, Ints]:
         """The node numbers `(senders, receivers)` of all messages that this rank's nodes send.
 
         The messages are sorted by the sender's position, and then by the receiver's. A position is a node's index in
@@ -109,9 +109,9 @@ class Plans:
 
     def __init__(self, layout: Layout, given: Mapping[str, Any]) -> None:
         self._layout = layout
-        self._given = dict(given)
+        self._matrices_by_name = dict(given)
         if "W" in given and not isinstance(given["W"], WeightSequence):
-            self._given["W"] = WeightSequence.in_turn([Weights.of(given["W"])])
+            self._matrices_by_name["W"] = WeightSequence.in_turn([Weights.of(given["W"])])
         self._round = 0
         self._plans_of_run: dict[tuple[str, int | bytes], Plan] = {}
         # Plans that are only used in this round, as the matrix or the participating nodes change.
@@ -131,7 +131,7 @@ class Plans:
         Raises:
             Unsupported: the scenario has no such matrix.
         """
-        period = self._given["W"].period if self._is_mixing_matrix(name) else 1
+        period = self._matrices_by_name["W"].period if self._is_mixing_matrix(name) else 1
         # The matrix repeats every `period` rounds: 1 means that it is fixed, and None that it has no period.
         # Only the plans of repeating matrices among all nodes are kept beyond this round.
         if awake is None and period is not None:
@@ -146,12 +146,12 @@ class Plans:
 
     def _is_mixing_matrix(self, name: str) -> bool:
         """Return whether the sequence of weights `W` provides the matrix of this name."""
-        return name in NAMES and "W" in self._given
+        return name in NAMES and "W" in self._matrices_by_name
 
     @property
     def change(self) -> bool:
         """Whether the mixing matrix changes between rounds."""
-        return "W" in self._given and self._given["W"].changes
+        return "W" in self._matrices_by_name and self._matrices_by_name["W"].changes
 
     def forget(self) -> None:
         """Remove all plans, together with their copies of other ranks' rows."""
@@ -162,21 +162,23 @@ class Plans:
         """Return this round's matrix of a name, without the edges of nodes outside the mask `awake`."""
         if self._is_mixing_matrix(name):
             return self._mixing_matrix(name, awake)
-        if name not in self._given:
-            available = ", ".join(self._given) or "none: without edges there are Sum, Mean and Collect"
+        if name not in self._matrices_by_name:
+            available = ", ".join(self._matrices_by_name) or "none: without edges there are Sum, Mean and Collect"
             raise Unsupported(f"this scenario has no matrix {name!r} for Mix or Gather (it has {available})")
         if awake is None:
-            return self._given[name]
+            return self._matrices_by_name[name]
         # `without` drops all other edges, and moves the weight of each to the diagonal entry of its receiver.
         is_edge_kept = _both_ends_awake(awake)
-        return without(self._given[name], is_edge_kept, side=_RECEIVER)
+        return without(self._matrices_by_name[name], is_edge_kept, side=_RECEIVER)
 
     def _mixing_matrix(self, normalisation: str, awake: NDArray[np.bool_] | None) -> Any:
         """Return this round's mixing matrix, without the edges of nodes outside the mask `awake`.
 
         `normalisation` says what must sum to 1: each row ("row"), each column ("column"), or both ("W").
         """
-        weight_sequence = self._given["W"]  # This one entry provides all three normalisations, where they exist.
+        weight_sequence = self._matrices_by_name[
+            "W"
+        ]  # This one entry provides all three normalisations, where they exist.
         weights = weight_sequence.at(self._round)
         if awake is not None:
             weights = weights.only(_both_ends_awake(awake))

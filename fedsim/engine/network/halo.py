@@ -40,10 +40,10 @@ if TYPE_CHECKING:
 Ints = NDArray[np.int64]
 Csr = tuple[Ints, Ints, NDArray[np.float64]]
 # int64 words at the start of every message: number of the request, hash of its kind, bytes of a row.
-HEADER = 3
-HEADER_BYTES = 8 * HEADER
+N_HEADER_WORDS = 3
+HEADER_BYTES = 8 * N_HEADER_WORDS
 # Bytes of a row from which on a copy takes longer than a second message.
-LONG = 1 << 22
+LONG_ROW_BYTES = 1 << 22
 
 
 @dataclass(frozen=True)
@@ -102,7 +102,7 @@ class Ghosts:
             sender_positions[is_sent_from_here], receiver_positions[is_sent_from_here], layout
         )
         self.copies: dict[str, NDArray] = {}  # copies of the ghosts' models, which compressed messages update
-        self._messages: dict[int, Messages] = {}  # for the width of the last request
+        self._messages_by_row_bytes: dict[int, Messages] = {}  # for the width of the last request
 
     def local(self, csr: Csr) -> Csr:
         """Cut this rank's rows out of the matrix of all nodes, and renumber the columns for this rank.
@@ -170,7 +170,7 @@ class Ghosts:
             return None
         # Copying a long row behind a header takes longer than sending the header and the row separately.
         has_one_node_per_rank = self._layout.size == self._layout.n
-        if like.nbytes >= LONG and has_one_node_per_rank:
+        if like.nbytes >= LONG_ROW_BYTES and has_one_node_per_rank:
             return self._send_only_row(like)
         own_header = header(self._layout.transport, like.nbytes)
         messages = self._filled_messages(own_header, row_addresses, like.nbytes)
@@ -188,10 +188,10 @@ class Ghosts:
 
         The buffers of the last request are reused if its rows had the same size.
         """
-        messages = self._messages.get(row_bytes)
+        messages = self._messages_by_row_bytes.get(row_bytes)
         if messages is None:
             messages = self._buffers(row_bytes)
-            self._messages = {row_bytes: messages}
+            self._messages_by_row_bytes = {row_bytes: messages}
         for peer, message in messages.sends.items():
             message[:HEADER_BYTES] = own_header
             address_after_header = message.ctypes.data + HEADER_BYTES
@@ -203,12 +203,12 @@ class Ghosts:
         # The message has no room for a header, so headers are exchanged and checked first.
         self.check_headers(row.nbytes)
         # Only the receive buffers of the latest row size are kept, because most requests repeat it.
-        messages = self._messages.get(row.nbytes)
+        messages = self._messages_by_row_bytes.get(row.nbytes)
         if messages is None:
             receives = {peer: np.empty(row.nbytes, np.uint8) for peer in self._ghosts_from_peer}
             buffer_addresses = np.array([buffer.ctypes.data for buffer in receives.values()], np.int64)
             messages = Messages(sends={}, receives=receives, addresses=buffer_addresses)
-            self._messages = {row.nbytes: messages}
+            self._messages_by_row_bytes = {row.nbytes: messages}
         sends = dict.fromkeys(self._rows_for_peer, as_bytes(row))
         wait = self._layout.transport.start(sends, messages.receives)
         return Underway(messages.addresses, wait)
@@ -329,7 +329,7 @@ class Ghosts:
 
 
 def header(transport: Transport, width: int) -> Bytes:
-    """Return the first bytes `[8 * HEADER]` of all messages of the current request, which ranks compare."""
+    """Return the first bytes `[8 * N_HEADER_WORDS]` of all messages of the current request, which ranks compare."""
     number, words = transport.request
     return as_bytes(np.array([number, zlib.crc32(words.encode()), width], np.int64))
 

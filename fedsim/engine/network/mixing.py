@@ -40,13 +40,13 @@ def _usable_cache_bytes() -> int:
 TILE = 1024
 CACHE = _usable_cache_bytes()
 # Columns of a pass whose sums are written directly to memory.
-STREAMED = 512
+STREAMED_COLUMNS = 512
 # Bytes that exceed every cache.
-LARGE = 1 << 24
+BEYOND_CACHE_BYTES = 1 << 24
 # With fewer columns than this, passes over all rows take longer than they save.
-NARROW = 64
+MIN_PASS_COLUMNS = 64
 # Rows with a length in this range, in bytes, are prefetched two rows before they are written. Otherwise this is slower.
-CLAIMED = 384, 1280
+PREFETCHED_ROW_BYTES = 384, 1280
 
 
 @intrinsic
@@ -147,19 +147,20 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     # A pass covers some columns of all rows. Try the largest multiple of 32 columns for which all rows fit the cache.
     pass_width = CACHE // (len(addresses) * itemsize) // 32 * 32
     # There are three modes:
-    # - The input exceeds all caches (LARGE), and passes are wide enough (NARROW): prefetch the next pass's columns.
-    # - Otherwise, if the output exceeds all caches: sum STREAMED columns at a time, and write them directly to memory.
+    # - The input exceeds all caches (BEYOND_CACHE_BYTES), and passes are wide enough (MIN_PASS_COLUMNS): prefetch the
+    #   next pass's columns.
+    # - Otherwise, if the output exceeds all caches: sum STREAMED_COLUMNS at a time, and write them directly to memory.
     # - Otherwise: plain passes of TILE columns.
-    prefetches = pass_width >= NARROW and len(addresses) * dim * itemsize > LARGE
-    bypasses_caches = not prefetches and dim >= STREAMED and out.shape[0] * dim * itemsize > LARGE
+    prefetches = pass_width >= MIN_PASS_COLUMNS and len(addresses) * dim * itemsize > BEYOND_CACHE_BYTES
+    bypasses_caches = not prefetches and dim >= STREAMED_COLUMNS and out.shape[0] * dim * itemsize > BEYOND_CACHE_BYTES
     if bypasses_caches:
-        pass_width = STREAMED
+        pass_width = STREAMED_COLUMNS
     elif not prefetches:
         pass_width = TILE
     # Part of a sum that is then written directly to memory.
-    piece = np.empty(STREAMED if bypasses_caches else 1, out.dtype)
-    # For rows of a length within `CLAIMED`, the output row after the next is prefetched for writing.
-    if CLAIMED[0] <= dim * itemsize <= CLAIMED[1]:
+    piece = np.empty(STREAMED_COLUMNS if bypasses_caches else 1, out.dtype)
+    # For rows of a length within `PREFETCHED_ROW_BYTES`, the output row after the next is prefetched for writing.
+    if PREFETCHED_ROW_BYTES[0] <= dim * itemsize <= PREFETCHED_ROW_BYTES[1]:
         output_prefetch_bytes = dim * itemsize
     else:
         output_prefetch_bytes = 0

@@ -13,7 +13,7 @@ from fedsim.api.requests import OfRows, Packet, Request, Route, Serve, WithValue
 from fedsim.errors import RunError
 
 # A lookup is faster than asking an empty tensor for its NumPy type.
-NUMPY = {torch.float64: np.float64, torch.float32: np.float32}
+NUMPY_DTYPES = {torch.float64: np.float64, torch.float32: np.float32}
 
 
 def dense(v: torch.Tensor | Packet) -> torch.Tensor:
@@ -59,7 +59,7 @@ def _refuse_misfit_rows(request: Any, values: torch.Tensor, is_in_tuple: bool, n
             f"{name} got the shape {tuple(values.shape)}. Give it [rows, dim], with the {n_block_rows} rows of this"
             " block"
         )
-    if name == "Mix" and values.dtype not in NUMPY:
+    if name == "Mix" and values.dtype not in NUMPY_DTYPES:
         raise RunError(f"Mix got {values.dtype}. Give it float64 or float32; Sum and Gather accept other types, too")
     if request.weight is not None:
         _refuse_misfit_weights(name, request.weight, values)

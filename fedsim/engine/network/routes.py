@@ -62,13 +62,13 @@ class Routes:
         order, item_counts = sorted_items(to, source, self._layout.n, self._layout.rows)
         self._charge(_bytes_by_pair(requests, to, source, item_counts, _width(values)), listeners)
         if self._layout.size > 1:
-            received_items, received_counts, source_nodes = self._across(values, order, item_counts)
+            received_items, received_counts, source_nodes = self._exchange_across_ranks(values, order, item_counts)
             return self._split_by_block(received_items, received_counts, source_nodes)
         # In a single process, delivering the items only means sorting them by destination.
-        received_items = values if order is None else self._taken(values, order)
+        received_items = values if order is None else self._in_order(values, order)
         return self._split_by_block(received_items, item_counts, np.sort(self._layout.nodes))
 
-    def _taken(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
+    def _in_order(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
         return taken(values, order)
 
     def _addresses(self, requests: list[Any], n_items: int) -> tuple[Ints, Ints]:
@@ -94,7 +94,9 @@ class Routes:
         source_indices = self._source_index_of_row[source_rows]
         return destination_positions, source_indices
 
-    def _across(self, values: torch.Tensor, order: Ints | None, table: Ints) -> tuple[torch.Tensor, Ints, Ints]:
+    def _exchange_across_ranks(
+        self, values: torch.Tensor, order: Ints | None, table: Ints
+    ) -> tuple[torch.Tensor, Ints, Ints]:
         """Send items to the ranks of their destinations, and receive the items for this rank's nodes.
 
         Args:

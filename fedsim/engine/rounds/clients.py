@@ -92,12 +92,12 @@ class Clients:
         state: Any,
         k: int,
         here: NDArray[np.bool_] | None = None,
-        needs_old: bool = True,
+        needs_old_state: bool = True,
     ) -> Any:
         """Return the state of all nodes after round k. Only nodes of the mask `here [n]` participate (None: all).
 
         Args:
-            needs_old: whether `state` may be needed again. Otherwise, clients can reuse its memory.
+            needs_old_state: whether `state` may be needed again. Otherwise, clients can reuse its memory.
         """
         sampled = self._sample_clients(algorithm, state, k)
         members = sampled if here is None else sampled[here[sampled]]
@@ -107,10 +107,10 @@ class Clients:
 
         work = algorithm.work(self._oracle_of_all.problem.records[members])
         cohort = Cohort(self._layout, members, work, shared=True)
-        states_of_blocks = partial(self._protected_states, state, cohort, needs_old)
+        states_of_blocks = partial(self._protected_states, state, cohort, needs_old_state)
         try:
             # Only built-in algorithms may reuse the memory of the old state, and only if all clients replace theirs.
-            is_state_replaced = not needs_old and len(members) == self._layout.n
+            is_state_replaced = not needs_old_state and len(members) == self._layout.n
             self._oracle_of_all.may_overwrite = is_state_replaced and comes_with_fedsim(algorithm)
             return self._play(cohort, state, k, states_of_blocks, lambda s, f, rng: algorithm.round(s, k, f, rng))
         except TooFewClients:
@@ -126,13 +126,15 @@ class Clients:
         elif self.idle is None:
             self.idle = True
 
-    def _protected_states(self, state: Any, cohort: Cohort, needs_old: bool, blocks: Sequence[slice]) -> list[Any]:
-        """Return the state of each block of clients. `needs_old` says whether `state` must survive the round."""
+    def _protected_states(
+        self, state: Any, cohort: Cohort, needs_old_state: bool, blocks: Sequence[slice]
+    ) -> list[Any]:
+        """Return the state of each block of clients. `needs_old_state` says whether `state` must survive the round."""
 
         def protected(tensor: torch.Tensor) -> torch.Tensor:
             """Return the tensor, or a copy if it is needed again and a custom algorithm could change it in place."""
             # One expanded row is always needed again, because all clients that have never taken part share it.
-            is_needed_again = needs_old or (tensor.dim() > 0 and alike(tensor))
+            is_needed_again = needs_old_state or (tensor.dim() > 0 and alike(tensor))
             return self._player.kept_safe(tensor) if is_needed_again else tensor
 
         return copies(taken(state, cohort, blocks), protected)
@@ -183,7 +185,7 @@ class Clients:
         self._free_copies_and_old_model(states, oracles)
         self.played = _Played(states, nodes_by_block=[oracle.nodes for oracle in oracles])
         # Late clients keep the state that they had before the round.
-        return merged(states, before, cohort, changes=self._in_time(cohort))
+        return merged(states, before, cohort, changes=self._in_time_mask(cohort))
 
     @staticmethod
     def _free_copies_and_old_model(states: list[Any], oracles: Sequence[BlockOracle]) -> None:
@@ -216,7 +218,7 @@ class Clients:
             prepare(oracles, cohort)
         return oracles
 
-    def _in_time(self, cohort: Cohort) -> NDArray[np.bool_] | None:
+    def _in_time_mask(self, cohort: Cohort) -> NDArray[np.bool_] | None:
         """Return which of `cohort.rows` belong to clients that were not late; None: all of them."""
         present = self._network.here
         return None if present is None else present[self._layout.nodes[cohort.rows]]

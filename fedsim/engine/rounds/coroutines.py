@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 Block = Coroutine[Any, Any, Any]
 Begin = Callable[..., Block]  # returns the coroutine of a block, given its state or x0, its oracle and its draws
 # The concrete type comes first, because it is the fastest to test.
-AWAITING = CoroutineType, Coroutine, Generator
+COROUTINE_TYPES = CoroutineType, Coroutine, Generator
 
 
 class Player:
@@ -99,7 +99,7 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player) -> list[Any]:
         Spent: a budget ended, for all blocks at the same point.
         InputError: a method of the user's algorithm is not a coroutine.
     """
-    if blocks and not isinstance(blocks[0], AWAITING):
+    if blocks and not isinstance(blocks[0], COROUTINE_TYPES):
         raise InputError(f"{type(blocks[0]).__name__} returned by start or round. Define them by `async def`")
     if len(blocks) == 1:
         return [drive_one(blocks[0], network)]

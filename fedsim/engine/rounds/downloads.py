@@ -38,12 +38,12 @@ class Downloads:
     def __init__(self, state: Any, model_size: int, server_only_fields: tuple[str, ...]) -> None:
         """Remember the state's large shared tensors before a round, to detect later which of them have changed."""
         self._state_class: Any = type(state)
-        self._shared_vectors: dict[str, _Fingerprint] = {}
+        self._fingerprint_by_field: dict[str, _Fingerprint] = {}
         self._sizes: dict[str, int] = {}
         for name, value, has_row_per_node in parts_of(state):
             is_shared_tensor = not has_row_per_node and isinstance(value, torch.Tensor)
             if is_shared_tensor and value.numel() >= model_size and name not in server_only_fields:
-                self._shared_vectors[name] = _Fingerprint.of(value)
+                self._fingerprint_by_field[name] = _Fingerprint.of(value)
                 self._sizes[name] = value.numel()
         self._model_size = model_size
         self._fields_read: set[str] = set()
@@ -57,7 +57,7 @@ class Downloads:
         The states themselves stay as they are. Nothing is recorded if no shared field is as large as a model, or if the
         class defines its own `__getattribute__`, which the patch would destroy.
         """
-        if not self._shared_vectors or "__getattribute__" in vars(self._state_class):
+        if not self._fingerprint_by_field or "__getattribute__" in vars(self._state_class):
             yield
             return
         plain = self._state_class.__getattribute__
@@ -99,9 +99,9 @@ class Downloads:
         A client must download each field that it uses and that the round changes. Only total sizes can be compared.
         """
         changed_fields = []
-        for name in sorted(self._fields_needed_by_clients & self._shared_vectors.keys()):
+        for name in sorted(self._fields_needed_by_clients & self._fingerprint_by_field.keys()):
             value = getattr(state, name, None)
-            if isinstance(value, torch.Tensor) and _Fingerprint.of(value) != self._shared_vectors[name]:
+            if isinstance(value, torch.Tensor) and _Fingerprint.of(value) != self._fingerprint_by_field[name]:
                 changed_fields.append(name)
         n_numbers_needed = sum(self._sizes[name] for name in changed_fields)
         shortfall = n_numbers_needed - self._n_numbers_received

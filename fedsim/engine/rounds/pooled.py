@@ -55,7 +55,7 @@ class PooledRounds(Runner):
         """Prepare the rounds of one node that has all records. Every process runs them on its own."""
         single_process_layout = Layout(SINGLE_NODE)
         self._rows = layout.rows
-        self._leads = layout.rank == 0
+        self._is_first_rank = layout.rank == 0
         if x0.device.type == "cpu":
             links = None
         else:
@@ -80,7 +80,7 @@ class PooledRounds(Runner):
     @property
     def counts(self) -> Counts:  # pyright: ignore
         """The costs of the single node. Counts are summed over processes."""
-        return self._rounds.counts if self._leads else Counts()
+        return self._rounds.counts if self._is_first_rank else Counts()
 
     @property
     def spent(self) -> str | None:  # pyright: ignore

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from fedsim.engine.feature import Run
     from fedsim.engine.oracle import BlockOracle
 
-SAVED = "rules"  # the name of the findings in a checkpoint
+CHECKPOINT_KEY = "rules"  # the name of the findings in a checkpoint
 NEW_TENSORS = "Compute a new tensor instead, as in `v = v * 2` for `v *= 2` or `v.mul_(2)`"
 
 
@@ -398,15 +398,15 @@ class CheckedPlayer(Player):
 
     def save(self) -> dict[str, NDArray]:
         record = {"violations": self.violations, "read": sorted(self._options_read & self._advice_by_option.keys())}
-        return {SAVED: np.frombuffer(json.dumps(record).encode(), np.uint8)}
+        return {CHECKPOINT_KEY: np.frombuffer(json.dumps(record).encode(), np.uint8)}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
-        """Restore the violations, and the options that rounds have read, from the checkpoint's entry `SAVED`."""
-        if SAVED not in saved:
+        """Restore the violations, and the options that rounds have read, from a checkpoint."""
+        if CHECKPOINT_KEY not in saved:
             # An older checkpoint does not say which options were read. Check none, so that none is wrongly rejected.
             self._advice_by_option = {}
             return
-        record = json.loads(saved[SAVED].tobytes())
+        record = json.loads(saved[CHECKPOINT_KEY].tobytes())
         self.violations = record["violations"]
         self._options_read.update(record["read"])
 

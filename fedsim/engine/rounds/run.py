@@ -39,7 +39,7 @@ from fedsim.engine.rounds.coroutines import Player
 from fedsim.engine.rounds.outputs import Outputs
 from fedsim.engine.rounds.per_cell import is_built_in
 from fedsim.engine.rounds.rules import CheckedPlayer
-from fedsim.engine.rounds.stack import SMALL, TRIAL, Played, Siblings, Stack, play_together
+from fedsim.engine.rounds.stack import N_TRIAL_ROUNDS, SMALL, Played, Siblings, Stack, play_together
 from fedsim.engine.rounds.state_blocks import fields_in_blocks
 from fedsim.engine.row_blocks import Models, RowBlocks, as_tensor
 from fedsim.engine.runner import Runner
@@ -298,9 +298,9 @@ class Rounds(Runner):
     def _copy_or_play_round(self, k: int) -> None:
         """Copy round k from the stack, which computes several runs of a sweep at once, or else compute it alone.
 
-        The first `TRIAL` rounds are always computed alone, so that the run can compare its state with the stack's.
+        The first `N_TRIAL_ROUNDS` are always computed alone, so that the run can compare its state with the stack's.
         """
-        if self._siblings is not None and k >= TRIAL:
+        if self._siblings is not None and k >= N_TRIAL_ROUNDS:
             was_copied = self._copy_round_from_stack(k, self._siblings)
             if was_copied:
                 return
@@ -368,15 +368,15 @@ class Rounds(Runner):
             self._play_blocks(algorithm, k, is_present, needs_old_state)
 
     def _play_blocks(
-        self, algorithm: SyncAlgorithm, k: int, present: NDArray[np.bool_] | None, needs_old: bool
+        self, algorithm: SyncAlgorithm, k: int, present: NDArray[np.bool_] | None, needs_old_state: bool
     ) -> None:
         """Run round k on all blocks of nodes, for the nodes in the mask `present` (None: all).
 
-        With `needs_old`, the old states stay intact. The caller always sets it if there is a mask, because absent nodes
-        keep their old rows.
+        With `needs_old_state`, the old states stay intact. The caller always sets it if there is a mask, because absent
+        nodes keep their old rows.
         """
         # Algorithms may delete fields of the state that they get, to free memory.
-        if needs_old:
+        if needs_old_state:
             old_states = self._states
             inputs = states.copies(old_states, of_tensor=self.player.kept_safe)  # clones tensors for custom algorithms
         else:

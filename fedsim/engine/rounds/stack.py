@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from fedsim.api.algorithm import Draws, Sampling, SyncAlgorithm
     from fedsim.parallel.layout import Layout
 
-TRIAL = 3  # rounds that every cell computes itself
+N_TRIAL_ROUNDS = 3  # rounds that every cell computes itself
 SMALL = 1 << 12  # parameters of all nodes of a cell, above which further rows save too little
 MOST_BYTES = 256 << 20  # of the stored rounds
-VIEW = 600  # bytes that a tensor needs apart from its numbers
+TENSOR_OVERHEAD_BYTES = 600  # bytes that a tensor needs apart from its numbers
 # Counts that are the same for one cell and for all. The others are proportional to the number of cells.
 PER_EXCHANGE = ("communications", "messages", "exchanges")
 
@@ -197,8 +197,8 @@ def _memory_budget() -> int:
 
 
 def _bytes_to_keep(tensors: Sequence[torch.Tensor], n_runs: int) -> int:
-    """Return the memory of some tensors, and of one view of each for every run. A view takes `VIEW` bytes."""
-    return sum(tensor.nbytes + VIEW * n_runs for tensor in tensors)
+    """Return the memory of some tensors, and of one view of each for every run."""
+    return sum(tensor.nbytes + TENSOR_OVERHEAD_BYTES * n_runs for tensor in tensors)
 
 
 def _increases(before: dict[str, int], after: dict[str, int]) -> dict[str, int]:

@@ -89,7 +89,7 @@ def test_an_exchange_changes_only_what_the_table_says():
     for node in range(7):  # bring every clock to now without an event
         run.state.v[node] = run._flow.at(now - run.state.last[node]) @ run.state.v[node]
     run.state.last[:] = now
-    before, (i, j) = run.state.v.copy(), run._row[[2, 3]]
+    before, (i, j) = run.state.v.copy(), run._row_of_node[[2, 3]]
     run.play(np.array([1]), np.array([2]), np.array([3]), np.array([now]))
     after = run.state.v
     assert np.array_equal(before[:, :4], after[:, :4])
@@ -103,7 +103,7 @@ def test_a_gradient_changes_only_its_node():
     problem = random_squares(7, 3)
     table, rates = dadao(problem, ring(7), init="local")
     run = events(table, problem, ring(7), rates=rates, x0=np.ones((7, 3)))
-    before, row = run.state.v.copy(), run._row[4]
+    before, row = run.state.v.copy(), run._row_of_node[4]
     run.play(np.array([0]), np.array([4]), np.array([0]), np.array([0.0]))
     changed = (run.state.v != before).any(axis=2)
     assert changed[row].tolist() == [True, True, False, True, False, False]

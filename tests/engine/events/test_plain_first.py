@@ -29,8 +29,8 @@ def test_a_run_that_switches_players_gives_identical_results(monkeypatch, tmp_pa
     monkeypatch.setattr("fedsim.engine.events.run.plain_first", start)
     switching = events(table, problem, ring(5), sampling=sampling)
     for until, patience in ((20.0, 9e9), (60.0, 0.0), (70.0, 0.0)):
-        monkeypatch.setattr(plain_first, "PATIENCE", patience)
-        monkeypatch.setattr(plain_first, "SHORT", 0.0)
+        monkeypatch.setattr(plain_first, "SWITCH_AFTER_SECONDS", patience)
+        monkeypatch.setattr(plain_first, "SHORT_RUN_SECONDS", 0.0)
         for run in (whole, switching):
             run.advance(until)
     # The second call switches after `EVENTS` events, in the middle of its batch.

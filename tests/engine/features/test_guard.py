@@ -106,8 +106,8 @@ def test_only_a_trusted_server_has_no_guarantee(run, trust, honest):
     assert 0 < facts["accounting_seconds"] < 60
 
 
-@pytest.mark.parametrize("rough_until", [None, 50])
-def test_a_ledger_below_the_recorded_epsilon_is_incomplete(run, tmp_path, rough_until):
+@pytest.mark.parametrize("upper_bound_until", [None, 50])
+def test_a_ledger_below_the_recorded_epsilon_is_incomplete(run, tmp_path, upper_bound_until):
     """A difference of the size of rounding errors is allowed."""
     guard, ask, _ = guarded(run)
     guard.open(tmp_path, False, {}, lambda column: 0.0)
@@ -115,11 +115,11 @@ def test_a_ledger_below_the_recorded_epsilon_is_incomplete(run, tmp_path, rough_
     spent = guard.columns()["epsilon"]
     guard.close()
     resumed, _, _ = guarded(run)
-    resumed.rough_until = rough_until
+    resumed.upper_bound_until = upper_bound_until
     resumed.open(tmp_path, True, {}, lambda column: spent * (1 + 1e-10))
     resumed.close()
     resumed, _, _ = guarded(run)
-    resumed.rough_until = rough_until
+    resumed.upper_bound_until = upper_bound_until
     with pytest.raises(RunError, match=f"{FILE}: the ledger contains"):
         resumed.open(tmp_path, True, {}, lambda column: spent * 1.001)
     resumed.close()
@@ -128,7 +128,7 @@ def test_a_ledger_below_the_recorded_epsilon_is_incomplete(run, tmp_path, rough_
 def test_a_rough_epsilon_may_grow_up_to_the_horizon(run, monkeypatch):
     """After round 4 of 50, the counts may grow by a factor of 10. Before any release, one round counts."""
     guard, ask, _ = guarded(run)
-    guard.rough_until = 50
+    guard.upper_bound_until = 50
     monkeypatch.setattr(guard.ledger, "rough_epsilon", lambda growth: growth)
     assert guard.columns()["epsilon"] == 50
     for number in (2, 4):

@@ -87,7 +87,7 @@ def test_no_cache_changes_a_bit(monkeypatch, columns, dtype):
     topology, _, csr = _case("wheel")
     values = np.random.default_rng(4).standard_normal((topology.n, 1235)).astype(dtype)  # rows end within lines
     expected = _mix(csr, values)
-    monkeypatch.setattr(mixing, "LARGE", 1000)
+    monkeypatch.setattr(mixing, "BEYOND_CACHE_BYTES", 1000)
     monkeypatch.setattr(mixing, "CACHE", 8 * topology.n * columns)
     out = np.empty_like(values)
     njit(error_model="numpy")(mix_rows.py_func)(0, *csr, 0, addresses_of(values), out)
