@@ -49,7 +49,7 @@ def played(p, rounds, block="auto", seed=0, taps=(), guard=None):
     privacy = p.setting.privacy
     z = {} if privacy is None else multipliers(privacy, p.algorithm.plan(p.setting))
     guard = guard or Guard(privacy, z, p.problem, layout, seed)
-    guard.taps += taps
+    guard.audit_callbacks += taps
     own = p.problem.start(layout.nodes)
     x0 = torch.zeros(layout.rows, p.problem.dim, dtype=torch.float64) if own is None else own
     made = Rounds(p.algorithm, p.problem, layout, {}, x0, seed, block, features=[guard])

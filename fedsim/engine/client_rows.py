@@ -164,7 +164,7 @@ class ClientRows:
         """Return whether these are exactly the rows that the last round returned and that are not stored yet."""
         return self._is_pending and np.array_equal(rows, self._latest_row_numbers)
 
-    def kept(self) -> Kept:
+    def as_saved(self) -> Kept:
         """Return the rows for a checkpoint: the indices and values of all written rows, and the default of the others.
 
         The arrays are valid until the next round has ended.
@@ -175,7 +175,7 @@ class ClientRows:
             values = self._pending_rows_in_order()
             default_row = self._store.padded_initial_row(values)
             return Kept(at=np.arange(len(values)), rows=values, others=default_row)
-        return self._store_with_latest_rows().kept()
+        return self._store_with_latest_rows().as_saved()
 
     def _pending_rows_in_order(self) -> NDArray:
         """Return the blocks of a round in which all clients took part as one array, sorted by row number."""
@@ -303,7 +303,7 @@ class Store:
             values[is_written] = self._space.array[(rows[is_written], *without_spare_capacity)]
         return torch.from_numpy(values).to(self.device)
 
-    def kept(self) -> Kept:
+    def as_saved(self) -> Kept:
         """Return the rows that a checkpoint must list: the written ones, or the only row of a store for one node.
 
         If all rows were written, the result is the store's own memory. Otherwise the written rows are copied.

@@ -81,7 +81,7 @@ def test_metrics_and_digest_copy_no_personal_models(in_blocks, monkeypatch, tmp_
     take = Store.take
     counts = []
     monkeypatch.setattr(Store, "take", lambda store, rows: counts.append(len(rows)) or take(store, rows))
-    monkeypatch.delattr(Store, "kept")
+    monkeypatch.delattr(Store, "as_saved")
     in_blocks()
     fedsim.run(CASES["ditto"], schedule={"horizon": 2}, folder=tmp_path / "run")
     assert max(counts) == 3

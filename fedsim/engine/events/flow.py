@@ -45,16 +45,16 @@ class FlowTable(NamedTuple):
     """The numbers from which `exp(A t)` is computed.
 
     Attributes:
-        exponents: float64 `[groups, 2]`, real and imaginary part of an eigenvalue (imaginary part >= 0).
-        powers: int64 `[groups]`, how many powers of t multiply its exponential.
+        eigenvalue_parts: float64 `[groups, 2]`, real and imaginary part of an eigenvalue (imaginary part >= 0).
+        n_powers: int64 `[groups]`, how many powers of t multiply its exponential.
         modes: float64 `[modes * k * k]`, per group and power one matrix, or two (cosine, sine) where the
             imaginary part is positive; empty: `exp(A t)` is found by squaring.
         balanced: float64 `[k, k]`, `D^-1 A D`; zero where nothing flows.
         scale: float64 `[k]`, the diagonal of D (powers of two).
     """
 
-    exponents: Matrix
-    powers: NDArray[np.int64]
+    eigenvalue_parts: Matrix
+    n_powers: NDArray[np.int64]
     modes: NDArray[np.float64]
     balanced: Matrix
     scale: NDArray[np.float64]
@@ -65,12 +65,12 @@ class FlowTable(NamedTuple):
         There are two ways to compute `exp(A t)`, each with its own floats. A count of 0 eigenvalues selects the second.
         """
         k = len(self.scale)  # A is `[k, k]`.
-        n_powers_by_eigenvalue = self.powers
+        n_powers_by_eigenvalue = self.n_powers
         n_eigenvalues = len(n_powers_by_eigenvalue)
         uses_modes = n_eigenvalues > 0
         if uses_modes:
             # A sum of constant matrices (modes), each times `exp(eigenvalue t) t^j`. Floats: `[eigenvalues | modes]`.
-            floats = self.exponents.ravel(), self.modes
+            floats = self.eigenvalue_parts.ravel(), self.modes
         else:
             # Repeated squaring of A, rescaled by a diagonal D. Floats: `[D^-1 A D | diagonal of D | working memory]`.
             working_memory = np.zeros(3 * k * k)
@@ -84,7 +84,7 @@ class CompiledFlow(NamedTuple):
 
     Attributes:
         address: address of the compiled function, which is the same for all tables.
-        sizes: int64 `[2 + groups]`, k, the number of groups, and `powers`.
+        sizes: int64 `[2 + groups]`, k, the number of groups, and `n_powers`.
         numbers: float64, all other numbers.
     """
 
@@ -209,16 +209,16 @@ def _modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> Fl
     if terms_by_eigenvalue is None:
         return None
 
-    exponents = []
+    eigenvalue_parts = []
     n_powers_of_t = []
     modes = []
     for eigenvalue, terms in terms_by_eigenvalue:
-        exponents.append((eigenvalue.real, eigenvalue.imag))
+        eigenvalue_parts.append((eigenvalue.real, eigenvalue.imag))
         n_powers_of_t.append(len(terms))
         modes += [mode * weight for mode in _real_modes(terms, eigenvalue)]
     return table._replace(
-        exponents=np.array(exponents, dtype=np.float64).reshape(-1, 2),
-        powers=np.array(n_powers_of_t, dtype=np.int64),
+        eigenvalue_parts=np.array(eigenvalue_parts, dtype=np.float64).reshape(-1, 2),
+        n_powers=np.array(n_powers_of_t, dtype=np.int64),
         modes=np.array(modes, dtype=np.float64).ravel(),
     )
 

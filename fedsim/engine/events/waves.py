@@ -54,8 +54,8 @@ class Wave(NamedTuple):
         row: `[rows]`, row of each awaited gradient.
         point: `[rows, dim]`, point of each awaited gradient.
         busy: `[rows]`, rows that must not change in this pass, because an earlier event has not finished.
-        begun: `[rows]`, exchanges with other ranks that this pass started.
-        away: `[rows]`, rows that wait for the answer to such an exchange.
+        started_events: `[rows]`, exchanges with other ranks that this pass started.
+        awaits_reply: `[rows]`, rows that wait for the answer to such an exchange.
         message: `[rows * dim]` (empty with one rank), the messages that they have sent.
     """
 
@@ -63,8 +63,8 @@ class Wave(NamedTuple):
     row: Ints
     point: NDArray
     busy: NDArray[np.bool_]
-    begun: Ints
-    away: NDArray[np.bool_]
+    started_events: Ints
+    awaits_reply: NDArray[np.bool_]
     message: NDArray
 
 
@@ -124,7 +124,7 @@ class Waves:
         self._state = state
         self._counts = counts
         self._compiled_gradient = compiled_gradient
-        # These are the exchanges with other ranks that the last pass started: the used part of `self._wave.begun`.
+        # The exchanges with other ranks that the last pass started: the used part of `self._wave.started_events`.
         self._started_events = np.zeros(0, np.int64)
         self._wave = Wave(
             # The event, the row and the point of each gradient that torch is asked to compute:
@@ -134,8 +134,8 @@ class Waves:
             # The rows whose further events must wait for the next pass:
             busy=np.zeros(rows, bool),
             # The exchanges with other ranks that have started, the rows that await a reply, and what they have sent:
-            begun=np.zeros(rows, np.int64),
-            away=np.zeros(rows, bool),
+            started_events=np.zeros(rows, np.int64),
+            awaits_reply=np.zeros(rows, bool),
             message=np.zeros(rows * dim if has_other_ranks else 0, state.v.dtype),
         )
 
@@ -162,7 +162,7 @@ class Waves:
         self._counts.gradients += result.n_computed_gradients
         self._counts.samples += result.n_samples
         # The messages of these exchanges must now be sent to other ranks.
-        self._started_events = self._wave.begun[: result.n_remote_exchanges].copy()
+        self._started_events = self._wave.started_events[: result.n_remote_exchanges].copy()
 
         first_bad = result.first_bad
         if result.n_requested_gradients:
@@ -204,7 +204,7 @@ class Waves:
         if n_remote_exchanges:
             # In a dual method the message is itself a gradient, so an exchange with another rank can only start now.
             # `sent` reads these events. They are copied, because the array is overwritten later.
-            self._started_events = self._wave.begun[:n_remote_exchanges].copy()
+            self._started_events = self._wave.started_events[:n_remote_exchanges].copy()
         return first_bad
 
     def _awaited_gradients(self, batch: Batch, n_awaited: int) -> NDArray:
@@ -233,7 +233,7 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         nodes: the state, the algorithm's coefficients, and working memory.
         remaining: indices of events. Postponed events are moved to its front.
         wave: collects the requested gradients and the started exchanges with other ranks. Its `busy` marks the rows
-            that are blocked for the rest of this pass, and its `away` those that await a reply from another rank.
+            that are blocked for the rest of this pass, and its `awaits_reply` those that wait for another rank.
         dual: whether messages are dual gradients, which torch computes.
 
     Returns:
@@ -247,9 +247,9 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
     n_gradients = 0
     n_records = 0
     first_bad = len(batch.time)
-    # This is a loop, because `busy[:] = away` needs numba's runtime, which is off in the version with a gradient.
+    # This is a loop, because a slice assignment needs numba's runtime, which is off in the version with a gradient.
     for row in range(len(wave.busy)):
-        wave.busy[row] = wave.away[row]
+        wave.busy[row] = wave.awaits_reply[row]
     for place in range(len(remaining)):
         event = remaining[place]
         i = batch.a[event]
@@ -270,8 +270,8 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         elif (i == REMOTE or j == REMOTE) and not dual:
             # This is an exchange with another rank. max(i, j) is the row on this rank.
             start_remote_exchange(state, table, buffers, max(i, j), t, wave.message, max(i, j) * len(buffers.x))
-            wave.away[max(i, j)] = True
-            wave.begun[n_remote_exchanges] = event
+            wave.awaits_reply[max(i, j)] = True
+            wave.started_events[n_remote_exchanges] = event
             n_remote_exchanges += 1
         elif j != NO_PEER and not dual:
             # This is an exchange between two nodes of this rank.
@@ -324,10 +324,10 @@ def _apply_awaited_gradients(nodes, batch, wave, n_gradients, gradients):  # pra
             buffers.g[:] = gradients[index]
             is_finite = apply(state, table, buffers, row)
         elif batch.a[event] == REMOTE or batch.b[event] == REMOTE:
-            # Case 2: an exchange with another rank. The gradient is the message. The row is `away` until the reply.
+            # Case 2: an exchange with another rank. The gradient is the message. The row then awaits the reply.
             wave.message[row * dim : (row + 1) * dim] = gradients[index]
-            wave.away[row] = True
-            wave.begun[n_remote_exchanges] = event
+            wave.awaits_reply[row] = True
+            wave.started_events[n_remote_exchanges] = event
             n_remote_exchanges += 1
         else:
             # Case 3: an exchange within this rank. The gradients of its two nodes follow each other.
@@ -363,7 +363,7 @@ def _complete_remote_exchanges(nodes, batch, events, wave, inbox, depths, slots)
         # The exchange has the ends a and b. The end on this rank is a row, and the other one is negative.
         is_first = batch.a[event] >= 0
         row = batch.a[event] if is_first else batch.b[event]
-        wave.away[row] = False  # The row no longer awaits a reply.
+        wave.awaits_reply[row] = False
         # Both nodes use the first node's message minus the second one's, with opposite signs.
         sign = 1.0 if is_first else -1.0
         edge = batch.edge[event]

@@ -432,7 +432,7 @@ class ClientBuffers(_Averaged):
         A model is `[common parameters | personal layers | server's buffers | local buffers]`. A client's stored row is
         `[personal layers | local buffers]`.
         """
-        clients = self._client_rows.kept()
+        clients = self._client_rows.as_saved()
         n_personal = self._personal_layers_dim
         n_local_buffers = self._client_row_length - n_personal
         common_columns = slice(0, x.shape[1] - n_personal)
@@ -467,7 +467,7 @@ class ClientBuffers(_Averaged):
 
         `Kept` is a sparse table: `rows` for the clients with the indices `at`, and one default row for all `others`.
         """
-        clients = self._client_rows.kept()
+        clients = self._client_rows.as_saved()
         server_buffers = self._server_buffers.cpu().numpy()
 
         def prepend_server_buffers(rows: NDArray) -> NDArray:

@@ -54,7 +54,7 @@ class Guard(Feature):
         refusal: description of the release that exceeded the budget, or None.
         noise: source of all secret random numbers.
         upper_bound_until: the horizon of a run whose columns only need an upper bound of epsilon, or None.
-        taps: functions that receive every release, and the values that an observer sees. Audits use them.
+        audit_callbacks: functions that receive every release, and the values that an observer sees. Audits use them.
     """
 
     name: ClassVar[str] = "guard"
@@ -79,7 +79,7 @@ class Guard(Feature):
         self.noise = Noise(layout, None if secure else seed)
         self._noise_source_name = "system" if secure else f"{seed:016x}"  # for the entries of the ledger
         self.refusal: str | None = None  # describes the release that would have exceeded the budget
-        self.taps: list[Tap] = []  # callbacks of audits, which see every release
+        self.audit_callbacks: list[Tap] = []
         self.ledger: Ledger | None = None
         self.seconds = 0.0  # time spent on accounting
         # If this is set to the last round of the run, the metrics show a fast upper bound instead of the exact epsilon.
@@ -285,7 +285,7 @@ class Guard(Feature):
 
     def _notify_audits(self, request: Release | Perturb, observed: Callable[[], torch.Tensor]) -> None:
         """Call each audit's callback with the values that an observer sees. Without audits, these are not computed."""
-        for callback in self.taps:
+        for callback in self.audit_callbacks:
             callback(request, observed().double().numpy())
 
     def _weighted_sum(self, values: list[torch.Tensor], senders: NDArray[np.bool_] | None) -> torch.Tensor:

@@ -545,7 +545,7 @@ class LocalNetwork:
     def _charge_edges(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> None:
         """Count one message for every pair of neighbours and direction, and report the messages to the features.
 
-        `plan.receivers` is the number of receivers of each row. Listeners get the bytes of each message, or a single
+        `plan.n_receivers` is the number of receivers of each row. Listeners get the bytes of each message, or a single
         number if all messages are equally long.
         """
         row_bytes = values[0].nbytes // values[0].shape[0]
@@ -553,7 +553,7 @@ class LocalNetwork:
         is_compressed = not isinstance(requests[0].v, torch.Tensor)
         if is_compressed:
             sizes = lengths(requests)  # one for each row
-            sent_bytes = int((plan.receivers * sizes).sum())
+            sent_bytes = int((plan.n_receivers * sizes).sum())
             for listener in self.hooks.compressed:
                 listener(sent_bytes, uncompressed_bytes)
         else:
@@ -561,12 +561,12 @@ class LocalNetwork:
             sent_bytes = uncompressed_bytes
         for listener in self.hooks.exchanged:
             senders_and_receivers = plan.outgoing_pairs  # two arrays, with an entry for each message
-            message_sizes = sizes if len(sizes) == 1 else np.repeat(sizes, plan.receivers)
+            message_sizes = sizes if len(sizes) == 1 else np.repeat(sizes, plan.n_receivers)
             listener(senders_and_receivers, message_sizes)
         self._counts.charge(messages=plan.messages, bytes=sent_bytes)
         # Counts are added up over ranks, so only one rank counts what all of them do together.
         if self._layout.rank == 0:
-            self._counts.charge(communications=plan.pairs, exchanges=1)
+            self._counts.charge(communications=plan.n_pairs, exchanges=1)
 
     def _charge_sum(
         self, requests: list[Any], weight: torch.Tensor | None, mask: NDArray[np.bool_] | None, result_bytes: int

@@ -58,20 +58,20 @@ class Plan:
         return rows[is_off_diagonal], columns[is_off_diagonal]
 
     @cached_property
-    def pairs(self) -> int:
+    def n_pairs(self) -> int:
         """Number of pairs of nodes that exchange messages."""
         receivers, senders = self._message_ends
         return len(np.unique(np.minimum(receivers, senders) * self._layout.n + np.maximum(receivers, senders)))
 
     @cached_property
-    def receivers(self) -> Ints:
+    def n_receivers(self) -> Ints:
         """int64 `[rows]`, number of other nodes that receive each row of this rank."""
         return np.bincount(self._message_ends[1], minlength=self._layout.n)[self._layout.lo : self._layout.hi]
 
     @cached_property
     def messages(self) -> int:
         """Number of rows that this rank's nodes send, each counted once per receiver."""
-        return int(self.receivers.sum())
+        return int(self.n_receivers.sum())
 
     @cached_property
     def outgoing_pairs(self) -> tuple[Ints, Ints]:

@@ -192,7 +192,7 @@ class Play:
         self._guard = Guard(privacy, z, self._problem, layout, seed)  # adds the noise to each release
         if silent:
             self._guard.noise = Silent(layout, seed)
-        self._guard.taps.append(self._listen)  # The guard calls `_listen` with each release.
+        self._guard.audit_callbacks.append(self._listen)  # The guard calls `_listen` with each release.
         self._owner_rows = p.topology.position[self._owners]
         self._start_statistics(n_workers=p.topology.n)
         self._run_rounds(p.algorithm, layout, seed, rounds)

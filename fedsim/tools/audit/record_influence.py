@@ -195,5 +195,5 @@ def _record_releases(guard: Guard, noise_multipliers: dict[str, float]) -> list[
         sensitivity = guard.deviations(request) / noise_multipliers[request.charge.name]
         releases.append(_ObservedRelease(request, seen, sensitivity))
 
-    guard.taps.append(listen)
+    guard.audit_callbacks.append(listen)
     return releases
