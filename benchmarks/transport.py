@@ -145,9 +145,9 @@ def measure(job: Any) -> list[dict[str, Any]]:
         real = _player(graph, job)
         real.start()
         real.advance(2)
-        before = job.moved
+        before = job.bytes_sent
         real.advance(real.now + 1)
-        own = np.array([(job.moved - before) // MIXINGS])
+        own = np.array([(job.bytes_sent - before) // MIXINGS])
         size = max(int(part.view(np.int64)[0]) for part in job.all_gather(own.view(np.uint8)))
         bare = _bare(job, size)
         others = [_player(graph, _Idle(job, flags)), _player(graph, _Idle(job, flags, bare))]

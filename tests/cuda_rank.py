@@ -28,9 +28,9 @@ def requests() -> None:
     links = transport.links(f"cuda:{number}", alone=True)
     assert isinstance(links, GroupLinks)
     for name, make in REQUESTS.items():
-        before = transport.moved
+        before = transport.bytes_sent
         ours, counts = answers(transport, make, links, f"cuda:{number}")
-        moved = transport.moved - before
+        moved = transport.bytes_sent - before
         theirs, same = answers(transport, make, ThroughHost(transport), f"cuda:{number}")
         assert counts == same, name
         assert all(torch.equal(a, b) for a, b in zip(ours, theirs, strict=True)), name

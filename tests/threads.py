@@ -20,7 +20,7 @@ class ThreadTransport(Transport):
     def start(self, sends, receives):
         for peer, buffer in sends.items():
             self._mail[peer][self.rank].put(buffer.copy())
-            self.moved += buffer.nbytes
+            self.bytes_sent += buffer.nbytes
 
         def wait():
             for peer, buffer in receives.items():

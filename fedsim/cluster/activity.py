@@ -23,8 +23,8 @@ NO_SUM = 8  # is added to `UP` and `DOWN` in the record if the messages cannot b
 class Step(NamedTuple):
     """An action that nodes perform at the same time, as int64 arrays of one length.
 
-    `COMPUTE`: nodes `who` compute `count` gradients each, over `size` records in total. `EXCHANGE`: nodes `who` send
-    `size` bytes each to the nodes `count`, all at once. `UP`, `DOWN`: nodes `who` send `size` bytes to a server, or
+    `COMPUTE`: `nodes` compute `count` gradients each, over `size` records in total. `EXCHANGE`: `nodes` send
+    `size` bytes each to the nodes `count`, all at once. `UP`, `DOWN`: `nodes` send `size` bytes to a server, or
     receive them from it. If `count` is not empty, they compute this number of gradients before they wait for the
     result. `ROUND`: the end of a round, without arrays.
 
@@ -32,7 +32,7 @@ class Step(NamedTuple):
     """
 
     kind: int
-    who: Ints
+    nodes: Ints
     count: Ints  # pyright: ignore
     size: Ints
     is_sum: bool = True
@@ -50,7 +50,7 @@ class Step(NamedTuple):
 
 NOTHING = np.zeros(0, np.int64)
 NO_MESSAGE = -1  # size for a node that waits for the server, or for which the server waits, without a message
-MOST = 1 << 24  # numbers that a process stores
+MAX_STORED_NUMBERS = 1 << 24  # numbers that a process stores
 
 
 def _encoded_kind(kind: int, is_sum: bool) -> int:
@@ -166,10 +166,10 @@ class Activity:
         return np.concatenate([header, flat_steps, lengths, *new_arrays])
 
     def _mark_as_taken(self) -> None:
-        """Drop the steps, and note that all stored arrays were sent. Drop those too if they exceed `MOST` numbers."""
+        """Drop the steps, and note that all stored arrays were sent. Drop those too above `MAX_STORED_NUMBERS`."""
         self._steps = []
         self._n_taken_arrays = len(self._arrays)
-        if sum(map(len, self._arrays)) > MOST:
+        if sum(map(len, self._arrays)) > MAX_STORED_NUMBERS:
             self._forget_arrays()
 
     def _forget_arrays(self) -> None:
@@ -184,7 +184,7 @@ class Activity:
     @property
     def is_long(self) -> bool:
         """Whether the record is long enough to be taken. The answer is the same on all ranks."""
-        return len(self._steps) * self._layout.n > MOST
+        return len(self._steps) * self._layout.n > MAX_STORED_NUMBERS
 
     def _append_step(self, kind: int, who: int, count: int, size: int) -> None:
         self._record_computations()

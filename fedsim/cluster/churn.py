@@ -154,7 +154,7 @@ def next_available_time(p, node, t):  # pragma: no cover - compiled
 
 
 @njit(cache=True)
-def returns(p, t):  # pragma: no cover - compiled
+def next_available_times(p, t):  # pragma: no cover - compiled
     """Return the first time from t on at which each node is available, `[n]`.
 
     `p` is the nodes' `Presence`. It is advanced to the time t.
@@ -182,7 +182,7 @@ def availability(churn: Churn | Spells | None, n: int) -> Reals:
     return shares
 
 
-def spells(file: Path, topology: Topology) -> Spells:
+def read_spells(file: Path, topology: Topology) -> Spells:
     """Read from a table when each node is available. A spell is one such interval, with a start and an end.
 
     The times of node i are `times[first[i]:first[i + 1]]`. The whole table repeats after the last end of any node.

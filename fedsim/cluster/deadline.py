@@ -76,7 +76,7 @@ class Deadline(Feature):
     def _drop_late_clients(self, uploads: list[Any]) -> None:
         """Leave the clients whose uploads miss the deadline out of the round, and cancel their unfinished work."""
         network = self._run.network
-        is_in_time, unfinished_gradients = self._clock.in_time(network.nodes, lengths(uploads))
+        is_in_time, unfinished_gradients = self._clock.simulate_uploads(network.nodes, lengths(uploads))
         if unfinished_gradients.any():
             self._break_off(unfinished_gradients)
         is_member_in_time = is_in_time[self._members]

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 Ints = NDArray[np.int64]
 Reals = NDArray[np.float64]
-BY_ROW = ("gradients", "known", "records", "offers", "answers", "offered", "answered")
+BUFFERS_BY_ROW = ("gradients", "known", "records", "offers", "answers", "offered", "answered")
 
 
 class _Messages(NamedTuple):
@@ -76,7 +76,7 @@ class ClusterEvents(Events):
         layout = self._layout
         self._gossip = self._time.gossip(self._node_clocks)
         nodes_of_edges = self._gossip.hosts.ends
-        starting_end = self._gossip.hosts.start  # 0 or 1: the end of each edge that offers exchanges
+        starting_end = self._gossip.hosts.starting_end  # 0 or 1: the end of each edge that offers exchanges
         edges = np.arange(len(starting_end))
         self._starter_of_edge = nodes_of_edges[edges, starting_end]
         self._answerer_of_edge = nodes_of_edges[edges, 1 - starting_end]
@@ -113,11 +113,11 @@ class ClusterEvents(Events):
         message_bytes = np.full(len(nodes), self._time.size)
         if needed_names:
             one_gradient_each = np.ones_like(nodes)
-            clocks.play(Step(COMPUTE, who=nodes, count=one_gradient_each, size=self._problem.records))
+            clocks.play(Step(COMPUTE, nodes=nodes, count=one_gradient_each, size=self._problem.records))
         if "mean_gradient" in needed_names:
             # An empty `count` means that the nodes compute nothing while they wait.
-            clocks.play(Step(UP, who=nodes, count=NOTHING, size=message_bytes))
-            clocks.play(Step(DOWN, who=nodes, count=NOTHING, size=message_bytes))
+            clocks.play(Step(UP, nodes=nodes, count=NOTHING, size=message_bytes))
+            clocks.play(Step(DOWN, nodes=nodes, count=NOTHING, size=message_bytes))
         return clocks.latest
 
     def _make_player(self) -> Any:
@@ -331,7 +331,7 @@ class ClusterEvents(Events):
         n_gradients = int(np.count_nonzero(events.kind == APPLY))
         self._count_exchanges(exchange_edges)
         self.counts.gradients += n_gradients
-        sample_counter = self._underway.spent  # a one-element array, to which the compiled code adds
+        sample_counter = self._underway.n_records_applied  # a one-element array, to which the compiled code adds
         self.counts.samples += int(sample_counter[0])
         sample_counter[0] = 0
         self._n_events += n_gradients + len(exchange_edges)
@@ -346,13 +346,13 @@ class ClusterEvents(Events):
 
     @property
     def row_names(self) -> frozenset[str]:
-        return frozenset([*self.final(), *self.state._fields, *(f"underway.{name}" for name in BY_ROW)])
+        return frozenset([*self.final(), *self.state._fields, *(f"underway.{name}" for name in BUFFERS_BY_ROW)])
 
     def save(self) -> dict[str, np.ndarray]:
         """Return the state, unfinished gradients and exchanges, and all clocks. All ranks call this."""
         saved = dict(self._saved_state())
-        # `BY_ROW` names the buffers of unfinished work. Each has a row for every node of this rank.
-        for name in BY_ROW:
+        # `BUFFERS_BY_ROW` names the buffers of unfinished work. Each has a row for every node of this rank.
+        for name in BUFFERS_BY_ROW:
             buffer = getattr(self._underway, name)
             if name in ("gradients", "offers", "answers"):  # These buffers hold vectors, and are stored flat.
                 buffer = buffer.reshape(-1, self._problem.dim)
@@ -366,7 +366,7 @@ class ClusterEvents(Events):
         self._load_state(saved)
         clocks = {name.removeprefix("clock."): array for name, array in saved.items() if name.startswith("clock.")}
         self._gossip.load(clocks)
-        for name in BY_ROW:
+        for name in BUFFERS_BY_ROW:
             array = saved[f"underway.{name}"].reshape(-1)
             getattr(self._underway, name)[: len(array)] = array
         self._resend_offers()
@@ -428,7 +428,7 @@ class GossipTime:
         )
 
     @cached_property
-    def tried(self) -> Gossip:
+    def trial_gossip(self) -> Gossip:
         """A finished trial simulation, in which all nodes are available and only exchange messages.
 
         Its counts show how many of the planned exchanges the links allow.
@@ -454,7 +454,7 @@ class GossipTime:
 
     def _completed_fraction_in_trial(self) -> Reals:
         """Return the fraction of each edge's requested exchanges that a trial simulation completes, `[m]`."""
-        trial = self.tried.progress
+        trial = self.trial_gossip.progress
         n_requested = trial.ticks
         n_completed = trial.done
         mean_fraction = max(int(n_completed.sum()), 1) / max(int(n_requested.sum()), 1)

@@ -13,7 +13,7 @@ from fedsim.errors import InputError, did_you_mean, refusal
 from fedsim.files import shipped_folders
 from fedsim.formats.text import decoded, records
 
-ABOUT = ("name", "description", "source")
+METADATA_KEYS = ("name", "description", "source")
 
 
 def shipped() -> dict[str, Path]:
@@ -66,7 +66,7 @@ def _completed(section: Mapping[str, Any], base: Path) -> dict[str, Any]:
     content, _ = read_yaml(
         candidates[0], otherwise="this file describes no cluster. Write the sections compute: and links:"
     )
-    of_file = {key: value for key, value in content.items() if key not in ABOUT}
+    of_file = {key: value for key, value in content.items() if key not in METADATA_KEYS}
     return _merged(of_file, {key: value for key, value in section.items() if key != "file"})
 
 

@@ -13,44 +13,51 @@ STRAGGLER = purpose("straggler")
 
 
 @njit
-def factor(seed, node, count, jitter, probability, multiple):  # pragma: no cover - compiled
+def slowdown_factor(seed, node, count, jitter, probability, straggler_factor):  # pragma: no cover - compiled
     """Return the random factor by which gradient number `count` of a node takes longer than usual.
 
     With `jitter`, the factor is log-normal, and `jitter` is the standard deviation of its logarithm. Otherwise it is
-    `multiple` with this `probability`, or else 1. The last argument of a draw, 0, selects its first random number.
+    `straggler_factor` with this `probability`, or else 1. The last argument of a draw, 0, selects its first random
+    number.
     """
     if jitter > 0.0:
         return math.exp(jitter * normal(seed, STRAGGLER, node, count, 0))
     if probability > 0.0 and uniform(seed, STRAGGLER, node, count, 0) < probability:
-        return multiple
+        return straggler_factor
     return 1.0
 
 
 @njit(cache=True)
-def factors(seed, nodes, before, gradients, jitter, probability, multiple):  # pragma: no cover - compiled
+def mean_slowdowns(
+    seed, nodes, n_earlier, gradients, jitter, probability, straggler_factor
+):  # pragma: no cover - compiled
     """Return the mean random factor by which the next gradients of some nodes take longer than usual.
 
-    `gradients` has the number of these gradients for each of the `nodes`. `before` counts the earlier gradients of all
-    n nodes. A gradient has log-normal noise (`jitter`), or takes `multiple` times as long with this `probability`.
+    `gradients` has the number of these gradients for each of the `nodes`. `n_earlier` counts the earlier gradients of
+    all n nodes. A gradient has log-normal noise (`jitter`), or takes `straggler_factor` times as long with this
+    `probability`.
     """
     means = np.empty(len(nodes))
     for place in range(len(nodes)):
         node = nodes[place]
         total = 0.0
-        n_done = before[node]  # `before` covers all nodes
+        n_done = n_earlier[node]  # `n_earlier` covers all nodes
         n_next = gradients[place]  # `gradients` covers only the given ones
         for gradient_index in range(n_done, n_done + n_next):
-            total += factor(seed, node, gradient_index, jitter, probability, multiple)
+            total += slowdown_factor(seed, node, gradient_index, jitter, probability, straggler_factor)
         means[place] = total / n_next
     return means
 
 
 @njit(cache=True)
-def finished(time, usual, seed, nodes, before, gradients, jitter, probability, multiple):  # pragma: no cover - compiled
+def count_finished(
+    time, usual_seconds, seed, nodes, n_earlier, gradients, jitter, probability, straggler_factor
+):  # pragma: no cover - compiled
     """Return how many of its `gradients` each of the `nodes` finishes within its `time` in seconds.
 
-    A gradient takes `usual` seconds times a random `factor`: log-normal noise (`jitter`), or `multiple` with this
-    `probability`. `before` counts each node's earlier gradients. All arrays have one entry for each of the `nodes`.
+    A gradient takes `usual_seconds` times a random `slowdown_factor`: log-normal noise (`jitter`), or
+    `straggler_factor` with this `probability`. `n_earlier` counts each node's earlier gradients.
+    All arrays have one entry for each of the `nodes`.
     """
     done = np.zeros(len(nodes), np.int64)
     for place in range(len(nodes)):
@@ -58,8 +65,8 @@ def finished(time, usual, seed, nodes, before, gradients, jitter, probability, m
         # The margin lets a gradient count if it ends exactly at the deadline, whatever the rounding.
         seconds_left = time[place] * (1.0 + 1e-12)
         while done[place] < gradients[place]:
-            seconds_left -= usual[place] * factor(
-                seed, node, before[place] + done[place], jitter, probability, multiple
+            seconds_left -= usual_seconds[place] * slowdown_factor(
+                seed, node, n_earlier[place] + done[place], jitter, probability, straggler_factor
             )
             if seconds_left < 0.0:
                 break

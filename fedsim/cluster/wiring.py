@@ -27,7 +27,7 @@ class Routes(NamedTuple):
         near, far: float64 `[messages]` s, the latency at the sender, and the remaining latency.
         path: int64 `[messages, hops]`, indices in `Wiring.speeds`, padded with `NO_LINK`. The first `ACCESS` columns
             are the upload and the download.
-        users, first_user: the messages of link i are `users[first_user[i] : first_user[i + 1]]`.
+        users, link_offsets: the messages of link i are `users[link_offsets[i] : link_offsets[i + 1]]`.
     """
 
     source: Ints
@@ -36,10 +36,10 @@ class Routes(NamedTuple):
     far: Reals
     path: Ints
     users: Ints
-    first_user: Ints
+    link_offsets: Ints
 
     @property
-    def inner(self) -> Ints:
+    def site_links(self) -> Ints:
         """int64 `[messages, hops]`, the links of the network that each message uses, padded with `NO_LINK`."""
         return self.path[:, ACCESS:]
 
@@ -51,25 +51,25 @@ class Wiring:
         platform: the cluster.
         speeds: float64 bytes/s of the network's links, followed by the uploads and the downloads of the nodes and the
             server.
-        inner_links: number of the network's links.
+        n_site_links: number of the network's links.
     """
 
     def __init__(self, platform: Platform) -> None:
-        """Number all links: those between sites (`inner_links` of them), then all uploads, then all downloads.
+        """Number all links: those between sites (`n_site_links` of them), then all uploads, then all downloads.
 
         The server counts as one more node, after the others.
         """
         self.platform = platform
         site_link_speeds = np.zeros(0) if platform.sites is None else platform.sites.network.speed
-        self.inner_links = len(site_link_speeds)
+        self.n_site_links = len(site_link_speeds)
         self.speeds = np.concatenate(
             [site_link_speeds, platform.upload, [platform.server_upload], platform.download, [platform.server_download]]
         )
         self._cache = deque[Routes](maxlen=CACHED)
 
-    def idle(self) -> Reals:
+    def initial_free_times(self) -> Reals:
         """Return the times at which the links of the network are free, at the start of a run."""
-        return np.zeros(self.inner_links)
+        return np.zeros(self.n_site_links)
 
     def between(self, source: Ints, target: Ints) -> Routes:
         """Return the routes of messages between nodes."""
@@ -103,7 +103,7 @@ class Wiring:
         `site_of` has the site of each node. The latency between the sites is added to `further_latency`.
         """
         # The links between sites are numbered first, then the uploads, then the downloads.
-        n_site_links = self.inner_links
+        n_site_links = self.n_site_links
         n_uploads = len(self.platform.upload) + 1  # one extra for the server
         first_download = n_site_links + n_uploads
         path = np.column_stack([n_site_links + source, first_download + target])
@@ -113,10 +113,10 @@ class Wiring:
             path = np.column_stack([path, site_links])
             further_latency = further_latency + site_latency
         path = np.ascontiguousarray(path)
-        # The messages on link i are `users[first_user[i] : first_user[i + 1]]`.
-        users, first_user = users_of(path, len(self.speeds))
+        # The messages on link i are `users[link_offsets[i] : link_offsets[i + 1]]`.
+        users, link_offsets = users_of(path, len(self.speeds))
         return Routes(
-            source.astype(np.int64), target.astype(np.int64), sender_latency, further_latency, path, users, first_user
+            source.astype(np.int64), target.astype(np.int64), sender_latency, further_latency, path, users, link_offsets
         )
 
     def send(self, routes: Routes, sizes: Ints | Reals, now: Reals, free: Reals, is_buffered: bool = False) -> Reals:

@@ -39,18 +39,18 @@ class AppClock:
     @property
     def seconds(self) -> float:
         """The time of the server."""
-        return self._clocks.server
+        return self._clocks.server_time
 
     def late_replies(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.bool_]:
         """Advance the clocks through an exchange, and return which replies miss its timeout, `[messages]`.
 
         The app continues without the late replies.
         """
-        server_time_before = self._clocks.server
+        server_time_before = self._clocks.server_time
         self._set_server_to_sending_time(was_sent_with_previous=exchange.follows)
         arrivals = self._simulate(exchange, replies)
         is_late = self._apply_timeout(arrivals, exchange.timeout)
-        self._clocks.server = max(self._clocks.server, server_time_before)
+        self._clocks.server_time = max(self._clocks.server_time, server_time_before)
         if exchange.is_polled:
             # The app could use an early reply at once, but it gets all replies together. A note reports this.
             arrive_at_different_times = bool(np.ptp(arrivals))
@@ -64,8 +64,8 @@ class AppClock:
         clock is rewound for all but the first.
         """
         if not was_sent_with_previous:
-            self._begun = self._clocks.server
-        self._clocks.server = self._begun
+            self._begun = self._clocks.server_time
+        self._clocks.server_time = self._begun
 
     def _apply_timeout(self, arrivals: NDArray[np.float64], timeout: float | None) -> NDArray[np.bool_]:
         """Count and return which replies arrive too late. If any does, the server stops waiting at the timeout."""
@@ -73,7 +73,7 @@ class AppClock:
         is_late = arrivals - self._begun > seconds_allowed
         self.late += int(is_late.sum())
         if is_late.any():
-            self._clocks.server = self._begun + seconds_allowed
+            self._clocks.server_time = self._begun + seconds_allowed
         return is_late
 
     def _simulate(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.float64]:
@@ -90,12 +90,12 @@ class AppClock:
             self.idle = True  # A note tells the user that the training took no simulated time.
 
         unused = np.zeros(0, np.int64)
-        self._clocks.play(Step(ROUND, who=unused, count=unused, size=unused))
-        self._clocks.play(Step(DOWN, who=ascending, count=unused, size=download_bytes))
+        self._clocks.play(Step(ROUND, nodes=unused, count=unused, size=unused))
+        self._clocks.play(Step(DOWN, nodes=ascending, count=unused, size=download_bytes))
         if has_work.any():
             n_gradients = np.maximum(steps, 1)
             self._clocks.play(
-                Step(COMPUTE, who=ascending[has_work], count=n_gradients[has_work], size=samples[has_work])
+                Step(COMPUTE, nodes=ascending[has_work], count=n_gradients[has_work], size=samples[has_work])
             )
-        self._clocks.play(Step(UP, who=ascending, count=unused, size=upload_bytes))
+        self._clocks.play(Step(UP, nodes=ascending, count=unused, size=upload_bytes))
         return self._clocks.now[clients]

@@ -62,7 +62,7 @@ class Gossip:
         self, layout: Layout, row: Ints, ends: Ints, side: Ints, moves: Moves, log: Log, connections: Mesh,
         lock: threading.Lock,
     ) -> None:  # fmt: skip
-        self._row = row  # `[n]`: the row of each node, negative for nodes of other ranks
+        self._row_of_node = row  # `[n]`: the row of each node, negative for nodes of other ranks
         self._ends = ends  # `[m, 2]`: the two nodes of each edge
         self._starting_side = side  # `[m]`: which of these two nodes starts the exchanges, 0 or 1
         self._moves = moves  # the state of the rows, and the functions that update it
@@ -71,22 +71,22 @@ class Gossip:
         self._lock = lock
         self._nodes = layout.nodes
         # `[m, 2]`: the rank of both ends of each edge.
-        self._owner = layout.owner(layout.topology.position[ends])
+        self._rank_of_end = layout.owner(layout.topology.position[ends])
         # A row is closed while it waits for an answer. The offers of others and its own due edges then wait in queues.
         self._awaits_answer = np.zeros(layout.rows, bool)
         self._waiting_offers: list[deque[Frame]] = [deque() for _ in range(layout.rows)]
         self._due_edges: list[deque[int]] = [deque() for _ in range(layout.rows)]
         self._next_offer_number = np.zeros(len(ends), np.int64)
         # Completed exchanges of each edge. Only the rank of the edge's first node counts them, so none counts twice.
-        self.done = np.zeros(len(ends), np.int64)
-        self.finite = True
-        self.given_up = False
+        self.n_exchanges_by_edge = np.zeros(len(ends), np.int64)
+        self.is_finite = True
+        self.is_cancelled = False
 
     def serve(self, ticks: Batch, now: Callable[[], float], until: float, unit: float) -> None:
         """Exchange messages until the time is up, and then until no node waits for another one.
 
         After the time `until`, a rank becomes quiet: it has no exchange in progress, starts none, and tells its peers
-        so. It still answers their offers until all of them are quiet, too. If `given_up` is set, stop at once.
+        so. It still answers their offers until all of them are quiet, too. If `is_cancelled` is set, stop at once.
 
         Args:
             ticks: clock ticks of the edges that start on this rank, ordered by time.
@@ -97,7 +97,7 @@ class Gossip:
         quiet_peers = set()
         next_tick = 0
         is_quiet = False
-        while not self.given_up:
+        while not self.is_cancelled:
             # The clock is read once for all due ticks. Later ones must wait, because other ranks wait for answers.
             t = now()
             while next_tick < len(ticks.time) and ticks.time[next_tick] <= t < until:
@@ -116,7 +116,7 @@ class Gossip:
             else:
                 next_time = ticks.time[next_tick] if next_tick < len(ticks.time) else until
                 wait_seconds = (min(next_time, until) - t) * unit
-            # Wake up at least every `LOOK` seconds to check `given_up`.
+            # Wake up at least every `LOOK` seconds to check `is_cancelled`.
             for rank, frame in self._mesh.arrived(min(wait_seconds, LOOK)):
                 if frame.kind == mesh.QUIET:
                     quiet_peers.add(rank)
@@ -146,7 +146,7 @@ class Gossip:
         If the node still waits for the answer to an earlier offer, the edge is queued.
         """
         starting_node = self._ends[edge, self._starting_side[edge]]
-        row = int(self._row[starting_node])
+        row = int(self._row_of_node[starting_node])
         if self._awaits_answer[row]:
             self._due_edges[row].append(edge)
         else:
@@ -160,19 +160,19 @@ class Gossip:
         with self._lock:
             t = self._now()
             message = self._outgoing_buffer(row, edge)
-            # `tell` fills the buffer. The depth is the length of the longest chain of exchanges that led to it.
-            depth = self._moves.tell(row, t, message)
+            # The depth is the length of the longest chain of exchanges that led to the message.
+            depth = self._moves.write_message(row, t, message)
             self._log.add(int(self._nodes[row]), OFFER, t, edge, number)
 
         # `mesh.OFFER` is the kind of a frame, whereas `OFFER` is that of an entry in the log.
         frame = Frame(mesh.OFFER, edge, number, depth, message)
         receiving_side = 1 - self._starting_side[edge]
         receiver = self._ends[edge, receiving_side]
-        is_on_this_rank = self._row[receiver] >= 0
+        is_on_this_rank = self._row_of_node[receiver] >= 0
         if is_on_this_rank:
             self._receive_offer(frame)
         else:
-            self._mesh.send(int(self._owner[edge, receiving_side]), frame)
+            self._mesh.send(int(self._rank_of_end[edge, receiving_side]), frame)
 
     def _outgoing_buffer(self, row: int, edge: int) -> NDArray:
         """Return the buffer for the messages that a row sends over an edge."""
@@ -184,7 +184,7 @@ class Gossip:
         # Of the edge's ends 0 and 1, the receiver is the one that does not start the exchanges.
         receiving_side = 1 - self._starting_side[frame.edge]
         receiver = self._ends[frame.edge, receiving_side]
-        row = int(self._row[receiver])
+        row = int(self._row_of_node[receiver])
         if self._awaits_answer[row]:
             self._waiting_offers[row].append(frame)
         else:
@@ -200,37 +200,41 @@ class Gossip:
             t = self._now()
             message = self._outgoing_buffer(row, edge)
             # Write this node's message into the buffer. Its depth is the longest chain of exchanges that led to it.
-            depth = self._moves.tell(row, t, message)
+            depth = self._moves.write_message(row, t, message)
             # Update the node with both messages.
-            is_finite = self._moves.end(row, t, edge, first=is_end_0, own=message, theirs=received, depth=offer.depth)
-            self.finite &= is_finite
+            is_finite = self._moves.finish_exchange(
+                row, t, edge, first=is_end_0, own=message, theirs=received, depth=offer.depth
+            )
+            self.is_finite &= is_finite
             self._log.add(int(self._nodes[row]), ACCEPT, t, edge, offer.number)
         if is_end_0:
-            self.done[edge] += 1  # Only one end counts the exchange, so that it does not count twice.
+            self.n_exchanges_by_edge[edge] += 1  # Only one end counts the exchange, so that it does not count twice.
         answer = Frame(mesh.ANSWER, edge, offer.number, depth, message)
         offering_node = self._ends[edge, offering_end]
-        is_on_this_rank = self._row[offering_node] >= 0
+        is_on_this_rank = self._row_of_node[offering_node] >= 0
         if is_on_this_rank:
             self._receive_answer(answer)
         else:
-            self._mesh.send(int(self._owner[edge, offering_end]), answer)
+            self._mesh.send(int(self._rank_of_end[edge, offering_end]), answer)
 
     def _receive_answer(self, answer: Frame) -> None:
         """Complete an exchange that a node has offered, and let the node catch up with what was queued meanwhile."""
         edge = answer.edge
         own_end = self._starting_side[edge]  # 0 or 1: the end of the edge that makes the offers
         is_end_0 = bool(own_end == 0)
-        row = int(self._row[self._ends[edge, own_end]])
+        row = int(self._row_of_node[self._ends[edge, own_end]])
         received = answer.m
         with self._lock:
             t = self._now()
             offered = self._outgoing_buffer(row, edge)
             # Update the node with both messages. A depth is the longest chain of exchanges that led to a message.
-            is_finite = self._moves.end(row, t, edge, first=is_end_0, own=offered, theirs=received, depth=answer.depth)
-            self.finite &= is_finite
+            is_finite = self._moves.finish_exchange(
+                row, t, edge, first=is_end_0, own=offered, theirs=received, depth=answer.depth
+            )
+            self.is_finite &= is_finite
             self._log.add(int(self._nodes[row]), ANSWER, t, edge, answer.number)
         if is_end_0:
-            self.done[edge] += 1  # Only one end counts the exchange, so that it does not count twice.
+            self.n_exchanges_by_edge[edge] += 1  # Only one end counts the exchange, so that it does not count twice.
 
         # First answer the offers of other nodes, then make the node's own next offer. An answer within this rank is
         # handled at once and may set off further exchanges, so `_awaits_answer` is checked again each time.

@@ -66,12 +66,14 @@ class Moves:
         dim = len(self.room.x)
         return self.messages[row * dim : (row + 1) * dim]
 
-    def tell(self, row: int, t: float, m: NDArray) -> int:
+    def write_message(self, row: int, t: float, m: NDArray) -> int:
         """Update a row to the time t, write its message to `m [dim]`, and return its depth."""
-        _tell(self.state, self.table, self.room, row, t, m)
+        _write_message(self.state, self.table, self.room, row, t, m)
         return int(self.state.depth[row])
 
-    def end(self, row: int, t: float, edge: int, first: bool, own: NDArray, theirs: NDArray, depth: int) -> bool:
+    def finish_exchange(
+        self, row: int, t: float, edge: int, first: bool, own: NDArray, theirs: NDArray, depth: int
+    ) -> bool:
         """Update a row to the time t, and complete an exchange. Return whether it is finite.
 
         Args:
@@ -81,7 +83,7 @@ class Moves:
             own, theirs: messages of the row and of the other node, `[dim]`.
             depth: depth of the other node when it sent its message.
         """
-        return _end(self.state, self.table, self.room, row, t, edge, first, own, theirs, depth)
+        return _finish_exchange(self.state, self.table, self.room, row, t, edge, first, own, theirs, depth)
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
@@ -96,12 +98,12 @@ def _apply(state, table, room, i, t):  # pragma: no cover - compiled
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
-def _tell(state, table, room, i, t, m):  # pragma: no cover - compiled
+def _write_message(state, table, room, i, t, m):  # pragma: no cover - compiled
     start_remote_exchange(state, table, room, i, t, m, 0)
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
-def _end(state, table, room, i, t, e, first, own, theirs, depth):  # pragma: no cover - compiled
+def _finish_exchange(state, table, room, i, t, e, first, own, theirs, depth):  # pragma: no cover - compiled
     to_time(state, table, room, i, t)
     return finish_remote_exchange(state, table, room, i, e, 1.0 if first else -1.0, own, 0, theirs, 0, depth)
 

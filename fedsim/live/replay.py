@@ -38,7 +38,7 @@ class Underway(NamedTuple):
         gradients: `[rows * dim]`, gradients, or the points at which they will be computed.
         known: bool `[rows]`, whether `gradients` already contains the gradient.
         records: int64 `[rows]`, numbers of records in the gradients.
-        spent: int64 `[1]`, the records of all gradients that were applied.
+        n_records_applied: int64 `[1]`, the records of all gradients that were applied.
         offers: `[places * dim]`, messages of the nodes that started an exchange.
         answers: `[places * dim]`, messages of the other ends.
         offered: int64 `[places]`, depths of the nodes that started, at this time.
@@ -48,7 +48,7 @@ class Underway(NamedTuple):
     gradients: NDArray[Any]
     known: NDArray[np.bool_]
     records: Ints
-    spent: Ints
+    n_records_applied: Ints
     offers: NDArray[Any]
     answers: NDArray[Any]
     offered: Ints
@@ -69,7 +69,7 @@ class Underway(NamedTuple):
             gradients=np.zeros(rows * dim, dtype),
             known=is_gradient_known,
             records=np.zeros(rows, np.int64),
-            spent=n_records_applied,
+            n_records_applied=n_records_applied,
             offers=np.zeros(n_starters * dim, dtype),
             answers=np.zeros(n_starters * dim, dtype),
             offered=offer_depths,
@@ -85,16 +85,16 @@ class MoveTable(NamedTuple):
         kind: int64, kind of the move, as in `node_events`.
         row: int64, row of the node.
         edge: int64, edge of an exchange.
-        place: int64, place of the exchange (see `Underway`).
-        first: bool, whether the node is the first end of the edge.
+        buffer_row: int64, place of the exchange (see `Underway`).
+        is_first_end: bool, whether the node is the first end of the edge.
     """
 
     time: Reals
     kind: Ints
     row: Ints
     edge: Ints
-    place: Ints
-    first: NDArray[np.bool_]
+    buffer_row: Ints
+    is_first_end: NDArray[np.bool_]
 
 
 def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends: Ints) -> Ints:
@@ -116,7 +116,7 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
     # An exchange is completed twice: when one node accepts the offer, and when the other one gets the answer.
     # To count it once, only the move of the edge's first node is used.
     completes = (table.kind == ACCEPT) | (table.kind == ANSWER)
-    return np.bincount(table.edge[table.first & completes], minlength=len(ends))
+    return np.bincount(table.edge[table.is_first_end & completes], minlength=len(ends))
 
 
 def _causal_order(trace: Trace, n_nodes: int, n_edges: int) -> Ints:
@@ -145,7 +145,12 @@ def _move_table(trace: Trace, order: Ints, row_of_node: Ints, ends: Ints) -> Mov
     starter = np.where(kind == ACCEPT, other_end, node)
     starter_row = row_of_node[starter]  # where both messages of the exchange are stored
     return MoveTable(
-        time=trace.time[order], kind=kind, row=row_of_node[node], edge=edge, place=starter_row, first=is_first_end
+        time=trace.time[order],
+        kind=kind,
+        row=row_of_node[node],
+        edge=edge,
+        buffer_row=starter_row,
+        is_first_end=is_first_end,
     )
 
 
@@ -296,13 +301,13 @@ def _move(state, table, room, underway, moves, m):  # pragma: no cover - compile
     i = moves.row[m]
     t = moves.time[m]
     edge = moves.edge[m]
-    starter_row = moves.place[m]
+    starter_row = moves.buffer_row[m]
     # Offers and answers are flat arrays, in which the message of this exchange starts at `offset`.
     offset = starter_row * dim
-    sign = 1.0 if moves.first[m] else -1.0
+    sign = 1.0 if moves.is_first_end[m] else -1.0
     if moves.kind[m] == APPLY:
         to_time(state, table, room, i, t)
-        underway.spent[0] += underway.records[i]  # the total of the records in all applied gradients
+        underway.n_records_applied[0] += underway.records[i]  # the total of the records in all applied gradients
         for c in range(dim):
             room.g[c] = underway.gradients[i * dim + c]
         return apply(state, table, room, i)

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 # Largest fraction of a rank's time that gossip may take. If it would take more, the unit of time is increased.
 BUSY = 0.5
 # Minimal number of exchanges for a meaningful rate.
-ENOUGH = 200
+MIN_PLANNED_EXCHANGES = 200
 # If a smaller fraction of the planned exchanges is completed, the unit of time is increased from then on.
-SUSTAINED = 0.9
+MIN_ACHIEVED_SHARE = 0.9
 
 
 def _compile_gradient_steps(trial: Moves, gradient: NDArray) -> None:
@@ -42,10 +42,10 @@ def _compile_gradient_steps(trial: Moves, gradient: NDArray) -> None:
 
 
 def _seconds_of_update(trial: Moves, received: NDArray) -> float:
-    """Return the seconds in which row 0 writes its message (`tell`), and updates itself with both messages (`end`)."""
+    """Return the seconds in which row 0 writes its message, and updates itself with both messages."""
     begun = time.perf_counter()
-    trial.tell(row=0, t=0.0, m=trial.message(0))
-    trial.end(row=0, t=0.0, edge=0, first=True, own=trial.message(0), theirs=received, depth=0)
+    trial.write_message(row=0, t=0.0, m=trial.message(0))
+    trial.finish_exchange(row=0, t=0.0, edge=0, first=True, own=trial.message(0), theirs=received, depth=0)
     return time.perf_counter() - begun
 
 
@@ -71,7 +71,7 @@ class LiveEvents(Events):
         self._unit = unit or 0.0  # real seconds per unit of the run's time; measured at the start if not given
         self._is_unit_given = unit is not None
         self._pace = pace
-        self.stretched = 1.0  # the unit of time, relative to the time that the gradients alone would need
+        self.total_stretch = 1.0  # the unit of time, relative to the time that the gradients alone would need
         self._lock = threading.Lock()
         self._log = Log()
         self._mesh = None
@@ -137,7 +137,7 @@ class LiveEvents(Events):
         if not self._is_unit_given:
             self._unit = max(needed_for_gradients, needed_for_gossip)
         # The result reports how much longer the unit is than the gradients alone would need.
-        self.stretched = self._unit / needed_for_gradients
+        self.total_stretch = self._unit / needed_for_gradients
 
     def _measure_seconds_per_unit(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Return the seconds `[ranks]` that each rank needs in a unit of time: for gradients, and for exchanges."""
@@ -229,7 +229,7 @@ class LiveEvents(Events):
                 gossip.result()
                 transport.waiting = False
             except BaseException:
-                self._gossip.given_up = True  # stops the gossip thread, for which the executor would wait
+                self._gossip.is_cancelled = True  # stops the gossip thread, for which the executor would wait
                 raise
         self._finish_interval(until)
 
@@ -254,7 +254,7 @@ class LiveEvents(Events):
                 gradient = gradient_of(self._gradients, row, point, self.moves)
             with self._lock:
                 t = now()
-                self._gossip.finite &= self.moves.apply(row, t, gradient)
+                self._gossip.is_finite &= self.moves.apply(row, t, gradient)
                 self._log.add(int(self._layout.nodes[row]), APPLY, t)
 
     def _finish_interval(self, until: float) -> None:
@@ -264,11 +264,11 @@ class LiveEvents(Events):
         """
         elapsed = until - self._now
         self._now = until
-        done = self._gossip.done
-        self._gossip.done = np.zeros_like(done)
+        done = self._gossip.n_exchanges_by_edge
+        self._gossip.n_exchanges_by_edge = np.zeros_like(done)
         self._charge(done)
         # One message per rank has its number of exchanges, and 1 if its values are finite.
-        by_rank = self._layout.transport.gather(np.array([done.sum(), self._gossip.finite]))
+        by_rank = self._layout.transport.gather(np.array([done.sum(), self._gossip.is_finite]))
         n_exchanges, n_finite_ranks = np.sum(by_rank, axis=0)
         if n_finite_ranks < self._layout.size:
             raise Diverged(f"at time {until:g}, a value is not finite")
@@ -277,10 +277,10 @@ class LiveEvents(Events):
 
     def _stretch_unit_if_behind(self, n_exchanges: float, n_planned: float) -> None:
         """If gossip has fallen behind its rates, let the unit of time grow by the shortfall, at most fourfold."""
-        if n_planned > ENOUGH and n_exchanges < SUSTAINED * n_planned:
+        if n_planned > MIN_PLANNED_EXCHANGES and n_exchanges < MIN_ACHIEVED_SHARE * n_planned:
             factor = min(n_planned / max(n_exchanges, 1.0), 4.0)
             self._unit *= factor
-            self.stretched *= factor
+            self.total_stretch *= factor
 
     def _charge(self, done: NDArray[np.int64]) -> None:
         self._count_exchanges(np.repeat(np.arange(len(done)), done))
@@ -310,7 +310,7 @@ class LiveEvents(Events):
         exchanges, shared_ends = total[:-1], total[-1]
         live = {
             "unit_seconds": self._unit,
-            "stretched": self.stretched,  # the unit, relative to the time that the gradients alone would need
+            "stretched": self.total_stretch,  # the unit, relative to the time that the gradients alone would need
             "ranks": self._layout.size,
             "parts": self._n_trace_parts,
             "shared_edges": int(shared_ends) // 2,  # The ranks of both ends have counted each such edge.

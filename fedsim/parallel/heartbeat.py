@@ -39,27 +39,27 @@ from fedsim.parallel.transport import print_last_message
 if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
 
-SIGN = struct.Struct("<cq?i")  # kind, progress, whether it waits for others, length of the text that follows
+HEADER = struct.Struct("<cq?i")  # kind, progress, whether it waits for others, length of the text that follows
 ALIVE = b"a"
 FAILED = b"f"
 BYE = b"b"
 MAX_TEXT_BYTES = 4096  # bytes of a failure's text
 
 
-class _Sign(NamedTuple):
+class _Heartbeat(NamedTuple):
     """A message between the watches of two ranks. Its text is the sender's current request, or a failure."""
 
     kind: bytes
     progress: int
-    waits: bool
+    is_waiting: bool
     text: str
 
 
-def _receive_sign(connection: socket.socket) -> _Sign:
+def _receive_heartbeat(connection: socket.socket) -> _Heartbeat:
     """Return the next sign on a connection. Raise OSError if the connection has closed."""
-    kind, progress, waits, length = SIGN.unpack(exactly(connection, SIGN.size))
+    kind, progress, is_waiting, length = HEADER.unpack(exactly(connection, HEADER.size))
     text = exactly(connection, length).decode(errors="replace") if 0 < length <= MAX_TEXT_BYTES else ""
-    return _Sign(kind, progress, waits, text)
+    return _Heartbeat(kind, progress, is_waiting, text)
 
 
 class Watch:
@@ -72,8 +72,8 @@ class Watch:
     Attributes:
         on_failure: function that is called with the error message before the job ends, for example to write the result.
             Rank 0 calls it. If rank 0 has failed, the other ranks do.
-        playing: whether missing progress counts as a failure. This is not the case while fedsim compiles or solves,
-            which may take long.
+        checks_progress: whether missing progress counts as a failure. This is not the case while fedsim compiles or
+            solves, which may take long.
         host: host of this rank for messages, ` (NAME)`. It is empty on the host of rank 0.
     """
 
@@ -84,8 +84,8 @@ class Watch:
         self._heartbeat_seconds = min(1.0, timeout / 4)
         self._parent = os.getppid()
         self.on_failure: Callable[[str], None] = lambda message: None
-        self.playing = False  # whether a run is in progress. Only then does missing progress count as a failure.
-        self._done = False
+        self.checks_progress = False  # Only during a run does missing progress count as a failure.
+        self._is_finished = False
         self._lock = threading.Lock()
         # Number of signs of life that were sent while a kernel was compiled.
         self._n_heartbeats_while_compiling = 0
@@ -106,26 +106,26 @@ class Watch:
         is_remote = self._transport.rank > 0 and any(peer.host != self._host_name for peer in self._peers.values())
         return f" ({self._host_name})" if is_remote else ""
 
-    def heed(self, timeout: float) -> None:
+    def set_timeout(self, timeout: float) -> None:
         """Set the seconds without a sign of life after which a rank counts as failed."""
         self._timeout = timeout
         self._heartbeat_seconds = min(1.0, timeout / 4)
 
-    def begin(self, timeout: float, on_failure: Callable[[str], None], moved: Callable[[], int]) -> None:
+    def begin(self, timeout: float, on_failure: Callable[[str], None], read_progress: Callable[[], int]) -> None:
         """Treat missing progress as a failure from now on.
 
         Args:
             timeout: seconds without a sign of life or without progress after which a rank has failed.
             on_failure: called with the error message before the job ends.
-            moved: returns a number that grows with the progress of this rank.
+            read_progress: returns a number that grows with the progress of this rank.
         """
         now = time.monotonic()
         for peer in list(self._peers.values()):
-            peer.moved = now  # the time of its last progress
-        self.heed(timeout)  # sets the timeout
+            peer.last_progress_at = now
+        self.set_timeout(timeout)
         self.on_failure = on_failure
-        self._run_progress = moved
-        self.playing = True  # switches the check of progress on
+        self._run_progress = read_progress
+        self.checks_progress = True
 
     def fail(self, message: str) -> None:
         """Have rank 0 end the job with this message, which normally ends this process before the call returns.
@@ -143,7 +143,7 @@ class Watch:
 
     def close(self) -> None:
         """Announce the end, so that no rank counts as failed. Stop the thread before the interpreter shuts down."""
-        self._done = True
+        self._is_finished = True
         self._tell(BYE)
         for peer in list(self._peers.values()):
             with contextlib.suppress(OSError):
@@ -168,7 +168,7 @@ class Watch:
         selector = self._selector_of_peers()
         next_sign = 0.0
         last_pass = time.monotonic()
-        while self._peers and not self._done:
+        while self._peers and not self._is_finished:
             if time.monotonic() >= next_sign:
                 next_sign = time.monotonic() + self._heartbeat_seconds
                 self._tell(ALIVE, _request_as_bytes(self._transport.request))
@@ -205,54 +205,54 @@ class Watch:
             self._end_job_if_deadlocked()
         # The processes of torchrun do not end with it.
         has_lost_torchrun = self._transport.kind == "torch" and os.getppid() != self._parent
-        if has_lost_torchrun and not self._done:
+        if has_lost_torchrun and not self._is_finished:
             self.fail(f"the launcher of rank {self._transport.rank} has exited (killed)")
 
     def _restart_timeouts(self, now: float) -> None:
         """Restart all timeouts, because no rank is responsible for the time in which this process was suspended."""
         self._last_activity = now
         for peer in self._peers.values():
-            peer.seen = peer.moved = now
+            peer.last_heartbeat_at = peer.last_progress_at = now
 
     def _read(self, peer: _Peer) -> bool:
         """Read one sign of life and act on it. Return whether the connection is still open."""
         try:
-            sign = _receive_sign(peer.connection)
+            sign = _receive_heartbeat(peer.connection)
         except (OSError, struct.error):
-            if not self._done:
+            if not self._is_finished:
                 # Give the launcher time to end the job itself.
                 time.sleep(self._heartbeat_seconds / 4)
                 self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", peer)
             return False
-        self._record_sign(peer, sign)
+        self._record_heartbeat(peer, sign)
         is_leader = self._transport.rank == 0
         if sign.kind == FAILED:
             if not is_leader:
                 os._exit(1)  # rank 0 has said why the job ends
             self._end_job(message=sign.text, culprit=None)
-        elif sign.kind == ALIVE and sign.waits and is_leader:
+        elif sign.kind == ALIVE and sign.is_waiting and is_leader:
             # The peer waits for other ranks, and the text of its heartbeat says in which request.
             self._end_job_if_requests_differ(peer, peer_status=sign.text)
         return True
 
-    def _record_sign(self, peer: _Peer, sign: _Sign) -> None:
+    def _record_heartbeat(self, peer: _Peer, sign: _Heartbeat) -> None:
         """Store what a peer's heartbeat reports, and restart the timeouts for the failures that this rules out."""
         now = time.monotonic()
-        # Outside the rounds (`playing`), missing progress is no failure.
-        counts_as_progress = sign.progress != peer.progress or not self.playing
+        # Outside the rounds (`checks_progress`), missing progress is no failure.
+        counts_as_progress = sign.progress != peer.progress or not self.checks_progress
         if counts_as_progress:
             # This rules out both failures: the peer is not stuck, and the job is not deadlocked.
-            peer.moved = now
+            peer.last_progress_at = now
             self._last_activity = now
-        elif sign.waits:
-            peer.moved = now  # A peer that waits for others is not stuck itself.
+        elif sign.is_waiting:
+            peer.last_progress_at = now  # A peer that waits for others is not stuck itself.
         else:
             self._last_activity = now  # While a peer does not wait, the job is not deadlocked.
 
         if sign.kind == ALIVE:
             peer.request = sign.text
         peer.progress = sign.progress
-        peer.seen = now  # the time of its last heartbeat
+        peer.last_heartbeat_at = now
         peer.said_bye = sign.kind == BYE
 
     def _end_job_if_requests_differ(self, peer: _Peer, peer_status: str) -> None:
@@ -272,11 +272,11 @@ class Watch:
 
     def _judge(self, peer: _Peer) -> None:
         """End the job if a peer has been silent for too long, or has sent heartbeats without any progress."""
-        silent_seconds = time.monotonic() - peer.seen
+        silent_seconds = time.monotonic() - peer.last_heartbeat_at
         # This ends at the last heartbeat, because the peer may have made progress since then.
-        seconds_without_progress = peer.seen - peer.moved
+        seconds_without_progress = peer.last_heartbeat_at - peer.last_progress_at
         # Only rank 0 checks the progress, and only during the rounds of a run.
-        checks_progress = self._transport.rank == 0 and self.playing
+        checks_progress = self._transport.rank == 0 and self.checks_progress
         if silent_seconds > self._timeout:
             self._end_job(
                 f"{peer.name} has not answered for {self._timeout:g} s (it is stopped, or its host is down)", peer
@@ -291,12 +291,12 @@ class Watch:
     def _end_job_if_deadlocked(self) -> None:
         """End a job in which all ranks wait for each other. This only happens if an algorithm made them disagree.
 
-        Rank 0 calls this, and restarts the timeout if it is active itself or the rounds are not running (`playing`).
-        `_record_sign` restarts the same timeout whenever another rank is active.
+        Rank 0 calls this, and restarts the timeout if it is active itself or the rounds are not running.
+        `_record_heartbeat` restarts the same timeout whenever another rank is active.
         """
         now = time.monotonic()
         calls = self._transport.calls
-        if calls != self._n_communications_seen or not self._transport.waiting or not self.playing:
+        if calls != self._n_communications_seen or not self._transport.waiting or not self.checks_progress:
             self._n_communications_seen = calls
             self._last_activity = now
         if now - self._last_activity > self._timeout:
@@ -312,14 +312,14 @@ class Watch:
         Rank 0 then aborts the whole job. Another rank exits if there is a culprit, which is rank 0. Without one, it
         leaves the end to rank 0.
         """
-        if self._done:
+        if self._is_finished:
             return
-        self._done = True
+        self._is_finished = True
         full = f"fedsim: {message}"
         with contextlib.suppress(Exception):
             self.on_failure(message)
-        # Containers may share a host name, so the connection must be within one host (`near`), too.
-        if culprit is not None and culprit.host == self._host_name and culprit.near:
+        # Containers may share a host name, so the connection must be within one host (`is_on_this_host`), too.
+        if culprit is not None and culprit.host == self._host_name and culprit.is_on_this_host:
             with contextlib.suppress(OSError):
                 # A stopped process does not react to other signals.
                 os.kill(culprit.process, signal.SIGKILL)
@@ -341,7 +341,7 @@ class Watch:
             progress = transport.calls + self._n_heartbeats_while_compiling + self._run_progress()
             for peer in list(self._peers.values()):
                 with contextlib.suppress(OSError):
-                    peer.connection.sendall(SIGN.pack(kind, progress, transport.waiting, len(text)) + text)
+                    peer.connection.sendall(HEADER.pack(kind, progress, transport.waiting, len(text)) + text)
 
 
 class _Peer:
@@ -352,12 +352,12 @@ class _Peer:
         self.connection = connection
         self.process = process
         self.host = host
-        self.near = near(connection)  # whether both ends of the connection are on one host
+        self.is_on_this_host = near(connection)  # whether both ends of the connection are on one host
         self.name = f"rank {rank}" + (f" ({host})" if host != socket.gethostname() else "")
         self.request = ""  # the communication that its algorithm last asked for
         self.progress = -1  # its last reported counter; the first report always differs from this value
-        self.seen = time.monotonic()  # time of its last heartbeat
-        self.moved = time.monotonic()  # the last time at which it made progress or waited for others
+        self.last_heartbeat_at = time.monotonic()
+        self.last_progress_at = time.monotonic()  # the last time at which it made progress or waited for others
         self.said_bye = False
 
 

@@ -158,7 +158,7 @@ def usable(device: str, transport: Transport) -> Device:
     import torch
 
     refuse_missing_gpu()
-    _forbid_short_products()  # switches TF32 off
+    _disable_tf32()
     torch.backends.cudnn.deterministic = True
     from fedsim.parallel.links import own_device
 
@@ -201,7 +201,7 @@ def visible_gpus() -> list[str]:
     return listed.split(",")[:count] if listed else [str(number) for number in range(count)]
 
 
-def _forbid_short_products() -> None:
+def _disable_tf32() -> None:
     """Use full float32 precision on CUDA, even if the user's script has enabled shorter products (TF32)."""
     import torch
 

@@ -66,7 +66,7 @@ class MpiTransport(Transport):
         ]
         for peer, buffer in sends.items():
             requests += [self._comm.Isend(piece, peer, tag) for piece in _pieces(buffer)]
-            self.moved += buffer.nbytes
+            self.bytes_sent += buffer.nbytes
         return lambda: self._wait(requests)
 
     def all_gather(self, mine: Bytes) -> list[Bytes]:
@@ -82,7 +82,7 @@ class MpiTransport(Transport):
             return buffers
         layout = [everything, lengths.tolist(), offsets[:-1].tolist(), self._mpi.BYTE]
         self._wait([self._comm.Iallgatherv([mine, self._mpi.BYTE], layout)])
-        self.moved += mine.nbytes * (self.size - 1)  # the sent bytes, which the other path counts for itself
+        self.bytes_sent += mine.nbytes * (self.size - 1)  # the sent bytes, which the other path counts for itself
         return buffers
 
     def _gather_by_messages(self, mine: Bytes, buffers: list[Bytes]) -> None:
@@ -114,7 +114,7 @@ class MpiTransport(Transport):
             data = np.empty(int(length[0]), np.uint8)
         for piece in _pieces(data):
             self._wait([self._comm.Ibcast([piece, self._mpi.BYTE])])
-        self.moved += 0 if self.rank else data.nbytes * (self.size - 1)
+        self.bytes_sent += 0 if self.rank else data.nbytes * (self.size - 1)
         return data
 
     def abort(self, message: str) -> None:

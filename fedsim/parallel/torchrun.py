@@ -78,7 +78,7 @@ class TorchTransport(Transport):
         ]
         for peer, buffer in sends.items():
             works.append(self._dist.isend(_to_send(buffer), dst=peer, group=self._group))
-            self.moved += buffer.nbytes
+            self.bytes_sent += buffer.nbytes
 
         def wait() -> None:
             with self._waits():
@@ -98,7 +98,7 @@ class TorchTransport(Transport):
         parts = [torch.empty(longest, dtype=torch.uint8) for _ in range(self.size)]
         with self._waits():
             self._dist.all_gather(parts, padded, group=self._group)
-        self.moved += longest * (self.size - 1)
+        self.bytes_sent += longest * (self.size - 1)
         return [part[: int(length)].numpy() for part, length in zip(parts, lengths, strict=True)]
 
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
@@ -106,7 +106,7 @@ class TorchTransport(Transport):
         arrived = torch.empty(sum(expected), dtype=torch.uint8)
         with self._waits():
             self._dist.all_to_all_single(arrived, _to_send(sends), expected, lengths, group=self._group)
-        self.moved += sum(lengths) - lengths[self.rank]
+        self.bytes_sent += sum(lengths) - lengths[self.rank]
         return arrived.numpy()
 
     def broadcast(self, buffer: Bytes | None) -> Bytes:
@@ -123,7 +123,7 @@ class TorchTransport(Transport):
             self._dist.broadcast(data, src=0, group=self._group)
         if self.rank == 0:
             bytes_sent = data.nbytes * (self.size - 1)
-            self.moved += bytes_sent
+            self.bytes_sent += bytes_sent
         return data.numpy()
 
     def links(self, device: str, alone: bool) -> Links | None:
@@ -182,7 +182,7 @@ class GroupLinks:
         ops = [self._dist.P2POp(self._dist.irecv, t, peer, self._group) for peer, t in receives.items()]
         for peer, tensor in sends.items():
             ops.append(self._dist.P2POp(self._dist.isend, tensor.contiguous(), peer, self._group))
-            self._transport.moved += tensor.nbytes
+            self._transport.bytes_sent += tensor.nbytes
         works = self._dist.batch_isend_irecv(ops) if ops else []
 
         def wait() -> None:
@@ -195,14 +195,14 @@ class GroupLinks:
         """Return the rows of every rank, given their `counts`; see `Links`.
 
         NCCL needs equal sizes, so the rows are padded for the transfer and cut back afterwards. `meet` is a barrier
-        that tells the job's watchdog that this rank waits, and `moved` counts the sent bytes.
+        that tells the job's watchdog that this rank waits, and `bytes_sent` counts the sent bytes.
         """
         padded = mine.new_zeros(max(counts), *mine.shape[1:])
         padded[: len(mine)] = mine
         parts = [torch.empty_like(padded) for _ in counts]
         self._transport.meet()
         self._dist.all_gather(parts, padded, group=self._group)
-        self._transport.moved += padded.nbytes * (len(counts) - 1)
+        self._transport.bytes_sent += padded.nbytes * (len(counts) - 1)
         return [part[:count] for part, count in zip(parts, counts, strict=True)]
 
     def all_reduce(self, mine: torch.Tensor) -> torch.Tensor:
@@ -211,7 +211,7 @@ class GroupLinks:
         self._transport.meet()
         self._dist.all_reduce(mine, group=self._group)
         # This is what a rank sends in a ring all-reduce.
-        self._transport.moved += 2 * (size - 1) * mine.nbytes // size
+        self._transport.bytes_sent += 2 * (size - 1) * mine.nbytes // size
         return mine
 
     def all_to_all(self, rows: torch.Tensor, lengths: list[int], expected: list[int]) -> torch.Tensor:
@@ -220,5 +220,5 @@ class GroupLinks:
         self._transport.meet()
         self._dist.all_to_all_single(arrived, rows.contiguous(), expected, lengths, group=self._group)
         n_sent = sum(lengths) - lengths[self._transport.rank]
-        self._transport.moved += n_sent * rows.new_empty(1, *rows.shape[1:]).nbytes
+        self._transport.bytes_sent += n_sent * rows.new_empty(1, *rows.shape[1:]).nbytes
         return arrived

@@ -46,7 +46,7 @@ class Transport(Protocol):
         kind: `local`, `mpi` or `torch`.
         rank: number of this process.
         size: number of processes.
-        moved: bytes that this process has sent so far.
+        bytes_sent: bytes that this process has sent so far.
         calls: number of exchanges so far.
         waiting: whether this process is waiting for others now.
         request: number and description of the current request.
@@ -55,7 +55,7 @@ class Transport(Protocol):
     kind: str
     rank: int
     size: int
-    moved: int = 0
+    bytes_sent: int = 0
     calls: int = 0
     waiting: bool = False
     request: tuple[int, str] = (0, "")

@@ -23,7 +23,7 @@ REMOVED = ...  # the value of an attribute that was deleted
 
 GENERATORS = torch.Generator, np.random.Generator, np.random.RandomState, random.Random
 HOOKS = "_forward_hooks", "_forward_pre_hooks"
-_TABLES = "_parameters", "_buffers", "_modules"
+_TORCH_DICT_NAMES = "_parameters", "_buffers", "_modules"
 # Recurrent layers compute these lists again when they need them.
 _DERIVED = "_flat_weights", "_flat_weight_refs"
 _UNWATCHED = frozenset((*vars(torch.nn.Module()), *_DERIVED)) - {*HOOKS, "_non_persistent_buffers_set"}
@@ -76,9 +76,9 @@ class Attributes:
         """
         self._largest_array = largest_array
         self.objects: dict[str, Any] = {}  # all objects that were found, by a path such as `model.layer.cache`
-        self._by_id: dict[int, Any] = {}  # the same objects by their `id`
+        self._object_by_id: dict[int, Any] = {}  # the same objects by their `id`
         # Three kinds of objects can change. Each kind is stored by path.
-        self._tables: dict[str, dict[Any, Any]] = {}  # dictionaries of attributes, such as `vars(module)`
+        self._attribute_dicts: dict[str, dict[Any, Any]] = {}  # dictionaries of attributes, such as `vars(module)`
         self._containers: dict[str, Any] = {}  # other dictionaries, lists, deques and sets
         self._compared_by_value: dict[str, Any] = {}  # arrays, generators, and attributes that are in no dictionary
         model = roots.get("model")
@@ -97,15 +97,15 @@ class Attributes:
     def _remember_contents(self) -> None:
         """Take the snapshots with which `changed` compares the watched objects."""
         # `_holders` has every watched object that can change in place, by its path.
-        self._holders = self._tables | self._containers | self._compared_by_value
+        self._holders = self._attribute_dicts | self._containers | self._compared_by_value
         self._initial = {path: _content(holder) for path, holder in self._holders.items()}
-        self._identity_check = _IdentityCheck([*self._tables.values(), *self._containers.values()])
+        self._identity_check = _IdentityCheck([*self._attribute_dicts.values(), *self._containers.values()])
 
     def _register_if_new(self, value: Any, path: str) -> bool:
         """Register an object under its path. Return False for plain values, and for objects that are known."""
-        if isinstance(value, ATOMS) or id(value) in self._by_id:
+        if isinstance(value, ATOMS) or id(value) in self._object_by_id:
             return False
-        self.objects[path] = self._by_id[id(value)] = value
+        self.objects[path] = self._object_by_id[id(value)] = value
         return True
 
     def _find(self, value: Any, path: str) -> None:
@@ -142,18 +142,18 @@ class Attributes:
             for name in slots:
                 self._find(getattr(owner, name, None), f"{path}.{name}")
         elif has_attributes(owner):
-            self._tables[path] = vars(owner)
+            self._attribute_dicts[path] = vars(owner)
             for name, value in vars(owner).items():
                 self._find(value, f"{path}.{name}")
 
     def _find_in_module(self, module: torch.nn.Module, path: str) -> None:
         """Register the attributes of a module, torch's tables of hooks and parts, and everything in them."""
-        self._tables[path] = vars(module)
-        for name in _TABLES:
+        self._attribute_dicts[path] = vars(module)
+        for name in _TORCH_DICT_NAMES:
             table = getattr(module, name)
             # TorchScript keeps these tables outside of Python.
             if isinstance(table, dict):
-                self._tables[f"{path}.{name}"] = table
+                self._attribute_dicts[f"{path}.{name}"] = table
         for name, part in (*vars(module).items(), *module._buffers.items(), *module._modules.items()):
             if name not in _UNWATCHED:
                 self._find(part, f"{path}.{name}")
@@ -166,7 +166,7 @@ class Attributes:
         # The other objects are dictionaries, lists and sets. They are only compared one by one if a quick test fails.
         if self._identity_check.is_unchanged():
             return paths
-        collections_by_path = chain(self._tables.items(), self._containers.items())
+        collections_by_path = chain(self._attribute_dicts.items(), self._containers.items())
         return paths + [
             path for path, items in collections_by_path if not _matches_snapshot(items, self._initial[path])
         ]
@@ -181,7 +181,7 @@ class Attributes:
         for path in self.changed():
             holder = self._holders[path]
             initial = self._initial[path]
-            if path in self._tables:
+            if path in self._attribute_dicts:
                 state |= _changed_attributes(path, holder, initial)
             else:
                 state[path, ""] = _content(holder)
@@ -204,7 +204,7 @@ class Attributes:
             if is_whole_content:
                 _write(self._holders[path], value)
                 continue
-            attributes = self._tables[path]  # the object's `__dict__`, or a similar dictionary
+            attributes = self._attribute_dicts[path]  # the object's `__dict__`, or a similar dictionary
             if value is REMOVED:
                 del attributes[name]
             else:
@@ -215,7 +215,7 @@ class Attributes:
         if all(isinstance(value, ATOMS) for value in state.values()):
             return state
         # With the watched objects in its memo, `deepcopy` refers to them instead of copying them.
-        memo = dict(self._by_id)
+        memo = dict(self._object_by_id)
         copies = dict(state)
         with DetachedCopies():
             for key, value in state.items():
@@ -229,7 +229,7 @@ class Attributes:
 def name_of(key: tuple[str, str]) -> str:
     """Return the name of an entry of a state, as a user would write it."""
     path, name = key
-    for table in _TABLES:
+    for table in _TORCH_DICT_NAMES:
         path = path.removesuffix(f".{table}")
     return f"{path}.{name}" if name else path
 

@@ -18,7 +18,7 @@ import torch
 from fedsim.system.attributes import GENERATORS, Attributes
 from fedsim.system.modules import ATOMS, CONTAINERS, content_of, globals_of
 
-LARGEST = 1 << 24  # bytes of an array above which it is not watched, because that needs a copy
+MAX_WATCHED_BYTES = 1 << 24  # bytes of an array above which it is not watched, because that needs a copy
 
 Variable = tuple[str, Any, str]  # a name for the user, and the scope and key under which the value is stored
 
@@ -32,13 +32,13 @@ class SharedState:
         datasets: Datasets. They may keep caches, so only their random generators count.
 
     Attributes:
-        of_trials: a note for each variable that has changed before the run.
+        trial_notes: a note for each variable that has changed before the run.
     """
 
     def __init__(self, own: Mapping[str, Any], functions: Iterable[Any], datasets: Iterable[Any]) -> None:
         """Take snapshots of the variables outside the model. `own` are the objects in the model, by their paths."""
-        self.of_trials: list[str] = []  # notes on what the trial steps before the run have changed
-        self._iterators = [path for path, value in own.items() if isinstance(value, Iterator)]
+        self.trial_notes: list[str] = []  # notes on what the trial steps before the run have changed
+        self._iterator_paths = [path for path, value in own.items() if isinstance(value, Iterator)]
         # Only the generators of data sets matter, so none of their arrays is watched.
         self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
         self._watch_reassignments([*own.values(), *functions, *self._datasets.objects.values()])
@@ -60,15 +60,15 @@ class SharedState:
                 self._mutable_variables.append((name, value))
         # Each root is named after its index in that list, so that the path of a change leads back to its variable.
         roots = {str(number): _with_parameters(value) for number, (_, value) in enumerate(self._mutable_variables)}
-        self._contents = Attributes(roots, largest_array=LARGEST)
+        self._contents = Attributes(roots, largest_array=MAX_WATCHED_BYTES)
 
     def later_notes(self) -> list[str]:
         """Return the notes on the variables that only changed after the trials."""
-        return [note for note in self._notes() if note not in self.of_trials]
+        return [note for note in self._notes() if note not in self.trial_notes]
 
     def end_trials(self) -> None:
-        """Set `of_trials`."""
-        self.of_trials = self._notes()
+        """Set `trial_notes`."""
+        self.trial_notes = self._notes()
 
     def _notes(self) -> list[str]:
         """Return warnings about state that all nodes share: variables outside the model, and random generators.
@@ -87,7 +87,7 @@ class SharedState:
         notes = [
             f"all nodes of a process share {name}, and trials and metrics may change it, too. If it affects the loss, "
             "make it a number or tensor among the model's attributes"
-            for name in (*self._iterators, *reassigned, *modified)
+            for name in (*self._iterator_paths, *reassigned, *modified)
         ]
         notes += [
             f"the random numbers of {name} do not follow the seed, so this run cannot be repeated. Use the global "

@@ -110,7 +110,7 @@ class _LoopEvents(LiveEvents):
     @property
     def is_finite(self) -> bool:
         """Whether all exchanges have given finite values."""
-        return bool(self._gossip.finite)
+        return bool(self._gossip.is_finite)
 
     def model(self) -> torch.Tensor:
         """Return the output model of this node, `[dim]`."""

@@ -174,9 +174,9 @@ class RoundsDriver:
     def _resume(self, answer: list[Any]) -> None:
         """Give the method its answer, take its next question, and count the bytes that it has sent meanwhile."""
         assert self._suspended is not None
-        bytes_before = self._job.transport.moved
+        bytes_before = self._job.transport.bytes_sent
         self.question = self._suspended.resume(answer)
-        self.wire_bytes += self._job.transport.moved - bytes_before
+        self.wire_bytes += self._job.transport.bytes_sent - bytes_before
 
     def _play(self, saved: dict[str, NDArray] | None) -> None:
         with self._recycler.serving():

@@ -11,7 +11,7 @@ import fedsim
 from fedsim import Shared, SyncAlgorithm
 from fedsim.algorithms.baselines import LocalOnly
 from fedsim.api.requests import Mean
-from fedsim.cluster.churn import availability, presence, returns, spells
+from fedsim.cluster.churn import availability, next_available_times, presence, read_spells
 from fedsim.cluster.faults import Outages
 from fedsim.cluster.sections import Bursts, Churn
 from fedsim.errors import InputError
@@ -66,23 +66,23 @@ def test_nodes_leave_and_come_back_after_their_mean_seconds():
     """Of 2,000 nodes three quarters are there at any time; who is away comes back after a second on average."""
     churn, moments = Churn(up=3, down=1), np.arange(0, 20, 0.5)
     who = presence(churn, 2000, seed=3)
-    back = np.array([returns(who, t) for t in moments])
+    back = np.array([next_available_times(who, t) for t in moments])
     away = back > moments[:, None]
     assert 1 - away.mean(axis=1) == pytest.approx(0.75, abs=0.04)
     assert (back - moments[:, None])[away].mean() == pytest.approx(1, rel=0.05)
     assert availability(churn, 2).tolist() == [0.75, 0.75]
     some = Churn(up=3, down=1, nodes=[1])
     assert availability(some, 3).tolist() == [1, 0.75, 1]
-    assert (returns(presence(some, 2000, seed=3), 1e6)[2:] == 1e6).all()
+    assert (next_available_times(presence(some, 2000, seed=3), 1e6)[2:] == 1e6).all()
 
 
 def test_a_trace_says_when_nodes_are_there(tmp_path):
     """Times come from the table, and begin anew after its last one; a table that is wrong is rejected by its line."""
     file, path = tmp_path / "trace.csv", build("path:2")
     file.write_text("node,start,end\n1,0,2\n0,1,3\n1,5,10\n")
-    found = spells(file, path)
+    found = read_spells(file, path)
     who = presence(found, 2, seed=0)
-    assert [returns(who, t).tolist() for t in (0.0, 2.5, 4.0, 10.0, 13.5)] == [
+    assert [next_available_times(who, t).tolist() for t in (0.0, 2.5, 4.0, 10.0, 13.5)] == [
         [1, 0], [2.5, 5], [11, 5], [11, 10], [21, 15],
     ]  # fmt: skip
     assert availability(found, 2).tolist() == [0.2, 0.7]
@@ -94,7 +94,7 @@ def test_a_trace_says_when_nodes_are_there(tmp_path):
     for text, message in bad.items():
         file.write_text(text)
         with pytest.raises(InputError, match=message):
-            spells(file, path)
+            read_spells(file, path)
 
 
 def test_who_is_away_neither_computes_nor_is_heard():

@@ -152,8 +152,8 @@ def test_late_clients_release_their_links():
         clocks.play(Step(DOWN, node, NOTHING, np.array([0])))
         clocks.play(Step(COMPUTE, node, np.array([1]), np.array([1])))
         clocks.play(Step(UP, node, NOTHING, np.array([size])))
-    assert clocks.missed == 1
-    assert clocks.server == pytest.approx(2 + 0.02 + 0.1 + 0.02 + 1)
+    assert clocks.n_late_messages == 1
+    assert clocks.server_time == pytest.approx(2 + 0.02 + 0.1 + 0.02 + 1)
 
 
 def test_the_rates_of_dadao_respect_the_links():

@@ -16,9 +16,9 @@ from fedsim.parallel.torchrun import GroupLinks, TorchTransport
 transport = TorchTransport(60.0)
 group = transport._dist.new_group(backend="gloo")
 for name, make in REQUESTS.items():
-    before = transport.moved
+    before = transport.bytes_sent
     ours, counts = answers(transport, make, GroupLinks(transport, transport._dist, group, "cpu"))
-    moved = transport.moved - before
+    moved = transport.bytes_sent - before
     theirs, same = answers(transport, make)
     assert counts == same and all(torch.equal(a, b) for a, b in zip(ours, theirs, strict=True)), name
     assert moved > 0, name

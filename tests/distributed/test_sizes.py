@@ -21,10 +21,10 @@ for most in (1, 4, 9, 40):
     whole = t.all_gather(message(me, 0, most))
     assert [part.tobytes() for part in whole] == [message(r, 0, most).tobytes() for r in ranks]
     theirs = [message(r, me, most) for r in ranks]
-    before, mine = t.moved, [message(me, r, most) for r in ranks]
+    before, mine = t.bytes_sent, [message(me, r, most) for r in ranks]
     got = t.all_to_all(np.concatenate(mine), [len(m) for m in mine], [len(m) for m in theirs])
     assert got.tobytes() == np.concatenate(theirs).tobytes()
-    assert t.moved - before == sum(len(m) for r, m in enumerate(mine) if r != me)
+    assert t.bytes_sent - before == sum(len(m) for r, m in enumerate(mine) if r != me)
     others = [r for r in ranks if r != me]
     into = {r: np.empty(len(theirs[r]), np.uint8) for r in others}
     t.exchange({r: mine[r] for r in others}, into)

@@ -127,14 +127,20 @@ class Listener:
 
 def test_a_job_that_slept_blames_nobody():
     """After a suspension, the time of silence starts again. A rank that stays silent counts as lost."""
-    watch, peer = Watch.__new__(Watch), SimpleNamespace(name="rank 1", seen=0.0, moved=0.0)
-    watch._transport, watch._timeout, watch._done, watch._peers, watch.playing = Listener(), 5.0, False, {1: peer}, True
+    watch, peer = Watch.__new__(Watch), SimpleNamespace(name="rank 1", last_heartbeat_at=0.0, last_progress_at=0.0)
+    watch._transport, watch._timeout, watch._is_finished, watch._peers, watch.checks_progress = (
+        Listener(),
+        5.0,
+        False,
+        {1: peer},
+        True,
+    )
     said: list[str] = []
     watch._end_job = lambda message, culprit: said.append(message)
     watch._restart_timeouts(time.monotonic())
     watch._judge(peer)
     assert said == []
-    peer.seen -= 6.0
+    peer.last_heartbeat_at -= 6.0
     watch._judge(peer)
     assert "rank 1 has not answered for 5 s" in said[0]
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from fedsim.errors import InputError
-from fedsim.parallel.machine import COMPILATION, _forbid_short_products, prepare
+from fedsim.parallel.machine import COMPILATION, _disable_tf32, prepare
 from fedsim.system.kernels import one_at_a_time
 
 PROGRAM = """
@@ -114,7 +114,7 @@ def test_float32_means_float32_on_cuda_whatever_a_script_has_switched_on():
     try:
         for part in operations:
             part.fp32_precision = "tf32"
-        _forbid_short_products()
+        _disable_tf32()
         assert [part.fp32_precision for part in operations] == ["ieee"] * 3
     finally:
         for part, value in zip(operations, before, strict=True):

@@ -16,7 +16,7 @@ def test_a_rank_gets_its_rows_and_its_clients():
 
     def play(transport):
         given = dict(whole) if transport.rank == 0 else None
-        return scatter_state(given, frozenset({"state.x"}), Layout(ring, transport=transport)), transport.moved
+        return scatter_state(given, frozenset({"state.x"}), Layout(ring, transport=transport)), transport.bytes_sent
 
     ranks = in_ranks(3, play)
     for rank, clients in enumerate([[0], [], [1, 2]]):

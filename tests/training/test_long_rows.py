@@ -33,7 +33,7 @@ def test_long_rows_have_the_bits_of_one_process(name, size):
         x = rows[layout.nodes]
         (result,) = network.answer([REQUESTS[name](x, layout.nodes)])
         assert torch.equal(x, rows[layout.nodes])
-        return result.expand_as(x), layout.transport.moved
+        return result.expand_as(x), layout.transport.bytes_sent
 
     results, sent = zip(*in_ranks(size, answer), strict=True)
     assert torch.equal(torch.cat(results), answer(None)[0])

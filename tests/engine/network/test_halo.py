@@ -91,9 +91,9 @@ def copied(topology, transport, device=False):
         if k == 2:
             network.forget()
         packet = compressor.compress(0.3 * x, RoundDraws(streams, layout.nodes, k), "x", (64,))
-        x, before = x + packet.dense, transport.moved if transport else 0
+        x, before = x + packet.dense, transport.bytes_sent if transport else 0
         found.append(network.answer([Mix(packet, copies=x, name="x")])[0])
-        took.append(transport.moved - before if transport else 0)
+        took.append(transport.bytes_sent - before if transport else 0)
     return torch.stack(found, dim=1), took
 
 
