@@ -100,7 +100,7 @@ class Judge:
             run = prepare(load_study(**self.study.source, cells={method: [cell]}).tuning[0], self._shared)
             observer: Any = observer_of(run)
             runner = run.runner()
-            observer.named = runner.named_outputs
+            observer.model_by_name = runner.named_outputs
             runner.start()
             first = value = observer(runner.outputs())[metric]
             spent = 0.0

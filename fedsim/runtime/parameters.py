@@ -58,7 +58,7 @@ def as_started(prepared: Prepared, folder: Path) -> tuple[Prepared, Started]:
 
     An update of fedsim may have changed defaults or formulas since then.
     """
-    recorded = compute_on_root(lambda: _started(folder), prepared.layout.transport)
+    recorded = compute_on_root(lambda: _read_start_facts(folder), prepared.layout.transport)
     if not recorded:
         return prepared, Started()
     algorithm = _algorithm_as_started(prepared, recorded["parameters"], old_defaults=recorded["defaults"])
@@ -93,7 +93,7 @@ def _with_noise_multipliers(prepared: Prepared, multipliers: Any) -> Prepared:
     return replace(prepared, setting=setting)
 
 
-def _started(folder: Path) -> dict[str, Any]:
+def _read_start_facts(folder: Path) -> dict[str, Any]:
     """Return the recorded facts about the start of a run, or an empty dictionary if it has not started.
 
     Parameters come from the newest checkpoint, or else from `run.json`. Version 0.1.0 recorded none, so its runs get

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
     from fedsim.topology.topology import Topology
 
-NETWORK_NOTE = "cluster.network"
+NETWORK_NOTE_PREFIX = "cluster.network"
 NO_SERVER = "has no effect, because the run has used no server and no sum of all nodes"
 SERVER_KEYS = (("links", "server"), ("network", "server"), ("network", "sum"))
 
@@ -66,12 +66,12 @@ def _equal_weights(p: Prepared) -> list[str]:
 
 
 def cluster_notes(topology: Topology, platform: Platform | None) -> list[str]:
-    """Return the notes on the cluster that do not depend on the method. Each one starts with `NETWORK_NOTE`."""
+    """Return the notes on the cluster that do not depend on the method. Each one starts with `NETWORK_NOTE_PREFIX`."""
     if platform is None:
         return []
     has_values = topology.link_speeds is not None or topology.link_latencies is not None
     if has_values and platform.sites is None:
-        unused = f"{NETWORK_NOTE}: missing, so the speeds and latencies in the topology's file have no effect"
+        unused = f"{NETWORK_NOTE_PREFIX}: missing, so the speeds and latencies in the topology's file have no effect"
         return [f"{unused}. Give this file as cluster.network.file"]
     return list(platform.notes)
 

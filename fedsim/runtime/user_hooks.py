@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 # Name of the run, present time, horizon (infinite if the end is unknown), and last row.
 Progress = Callable[[str, float, float, dict[str, Any]], None]
-NAMED = "FEDSIM_HOOKS"
+HOOKS_ENV_VARIABLE = "FEDSIM_HOOKS"
 
 
 @contextmanager
@@ -42,15 +42,15 @@ def hooks(names: Sequence[str]) -> Iterator[None]:
         return
     for name in names:
         _check_hook_exists(name)
-    previous = os.environ.get(NAMED)
-    os.environ[NAMED] = json.dumps({"names": list(names), "base": str(Path.cwd())})
+    previous = os.environ.get(HOOKS_ENV_VARIABLE)
+    os.environ[HOOKS_ENV_VARIABLE] = json.dumps({"names": list(names), "base": str(Path.cwd())})
     try:
         yield
     finally:
         if previous is None:
-            os.environ.pop(NAMED)
+            os.environ.pop(HOOKS_ENV_VARIABLE)
         else:
-            os.environ[NAMED] = previous
+            os.environ[HOOKS_ENV_VARIABLE] = previous
 
 
 def _check_hook_exists(name: str) -> None:
@@ -87,7 +87,7 @@ class Watchers:
         self.notes: list[str] = []
         self._failed: set[str] = set()
         # `--hook` passes the names of the hooks, and the folder they refer to, in this environment variable.
-        from_environment = json.loads(os.environ.get(NAMED, "{}"))
+        from_environment = json.loads(os.environ.get(HOOKS_ENV_VARIABLE, "{}"))
         for name in from_environment.get("names", ()):
             self._call_safely(name, self._load_hook, name, Path(from_environment["base"]))
 

@@ -28,7 +28,7 @@ from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import prepare
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RUN, RunFolder
-from fedsim.runtime.user_hooks import NAMED
+from fedsim.runtime.user_hooks import HOOKS_ENV_VARIABLE
 from fedsim.study.pending import PAUSE, State, Until, claim, is_settled, simulate_folder
 from fedsim.study.shipment import Shipment, shipped
 from fedsim.study.worker_pool import KEPT
@@ -138,16 +138,16 @@ class Workers:
     def _submit(self, folders: Sequence[Path], until: Until | None, shipment: Shipment) -> list[Any]:
         """Submit the runs of these folders as tasks, one for each job of the executor, and return their futures.
 
-        The `shipment` has the user's code and Python objects. Two environment variables are passed on: `NAMED` lists
-        the hooks, and `UNTRUSTED` the code that a copied folder may run. A unique token keeps Dask from answering a
-        repeated task from its cache.
+        The `shipment` has the user's code and Python objects. Two environment variables are passed on:
+        `HOOKS_ENV_VARIABLE` lists the hooks, and `UNTRUSTED` the code that a copied folder may run. A unique token
+        keeps Dask from answering a repeated task from its cache.
         """
         submitit = sys.modules.get("submitit")
         executor: Any = self.executor
         has_job_arrays = submitit is not None and isinstance(executor, submitit.Executor)
         default_jobs = JOBS if has_job_arrays else len(folders)
         jobs = min(self.jobs or default_jobs, len(folders))
-        environment = {name: os.environ[name] for name in (NAMED, UNTRUSTED) if name in os.environ}
+        environment = {name: os.environ[name] for name in (HOOKS_ENV_VARIABLE, UNTRUSTED) if name in os.environ}
         tasks = [
             Task(share, until, shipment, environment, version=__version__, sweep=self._sweep, token=uuid.uuid4().hex)
             for share in _shares_of_tasks(folders, jobs)
@@ -326,7 +326,7 @@ def _set_up(task: Task) -> None:
         # submitit announces the time limit with SIGUSR2. As SIGTERM, it makes the run save a checkpoint and stop.
         signal.signal(signal.SIGUSR2, lambda *_: signal.raise_signal(signal.SIGTERM))
     # These variables list the hooks, and the code that a copied folder may run. An earlier task's values must not stay.
-    for name in (NAMED, UNTRUSTED):
+    for name in (HOOKS_ENV_VARIABLE, UNTRUSTED):
         os.environ.pop(name, None)
     os.environ.update(task.environment)
 

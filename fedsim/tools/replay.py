@@ -42,7 +42,7 @@ def replay(folder: Path) -> dict[str, Any]:
     counts = reduce_counts(runner.counts.as_dict(), prepared.layout)
     totals = {**counts, "wall_seconds": summary["totals"].get("wall_seconds", 0.0)}
     observer = observer_of(prepared)
-    observer.named = runner.named_outputs
+    observer.model_by_name = runner.named_outputs
     replayed_row = {**observer(runner.outputs()), **runner.state_metrics(), **counts}
     return {
         "folder": str(folder),

@@ -17,7 +17,7 @@ from fedsim.errors import InputError
 if TYPE_CHECKING:
     from fedsim.training.methods import Method
     from fedsim.training.model import Gradient
-    from fedsim.training.objective import Question
+    from fedsim.training.objective import GradientRequest
 
 COUNTS = ("gradients", "messages", "bytes", "bytes_up", "bytes_down")
 
@@ -30,7 +30,7 @@ class Driver(Protocol):
         wire_bytes: the bytes that this process has sent for the method.
     """
 
-    question: Question
+    question: GradientRequest
     wire_bytes: int
 
     @property

@@ -31,7 +31,7 @@ from fedsim.live.runner import LiveEvents
 from fedsim.training.driver import count_arrays, own_counts, repeatedly, saved_counts
 from fedsim.training.job import refuse_different_places
 from fedsim.training.model import Gradient
-from fedsim.training.objective import IDLE_NODES, Question, cannot_give
+from fedsim.training.objective import IDLE_NODES, GradientRequest, cannot_give
 
 if TYPE_CHECKING:
     from fedsim.training.groups import Groups
@@ -43,7 +43,7 @@ WINDOW_SECONDS = 0.2
 WINDOW_UNITS = 2.0  # A window has at least this length, so that exchanges of large models fit into it.
 IDLE_SECONDS = 0.01  # between two comparisons while the clock stands still
 TIMED_STEPS = 15  # number of last steps whose median is the duration of a rank's step
-FEWEST_EXCHANGES = 30  # that the rates must have planned, so that chance hardly explains a lack of half of them
+FEWEST_PLANNED_EXCHANGES = 30  # that the rates must have planned, so that chance hardly explains a lack of half of them
 LATE_STEPS = 10  # for each rank that may follow the end of the first loop without a warning
 
 
@@ -128,7 +128,7 @@ class _LoopEvents(LiveEvents):
         self._now = float(saved["now"])
         self._choose_unit()
 
-    def table_of(self, algorithm: DynamicsAlgorithm, setting: Any) -> kernel.Table:
+    def coefficients_for(self, algorithm: DynamicsAlgorithm, setting: Any) -> kernel.Table:
         """Return the kernel's coefficients for `algorithm`, a copy of the running method with another step size.
 
         Raises:
@@ -150,7 +150,7 @@ class GossipDriver:
     Running statistics stay with their node. A round is a gradient of this node.
     """
 
-    question: Question
+    question: GradientRequest
 
     def __init__(self, method: Method, groups: Groups, job: Job, model: LoopModel) -> None:
         """Check that a training loop can serve the method, and start it unless its start needs a gradient."""
@@ -174,19 +174,19 @@ class GossipDriver:
         self._init_progress()
         gradient_coefficients = dynamics.start[:, 1:]  # in the method's initial state
         self._starts_with_gradient = bool(gradient_coefficients.any())
-        self.question = Question(self._x0, statistics=None, batch=None)
+        self.question = GradientRequest(self._x0, statistics=None, batch=None)
         if not self._starts_with_gradient:
             self._start(gradient=None)
         job.pause_gossip = self._gossip_until_all_arrive
 
     def _init_progress(self) -> None:
         """Create the records of the ranks' progress, from which the pace of the gossip and the warnings follow."""
-        self._durations = deque[float](maxlen=TIMED_STEPS)
-        self._last_step: float | None = None
+        self._step_durations = deque[float](maxlen=TIMED_STEPS)
+        self._last_step_time: float | None = None
         self.wire_bytes = 0
-        self._epochs = 0
-        self._common_epochs = 0
-        self._progress: list[_Progress] = []
+        self._own_finished_epochs = 0
+        self._epochs_finished_by_all = 0
+        self._progress_by_rank: list[_Progress] = []
         # A meeting is a call that all ranks make together, such as "optimizer.eval()".
         self._awaited_meeting: str | None = None
         # The steps of all ranks at the time when the first one reached the next meeting.
@@ -221,7 +221,7 @@ class GossipDriver:
         events.start()
         del problem.ask
         self._events = events
-        self.question = Question(events.point(), statistics=None, batch=None)
+        self.question = GradientRequest(events.point(), statistics=None, batch=None)
         return events
 
     @property
@@ -251,19 +251,19 @@ class GossipDriver:
             return
         self._raise_error_of_gossip()
         self._ensure_gossip_runs()
-        if not self._events.apply(on_host.values, self._current_table(self._events)):
+        if not self._events.apply(on_host.values, self._current_coefficients(self._events)):
             raise Diverged(f"a value is no longer finite after step {self.round}: the run diverges")
-        self._time_step()
-        self.question = Question(self._events.point(), statistics=None, batch=None)
+        self._record_step_duration()
+        self.question = GradientRequest(self._events.point(), statistics=None, batch=None)
 
-    def _time_step(self) -> None:
+    def _record_step_duration(self) -> None:
         """Note the time since the last step, unless this is the first one after the start or a meeting."""
         now = time.perf_counter()
-        if self._last_step is not None:
-            self._durations.append(now - self._last_step)
-        self._last_step = now
+        if self._last_step_time is not None:
+            self._step_durations.append(now - self._last_step_time)
+        self._last_step_time = now
 
-    def _current_table(self, events: _LoopEvents) -> kernel.Table:
+    def _current_coefficients(self, events: _LoopEvents) -> kernel.Table:
         """Return the kernel's coefficients for the current `lr`, which a scheduler may have changed."""
         lr = self._groups.lr
         step_size_field = self._groups.step_key  # the method's parameter that `lr` replaces, if it has one
@@ -273,20 +273,20 @@ class GossipDriver:
         if lr not in self._latest_table_by_lr:
             algorithm = self._algorithm.derived(**{step_size_field: lr})
             # Only the latest table is cached, since a scheduler may set a new `lr` in every step.
-            self._latest_table_by_lr = {lr: events.table_of(algorithm, self._method.setting)}
+            self._latest_table_by_lr = {lr: events.coefficients_for(algorithm, self._method.setting)}
         return self._latest_table_by_lr[lr]
 
     def batches(self, loader: Any) -> Iterator[Any]:
         """Yield batches until every rank has finished its loader once. Fast ranks start theirs again."""
         steps_before = self.round
         yield from loader
-        self._epochs += 1
+        self._own_finished_epochs += 1
         # A pass without any step, such as an evaluation, does not wait for the other ranks.
         if self.round == steps_before:
             return
         for batch in repeatedly(loader):
             self._raise_error_of_gossip()
-            if self._common_epochs >= self._epochs:
+            if self._epochs_finished_by_all >= self._own_finished_epochs:
                 return
             yield batch
 
@@ -310,7 +310,7 @@ class GossipDriver:
         self._thread.join()
         self._thread = None
         self._awaited_meeting = None
-        self._last_step = None  # The wait must not count as the duration of a step.
+        self._last_step_time = None  # The wait must not count as the duration of a step.
         self._raise_error_of_gossip()
         self._warn_of_few_exchanges()
         self._warn_of_late_steps()
@@ -318,9 +318,9 @@ class GossipDriver:
 
     def _warn_of_few_exchanges(self) -> None:
         """Warn once if the gossip is far behind the steps, which never wait for it."""
-        exchanges = sum(rank.messages for rank in self._progress) // 2
-        planned = self._method.setting.rates.sum() * statistics.mean(rank.steps for rank in self._progress)
-        if self._has_warned_of_few_exchanges or planned < FEWEST_EXCHANGES or exchanges >= planned / 2:
+        exchanges = sum(rank.messages for rank in self._progress_by_rank) // 2
+        planned = self._method.setting.rates.sum() * statistics.mean(rank.steps for rank in self._progress_by_rank)
+        if self._has_warned_of_few_exchanges or planned < FEWEST_PLANNED_EXCHANGES or exchanges >= planned / 2:
             return
         self._has_warned_of_few_exchanges = True
         warnings.warn(
@@ -333,8 +333,8 @@ class GossipDriver:
     def _warn_of_late_steps(self) -> None:
         """Warn once if ranks took many steps after the first one had left its loop and arrived at this call."""
         assert self._steps_at_first_arrival is not None
-        late_steps = sum(rank.steps for rank in self._progress) - self._steps_at_first_arrival
-        if self._has_warned_of_late_steps or late_steps <= LATE_STEPS * len(self._progress):
+        late_steps = sum(rank.steps for rank in self._progress_by_rank) - self._steps_at_first_arrival
+        if self._has_warned_of_late_steps or late_steps <= LATE_STEPS * len(self._progress_by_rank):
             return
         self._has_warned_of_late_steps = True
         warnings.warn(
@@ -369,7 +369,7 @@ class GossipDriver:
         meetings = [rank.awaited_meeting for rank in ranks if rank.awaited_meeting is not None]
         if len(meetings) == len(ranks):
             refuse_different_places(meetings)
-            self._progress = ranks
+            self._progress_by_rank = ranks
             return False
         self._gossip_or_idle(events, ranks)
         return True
@@ -378,7 +378,7 @@ class GossipDriver:
         """Store the epochs that all ranks have finished, and their total steps when the first rank begins to wait."""
         # A rank that waits for the others finishes no more epochs. It is left out, or the others would wait for it.
         training_ranks = [rank for rank in ranks if rank.awaited_meeting is None]
-        self._common_epochs = min((rank.epochs for rank in training_ranks), default=self._epochs)
+        self._epochs_finished_by_all = min((rank.epochs for rank in training_ranks), default=self._own_finished_epochs)
         some_rank_waits = len(training_ranks) < len(ranks)
         if some_rank_waits and self._steps_at_first_arrival is None:
             self._steps_at_first_arrival = sum(rank.steps for rank in ranks)
@@ -386,14 +386,14 @@ class GossipDriver:
     def _own_progress(self, events: _LoopEvents) -> _Progress:
         """Return this rank's report to the others. While it waits for them, it reports no duration of steps."""
         # Read these only once, because the user's thread may change them.
-        durations = self._durations.copy()
+        durations = self._step_durations.copy()
         awaited_meeting = self._awaited_meeting
         is_computing = len(durations) > 0 and awaited_meeting is None
         return _Progress(
             steps=self.round,
             messages=events.counts.messages,
             step_seconds=statistics.median(durations) if is_computing else None,
-            epochs=self._epochs,
+            epochs=self._own_finished_epochs,
             awaited_meeting=awaited_meeting,
             is_finite=events.is_finite,
         )
@@ -447,7 +447,7 @@ class GossipDriver:
             self._events = None
             # A method whose start needs a gradient at x0 waits for it. Any other starts now.
             point = self._x0 if self._starts_with_gradient else self._start(gradient=None).point()
-        self.question = Question(point, running_statistics, batch=None)
+        self.question = GradientRequest(point, running_statistics, batch=None)
 
     def _restore_events(self, saved: dict[str, NDArray], running_statistics: torch.Tensor) -> torch.Tensor:
         """Restore the variables, clocks and counts of a started method. Return the point of its next gradient."""

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Decays = list[tuple[int, int, float]]
 # Options of torch's optimisers, which a method only takes from its own section.
-OF_METHOD = ("momentum", "nesterov", "dampening", "betas", "eps", "amsgrad", "maximize")
+METHOD_ONLY_OPTIONS = ("momentum", "nesterov", "dampening", "betas", "eps", "amsgrad", "maximize")
 
 
 class Groups:
@@ -36,7 +36,7 @@ class Groups:
     Attributes:
         defaults: the `lr` and the `weight_decay` of the method. `lr` is 1 if the method has no single step size.
         lr: the current step size of the groups.
-        pinned_step: the step size that this round has read, or None.
+        pinned_step_size: the step size that this round has read, or None.
         step_key: dotted key of the method's step size, or None if `lr` cannot change it.
     """
 
@@ -46,7 +46,7 @@ class Groups:
         self._algorithm = algorithm
         # Each parameter has a range (begin, end) in the flat vector of all parameters.
         self._range_by_parameter_id = {
-            id(p): place for p, place in zip(model.layout.trained, model.places, strict=True)
+            id(p): place for p, place in zip(model.layout.trained, model.parameter_ranges, strict=True)
         }
         optimiser = getattr(algorithm, "optimiser", None)
         self._optimiser = optimiser if isinstance(optimiser, SGD | Adam | Muon) else None
@@ -55,19 +55,19 @@ class Groups:
         self.step_key = key if isinstance(step_size, int | float) else None
         self.lr = float(step_size) if self.step_key else 1.0
         self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
-        self.pinned_step: float | None = None  # the step size that the current round has read
-        self._was_read = False  # whether the method has ever read its step size
+        self.pinned_step_size: float | None = None  # the step size that the current round has read
+        self._was_step_size_read = False  # whether the method has ever read its step size
         # This class attribute is not inherited, since a subclass may use the step size differently.
         self._step_may_vary_in_round = vars(type(algorithm)).get("step_may_vary_in_round", False)
         self._decays: Decays | None = None
 
-    def read(self, groups: Sequence[dict[str, Any]]) -> None:
+    def update_from(self, groups: Sequence[dict[str, Any]]) -> None:
         """Take the current values of the groups.
 
         Raises:
             InputError: the method cannot follow them.
         """
-        for key in OF_METHOD:
+        for key in METHOD_ONLY_OPTIONS:
             if any(key in group for group in groups):
                 raise InputError(f"model: a group of parameters sets {key}. Set this option in the algorithm instead")
         self.lr = self._common_lr(groups)
@@ -117,11 +117,11 @@ class Groups:
 
     def begin_round(self) -> None:
         """Let the method read a new step size."""
-        self.pinned_step = None
+        self.pinned_step_size = None
 
     def refuse_ignored_lr(self) -> None:
         """Raise an error if `lr` has changed, although a whole round has not read the step size."""
-        if self.lr != self.defaults["lr"] and not self._was_read:
+        if self.lr != self.defaults["lr"] and not self._was_step_size_read:
             raise InputError(
                 f"lr: {self._algorithm.called} does not read {self.step_key} during a round, so it cannot follow a"
                 " scheduler. Read it in `round`, and not only in `resolve`"
@@ -136,7 +136,7 @@ class Groups:
             if (begin, end) not in gradient.missing:
                 gradient.values[begin:end].add_(point[begin:end].to(gradient.values), alpha=factor)
 
-    def following(self) -> Algorithm:
+    def with_live_lr(self) -> Algorithm:
         """Return a copy of the method that uses the current `lr` and `weight_decay` of torch's parameter groups.
 
         The method and its optimiser are frozen. So their copies belong to subclasses that override some attributes.
@@ -184,10 +184,12 @@ class Groups:
 
     def _read_lr(self) -> float:
         """Return `lr` for the method. A round keeps the first value that it reads, unless the method lets it vary."""
-        self._was_read = True  # `refuse_ignored_lr` raises an error if `lr` changes for a method that never reads it.
-        if self.pinned_step is None or self._step_may_vary_in_round:
-            self.pinned_step = self.lr
-        return self.pinned_step
+        self._was_step_size_read = (
+            True  # `refuse_ignored_lr` raises an error if `lr` changes for a method that never reads it.
+        )
+        if self.pinned_step_size is None or self._step_may_vary_in_round:
+            self.pinned_step_size = self.lr
+        return self.pinned_step_size
 
     def _decaying_step(self, plain_step: Any) -> Any:
         """Return the step of an optimiser with the weight decays of the groups."""

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 ENDLESS = 1 << 30  # rounds of a loop whose length is not known
 PRIVACY = "clipped gradients and secret noise"
-NEEDS = {
+KINDS_BY_NEED = {
     FUNCTION_VALUES: "fzoos fedzo fedprox_zo scaffold_zo fd_sgd cbo zo_rank_sgd decomfl",
     PRIVACY: "diff2_gd diff2_bvr_l_sgd dp_gd dp_sgd dp_srm dp_fedavg",
     SECOND_ORDER: "msda adom_plus admm dane fednl continuized",
@@ -49,7 +49,7 @@ NEEDS = {
     IDLE_NODES: "centralised median_sgd fedasync fedbuff randomised_gossip accelerated_gossip",
 }
 """The built-in methods that a training loop cannot serve, by what they need."""
-REJECTED = {kind: needs for needs, kinds in NEEDS.items() for kind in kinds.split()}
+UNMET_NEED_BY_KIND = {kind: needs for needs, kinds in KINDS_BY_NEED.items() for kind in kinds.split()}
 
 
 @dataclass(frozen=True)
@@ -77,7 +77,7 @@ class Method:
     seed: int
 
 
-class _Alone(RunSetting):
+class _SingleProcessSetting(RunSetting):
     """The setting of a single process, which mixes with itself. So a script also runs without a launcher."""
 
     mixing_gap = 1.0  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
@@ -140,8 +140,8 @@ def _scenario(options: Options, topology: Topology, problem: LoopProblem) -> Sce
     """Return the checked sections."""
     kind = options.algorithm.get("kind") if isinstance(options.algorithm, Mapping) else None
     # Without this test, users would first have to complete the keys of a method that is then rejected.
-    if kind in REJECTED:
-        raise cannot_give(REJECTED[kind], kind)
+    if kind in UNMET_NEED_BY_KIND:
+        raise cannot_give(UNMET_NEED_BY_KIND[kind], kind)
     sections = {"topology": topology, "problem": problem, "algorithm": options.algorithm, "seed": options.seed}
     optional = {"mixing": options.mixing, "rates": options.rates}
     sections |= {name: section for name, section in optional.items() if section is not None}
@@ -161,9 +161,9 @@ def _with_mixing_or_rates(scenario: Scenario, algorithm: Algorithm, plain: RunSe
         rates = rates_of(scenario, topology)
         return replace(plain, given_rates=rates.rates, given_chi=rates.chi)
     if topology.n == 1:
-        # A single process mixes only with itself. `_Alone` is a setting whose spectral constants need no edges.
+        # A single process mixes only with itself. The spectral constants of its setting need no edges.
         with_identity = replace(plain, mixing=_identity())
-        return _Alone(**field_values(with_identity))
+        return _SingleProcessSetting(**field_values(with_identity))
     if not topology.is_server:
         return replace(plain, mixing=mixing_of(scenario, topology), has_mixing_section=scenario.mixing is not None)
     if scenario.mixing is not None:
@@ -228,11 +228,11 @@ def _check_loop_can_serve(algorithm: Algorithm, options: Options, has_records: b
 def _refuse_needs_beyond_gradients(algorithm: Algorithm) -> None:
     """Raise an error if a method needs anything that a training loop lacks.
 
-    A loop only gives minibatch gradients, and does so on every node. `REJECTED` says what certain built-in methods need
-    instead. `cannot_give(needs, method)` builds the error.
+    A loop only gives minibatch gradients, and does so on every node. `UNMET_NEED_BY_KIND` says what certain built-in
+    methods need instead. `cannot_give(needs, method)` builds the error.
     """
     name = algorithm.called
-    if needs := REJECTED.get(_built_in_kind(algorithm)):
+    if needs := UNMET_NEED_BY_KIND.get(_built_in_kind(algorithm)):
         raise cannot_give(needs, name)
     if isinstance(algorithm, PrivateAlgorithm):
         raise cannot_give(PRIVACY, name)

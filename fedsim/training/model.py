@@ -44,7 +44,7 @@ class LoopModel:
 
     Attributes:
         layout: the order of the tensors in a row.
-        places: begin and end in x of each trained parameter.
+        parameter_ranges: begin and end in x of each trained parameter.
         dtype: type of the method's numbers. It is float32 for shorter parameters, which would lose small steps.
         device: the device of the parameters.
         recycler: the memory of gradients, which the method shares.
@@ -62,7 +62,9 @@ class LoopModel:
         self._no_point = torch.empty(0, dtype=self.dtype, device=self.device)  # `_point` while none is loaded
         # `layout.initial` is a copy of all parameters, of which only the type is needed. An empty tensor frees it.
         self.layout.initial = torch.empty(0, dtype=self.dtype, device=self.device)
-        self.places = list(pairwise(accumulate(self.layout.sizes, initial=0)))  # begin and end of each tensor in x
+        self.parameter_ranges = list(
+            pairwise(accumulate(self.layout.sizes, initial=0))
+        )  # begin and end of each tensor in x
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
         self._point = self._no_point  # the point that is loaded, against which changes of the parameters are detected
         # An evaluation overwrites the module's running statistics. Meanwhile, those of the training are kept here.
@@ -104,10 +106,10 @@ class LoopModel:
 
     @property
     def is_evaluating(self) -> bool:
-        """Whether the module has the model of `show`, and not a point of the method."""
+        """Whether the module has the model of `load_for_evaluation`, and not a point of the method."""
         return self._training_statistics is not None
 
-    def show(self, row: torch.Tensor) -> None:
+    def load_for_evaluation(self, row: torch.Tensor) -> None:
         """Load a whole model `[dim + buffers]` for an evaluation, until the next call of `write`."""
         statistics = self.statistics()
         self.write(row[: self.layout.dim], row[self.layout.dim :])
@@ -121,7 +123,7 @@ class LoopModel:
 
         The point must not change until the next call, because `gradient` compares the parameters with it.
         """
-        for parameter, (begin, end) in zip(self.layout.trained, self.places, strict=True):
+        for parameter, (begin, end) in zip(self.layout.trained, self.parameter_ranges, strict=True):
             parameter.copy_(point[begin:end].view(parameter.shape))
         self._point = point
         self._training_statistics = None  # This ends an evaluation.
@@ -152,7 +154,7 @@ class LoopModel:
         self._point = self._no_point
         values = self.recycler.empty((self.layout.dim,), self.dtype, self.device)
         missing = []
-        for parameter, (begin, end) in zip(self.layout.trained, self.places, strict=True):
+        for parameter, (begin, end) in zip(self.layout.trained, self.parameter_ranges, strict=True):
             part = values[begin:end].view(parameter.shape)
             if parameter.grad is None or is_skipped:
                 part.zero_()
@@ -181,7 +183,7 @@ class LoopModel:
 
     def _refuse_changed_values(self) -> None:
         """Compare all parameters with the loaded point, because a change through `.data` leaves no other trace."""
-        pairs = zip(self.layout.trained, self.places, strict=True)
+        pairs = zip(self.layout.trained, self.parameter_ranges, strict=True)
         differences = [
             _differ(parameter.detach().reshape(-1), self._point[slice(*place)]) for parameter, place in pairs
         ]

@@ -32,7 +32,7 @@ def cannot_give(needs: str, method: str = "this method") -> Unsupported:
     )
 
 
-class Question(NamedTuple):
+class GradientRequest(NamedTuple):
     """The request of a method for a gradient.
 
     Attributes:
@@ -72,7 +72,7 @@ class LoopProblem(Problem):
     rows_alone = True
     skips_vary = True  # Any step of the loop may leave out a tensor.
 
-    ask: Callable[[Question], Gradient]
+    ask: Callable[[GradientRequest], Gradient]
 
     def __init__(
         self, model: LoopModel, records: NDArray[np.int64], is_weighted: bool, L: float | None, mu: float | None
@@ -132,7 +132,7 @@ class LoopProblem(Problem):
         if wants_full_gradient:
             raise cannot_give(SINGLE_RECORDS)
         statistics = None if training is None else training.buffers[0]
-        gradient = self.ask(Question(point=x[0].detach(), statistics=statistics, batch=_batch_number(batch)))
+        gradient = self.ask(GradientRequest(point=x[0].detach(), statistics=statistics, batch=_batch_number(batch)))
         if training is not None:
             training.buffers = gradient.statistics[None]
         self._note_missing_gradients(gradient, nodes)

@@ -130,7 +130,7 @@ class Optimizer(torch.optim.Optimizer):
             for key, default in self.defaults.items():
                 group.setdefault(key, default)
         # Check the completed values of torch's groups, and pass them to the method.
-        self._groups.read(self.param_groups)
+        self._groups.update_from(self.param_groups)
 
     def _driver_of(self, method: Method) -> Driver:
         if isinstance(method.algorithm, SyncAlgorithm):
@@ -165,7 +165,7 @@ class Optimizer(torch.optim.Optimizer):
             raise InputError(
                 "optimizer.step: the model is in evaluation. Call optimizer.train() before the forward pass"
             )
-        self._groups.read(self.param_groups)
+        self._groups.update_from(self.param_groups)
         # `repeater` remembers the random generators now. Each `with` block below starts them from these states.
         replay_random_numbers = nullcontext if closure is None else repeater()
         loss = self._call_closure(closure)
@@ -225,7 +225,7 @@ class Optimizer(torch.optim.Optimizer):
         # Wait for all ranks. If one is elsewhere, the error quotes this text, with advice on the usual cause.
         self._job.meet(f"optimizer.eval({'own=True' if own else ''}) ({UNEQUAL_LOADERS})")
         flat_model = self._driver.output() if own else self._common_model()
-        self._model.show(flat_model)  # loads it into the user's module
+        self._model.load_for_evaluation(flat_model)  # loads it into the user's module
 
     def _common_model(self) -> torch.Tensor:
         """Return the server's model if there is one, or else the mean of the nodes' models. All ranks call this."""
@@ -279,7 +279,7 @@ class Optimizer(torch.optim.Optimizer):
         self._check_states_of_all_ranks(state)
         assert state is not None
         super().load_state_dict({key: state_dict[key] for key in ("state", "param_groups")})
-        self._groups.read(self.param_groups)
+        self._groups.update_from(self.param_groups)
         self._driver.load({name: tensor.cpu().numpy().copy() for name, tensor in state["arrays"].items()})
         self.steps = state["steps"]
         self._skipped = state["skipped"]

@@ -28,7 +28,7 @@ from fedsim.parallel.links import links_between
 from fedsim.runtime.runners import matrices_of
 from fedsim.training.driver import count_arrays, own_counts, repeatedly, saved_counts
 from fedsim.training.model import Gradient
-from fedsim.training.objective import IDLE_NODES, LoopOracle, Question, cannot_give
+from fedsim.training.objective import IDLE_NODES, GradientRequest, LoopOracle, cannot_give
 from fedsim.training.suspension import Suspended
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from fedsim.training.job import Job
     from fedsim.training.methods import Method
 
-MOST_IDLE = 10_000  # rounds in a row without a gradient, after which the method is assumed to need none
+MOST_IDLE_ROUNDS = 10_000  # rounds in a row without a gradient, after which the method is assumed to need none
 
 
 class _RoundStart(Feature):
@@ -50,15 +50,15 @@ class _RoundStart(Feature):
         draws: the number of random draws of its oracle.
         statistics: its running statistics, unless the method has a server.
         gradients_since: the number of gradients that the method has received since.
-        early_step: the step size that the method has read before the first of them, or None.
+        early_step_size: the step size that the method has read before the first of them, or None.
     """
 
     name: ClassVar[str] = "training_loop"
 
     def __init__(self, groups: Groups) -> None:
         self._groups = groups
-        self.early_step: float | None = None
-        self.resumed_step: float | None = None
+        self.early_step_size: float | None = None
+        self.resumed_step_size: float | None = None
 
     def join(self, run: Run) -> None:
         self._run = run
@@ -79,8 +79,8 @@ class _RoundStart(Feature):
         """
         self._remember_state()
         self._groups.begin_round()
-        self._groups.pinned_step = self.resumed_step  # None lets the round read the step size itself.
-        self.resumed_step = None
+        self._groups.pinned_step_size = self.resumed_step_size  # None lets the round read the step size itself.
+        self.resumed_step_size = None
 
     def begin_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
         if len(cohort.members) < self._run.layout.n:
@@ -101,7 +101,7 @@ class _RoundStart(Feature):
             self._oracle.buffers = current
 
 
-def _zero_gradient(question: Question) -> Gradient:
+def _zero_gradient(question: GradientRequest) -> Gradient:
     """Return an answer that changes neither the parameters nor the running statistics."""
     statistics = question.point[:0] if question.statistics is None else question.statistics
     return Gradient(torch.zeros_like(question.point), statistics, missing=[])
@@ -115,7 +115,7 @@ class RoundsDriver:
         recycler: the source of memory for the method's large rows.
     """
 
-    question: Question
+    question: GradientRequest
 
     def __init__(self, method: Method, groups: Groups, job: Job, x0: torch.Tensor, recycler: Recycler) -> None:
         self._recycler = recycler
@@ -123,7 +123,7 @@ class RoundsDriver:
         self._groups = groups
         self._job = job
         # This copy of the algorithm reads its step size from the user's `param_groups`.
-        algorithm = groups.following()
+        algorithm = groups.with_live_lr()
         assert isinstance(algorithm, SyncAlgorithm)
         self._algorithm = algorithm
         self._device = x0.device if algorithm.on_device else torch.device("cpu")
@@ -199,13 +199,13 @@ class RoundsDriver:
         placeholders = {name: np.array(0) for name in ALWAYS_SAVED}
         self._runner.load(saved | placeholders)
         self._runner.counts.restore(saved_counts(saved))
-        self._round_start.resumed_step = float(saved["step"]) if "step" in saved else None
+        self._round_start.resumed_step_size = float(saved["step"]) if "step" in saved else None
 
     def _play_rounds(self) -> None:
         """Run rounds without an end, unless too many in a row ask for no gradient."""
         runner = self._runner
         idle_rounds = 0
-        while idle_rounds < MOST_IDLE:
+        while idle_rounds < MOST_IDLE_ROUNDS:
             gradients = runner.counts.gradients
             runner.advance(runner.now + 1)
             if runner.counts.gradients == gradients:
@@ -215,7 +215,7 @@ class RoundsDriver:
                 self._groups.refuse_ignored_lr()
         raise cannot_give(IDLE_NODES)
 
-    def _ask(self, question: Question) -> Gradient:
+    def _ask(self, question: GradientRequest) -> Gradient:
         """Suspend the method until the user's loop has computed the gradient that `question` describes."""
         if self._is_loading:
             return _zero_gradient(question)  # The checkpoint replaces whatever the method computes from it.
@@ -229,7 +229,7 @@ class RoundsDriver:
         # A step size that the round has read before its first gradient is saved, so that a resumed round uses it too.
         is_first_gradient = self._round_start.gradients_since == 0
         if is_first_gradient:
-            self._round_start.early_step = self._groups.pinned_step
+            self._round_start.early_step_size = self._groups.pinned_step_size
         gradient = self._suspended.ask(question)
         self._round_start.gradients_since += 1
         return gradient._replace(values=gradient.values.to(self._device))
@@ -321,8 +321,8 @@ class RoundsDriver:
         """Return the number of rounds and of random draws, the counts, and the step size if this round has read it."""
         round_and_draws = np.array([self.round, self._round_start.draws])
         saved = {"round": round_and_draws, **count_arrays(self.counts)}
-        if self._round_start.early_step is not None:
-            saved["step"] = np.array(self._round_start.early_step)
+        if self._round_start.early_step_size is not None:
+            saved["step"] = np.array(self._round_start.early_step_size)
         return saved
 
     def _saved_state(self) -> dict[str, NDArray]:

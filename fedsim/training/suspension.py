@@ -30,8 +30,8 @@ class Suspended:
     """
 
     def __init__(self, function: Callable[[], None], device: torch.device) -> None:
-        self._questions = SimpleQueue[Any]()
-        self._answers = SimpleQueue[Any]()
+        self._to_user_thread = SimpleQueue[Any]()
+        self._to_method_thread = SimpleQueue[Any]()
         self._device = device
         self._stream = _current_stream(device)
         self._is_usable = True
@@ -45,7 +45,7 @@ class Suspended:
 
     def ask(self, question: Any) -> Any:
         """Return the answer of the other thread. Only the function calls this."""
-        self._questions.put(question)
+        self._to_user_thread.put(question)
         return self._wait()
 
     def resume(self, answer: list[Any]) -> Any:
@@ -65,8 +65,8 @@ class Suspended:
         stream = _current_stream(self._device)
         if stream != self._stream:
             self._stream.wait_stream(stream)
-        self._answers.put(answer)
-        question = self._questions.get()
+        self._to_method_thread.put(answer)
+        question = self._to_user_thread.get()
         if isinstance(question, BaseException):
             raise question
         if stream != self._stream:
@@ -80,7 +80,7 @@ class Suspended:
         This waits for the function's thread, unless the caller is that thread (`is_inside`), or an earlier `resume` has
         failed or was interrupted, so that the thread may still be busy.
         """
-        self._answers.put(_Cancelled())
+        self._to_method_thread.put(_Cancelled())
         if self._is_usable and not self.is_inside:
             self._thread.join()
         self._is_usable = False
@@ -91,7 +91,7 @@ class Suspended:
         The answer arrives in a list and is removed from it, so that the sender keeps no reference and its memory can be
         freed.
         """
-        answer = self._answers.get()
+        answer = self._to_method_thread.get()
         if isinstance(answer, _Cancelled):
             raise answer
         return answer.pop()
@@ -105,7 +105,7 @@ class Suspended:
         except _Cancelled:
             return
         except BaseException as error:
-            self._questions.put(error)
+            self._to_user_thread.put(error)
 
     def _on_device(self) -> AbstractContextManager[Any]:
         if self._stream is None:

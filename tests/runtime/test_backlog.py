@@ -54,9 +54,13 @@ def everything(scenario, folder, **options):
 @pytest.mark.parametrize("case", CASES)
 def test_groups_of_observations_change_no_result(tmp_path, monkeypatch, case):
     """Table, frames, saved models, costs and the reason for the end are those of a run that a hook watches."""
-    sizes, of_group = [], Observer.of_group
-    monkeypatch.setattr(backlog, "DELAY", 1000.0)
-    monkeypatch.setattr(Observer, "of_group", lambda o, xs, names: sizes.append(len(xs)) or of_group(o, xs, names))
+    sizes, metrics_of_observations = [], Observer.metrics_of_observations
+    monkeypatch.setattr(backlog, "MOST_WAIT_SECONDS", 1000.0)
+    monkeypatch.setattr(
+        Observer,
+        "metrics_of_observations",
+        lambda o, xs, names: sizes.append(len(xs)) or metrics_of_observations(o, xs, names),
+    )
     at_once = everything(BASE | CASES[case], tmp_path / "watched", progress=lambda *_: None)
     assert not sizes
     assert everything(BASE | CASES[case], tmp_path / "grouped") == at_once

@@ -235,7 +235,7 @@ def test_a_checkpoint_that_nobody_asked_for_does_not_fail_a_run(tmp_path, monkey
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(checkpoints.Checkpoints, "is_due", lambda self: True)
-    monkeypatch.setattr(shutdown, "PIECE", 0.0)
+    monkeypatch.setattr(shutdown, "PIECE_SECONDS", 0.0)
     monkeypatch.setattr(RunFolder, "save_checkpoint", full)
     assert fedsim.run(scenario, folder=tmp_path / "run").digest == whole.digest
     assert "no checkpoint was saved, and the run continues" in capfd.readouterr().err
@@ -252,7 +252,7 @@ def test_a_run_without_a_checkpoint_section_saves_by_the_clock(tmp_path, monkeyp
     """After ten minutes, between two observations, too; seldom if saving is slow; never if that is turned off."""
     clock, seconds, times, save = [0.0], [0.0], [], Journal.checkpoint
     monkeypatch.setattr(checkpoints, "monotonic", lambda: clock[0])
-    monkeypatch.setattr(shutdown, "PIECE", 0.0)
+    monkeypatch.setattr(shutdown, "PIECE_SECONDS", 0.0)
 
     def play(player, until, advance=Rounds.advance):
         advance(player, until)

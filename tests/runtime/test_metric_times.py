@@ -58,7 +58,7 @@ def test_slow_metrics_are_named_once(tmp_path, monkeypatch, capsys):
     """The advice has the key that cures it."""
     loss = CompiledProblem.loss
     monkeypatch.setattr(CompiledProblem, "loss", lambda *arguments: time.sleep(0.1) or loss(*arguments))
-    monkeypatch.setattr(metric_times, "NOTICEABLE", 0.5)
+    monkeypatch.setattr(metric_times, "NOTICEABLE_SECONDS", 0.5)
     monkeypatch.setattr(metric_times.MetricTimes, "has_advised", False)
     fedsim.run(SECTIONS, folder=tmp_path)
     assert capsys.readouterr().err.count("record.intervals: {loss: 10}") == 1

@@ -13,7 +13,7 @@ import fedsim
 from fedsim import Mix, Rows, StepSize, SyncAlgorithm
 from fedsim.api.step_sizes import Listed
 from fedsim.components.registry import find, kinds
-from fedsim.training.methods import REJECTED
+from fedsim.training.methods import UNMET_NEED_BY_KIND
 
 ROUNDS = 3
 STEP_SIZES = [0.1, 0.05, 0.08, 0.02, 0.03]
@@ -155,10 +155,10 @@ def test_loops_equal_their_simulations(tmp_path):
 def test_every_method_is_served_or_rejected():
     """A new method must be added to one of the lists."""
     assert len(KINDS) == 44
-    assert sorted([*KINDS, *ASYNCHRONOUS, *REJECTED]) == sorted([*kinds("algorithm"), "flower"])
+    assert sorted([*KINDS, *ASYNCHRONOUS, *UNMET_NEED_BY_KIND]) == sorted([*kinds("algorithm"), "flower"])
 
 
-@pytest.mark.parametrize("kind", REJECTED)
+@pytest.mark.parametrize("kind", UNMET_NEED_BY_KIND)
 def test_other_methods_are_rejected_with_the_reason(kind):
     """The constructor says what the method needs, before it asks for the method's keys."""
     with pytest.raises(fedsim.FedsimError, match=f"algorithm: {kind} needs .* use fedsim.run"):

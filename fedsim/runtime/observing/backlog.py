@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from fedsim.runtime.observing.framing import Frame
     from fedsim.runtime.observing.metrics import Observer
 
-DELAY = 0.05  # seconds for which an observation may wait
-NUMBERS = 1 << 16  # parameters in the models of all waiting observations, which then stay in a cache
+MOST_WAIT_SECONDS = 0.05  # seconds for which an observation may wait
+MOST_WAITING_NUMBERS = 1 << 16  # parameters in the models of all waiting observations, which then stay in a cache
 
 
 class Observation(NamedTuple):
@@ -56,11 +56,11 @@ class Backlog:
     def __init__(self, observer: Observer, names: Sequence[str], size: int) -> None:
         """Start an empty backlog, in which the metrics `names` wait to be computed for a group of observations.
 
-        An observation holds `size` parameters, and a group at most `NUMBERS`. If not even two observations fit, waiting
-        gains nothing, and no metric waits.
+        An observation holds `size` parameters, and a group at most `MOST_WAITING_NUMBERS`. If not even two observations
+        fit, waiting gains nothing, and no metric waits.
         """
         self._observer = observer
-        self._largest_group = NUMBERS // max(size, 1)
+        self._largest_group = MOST_WAITING_NUMBERS // max(size, 1)
         self.names = tuple(names) if self._largest_group > 1 else ()
         self._waiting: list[_Waiting] = []
         self._group_size = 1
@@ -87,7 +87,9 @@ class Backlog:
     @property
     def is_due(self) -> bool:
         """Whether the waiting observations should be recorded now."""
-        return len(self._waiting) >= self._group_size or time.perf_counter() - self._group_started_at > DELAY
+        return (
+            len(self._waiting) >= self._group_size or time.perf_counter() - self._group_started_at > MOST_WAIT_SECONDS
+        )
 
     def take(self) -> list[Observation]:
         """Remove the waiting observations, and return them with all their metrics."""
@@ -105,13 +107,15 @@ class Backlog:
     def _fill_in_metrics(self, observations: Sequence[Observation], names: Sequence[str]) -> None:
         """Compute these metrics for all observations in one call, and add them to their rows."""
         models = [as_tensor(observation.models) for observation in observations]
-        for observation, metrics in zip(observations, self._observer.of_group(models, names), strict=True):
+        for observation, metrics in zip(
+            observations, self._observer.metrics_of_observations(models, names), strict=True
+        ):
             observation.row.update(metrics)
 
     def _adapt_group_size(self, last_size: int) -> None:
-        """Choose the size of the next group so that it takes about `DELAY` seconds, including its metrics."""
+        """Choose the size of the next group so that it takes about `MOST_WAIT_SECONDS`, including its metrics."""
         now = time.perf_counter()
         last_seconds = max(now - self._group_started_at, 1e-6)
-        n_within_delay = int(last_size * DELAY / last_seconds)
+        n_within_delay = int(last_size * MOST_WAIT_SECONDS / last_seconds)
         self._group_size = max(1, min(n_within_delay, self._largest_group))
         self._group_started_at = now

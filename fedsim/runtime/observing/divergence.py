@@ -22,10 +22,10 @@ from fedsim.parallel.transport import as_bytes
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
-GROWN = 10  # A metric has grown if it is this many times its lowest value, and above its first one.
+GROWTH_FACTOR = 10  # A metric has grown if it is this many times its lowest value, and above its first one.
 
 
-class Growth:
+class DivergenceTracker:
     """Follows the first error metric of a run. All ranks call it with the same rows.
 
     Args:
@@ -34,15 +34,15 @@ class Growth:
     """
 
     def __init__(self, p: Prepared, names: Sequence[str]) -> None:
-        self._p = p
+        self._prepared = p
         errors = [name for name in names if not p.scenario.higher_is_better(name)]
         # The consensus error starts at 0 if the nodes start together, and so it also grows in healthy runs.
         preferred = [name for name in errors if name != "consensus"] or errors
         self._metric = preferred[0] if preferred else ""
         self._first_value = math.nan
-        self._lowest = math.inf
-        self._lowest_at = 0.0
-        self._last_at = 0.0
+        self._lowest_value = math.inf
+        self._clock_of_lowest = 0.0
+        self._last_clock = 0.0
         self._growth_sentence = ""
 
     def observed(self, x: Models, row: Mapping[str, Any]) -> None:
@@ -56,25 +56,25 @@ class Growth:
             return
         if math.isnan(self._first_value):
             self._first_value = value
-        self._last_at = row[self._p.kind.clock]
+        self._last_clock = row[self._prepared.kind.clock]
         has_recovered = value <= self._first_value
         if has_recovered:
             self._growth_sentence = ""
-        if value < self._lowest:
-            self._lowest = value
-            self._lowest_at = self._last_at
+        if value < self._lowest_value:
+            self._lowest_value = value
+            self._clock_of_lowest = self._last_clock
         elif self._has_clearly_grown(value) and not self._growth_sentence:
-            self._growth_sentence = self._locate(x, value)
+            self._growth_sentence = self._describe_growth(x, value)
 
     def _has_clearly_grown(self, value: float) -> bool:
-        """Return whether a value is NaN, or exceeds the first one and `GROWN` times the lowest (if positive)."""
-        threshold = max(self._first_value, self._lowest + (GROWN - 1) * abs(self._lowest))
+        """Return whether a value is NaN or exceeds the first one and `GROWTH_FACTOR` times the lowest (if positive)."""
+        threshold = max(self._first_value, self._lowest_value + (GROWTH_FACTOR - 1) * abs(self._lowest_value))
         return not value <= threshold
 
-    def _locate(self, x: Models, value: float) -> str:
+    def _describe_growth(self, x: Models, value: float) -> str:
         """Return a sentence about the metric's last value, with the layer and the node of the largest parameter."""
-        p = self._p
-        opening = f"At {p.kind.clock} {self._last_at:g}, it was {value:.3g}"
+        p = self._prepared
+        opening = f"At {p.kind.clock} {self._last_clock:g}, it was {value:.3g}"
         # The guarantee of a private run does not cover single nodes.
         if p.setting.privacy is not None or not p.kind.has_models or not math.isfinite(value):
             return f"{opening}."
@@ -84,14 +84,17 @@ class Growth:
 
     def explanation(self) -> str:
         """Return sentences for the message of `Diverged`: when the metric began to grow, where, and what to try."""
-        clock = self._p.kind.clock  # the word "round" or "time"
-        has_grown = bool(self._growth_sentence) or self._lowest_at < self._last_at
+        clock = self._prepared.kind.clock  # the word "round" or "time"
+        has_grown = bool(self._growth_sentence) or self._clock_of_lowest < self._last_clock
         history = ""
         if has_grown:
-            history = f"The growth began after {clock} {self._lowest_at:g}, when {self._metric} was {self._lowest:.3g}."
-        elif math.isfinite(self._lowest):
-            history = f"Up to {clock} {self._last_at:g}, {self._metric} did not grow (see record.every)."
-        advice = _advice(self._p) + _hint_for_authors(self._p)
+            history = (
+                f"The growth began after {clock} {self._clock_of_lowest:g},"
+                f" when {self._metric} was {self._lowest_value:.3g}."
+            )
+        elif math.isfinite(self._lowest_value):
+            history = f"Up to {clock} {self._last_clock:g}, {self._metric} did not grow (see record.every)."
+        advice = _advice(self._prepared) + _hint_for_authors(self._prepared)
         return " ".join(filter(None, (history, self._growth_sentence, advice)))
 
 

@@ -22,18 +22,18 @@ if TYPE_CHECKING:
     from fedsim.runtime.observing.metrics import Observer
     from fedsim.runtime.prepared import Prepared
 
-MOST = 64  # frames of a run
-VALUES = 250_000  # errors and byte counts in all frames of a run, which is about 1 MB
-PAUSE = 2.0  # seconds between two versions of the file while the run is active
+MOST_FRAMES = 64  # frames of a run
+MOST_FRAME_VALUES = 250_000  # errors and byte counts in all frames of a run, which is about 1 MB
+SECONDS_BETWEEN_WRITES = 2.0  # seconds between two versions of the file while the run is active
 TRAFFIC = "frames.traffic"  # name in checkpoints
 
 
 def most_frames(p: Prepared) -> int:
     """Return the largest number of frames of a run, or 0 if it has none.
 
-    A frame is a snapshot of each node's error and each edge's traffic. A run has at most `MOST` frames, with at most
-    `VALUES` numbers in all, and none if fewer than three fit. A method that pools all records on one node uses no
-    graph.
+    A frame is a snapshot of each node's error and each edge's traffic. A run has at most `MOST_FRAMES` frames, with at
+    most `MOST_FRAME_VALUES` numbers in all, and none if fewer than three fit. A method that pools all records on one
+    node uses no graph.
 
     Private runs have none: the guarantee does not cover single nodes, and traffic can reveal a random sample.
     """
@@ -42,7 +42,7 @@ def most_frames(p: Prepared) -> int:
     if not is_wanted or not has_graph:
         return 0
     values_per_frame = p.topology.n + p.topology.m
-    limit = min(MOST, VALUES // values_per_frame)
+    limit = min(MOST_FRAMES, MOST_FRAME_VALUES // values_per_frame)
     return limit if limit > 2 else 0
 
 
@@ -96,9 +96,9 @@ class Framer:
         self._stride = 1  # observations between two frames that are taken now
         self._written_at = time.monotonic()
         # By the number of the observation: its round or time, the logarithms of the errors, and the traffic.
-        self._frames: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
-        self._earlier_traffic = np.zeros(1)
-        self._kept_stride = 0  # the stride of the last stored frame, which may lag behind `_stride`
+        self._frame_by_observation: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
+        self._traffic_offset = np.zeros(1)
+        self._last_stored_stride = 0  # the stride of the last stored frame, which may lag behind `_stride`
         self._n_planned = _planned_observations(p, every)
         if self._max_frames and traffic is not None:
             self._resume(done, traffic)
@@ -109,12 +109,14 @@ class Framer:
         A frame has the round or time, the nodes' errors and the edges' bytes. Its row is the number of its observation.
         """
         # This offset makes `_traffic()` continue from the saved totals, whatever the runner has counted so far.
-        self._earlier_traffic = traffic - self._traffic()
+        self._traffic_offset = traffic - self._traffic()
         saved = read_frames(self._folder) if self._p.layout.rank == 0 else None
         if not saved:
             return
         frames = zip(saved.rows, saved.clock, saved.log_error, saved.bytes, strict=True)
-        self._frames = {int(row): (clock, error, sent) for row, clock, error, sent in frames if row < n_observed}
+        self._frame_by_observation = {
+            int(row): (clock, error, sent) for row, clock, error, sent in frames if row < n_observed
+        }
 
     def take(self, x: Models, clock: float) -> Frame | None:
         """Count an observation, and return a snapshot (frame) of the models x if one is due. Only rank 0 gets it.
@@ -143,12 +145,14 @@ class Framer:
         """
         if frame is None:
             return
-        if frame.stride != self._kept_stride:
+        if frame.stride != self._last_stored_stride:
             # The stride has grown, so drop the earlier frames that lie between its multiples.
-            self._frames = {row: kept for row, kept in self._frames.items() if row % frame.stride == 0}
-        self._frames[frame.row] = (frame.clock, frame.log_error, frame.traffic)
-        self._kept_stride = frame.stride
-        if time.monotonic() - self._written_at > PAUSE:
+            self._frame_by_observation = {
+                row: kept for row, kept in self._frame_by_observation.items() if row % frame.stride == 0
+            }
+        self._frame_by_observation[frame.row] = (frame.clock, frame.log_error, frame.traffic)
+        self._last_stored_stride = frame.stride
+        if time.monotonic() - self._written_at > SECONDS_BETWEEN_WRITES:
             self.write()
 
     def ended(self) -> None:
@@ -164,9 +168,9 @@ class Framer:
     def _traffic(self) -> NDArray[np.float64]:
         """Return the bytes that each edge has carried since the run first started, summed over the ranks."""
         if self._p.layout.size == 1:
-            return self._earlier_traffic + self._runner.traffic()
+            return self._traffic_offset + self._runner.traffic()
         parts = self._p.layout.transport.all_gather(as_bytes(self._runner.traffic()))
-        return sum((part.view(np.float64) for part in parts), self._earlier_traffic)
+        return sum((part.view(np.float64) for part in parts), self._traffic_offset)
 
     def _frame_of(self, x: Models) -> Frame | None:
         """Return the nodes' errors and the edges' traffic at the latest observation. Only rank 0 gets them.
@@ -192,11 +196,11 @@ class Framer:
         self._written_at = time.monotonic()
         topology = self._p.topology
         attack = self._p.setting.adversary
-        if not self._frames:
+        if not self._frame_by_observation:
             return
-        clocks, log_errors, traffic = zip(*self._frames.values(), strict=True)
+        clocks, log_errors, traffic = zip(*self._frame_by_observation.values(), strict=True)
         frames = Frames(
-            rows=np.array([*self._frames]),
+            rows=np.array([*self._frame_by_observation]),
             clock=np.array(clocks).astype(float),
             log_error=np.array(log_errors),
             bytes=np.array(traffic),

@@ -12,7 +12,7 @@ from fedsim.errors import InputError, few
 from fedsim.parallel.machine import COMPILATION
 
 Value = TypeVar("Value")
-NOTICEABLE = 10.0  # seconds of metrics from which on a user may want to save them
+NOTICEABLE_SECONDS = 10.0  # seconds of metrics from which on a user may want to save them
 
 
 def _interval_key(metric: str, intervals: Mapping[str, float]) -> str:
@@ -74,7 +74,7 @@ class MetricTimes:
         if self._is_first:
             self._is_first = False
             return
-        if observing < max(computing, NOTICEABLE) or MetricTimes.has_advised:
+        if observing < max(computing, NOTICEABLE_SECONDS) or MetricTimes.has_advised:
             return
         MetricTimes.has_advised = True
         rarer = ", ".join(f"{name}: {10 * self._intervals.get(name, self._every):g}" for name in self._slow_metrics())

@@ -51,9 +51,9 @@ if TYPE_CHECKING:
 BUILT_IN = tuple(c.name for c in TABLE if c.of or c.name == "test_perplexity")
 
 # Metrics that have no meaning for a goal of the problem.
-MEANINGLESS = {"minimum": (), "equilibrium": ("suboptimality",), "bilevel": ("suboptimality", "stationarity")}
-OF_OPTIMUM = ("distance", "relative_error", "suboptimality")
-SMALL = 1 << 22  # records times dim up to which frames always show the distance to the optimum
+MEANINGLESS_BY_GOAL = {"minimum": (), "equilibrium": ("suboptimality",), "bilevel": ("suboptimality", "stationarity")}
+METRICS_NEEDING_OPTIMUM = ("distance", "relative_error", "suboptimality")
+SMALL_PROBLEM_SIZE = 1 << 22  # records times dim up to which frames always show the distance to the optimum
 ROUNDING = 1000  # rounding error of an objective, in units of its last place
 MOST_NATS = 700  # the exponential of a larger loss has no float64
 USUAL_MODEL = ""  # the name of the model that each node trains, as opposed to the algorithm's further models
@@ -96,7 +96,7 @@ class Observer:
         evaluation: further models and scores.
 
     Attributes:
-        named: function that returns the rows of one of the algorithm's further models. The run sets it.
+        model_by_name: function that returns the rows of one of the algorithm's further models. The run sets it.
 
     Raises:
         InputError: a metric is unknown, or needs a unique optimum that does not exist.
@@ -121,9 +121,9 @@ class Observer:
         tuned_on = evaluation.tuned_on  # the metric by which a study selects its best run
         self._model_names = evaluation.models
         self._prediction = evaluation.prediction
-        self._predicts_with = _models_of_prediction(self._prediction, self._model_names)
+        self._prediction_model_names = _models_of_prediction(self._prediction, self._model_names)
         self._scores = evaluation.scores or Scores(problem, layout, {}, Path())
-        self.named: Callable[[str], Models] | None = None  # set by the run: returns an algorithm's model by name
+        self.model_by_name: Callable[[str], Models] | None = None  # The run sets it.
         self._problem = problem
         self._layout = layout
         self._is_builtin = comes_with_fedsim(problem)
@@ -156,9 +156,9 @@ class Observer:
 
         self._left_out = is_unseen if attack is None else is_unseen | attack.bad(n)  # a mask of all n nodes
         self._n_counted = int((~self._left_out).sum())
-        self._left_out_rows = None  # the mask for this rank's nodes, or None without an attack and unseen clients
+        self._is_row_left_out = None  # the mask for this rank's nodes, or None without an attack and unseen clients
         if attack is not None or n_unseen:
-            self._left_out_rows = torch.from_numpy(self._left_out[self._layout.nodes])[:, None]
+            self._is_row_left_out = torch.from_numpy(self._left_out[self._layout.nodes])[:, None]
             self.optimum = self._optimum_without(self._left_out)
 
     def _collect_metrics(self, of_algorithm: Mapping[str, Callable[[torch.Tensor], float | None]] | None) -> None:
@@ -166,22 +166,22 @@ class Observer:
         problem = self._problem
         self._uses_algorithm_metrics = of_algorithm is not None
         if of_algorithm is None:
-            self._of_mean_model = problem.metrics()
-            self._of_node_models = dict(problem.local_metrics())
+            self._mean_model_metrics = problem.metrics()
+            self._node_model_metrics = dict(problem.local_metrics())
             self.client_metrics = problem.own_metrics()  # of each node's model on its own held-out records
         else:
-            self._of_mean_model = of_algorithm
-            self._of_node_models = {}
+            self._mean_model_metrics = of_algorithm
+            self._node_model_metrics = {}
             self.client_metrics = {}
         # A note warns if a metric counts higher values as better only because of its name.
-        names = dict.fromkeys([*self._of_mean_model, *self._of_node_models])
+        names = dict.fromkeys([*self._mean_model_metrics, *self._node_model_metrics])
         self._notes += filter(None, map(direction_note, names))
         # `Scores` computes those of type `TestScore`, together with all other scores of the same predictions.
-        all_metrics = {**self._of_mean_model, **self._of_node_models, **self.client_metrics}
+        all_metrics = {**self._mean_model_metrics, **self._node_model_metrics, **self.client_metrics}
         self._delegated_to_scores = {name for name, metric in all_metrics.items() if isinstance(metric, TestScore)}
         # Given the numbers of this rank's nodes, a client metric is called like any other metric of the nodes' models.
         for name, metric in self.client_metrics.items():
-            self._of_node_models[name] = partial(_of_nodes, metric, self._layout.nodes)
+            self._node_model_metrics[name] = partial(_of_nodes, metric, self._layout.nodes)
 
     def _recorded_names(self, requested: Sequence[str] | None, tuned_on: str) -> tuple[str, ...]:
         """Return the requested metrics or the default ones, followed by those that tuning needs.
@@ -192,9 +192,9 @@ class Observer:
         if requested is None:
             chosen = self._default_names()
         else:
-            of_nodes = (f"{name}.{node}" for name in self._of_node_models for node in range(self._layout.n))
-            chosen = _expanded(requested, [*self._of_mean_model, *of_nodes])
-        for_tuning = self._needed_for(tuned_on, with_worst=requested is None)
+            of_nodes = (f"{name}.{node}" for name in self._node_model_metrics for node in range(self._layout.n))
+            chosen = _expanded(requested, [*self._mean_model_metrics, *of_nodes])
+        for_tuning = self._scores_needed_for_tuning(tuned_on, with_worst=requested is None)
         return tuple(dict.fromkeys((*chosen, *for_tuning)))
 
     def _note_unrecorded_scores(self) -> None:
@@ -202,7 +202,7 @@ class Observer:
         recorded = {score["score"] for score in map(score_in, self.names) if score}
         self._notes += [
             f"record.scores: {name} has no column. It needs held-out records, and test_{name} among the metrics"
-            for name in self._scores.custom
+            for name in self._scores.custom_names
             if name not in recorded
         ]
 
@@ -223,7 +223,7 @@ class Observer:
         A metric with a dot is one member of a group, such as `load.3`, and is only recorded on request. A problem that
         `only_ranks` can compare points, but has no loss.
         """
-        without_dot = [name for name in self._of_mean_model if "." not in name]
+        without_dot = [name for name in self._mean_model_metrics if "." not in name]
         if self._uses_algorithm_metrics:
             return without_dot
         names = ["consensus"] if self.optimum is None else ["distance", "consensus"]
@@ -236,10 +236,10 @@ class Observer:
     def _default_scores(self) -> list[str]:
         """Return the names of the scores on held-out records that a run records by default."""
         problem = self._problem
-        has_accuracy = "accuracy" in self._of_mean_model or "test_accuracy" in self._of_mean_model
+        has_accuracy = "accuracy" in self._mean_model_metrics or "test_accuracy" in self._mean_model_metrics
         standard_scores = ["accuracy", "loss"] if has_accuracy else ["loss"]
         main_score = "accuracy" if has_accuracy else "loss"
-        custom_scores = self._scores.custom
+        custom_scores = self._scores.custom_names
         return [
             # The standard scores on test records are metrics of the problem already.
             *self._score_names("test", custom_scores),
@@ -261,7 +261,7 @@ class Observer:
             names += [f"{split}_{score}" for score in scores]
         return names
 
-    def _needed_for(self, tuned_on: str, with_worst: bool) -> list[str]:
+    def _scores_needed_for_tuning(self, tuned_on: str, with_worst: bool) -> list[str]:
         """Return the scores to record so that a study can select its best run by the metric `tuned_on`.
 
         For example, `own_validation_f1` needs itself, and `own_test_f1` to report. `with_worst` adds
@@ -269,7 +269,7 @@ class Observer:
         """
         name_parts = score_in(tuned_on)
         _, metric = self._model_and_metric(tuned_on)
-        if name_parts is None or metric in (*BUILT_IN, *self._of_mean_model):
+        if name_parts is None or metric in (*BUILT_IN, *self._mean_model_metrics):
             return []
         makes_predictions = bool(self._problem.answer_kinds())
         if not makes_predictions:
@@ -301,7 +301,7 @@ class Observer:
     @property
     def facts(self) -> dict[str, Any]:
         """Facts for interpreting the metrics: directions of scores, and what `stationarity` and `suboptimality` use."""
-        facts: dict[str, Any] = {"scores": self._scores.directions} if self._scores.custom else {}
+        facts: dict[str, Any] = {"scores": self._scores.directions} if self._scores.custom_names else {}
         if "stationarity" in self.names and self._step is not None:
             facts["stationarity_step"] = self._step
         if self._optimal_loss is not None:
@@ -324,7 +324,7 @@ class Observer:
     def _values(self, names: Sequence[str], x: Models, common: torch.Tensor) -> dict[str, float | None]:
         models = {USUAL_MODEL: _Models(x, common, self._new_cache())}
         with self._repeatable():
-            return {name: self.times.timed(name, self._of_model, name, models) for name in names}
+            return {name: self.times.timed(name, self._evaluate_named_metric, name, models) for name in names}
 
     def _new_cache(self) -> Cache:
         """Return a cache for the model outputs of one observation.
@@ -342,7 +342,7 @@ class Observer:
         The result maps a node's row to a function `(model, inputs) -> outputs` with the other models of that node. For
         None, it uses their means over the nodes.
         """
-        other_models = [self._rows_of(name) for name in self._predicts_with]
+        other_models = [self._rows_of(name) for name in self._prediction_model_names]
         means = [self.mean_of(rows)[0] for rows in other_models]  # each `[dim]`
 
         def of_row(row: int | None) -> Callable[..., torch.Tensor]:
@@ -357,7 +357,7 @@ class Observer:
         return of_row
 
     @property
-    def needs_only_models(self) -> bool:
+    def can_postpone_metrics(self) -> bool:
         """Whether the metrics depend only on the nodes' models, and so can be computed later from a copy."""
         # The algorithm's other models, prediction function and metrics may read a state that later rounds change.
         if self._model_names or self._prediction or self._uses_algorithm_metrics:
@@ -366,13 +366,15 @@ class Observer:
         if self._private_dim:
             return False
         # The user's code may read anything.
-        if not self._is_builtin or self._scores.custom:
+        if not self._is_builtin or self._scores.custom_names:
             return False
         # A compiled problem only runs fedsim's functions, without side effects.
         return self._problem.is_compiled
 
-    def of_group(self, xs: Sequence[torch.Tensor], names: Sequence[str]) -> list[dict[str, float | None]]:
-        """Return these metrics for each of several observations, if `needs_only_models`.
+    def metrics_of_observations(
+        self, xs: Sequence[torch.Tensor], names: Sequence[str]
+    ) -> list[dict[str, float | None]]:
+        """Return these metrics for each of several observations, if `can_postpone_metrics`.
 
         `xs` has the models `[rows, width]` of each observation. They are stacked to `[rows, observations, width]`, so
         that the default metrics take one call each. Sums over nodes run along the first axis, so the values are those
@@ -412,8 +414,8 @@ class Observer:
         return self.mean_of(self._rows_of("server") if "server" in self._model_names else x)
 
     def _rows_of(self, model: str) -> Models:
-        assert self.named is not None
-        return self.named(model)
+        assert self.model_by_name is not None
+        return self.model_by_name(model)
 
     def _model_and_metric(self, name: str) -> tuple[str, str]:
         """Split a name such as `server.test_loss` into the model and the metric.
@@ -423,7 +425,7 @@ class Observer:
         model, _, metric = name.partition(".")
         begins_with_model = metric and model in ("server", *self._model_names)
         # A problem or an algorithm may define a metric whose whole name only looks like that.
-        if begins_with_model and name not in self._of_mean_model:
+        if begins_with_model and name not in self._mean_model_metrics:
             return (model, metric)
         return (USUAL_MODEL, name)
 
@@ -444,7 +446,7 @@ class Observer:
         cache[model_name] = _Models(rows, common, predictions={})
         return cache[model_name]
 
-    def _of_model(self, name: str, models: dict[str, _Models]) -> float | None:
+    def _evaluate_named_metric(self, name: str, models: dict[str, _Models]) -> float | None:
         """Return a metric whose name may begin with that of a model, such as `server.test_loss`."""
         model_name, metric = self._model_and_metric(name)
         model = self._cached_model(model_name, models)
@@ -452,7 +454,7 @@ class Observer:
             return _perplexity(self._test_loss(model))
         # x has the nodes' versions of the model, and `common` is the server's version or their mean.
         x, common, predictions = model
-        is_score_of_predictions = not self._is_provided(metric)  # such as `test_f1`
+        is_score_of_predictions = not self._is_computed_without_scores(metric)  # such as `test_f1`
         if is_score_of_predictions:
             return self._scores(metric, x, common, self._left_out, predictions)
         # `common` may be the server's model, but consensus refers to the mean of these models.
@@ -464,17 +466,17 @@ class Observer:
         """Return the test loss of the common model, from `Scores` or from the function of the problem or algorithm."""
         if "test_loss" in self._delegated_to_scores:
             return self._scores("test_loss", model.rows, model.common, self._left_out, model.predictions)
-        return self._of_mean_model["test_loss"](model.common)
+        return self._mean_model_metrics["test_loss"](model.common)
 
-    def _is_provided(self, name: str) -> bool:
+    def _is_computed_without_scores(self, name: str) -> bool:
         """Return whether the observer, the problem or the algorithm computes this metric, and not `Scores`."""
         without_suffix = name.partition(".")[0]  # A suffix is a node's number, or a summary such as `worst`.
         if without_suffix in self._delegated_to_scores:
             return False
         return (
             name in BUILT_IN
-            or name in self._of_mean_model
-            or name in self._of_node_models
+            or name in self._mean_model_metrics
+            or name in self._node_model_metrics
             or self._is_node_metric_with_suffix(name)
         )
 
@@ -533,10 +535,10 @@ class Observer:
         if built_in_function is not None:
             return self._built_in_metric(built_in_function, x, mean)
         base_name, _, suffix = name.partition(".")
-        evaluates_each_node = base_name in self._of_node_models
+        evaluates_each_node = base_name in self._node_model_metrics
         if evaluates_each_node:
             return self._local_metric(base_name, suffix, x)
-        function_of_mean = self._of_mean_model[name]
+        function_of_mean = self._mean_model_metrics[name]
         value = function_of_mean(mean)
         return None if value is None else float(value)
 
@@ -545,11 +547,11 @@ class Observer:
 
         If some coordinates are private to the nodes, the function gets the mean with each node's own values in these.
         """
-        value = function(self, x, self._with_private(mean, x))
+        value = function(self, x, self._with_private_variables(mean, x))
         is_missing = isinstance(self._problem, BlackBox) and math.isnan(value)
         return None if is_missing else value
 
-    def _with_private(self, mean: torch.Tensor, rows: Models) -> torch.Tensor:
+    def _with_private_variables(self, mean: torch.Tensor, rows: Models) -> torch.Tensor:
         """Return the mean `[1, dim]`, or, if nodes have private variables, the mean with those of each row."""
         if not self._private_dim:
             return mean
@@ -561,7 +563,7 @@ class Observer:
 
         `suffix` says how: empty for the mean, "worst" or "spread" (`OVER_NODES`), or the number of a single node.
         """
-        values = self._of_node_models[name](as_tensor(x)).double()
+        values = self._node_model_metrics[name](as_tensor(x)).double()
         if suffix in OVER_NODES:
             counted = ~self._left_out  # all nodes but the Byzantine ones and those that never train
             return self._scores.summary(f"{name}.{suffix}", suffix, values, counted)
@@ -653,7 +655,7 @@ class Observer:
         a row for each node, gradients are not averaged in these coordinates, and the result is the mean over the nodes.
         """
         gradients = self._problem.gradient(mean.expand(self._layout.rows, -1).contiguous(), self._layout.nodes)
-        g = self._with_private(self.mean_of(gradients), gradients)
+        g = self._with_private_variables(self.mean_of(gradients), gradients)
         assert self._step is not None
         mean = mean[:, : self._problem.dim]
         mapping = (mean - self._problem.prox(mean - self._step * g, self._step)) / self._step
@@ -667,7 +669,7 @@ class Observer:
         The rows are stored in blocks, or as one row that all nodes share (`alike`), or as a plain tensor.
         """
         if isinstance(values, RowBlocks):
-            honest = values if self._left_out_rows is None else values.without(self._left_out_rows.numpy()[:, 0])
+            honest = values if self._is_row_left_out is None else values.without(self._is_row_left_out.numpy()[:, 0])
             return torch.from_numpy(honest.total(self._layout)[None] / self._n_counted)
         if alike(values):
             # Summing and dividing gives the same rounding as if every row were stored.
@@ -676,10 +678,10 @@ class Observer:
 
     def _mean_row(self, values: NDArray) -> NDArray:
         """Return the mean over honest nodes `[d]`. For small arrays, NumPy needs a fraction of the time of torch."""
-        if self._left_out_rows is None:
+        if self._is_row_left_out is None:
             honest = values
         else:
-            honest = np.where(self._left_out_rows.numpy(), values.dtype.type(0), values)
+            honest = np.where(self._is_row_left_out.numpy(), values.dtype.type(0), values)
         return total_of_array(honest, self._layout) / self._n_counted
 
     def mean_square(self, x: Models, point: torch.Tensor) -> float:
@@ -706,7 +708,7 @@ class Observer:
         The mean model keeps each node's own values in the coordinates that are private to the nodes.
         """
         if self.optimum is None:
-            point = self._with_private(self.mean_of(x), x)
+            point = self._with_private_variables(self.mean_of(x), x)
         else:
             point = self.optimum
         return self._row_squared_distances(x, point)
@@ -729,7 +731,7 @@ class Observer:
         The suffix must be the number of a node, or a summary over nodes (`OVER_NODES`): "worst" or "spread".
         """
         metric, _, suffix = name.partition(".")
-        return metric in self._of_node_models and (
+        return metric in self._node_model_metrics and (
             suffix in OVER_NODES or (suffix.isdigit() and int(suffix) < self._layout.n)
         )
 
@@ -740,21 +742,21 @@ class Observer:
         for full_name in self.names:
             _, name = self._model_and_metric(full_name)
             # A score of predictions, such as `test_f1`, is not in `allowed`. `Scores.knows` checks it instead.
-            may_be_score = not self._is_provided(name)
+            may_be_score = not self._is_computed_without_scores(name)
             if may_be_score and self._scores.knows(name):
                 continue
             self._check_metric(name, allowed, meaningless)
 
     def _available_metrics(self) -> list[str]:
         """Return the names of the built-in metrics and of those of the problem."""
-        names = [*BUILT_IN, *self._of_mean_model, *self._of_node_models]
+        names = [*BUILT_IN, *self._mean_model_metrics, *self._node_model_metrics]
         # Perplexity needs a test loss of classes, and only problems with classes have an accuracy.
-        has_perplexity = {"test_loss", "test_accuracy"} <= self._of_mean_model.keys()
+        has_perplexity = {"test_loss", "test_accuracy"} <= self._mean_model_metrics.keys()
         return names if has_perplexity else [name for name in names if name != "test_perplexity"]
 
     def _meaningless_metrics(self) -> tuple[str, ...]:
         """Return the built-in metrics that have no meaning for this problem."""
-        names = MEANINGLESS[self._goal]
+        names = MEANINGLESS_BY_GOAL[self._goal]
         if self._private_dim:
             # Some coordinates have a separate solution for each node, so there is no single optimum to divide by.
             names += ("relative_error",)
@@ -771,7 +773,7 @@ class Observer:
         # `name` comes without the prefix of a known model. So in `teacher.test_f1`, the model `teacher` is unknown,
         # unless the problem or the algorithm has a metric with this whole name.
         ends_with_score = score_in(rest) is not None
-        has_unknown_model = ends_with_score and not self._is_provided(name)
+        has_unknown_model = ends_with_score and not self._is_computed_without_scores(name)
         if has_unknown_model:
             models = ", ".join(dict.fromkeys(("server", *self._model_names)))
             raise InputError(f"record.metrics: this method has no model {model!r}, as in {name!r}. Use {models}")
@@ -787,7 +789,7 @@ class Observer:
     def _refuse_undefined(self) -> None:
         """Raise an error if a metric needs an optimum or a step size that this run does not have."""
         metrics = [self._model_and_metric(name)[1] for name in self.names]
-        lacking = [name for name in OF_OPTIMUM if name in metrics]
+        lacking = [name for name in METRICS_NEEDING_OPTIMUM if name in metrics]
         if lacking and self.optimum is None:
             kind = self._problem.kind
             raise InputError(
@@ -822,9 +824,9 @@ def _optimum_for(problem: Problem, names: Sequence[str] | None) -> torch.Tensor 
     The optimum of a large problem can take longer than the run, so it is only computed if one of the metrics `names`
     needs it. `names=None` stands for the default metrics, which do.
     """
-    if problem.dim * int(problem.records.sum()) <= SMALL:
+    if problem.dim * int(problem.records.sum()) <= SMALL_PROBLEM_SIZE:
         return problem.optimum()
-    if names is not None and not any(name.rpartition(".")[2] in OF_OPTIMUM for name in names):
+    if names is not None and not any(name.rpartition(".")[2] in METRICS_NEEDING_OPTIMUM for name in names):
         return None
     with explained("the optimum, for the metric distance", "set record.metrics: [loss, consensus]"):
         return problem.optimum()

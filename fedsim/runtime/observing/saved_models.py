@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from fedsim.runtime.observing.metrics import Observer
     from fedsim.runtime.prepared import Prepared
 
-LARGE = 1 << 30  # largest total size in bytes for which the models of all nodes are saved
+MOST_NODE_MODEL_BYTES = 1 << 30  # largest total size in bytes for which the models of all nodes are saved
 
 
-class Keeper:
+class ModelSaver:
     """Writes models into the folder of a run. All ranks call it, and rank 0 writes.
 
     Args:
@@ -71,7 +71,7 @@ class Keeper:
         self._best = self._sign * value
         mean = self._observer.common(x)
         if self._prepared.layout.rank == 0:
-            write_rows(self._folder / BEST, self._without_private(mean[0].numpy()))
+            write_rows(self._folder / BEST, self._without_private_variables(mean[0].numpy()))
 
     def ended(self, runner: Runner) -> None:
         """Write the final models and the clients' metrics, unless the user's code holds the models, as in Flower.
@@ -82,7 +82,7 @@ class Keeper:
         if not p.kind.has_models:
             return
         self._write_final_models(runner.models())
-        self._keep_clients(runner)
+        self._save_client_scores(runner)
         if p.layout.rank == 0 and p.problem.box is not None:
             write_points(self._folder, p.problem.in_user_units)
 
@@ -94,14 +94,20 @@ class Keeper:
         """
         p = self._prepared
         common = self._observer.common(models)[0].numpy()
-        are_equal = self._are_equal(models)
+        are_equal = self._all_equal_server_model(models)
         tensor_layout, shared_tensors = p.problem.tensors()
         # Every rank caches the module: under a launcher, each runs the user's script, which may use it at its end.
         remember(self._folder, p.problem.module, p.problem.node_states)
         if p.layout.rank == 0:
             n_nodes_using_common = p.layout.n if are_equal else 0
-            write_mean(self._folder, self._without_private(common), tensor_layout, shared_tensors, n_nodes_using_common)
-        if self._wants_node_models() and not are_equal and p.layout.n * common.nbytes <= LARGE:
+            write_mean(
+                self._folder,
+                self._without_private_variables(common),
+                tensor_layout,
+                shared_tensors,
+                n_nodes_using_common,
+            )
+        if self._wants_node_models() and not are_equal and p.layout.n * common.nbytes <= MOST_NODE_MODEL_BYTES:
             rows = gather_rows(as_tensor(models).numpy(), p.layout)
             if rows is not None:
                 write_rows(self._folder / NODES, rows, p.topology.position)
@@ -118,14 +124,14 @@ class Keeper:
         is_in_sweep = bool(p.scenario.cell)  # Only the runs of a sweep have a cell of its grid.
         return not is_in_sweep or (are_personal and not p.scenario.is_tuning)
 
-    def _are_equal(self, models: Models) -> bool:
+    def _all_equal_server_model(self, models: Models) -> bool:
         """Return whether the clients of all ranks have exactly the server's model, so that one copy suffices.
 
         If the algorithm has no model named "server", they are compared with the first client. Nodes of a graph, and
         nodes with private variables, count as different without a comparison.
         """
         p = self._prepared
-        model_by_name = self._observer.named
+        model_by_name = self._observer.model_by_name
         if not p.topology.is_server or private_dim(p.problem):
             return False
         if model_by_name is None or "server" not in p.algorithm.models():
@@ -143,13 +149,13 @@ class Keeper:
         digests = p.layout.transport.all_gather(np.frombuffer(digest, np.uint8).copy())
         return is_equal and all(other.tobytes() == digest for other in digests)
 
-    def _without_private(self, mean: NDArray[Any]) -> NDArray[Any]:
+    def _without_private_variables(self, mean: NDArray[Any]) -> NDArray[Any]:
         """Return the mean model without the private variables of the nodes, whose mean has no meaning."""
         return mean[: len(mean) - private_dim(self._prepared.problem)]
 
-    def _keep_clients(self, runner: Runner) -> None:
+    def _save_client_scores(self, runner: Runner) -> None:
         """Write the final metrics of each client's model on its own held-out records."""
-        if not self._should_keep_clients():
+        if not self._should_save_client_scores():
             return
         p = self._prepared
         values = self._observer.of_clients(runner.models())
@@ -161,7 +167,7 @@ class Keeper:
             by_node_number = rows[p.topology.position]  # `[n, metrics]`
             self._write_clients(dict(zip(values, by_node_number.T, strict=True)))
 
-    def _should_keep_clients(self) -> bool:
+    def _should_save_client_scores(self) -> bool:
         """Return whether the clients can be scored on records of their own, and the scores may be saved."""
         p = self._prepared
         are_client_scores_recorded = any(name.startswith("own_test") for name in self._observer.names)

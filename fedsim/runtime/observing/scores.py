@@ -40,7 +40,7 @@ Cache = dict[tuple[str, ...], Any]  # the predictions of some models by scope an
 PREDICTION = ("prediction",)
 
 
-def _of_sklearn(name: str, *arguments: torch.Tensor, **options: Any) -> float:
+def _sklearn_score(name: str, *arguments: torch.Tensor, **options: Any) -> float:
     from sklearn import metrics
 
     # scikit-learn warns of classes without records, which are usual for a single client.
@@ -67,8 +67,8 @@ def _f1(p: Predictions) -> float:
         # Positions without a label count as true negatives, which do not affect F1.
         is_positive = p.labels == 1
         is_predicted_positive = (predicted_classes == 1) & (p.labels != IGNORED)
-        return _of_sklearn("f1_score", is_positive, is_predicted_positive, average="macro")
-    return _of_sklearn("f1_score", *_labelled(p), average="macro")
+        return _sklearn_score("f1_score", is_positive, is_predicted_positive, average="macro")
+    return _sklearn_score("f1_score", *_labelled(p), average="macro")
 
 
 def _has_diverged(p: Predictions) -> bool:
@@ -96,7 +96,7 @@ def _auc(p: Predictions) -> float:
     values = []
     for is_positive, score in binary_tasks:
         if is_positive.any() and not is_positive.all():
-            values.append(_of_sklearn("roc_auc_score", is_positive, score))
+            values.append(_sklearn_score("roc_auc_score", is_positive, score))
     return float(np.mean(values)) if values else math.nan
 
 
@@ -115,15 +115,15 @@ def _targets(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor
     return [(label[is_known], output[is_known]) for label, output, is_known in columns if is_known.any()]
 
 
-def _of_numbers(name: str, p: Predictions) -> float:
-    values = [_of_sklearn(name, *pair) for pair in _targets(name, p)]
+def _regression_score(name: str, p: Predictions) -> float:
+    values = [_sklearn_score(name, *pair) for pair in _targets(name, p)]
     return float(np.mean(values)) if values else math.nan
 
 
 def _r2(p: Predictions) -> float:
     """Return the coefficient of determination, or nan if a target is constant, and thus has no variance."""
     is_constant = any((labels == labels[0]).all(dim=0).any() for labels, _ in _targets("r2", p))
-    return math.nan if is_constant else _of_numbers("r2_score", p)
+    return math.nan if is_constant else _regression_score("r2_score", p)
 
 
 def _outputs(name: str, p: Predictions) -> torch.Tensor:
@@ -138,15 +138,15 @@ def _outputs(name: str, p: Predictions) -> torch.Tensor:
 BUILT_IN: dict[str, tuple[str, Callable[[Predictions], float]]] = {
     "loss": ("", loss_of),
     "accuracy": ("classes", accuracy_of),
-    "balanced_accuracy": ("classes", lambda p: _of_sklearn("balanced_accuracy_score", *_labelled(p))),
+    "balanced_accuracy": ("classes", lambda p: _sklearn_score("balanced_accuracy_score", *_labelled(p))),
     "f1": ("classes", _f1),
     "auc": ("scores", _auc),
-    "mae": ("numbers", partial(_of_numbers, "mean_absolute_error")),
+    "mae": ("numbers", partial(_regression_score, "mean_absolute_error")),
     "r2": ("numbers", _r2),
 }
 """For each score, the kind of answers that it needs (`Problem.answer_kinds`), and its function."""
-WITHOUT_OUTPUTS = ("loss", "accuracy", "balanced_accuracy")
-RATES = ("accuracy", "balanced_accuracy", "f1", "auc")  # scores from 0 to 1
+SCORES_WITHOUT_OUTPUTS = ("loss", "accuracy", "balanced_accuracy")
+SCORES_FROM_0_TO_1 = ("accuracy", "balanced_accuracy", "f1", "auc")  # scores from 0 to 1
 
 
 class _ScoreName(NamedTuple):
@@ -206,7 +206,7 @@ class Scores:
             score = _load_custom_score(name, entry, base, objects or {})
             self._custom_scores.append(score)
             self._functions[name] = partial(_of_user, name, score)
-        self.custom = tuple(custom)  # only the names
+        self.custom_names = tuple(custom)  # only the names
         self._needs_outputs = False
         self._undefined: dict[str, str] = {}
         self._notes_on_definitions: dict[str, str] = {}
@@ -243,7 +243,7 @@ class Scores:
             return False
         parts = self._parts(name)
         self._check_computable(name, parts)
-        self._needs_outputs |= parts.function not in WITHOUT_OUTPUTS
+        self._needs_outputs |= parts.function not in SCORES_WITHOUT_OUTPUTS
         if not parts.suffix:
             return True
         # A suffix summarises the nodes or selects some, so it needs a value for each node.
@@ -306,7 +306,7 @@ class Scores:
         if parts.scope == "pooled_":
             # Each node predicts its own records, and all predictions are scored together.
             by_node = self._predictions("own_", parts.split, x, cache)
-            predictions = self._pooled(by_node, self._counted_nodes(parts.suffix, left_out))
+            predictions = self._pooled_predictions(by_node, self._counted_nodes(parts.suffix, left_out))
         else:
             (predictions,) = self._predictions("", parts.split, common, cache)
         value = self._score(parts.function, predictions)
@@ -419,7 +419,8 @@ class Scores:
         """Return a score of some predictions: nan without labels, and the worst value if the model has diverged.
 
         Loss and accuracy are exempt from both rules, and are always computed. The worst value is 0 for scores from 0 to
-        1 (`RATES`). If a record has several labels, `f1` and `auc` also get a note on how they are averaged.
+        1 (`SCORES_FROM_0_TO_1`). If a record has several labels, `f1` and `auc` also get a note on how they are
+        averaged.
         """
         if score in ("loss", "accuracy"):
             return self._functions[score](p)
@@ -431,12 +432,12 @@ class Scores:
                 "the positions of a sequence, flatten outputs and labels in step"
             )
         if _has_diverged(p):
-            if score in RATES:
+            if score in SCORES_FROM_0_TO_1:
                 return 0.0
             return -math.inf if higher_is_better(f"test_{score}", self.directions) else math.inf
         return self._functions[score](p)
 
-    def _pooled(self, own: Sequence[Predictions], counted: NDArray[np.bool_]) -> Predictions:
+    def _pooled_predictions(self, own: Sequence[Predictions], counted: NDArray[np.bool_]) -> Predictions:
         """Return the predictions of all nodes in the mask `counted`."""
         owners = np.repeat(self._layout.nodes, [len(one.labels) for one in own])
         # Each field of the predictions, such as the labels, is joined over the nodes.
