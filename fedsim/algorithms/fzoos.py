@@ -18,11 +18,11 @@ from fedsim.api.ranges import Count, NonNegativeFloat, NonNegativeInt, Positive
 from fedsim.api.requests import Mean, Rows, Shared, Sum
 from fedsim.errors import InputError
 from fedsim.surrogate.clients import Clients
-from fedsim.surrogate.correction import best_length, theory_length
+from fedsim.surrogate.correction import best_gamma, theoretical_gamma
 from fedsim.surrogate.features import Features, features
 from fedsim.surrogate.history import History
 from fedsim.surrogate.kernels import Kernel, Name
-from fedsim.surrogate.length_scale import STEPS, best
+from fedsim.surrogate.length_scale import N_LENGTH_SCALES, best
 
 Scale = Annotated[float, Field(ge=1e-50, le=1e50)]  # the fourth power must not overflow or become 0
 
@@ -235,7 +235,7 @@ class FZooS(Federated):
 
         The printed formulas only name the main terms. T is the number of local steps, and M that of the features.
         """
-        n_candidate_scales = STEPS  # 16
+        n_candidate_scales = N_LENGTH_SCALES  # 16
         n_likelihoods = n_candidate_scales if self.length_scale == "fit" else 0
         n_safeguard_values = 2 if self.safeguard else 0  # the values at the old and the new point are queried and sent
         n_queries = self.per_round + n_safeguard_values
@@ -284,7 +284,7 @@ class FZooS(Federated):
         if not self.repeat_query:
             points = torch.cat([centre[:, None], points], dim=1)
         clients = self._clients_without_queries(centre, f, capacity=points.shape[1])
-        clients.ask(points)  # evaluates the points, and stores their values
+        clients.evaluate(points)
         return clients
 
     def _clients_without_queries(self, centre: torch.Tensor, f: Oracle, capacity: int) -> Clients:
@@ -293,7 +293,9 @@ class FZooS(Federated):
         no_points = centre.new_zeros((rows, 0, dim))
         no_values = centre.new_zeros((rows, 0))
         no_counts = np.zeros(f.n, np.int64)
-        return Clients(f, no_points, no_values, no_counts, asks=capacity, memory=None, make=self._history)
+        return Clients(
+            f, no_points, no_values, no_counts, n_new_queries=capacity, memory=None, make_history=self._history
+        )
 
     async def _first_scale(self, centre: torch.Tensor, clients: Clients, f: Oracle) -> torch.Tensor:
         """Return every client's first length scale `[rows]`: the jointly fitted one, the given one, or 1."""
@@ -321,7 +323,7 @@ class FZooS(Federated):
         x = self._local_steps(s, k, clients, f, rng)
         averages, weights, feature_scales = await self._exchange_points_and_weights(x, s, clients, f, rng)
         new_noise_increases = clients.per_row(
-            lambda _, history: torch.tensor(history.raised), torch.zeros_like(s.raised)
+            lambda _, history: torch.tensor(history.n_noise_increases), torch.zeros_like(s.raised)
         )
         server_minus_client_weights = (averages.mean_weights - weights).double()  # gives the next round's correction
         client_weights = None if s.own is None else weights.double()  # only kept for `gamma: learned`
@@ -368,14 +370,14 @@ class FZooS(Federated):
     def _local_steps(self, s: FZooSState, k: int, clients: Clients, f: Oracle, rng: Draws) -> torch.Tensor:
         """Return the clients' points after the local steps, `[rows, dim]` float64.
 
-        `clients.ask` evaluates points and stores their values, which improves the surrogates. Clients query each new
-        point, and `active` further ones around it. With `repeat_query`, they also query the start again. `clip`
+        `clients.evaluate` evaluates points and stores their values, which improves the surrogates. Clients query each
+        new point, and `active` further ones around it. With `repeat_query`, they also query the start again. `clip`
         projects the points onto the problem's box.
         """
         x = s.x.double().expand(len(f.nodes), -1)
         moments = self.optimiser.start(x)
         if self.repeat_query:
-            clients.ask(x[:, None])
+            clients.evaluate(x[:, None])
         is_corrected = k > 0 and self.gamma != 0.0  # the correction needs the weights of an earlier round
         random_features = self._features(s, x.shape[1]) if is_corrected else None
         for t in range(self.local_steps):
@@ -385,10 +387,10 @@ class FZooS(Federated):
             x, moments = self.optimiser(x, g, moments, t)
             if self.clip:
                 x = f.inside(x)
-            clients.ask(x[:, None])
+            clients.evaluate(x[:, None])
             is_last_step = t + 1 == self.local_steps
             if self.active and not is_last_step:
-                clients.ask(self._points_to_query(x, self.radius, f"candidates {t}", clients, f, rng))
+                clients.evaluate(self._points_to_query(x, self.radius, f"candidates {t}", clients, f, rng))
         return x
 
     def _surrogate_gradients(self, x: torch.Tensor, clients: Clients) -> torch.Tensor:
@@ -417,7 +419,7 @@ class FZooS(Federated):
             server_gradients = corrections + random_features.gradients(x, feature_scales, client_weights)
             for row, correction in enumerate(corrections):
                 # This factor in [0, 1] brings g nearest to the server's gradient.
-                gamma = best_length(server_gradients[row] - g[row], correction)
+                gamma = best_gamma(server_gradients[row] - g[row], correction)
                 g[row] += gamma * correction
             return
         n_clients = s.counts.shape[1]  # `counts` has a column for every client, also for those of other blocks
@@ -430,7 +432,7 @@ class FZooS(Federated):
             return 1.0 / (t + 1)
         if self.gamma == "theory":
             assert self.heterogeneity is not None
-            return theory_length(history, x, self.heterogeneity, n_clients, self.features)
+            return theoretical_gamma(history, x, self.heterogeneity, n_clients, self.features)
         assert not isinstance(self.gamma, str)
         return float(self.gamma)
 
@@ -455,14 +457,14 @@ class FZooS(Federated):
         return torch.full_like(old_scales, most_likely_scale)
 
     def _likelihoods(self, clients: Clients, x: torch.Tensor) -> torch.Tensor:
-        """Return each client's likelihoods of the `STEPS` candidate length scales near its point, `[rows, STEPS]`.
+        """Return each client's likelihoods of the candidate length scales near its point, `[rows, N_LENGTH_SCALES]`.
 
         Only `length_scale: fit` needs them, to fit one scale for all clients. Otherwise, the result has no columns, so
         that nothing is sent.
         """
         if self.length_scale != "fit":
             return torch.zeros((len(x), 0), dtype=torch.float64)
-        shape_of_result = torch.zeros((len(x), STEPS), dtype=torch.float64)
+        shape_of_result = torch.zeros((len(x), N_LENGTH_SCALES), dtype=torch.float64)
         return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), shape_of_result)
 
     def _ask_around(self, server_point: torch.Tensor, x: torch.Tensor, clients: Clients, f: Oracle, rng: Draws) -> None:
@@ -474,7 +476,7 @@ class FZooS(Federated):
         half_drift = 0.5 * (centre - x).abs().mean(dim=1)[:, None]
         radius = torch.where(half_drift > 0.0, half_drift, self.radius)  # a single client has no drift
         near = self._points_to_query(centre, radius, "server candidates", clients, f, rng, is_at_server=True)
-        clients.ask(torch.cat([centre[:, None], near], dim=1))
+        clients.evaluate(torch.cat([centre[:, None], near], dim=1))
 
     def _points_to_query(
         self,
@@ -543,13 +545,13 @@ class FZooS(Federated):
         """Return the feature weights `[M]` that fit one client's queries near `centre`.
 
         The fit uses values that are scaled to [0, 1]. It increases the noise until its matrix is positive definite, and
-        `history.raised` counts these increases.
+        `history.n_noise_increases` counts these increases.
         """
         points, unit_values, value_range, noise = history.normalised(centre, self.feature_window)
         if self.feature_noise is not None:
             noise = self.feature_noise
         unit_weights, n_noise_increases = random_features.weights(points, unit_values, length_scale, noise)
-        history.raised += n_noise_increases
+        history.n_noise_increases += n_noise_increases
         return unit_weights * value_range
 
     def _features(self, s: FZooSState, dim: int) -> Features:

@@ -339,7 +339,7 @@ class Muon(_Rule):
 
         They start at 0.
         """
-        others = sum(part.stop - part.start for part in self._others(x.shape[1]))
+        others = sum(part.stop - part.start for part in self._non_matrix_columns(x.shape[1]))
         return x.new_zeros(len(x), 1, x.shape[1] + others)
 
     def _step(
@@ -412,7 +412,7 @@ class Muon(_Rule):
         dim = x.shape[1]
         squares_start = dim
         chunks = []
-        for non_matrix in self._others(dim):
+        for non_matrix in self._non_matrix_columns(dim):
             for offsets in parts(x[:, non_matrix]):  # they count from the start of this range
                 columns = slice(non_matrix.start + offsets.start, non_matrix.start + offsets.stop)
                 square_columns = slice(squares_start + offsets.start, squares_start + offsets.stop)
@@ -432,7 +432,7 @@ class Muon(_Rule):
         shift = dim - size_of_earlier_matrices
         return [mean_gradients, slice(begin + shift, end + shift)]
 
-    def _others(self, dim: int) -> list[slice]:
+    def _non_matrix_columns(self, dim: int) -> list[slice]:
         """Return the parts of x that belong to no matrix."""
         gaps = []
         gap_start = 0

@@ -145,7 +145,7 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
     """
     if hasattr(cls, "search_space"):
         return _checked(cls, cls.search_space(scales))
-    kind = name if name in PRESETS else _own_kind(cls)
+    kind = name if name in PRESETS else _builtin_kind(cls)
     tuned_options = _further_keys(scales).get(kind, {})
     usual_step = Around(1 / scales.L)
     space: dict[str, Any] = {key: usual_step for key in _step_keys(cls) if key not in tuned_options}
@@ -196,8 +196,8 @@ def step_key(cls: type) -> str | None:
     """
     if "lr" in keys_of(cls):
         return "lr"
-    if _own_kind(cls) in PLAIN_STEPS:
-        return PLAIN_STEPS[_own_kind(cls)]
+    if _builtin_kind(cls) in PLAIN_STEPS:
+        return PLAIN_STEPS[_builtin_kind(cls)]
     if _step_fields(cls):
         return _step_fields(cls)[0]
     optimisers = filter(is_dataclass, _types_of(cls, "optimiser"))
@@ -215,7 +215,7 @@ def is_real(cls: type, key: str) -> bool:
     return list not in origins
 
 
-def _own_kind(cls: type) -> str:
+def _builtin_kind(cls: type) -> str:
     """Return the kind of the nearest class of fedsim among the bases, or an empty text."""
     for base in cls.__mro__:
         if base.__module__.startswith("fedsim.") and "kind" in vars(base):

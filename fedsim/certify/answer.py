@@ -22,8 +22,8 @@ from fedsim.files import writing
 if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
-QUICK = 24  # number of states and inputs of a round up to which a certificate takes less than two seconds
-ENOUGH = 20.0  # the instance runs until the distance has changed by the factor exp(20)
+MAX_QUICK_SIZE = 24  # number of states and inputs of a round up to which a certificate takes less than two seconds
+TARGET_LOG_CHANGE = 20.0  # the instance runs until the distance has changed by the factor exp(20)
 
 
 @dataclass(frozen=True)
@@ -33,16 +33,16 @@ class Answer:
     Attributes:
         case: the method, with the problems and networks.
         speed: the proved speed (see `Case`), or None if there is no certificate.
-        found: factor by which a round changes the distance to the fixed point on the slowest instance of the search. If
-            it is above 1, the method diverges. None if there was no search.
-        instance: this instance, as a scenario.
+        worst_growth: factor by which a round changes the distance to the fixed point on the slowest instance of the
+            search. If it is above 1, the method diverges. None if there was no search.
+        worst_scenario: this instance, as a scenario.
         advice: similar settings that have a certificate, if the method has none.
     """
 
     case: Case
     speed: float | None
-    found: float | None = None
-    instance: Mapping[str, Any] | None = None
+    worst_growth: float | None = None
+    worst_scenario: Mapping[str, Any] | None = None
     advice: tuple[str, ...] = ()
 
     def text(self, file: Path | None = None) -> str:
@@ -52,10 +52,10 @@ class Answer:
         """
         where = self._where(file)
         proved_speed = self.speed
-        worst_growth = self.found  # factor by which a round changes the distance on that problem
+        worst_growth = self.worst_growth  # factor by which a round changes the distance on that problem
         certified_alternatives = self.advice
         if proved_speed is None and worst_growth is not None and worst_growth > 1:
-            for_some_problem = self.about("some")
+            for_some_problem = self.scope_text("some")
             lines = [f"Diverges {for_some_problem}: grows by {_short(worst_growth)} a round{where}"]
         else:
             lines = [self._verdict_on_proof()]
@@ -66,17 +66,17 @@ class Answer:
 
     def _where(self, file: Path | None) -> str:
         """Return the end of a sentence that names the size of the slowest instance and its file, if there are any."""
-        if self.instance is None:
+        if self.worst_scenario is None:
             return ""
         written = f", written to {file}" if file else ""
-        return f" on {self.instance['topology']['n']} nodes{written}"
+        return f" on {self.worst_scenario['topology']['n']} nodes{written}"
 
     def _verdict_on_proof(self) -> str:
         """Return a sentence that says how fast the method provably converges, or that there is no certificate.
 
         `speed` is None if no proof was found, even for `SLOWEST`, the smallest speed that the search tries.
         """
-        for_every_problem = self.about("every")
+        for_every_problem = self.scope_text("every")
         if self.speed is None:
             return (
                 f"No certificate {for_every_problem}: no quadratic measure of the distance was found to shrink by"
@@ -85,7 +85,7 @@ class Answer:
         speed_in_words = self.case.contraction(self.speed)
         return f"{speed_in_words[0].upper()}{speed_in_words[1:]}, {for_every_problem} (proved in exact arithmetic)"
 
-    def about(self, which: str) -> str:
+    def scope_text(self, which: str) -> str:
         """Return a description of the problems, networks and starting points: `for every ...` or `for some ...`."""
         if self.case.networks:
             networks = f" and {which} {self.case.networks}"
@@ -104,14 +104,13 @@ class Answer:
         """
         case = self.case
         proof_in_words = None if self.speed is None else case.contraction(self.speed)
-        minimiser_is_fixed_point = case.rests
-        worst_observed_factor = self.found  # by which a round changes the distance, on the slowest problem found
-        n_nodes_of_slowest_problem = None if self.instance is None else self.instance["topology"]["n"]
+        worst_observed_factor = self.worst_growth  # by which a round changes the distance, on the slowest problem found
+        n_nodes_of_slowest_problem = None if self.worst_scenario is None else self.worst_scenario["topology"]["n"]
         return {
             "problems": case.problems,
             "networks": case.networks,
             "proved": proof_in_words,
-            "exact": minimiser_is_fixed_point,
+            "exact": case.minimiser_is_fixed_point,
             "speed": self.speed,
             "found": worst_observed_factor,
             "advice": self.advice,
@@ -126,8 +125,8 @@ def certify(case: Case) -> Answer:
     worst_growth, worst_scenario = _slowest_instance(case)
     if proved_speed is None:
         advice = tuple(_certified_instead(case))
-        return Answer(case, speed=None, found=worst_growth, instance=worst_scenario, advice=advice)
-    return Answer(case, speed=float(proved_speed), found=worst_growth, instance=worst_scenario)
+        return Answer(case, speed=None, worst_growth=worst_growth, worst_scenario=worst_scenario, advice=advice)
+    return Answer(case, speed=float(proved_speed), worst_growth=worst_growth, worst_scenario=worst_scenario)
 
 
 def _slowest_instance(case: Case) -> tuple[float | None, dict[str, Any] | None]:
@@ -135,15 +134,15 @@ def _slowest_instance(case: Case) -> tuple[float | None, dict[str, Any] | None]:
 
     Both are None if the method is asynchronous, uses a Laplacian or compresses messages.
     """
-    if not (isinstance(case, RoundCase) and case.free):
+    if not (isinstance(case, RoundCase) and case.supports_worst_search):
         return None, None
-    allowed_instances = case.claim
-    disagreement = case.rest  # the recursion of the nodes' deviations from their mean
+    allowed_instances = case.assumptions
+    disagreement = case.disagreement  # the recursion of the nodes' deviations from their mean
     growth, slowest = worst(allowed_instances, case.mean, disagreement)
     return growth, _scenario(case, growth, slowest.curvature[0], slowest.mixing[0])  # a batch with one instance
 
 
-def at_once(p: Prepared) -> Answer | None:
+def try_quick_proof(p: Prepared) -> Answer | None:
     """Try quickly to prove the convergence of a run's method, without a search for its slowest problem.
 
     Returns:
@@ -158,7 +157,7 @@ def at_once(p: Prepared) -> Answer | None:
         return None
     digits = DIGITS if isinstance(case, RoundCase) else 2  # proofs for asynchronous methods take ten times as long
     try:
-        inequalities = case.needed()
+        inequalities = case.proof_inequalities()
         speed = fastest(inequalities, digits=digits)
     except OverflowError:  # for example, if L is 1e300
         return None
@@ -171,14 +170,14 @@ def _takes_too_long(case: Case) -> bool:
     """Return whether a synchronous method's recursion is so large that a proof may take more than two seconds."""
     if not isinstance(case, RoundCase):
         return False
-    disagreement_matrix = case.rest.next
+    disagreement_matrix = case.disagreement.transition
     n_states_and_inputs = disagreement_matrix.shape[1]
-    return n_states_and_inputs > QUICK
+    return n_states_and_inputs > MAX_QUICK_SIZE
 
 
 def _has_untried_proofs(case: Case) -> bool:
     """Return whether a full search would also try a proof with another number of past rounds than the quick one."""
-    return isinstance(case, RoundCase) and len(case.memories) > 1
+    return isinstance(case, RoundCase) and len(case.history_lengths) > 1
 
 
 def slope(p: Prepared) -> Guarantee | None:
@@ -187,11 +186,10 @@ def slope(p: Prepared) -> Guarantee | None:
     Its prefactor is unknown, so it only gives the slope in a log plot. The result is None if there is no quick
     proof, or if the minimiser is no fixed point of the method.
     """
-    quick_proof = at_once(p)
+    quick_proof = try_quick_proof(p)
     if quick_proof is None or quick_proof.speed is None:
         return None
-    minimiser_is_fixed_point = quick_proof.case.rests
-    if not minimiser_is_fixed_point:
+    if not quick_proof.case.minimiser_is_fixed_point:
         return None
     if isinstance(quick_proof.case, RoundCase):
         contraction_per_round = 1 - quick_proof.speed
@@ -211,9 +209,9 @@ def write(answer: Answer, file: Path) -> Path | None:
     """
     import yaml
 
-    if answer.instance is None:
+    if answer.worst_scenario is None:
         return None
-    text = yaml.safe_dump(dict(answer.instance), sort_keys=False, default_flow_style=None, width=120)
+    text = yaml.safe_dump(dict(answer.worst_scenario), sort_keys=False, default_flow_style=None, width=120)
     with writing(file):
         file.write_text(text, encoding="utf-8")
     return file
@@ -227,10 +225,10 @@ def _short(rate: float) -> str:
 
 def _scenario(case: RoundCase, rate: float, curvatures: Any, mixing: Any) -> dict[str, Any]:
     """Return an instance as a scenario with enough rounds to show its rate."""
-    sections = quadratics(case.method, curvatures, mixing if "W" in case.claim.spectrum else None)
+    sections = quadratics(case.method, curvatures, mixing if "W" in case.assumptions.spectrum else None)
     # The bounds keep the horizon finite for rates near 0 and near 1.
     change_per_round = max(abs(math.log(max(rate, 1e-9))), 1e-3)
-    rounds = math.ceil(ENOUGH / change_per_round)
+    rounds = math.ceil(TARGET_LOG_CHANGE / change_per_round)
     verb = "grows" if rate > 1 else "contracts"
     claim = f"{case.name} {verb} by {_short(rate)} a round here"
     return {"name": "worst", "claim": claim, **sections, "schedule": {"horizon": rounds}}
@@ -251,9 +249,9 @@ def _certified_instead(case: Case) -> Iterator[str]:
 
 def _speed_with_lazy_mixing(case: RoundCase) -> Fraction | None:
     """Return the proved speed with `(I + W) / 2`, or None if there is no proof or W has no negative eigenvalue."""
-    low, high = case.claim.spectrum.get("W", (0, 0))
+    low, high = case.assumptions.spectrum.get("W", (0, 0))
     if low >= 0:
         return None
-    spectrum = {**case.claim.spectrum, "W": ((1 + low) / 2, (1 + high) / 2)}
-    lazy_case = replace(case, claim=replace(case.claim, spectrum=spectrum))
+    spectrum = {**case.assumptions.spectrum, "W": ((1 + low) / 2, (1 + high) / 2)}
+    lazy_case = replace(case, assumptions=replace(case.assumptions, spectrum=spectrum))
     return lazy_case.speed()

@@ -15,10 +15,10 @@ from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
 from fedsim.api.frozen import field_values
 from fedsim.certify import events
 from fedsim.certify.certificate import DIGITS, SLOWEST, Inequalities, fastest
-from fedsim.certify.decomposition import Direction, rests_at_optimum, split
-from fedsim.certify.exact import meant, simple
+from fedsim.certify.decomposition import ExactRecursion, rests_at_optimum, split
+from fedsim.certify.exact import as_simple_fraction, intended_fraction
 from fedsim.certify.recursion import Recursion, extract
-from fedsim.certify.rounds import Claim, RoundInequalities
+from fedsim.certify.rounds import Assumptions, RoundInequalities
 from fedsim.components.factory import build
 from fedsim.errors import InputError, Unsupported
 from fedsim.runtime.prepared import Prepared
@@ -26,8 +26,10 @@ from fedsim.scenario.overrides import override
 from fedsim.topology.spectral import laplacian
 
 # The function `V` of a proof can include past rounds, but the inequalities grow with the square of the inputs.
-MANY = 6  # inputs per round above which a proof without past rounds is tried first
-MOST = 8  # inputs per round above which past rounds are never included, because a proof would take five seconds
+MAX_INPUTS_CHEAP_PAST = 6  # inputs per round above which a proof without past rounds is tried first
+MAX_INPUTS_WITH_PAST = (
+    8  # inputs per round above which past rounds are never included, because a proof would take five seconds
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -41,7 +43,7 @@ class Case(ABC):
     prepared: Prepared
 
     @abstractmethod
-    def needed(self) -> Inequalities:
+    def proof_inequalities(self) -> Inequalities:
         """Return the inequalities of a proof."""
 
     @property
@@ -59,7 +61,7 @@ class Case(ABC):
         """Return the meaning of a speed, as text."""
 
     @property
-    def rests(self) -> bool:
+    def minimiser_is_fixed_point(self) -> bool:
         """Whether the minimiser is a fixed point of the method."""
         return True
 
@@ -95,12 +97,12 @@ class Case(ABC):
 
     def speed(self, above: Fraction = SLOWEST, digits: int = DIGITS) -> Fraction | None:
         """Return the largest proved speed, or None if no speed of at least `above` has a proof."""
-        return fastest(self.needed(), above, digits)
+        return fastest(self.proof_inequalities(), above, digits)
 
-    def having(self, key: str, value: float) -> Self:
+    def with_parameter(self, key: str, value: float) -> Self:
         """Return a copy of this case in which the method's parameter `key` has another value.
 
-        The copy keeps the problems and networks, which `playing` carries over to the changed run.
+        The copy keeps the problems and networks, which `with_run` carries over to the changed run.
 
         Raises:
             InputError: the value is outside the range of the parameter.
@@ -119,10 +121,10 @@ class Case(ABC):
             algorithm = scenario.make_algorithm().scheduled(n_rounds, p.setting)
         except ValueError as error:
             raise InputError(f"certify: {key} = {value:g}: {error}") from None
-        return self.playing(replace(p, scenario=scenario, algorithm=algorithm))
+        return self.with_run(replace(p, scenario=scenario, algorithm=algorithm))
 
     @abstractmethod
-    def playing(self, p: Prepared) -> Self:
+    def with_run(self, p: Prepared) -> Self:
         """Return the case for another run, with the same problems and networks."""
 
 
@@ -130,9 +132,9 @@ class Case(ABC):
 class RoundCase(Case):
     """The case of a synchronous method, split into the mean of the nodes and their disagreement."""
 
-    claim: Claim
-    mean: Direction
-    rest: Direction
+    assumptions: Assumptions
+    mean: ExactRecursion
+    disagreement: ExactRecursion
 
     @classmethod
     def of(cls, p: Prepared, changing: bool = False) -> RoundCase:
@@ -146,9 +148,9 @@ class RoundCase(Case):
         """
         first_rounds, later_round, eigenvalue_ranges = _recursions_and_intervals(p)
         mean, disagreement = split(first_rounds, later_round, eigenvalue_ranges)
-        # `remembered` has pairs of states of which one is the matrix times the other. A changing matrix breaks them.
+        # `tied_pairs` has pairs of states of which one is the matrix times the other. A changing matrix breaks them.
         if changing:
-            disagreement = replace(disagreement, remembered=())
+            disagreement = replace(disagreement, tied_pairs=())
         stays_at_optimum = rests_at_optimum(mean, disagreement, eigenvalue_ranges, changing)
         compresses = any(operator.kind == "error" for operator in later_round.operators)
         if compresses and not stays_at_optimum:
@@ -158,51 +160,58 @@ class RoundCase(Case):
             )
         L, mu = _curvature(p)
         return cls(
-            p, Claim(L, mu, spectrum=eigenvalue_ranges, changing=changing, rests=stays_at_optimum), mean, disagreement
+            p,
+            Assumptions(
+                L, mu, spectrum=eigenvalue_ranges, changing=changing, minimiser_is_fixed_point=stays_at_optimum
+            ),
+            mean,
+            disagreement,
         )
 
-    def needed(self) -> RoundInequalities:
+    def proof_inequalities(self) -> RoundInequalities:
         """Return the inequalities of the fastest proof."""
-        return self._with_memory(self.memories[0])
+        return self._with_memory(self.history_lengths[0])
 
     def _with_memory(self, rounds: int) -> RoundInequalities:
-        return RoundInequalities.of(self.claim, self.mean, self.rest, rounds)
+        return RoundInequalities.of(self.assumptions, self.mean, self.disagreement, rounds)
 
     @property
-    def memories(self) -> tuple[int, ...]:
+    def history_lengths(self) -> tuple[int, ...]:
         """The numbers of past rounds that a proof may use, in the order in which they are tried.
 
         Past rounds give stronger proofs, but take longer the more inputs (gradients, messages) a round has.
         """
-        n_states = self.rest.size
-        n_inputs = self.rest.next.shape[1] - n_states  # the recursion has a column for each state and each input
-        if n_inputs <= MANY:  # A past round is cheap.
+        n_states = self.disagreement.n_states
+        # The recursion has a column for each state and each input.
+        n_inputs = self.disagreement.transition.shape[1] - n_states
+        if n_inputs <= MAX_INPUTS_CHEAP_PAST:  # A past round is cheap.
             return (1,)
-        if n_inputs <= MOST:  # A past round is slow, so it is the second attempt.
+        if n_inputs <= MAX_INPUTS_WITH_PAST:  # A past round is slow, so it is the second attempt.
             return (0, 1)
         return (0,)
 
     def speed(self, above: Fraction = SLOWEST, digits: int = DIGITS) -> Fraction | None:
-        found = (fastest(self._with_memory(rounds), above, digits) for rounds in self.memories)
+        found = (fastest(self._with_memory(rounds), above, digits) for rounds in self.history_lengths)
         return next((speed for speed in found if speed is not None), None)
 
     def contraction(self, speed: float) -> str:
         """Return a speed in words. A round multiplies the distance to the fixed point by `1 - speed`."""
-        minimiser_is_fixed_point = self.rests
-        if minimiser_is_fixed_point:
+        if self.minimiser_is_fixed_point:
             caveat = ""
         else:
             caveat = " to a neighbourhood of the minimiser (if the nodes have different data)"
         return f"contracts by {1 - speed:.10g} a round{caveat}"
 
     @property
-    def rests(self) -> bool:
-        return self.claim.rests
+    def minimiser_is_fixed_point(self) -> bool:
+        return self.assumptions.minimiser_is_fixed_point
 
     @property
-    def free(self) -> bool:
+    def supports_worst_search(self) -> bool:
         """Whether the search for the slowest instance supports the method: it has no Laplacian and no compressor."""
-        return "laplacian" not in self.claim.spectrum and not any(o.kind == "error" for o in self.rest.operators)
+        return "laplacian" not in self.assumptions.spectrum and not any(
+            o.kind == "error" for o in self.disagreement.operators
+        )
 
     @property
     def problems(self) -> str:
@@ -212,7 +221,7 @@ class RoundCase(Case):
         """
         mean_recursion = self.mean
         compression_errors = [operator for operator in mean_recursion.operators if operator.kind == "error"]
-        problem = _problem(self.claim.L, self.claim.mu)
+        problem = _problem(self.assumptions.L, self.assumptions.mu)
         if not compression_errors:
             return problem
         worst_delta = min(error.delta for error in compression_errors)
@@ -224,15 +233,15 @@ class RoundCase(Case):
 
         It gives the eigenvalues of the Laplacian if the run uses one, and otherwise those of the mixing matrix W.
         """
-        if not self.claim.spectrum:
+        if not self.assumptions.spectrum:
             return ""
-        kind = "laplacian" if "laplacian" in self.claim.spectrum else "W"
-        low, high = self.claim.spectrum[kind]
+        kind = "laplacian" if "laplacian" in self.assumptions.spectrum else "W"
+        low, high = self.assumptions.spectrum[kind]
         if low == -high:
             span = f"|eigenvalues| <= {float(high):.6g}"
         else:
             span = f"eigenvalues in [{float(low):.6g}, {float(high):.6g}]"
-        changes = ", which may change every round" if self.claim.changing else ""
+        changes = ", which may change every round" if self.assumptions.changing else ""
         if kind == "W":
             return f"network with {span}{changes}"
         # In a regular graph, the step sizes may depend on the number of neighbours.
@@ -240,9 +249,9 @@ class RoundCase(Case):
         regularity = f" of a graph whose nodes have {degrees.pop()} neighbours" if len(degrees) == 1 else ""
         return f"Laplacian with {span}{regularity}{changes}"
 
-    def playing(self, p: Prepared) -> RoundCase:
-        other = RoundCase.of(p, self.claim.changing)
-        return replace(other, claim=replace(other.claim, spectrum=self.claim.spectrum))
+    def with_run(self, p: Prepared) -> RoundCase:
+        other = RoundCase.of(p, self.assumptions.changing)
+        return replace(other, assumptions=replace(other.assumptions, spectrum=self.assumptions.spectrum))
 
 
 @dataclass(frozen=True, eq=False)
@@ -251,7 +260,7 @@ class EventCase(Case):
 
     inequalities: events.EventInequalities
 
-    def needed(self) -> events.EventInequalities:
+    def proof_inequalities(self) -> events.EventInequalities:
         return self.inequalities
 
     @classmethod
@@ -267,12 +276,12 @@ class EventCase(Case):
             raise Unsupported(f"{where}: certificates need full gradients. Remove batch")
         L, mu = _curvature(p)
         try:
-            mean, rest = events.split(p.algorithm.dynamics(p.setting), p.setting.common_start)
+            mean, disagreement = events.split(p.algorithm.dynamics(p.setting), p.setting.common_start)
         except Unsupported as error:
             raise Unsupported(f"{where}: {error}") from None
         except OverflowError:
             raise Unsupported(f"{where}: its coefficients are too large to compute with") from None
-        return cls(p, events.EventInequalities(_event_network(p, L, mu), mean, rest))
+        return cls(p, events.EventInequalities(_event_network(p, L, mu), mean, disagreement))
 
     @property
     def problems(self) -> str:
@@ -285,8 +294,9 @@ class EventCase(Case):
         chi1 is `1 / lambda_2` of the rates' Laplacian, and chi2 is half the largest effective resistance of an edge.
         """
         network = self.inequalities.network
-        n_nodes = 1 / network.share  # `share` is 1 / n
-        busiest_rate = float(network.largest) / 2  # this bound of the eigenvalues is twice the busiest node's rate
+        n_nodes = 1 / network.one_over_n
+        # This bound of the eigenvalues is twice the busiest node's rate.
+        busiest_rate = float(network.eigenvalue_bound) / 2
         return (
             f"network of {n_nodes} nodes with chi1 <= {float(network.chi1):.6g}, chi2 <= {float(network.chi2):.6g}"
             f" and at most {busiest_rate:.6g} exchanges of a node per unit of time"
@@ -295,7 +305,7 @@ class EventCase(Case):
     def contraction(self, speed: float) -> str:
         return f"contracts as exp(-{speed:.6g} t) in the expected squared distance"
 
-    def playing(self, p: Prepared) -> EventCase:
+    def with_run(self, p: Prepared) -> EventCase:
         return EventCase.of(p)
 
 
@@ -355,10 +365,10 @@ def _event_network(p: Prepared, L: Fraction, mu: Fraction) -> events.Network:
         L=L,
         # The inequalities divide by L - mu. With a smaller mu, they also hold for the original functions.
         mu=min(mu, L * Fraction(999, 1000)),
-        share=share_of_one_node,
+        one_over_n=share_of_one_node,
         chi1=_rounded_up(p.setting.chi1),  # 1 over the Laplacian's smallest positive eigenvalue
         chi2=_rounded_up(p.setting.chi2),  # half the largest effective resistance of an edge
-        largest=_rounded_up(largest_eigenvalue_bound),
+        eigenvalue_bound=_rounded_up(largest_eigenvalue_bound),
     )
 
 
@@ -376,7 +386,7 @@ def _curvature(p: Prepared) -> tuple[Fraction, Fraction]:
     """Return L and mu of a run as fractions."""
     assert p.setting.L is not None
     assert p.setting.mu is not None
-    return meant(p.setting.L), meant(p.setting.mu)
+    return intended_fraction(p.setting.L), intended_fraction(p.setting.mu)
 
 
 def _problem(L: Fraction, mu: Fraction) -> str:
@@ -388,7 +398,7 @@ def _bound(eigenvalue: float, side: int) -> Fraction:
 
     Simple fractions such as 1/3 are exact. Other values are moved outwards by 1e-9, to include rounding errors.
     """
-    simple_fraction = simple(eigenvalue)
+    simple_fraction = as_simple_fraction(eigenvalue)
     if simple_fraction is not None:
         return simple_fraction
     return Fraction(round(eigenvalue * 10**9) + side, 10**9)

@@ -21,8 +21,8 @@ from fedsim.certify.exact import (
     exactly,
     fractions,
     identity,
+    intended_fraction,
     invariant_space,
-    meant,
     null_space,
     solve,
     zeros,
@@ -33,36 +33,38 @@ Interval = tuple[Fraction, Fraction]
 
 
 @dataclass(frozen=True, eq=False)
-class Direction:
-    """A recursion `s+ = next [s; a]` with `p` states s and `m` inputs a. All rows are `[p + m]`, in fractions.
+class ExactRecursion:
+    """A recursion `s+ = transition [s; a]` with `p` states s and `m` inputs a. All rows are `[p + m]`, in fractions.
 
     Attributes:
-        next: `[p, p + m]`, the matrix of the recursion.
+        transition: `[p, p + m]`, the matrix of the recursion.
         output: the model after the round.
         operators: the relations between inputs and states, except those of the network that are known exactly in this
             direction. If the input of an operator is always 0, its rows are 0.
-        noise: magnitude below which numbers count as 0, if coefficients had to be rounded.
-        remembered: pairs of states for which one is the mixing matrix times the other, as long as the matrix is
+        tolerance: magnitude below which numbers count as 0, if coefficients had to be rounded.
+        tied_pairs: pairs of states for which one is the mixing matrix times the other, as long as the matrix is
             constant.
     """
 
-    next: Exact
+    transition: Exact
     output: Exact
     operators: tuple[Operator, ...]
-    noise: Fraction
-    remembered: tuple[Operator, ...] = ()
+    tolerance: Fraction
+    tied_pairs: tuple[Operator, ...] = ()
 
     @property
-    def size(self) -> int:
+    def n_states(self) -> int:
         """Number of states."""
-        return len(self.next)
+        return len(self.transition)
 
-    def over(self, old: Exact, following: Exact) -> Direction:
+    def in_coordinates(self, old: Exact, following: Exact) -> ExactRecursion:
         """Return the recursion in new coordinates, with `(state, inputs) = old @ new` and the matrix `following`."""
-        return Direction(following, self.output @ old, tuple(o.over(old) for o in self.operators), self.noise)
+        return ExactRecursion(
+            following, self.output @ old, tuple(o.in_coordinates(old) for o in self.operators), self.tolerance
+        )
 
 
-def split(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> tuple[Direction, Direction]:
+def split(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> tuple[ExactRecursion, ExactRecursion]:
     """Return the recursion of the nodes' mean, and that of their disagreement (the deviation from the mean).
 
     Args:
@@ -73,11 +75,11 @@ def split(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> 
     return _recursion_of_mean(first, later), _recursion_of_disagreement(first, later, spectrum)
 
 
-def _recursion_of_mean(first: Recursion, later: Recursion) -> Direction:
+def _recursion_of_mean(first: Recursion, later: Recursion) -> ExactRecursion:
     """Return the minimal recursion of the nodes' mean, from those of the first and of the later rounds."""
     factors = {"W": 1, "mean": 1, "laplacian": 0}  # by which each kind of communication multiplies the mean
     # These masks mark the states that are known to be 0 before and after the rounds. In the mean, there are none.
-    no_states = np.zeros_like(later.shared)
+    no_states = np.zeros_like(later.is_shared)
     not_x0 = no_states[:1]  # x0 is the only state before the first rounds
     return _minimal_recursion(
         _substituted(first, factors, zero_before=not_x0, zero_after=no_states),
@@ -85,13 +87,13 @@ def _recursion_of_mean(first: Recursion, later: Recursion) -> Direction:
     )
 
 
-def _recursion_of_disagreement(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> Direction:
+def _recursion_of_disagreement(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> ExactRecursion:
     """Return the minimal recursion of the nodes' deviations from their mean, for the eigenvalues in `spectrum`."""
     # An average removes all disagreement, and a matrix with a single eigenvalue multiplies it by that number.
     factors = {"mean": 0} | {kind: low for kind, (low, high) in spectrum.items() if low == high}
     # A state that is equal on all nodes has the disagreement 0.
-    equal_at_start = first.shared
-    equal_between_rounds = later.shared
+    equal_at_start = first.is_shared
+    equal_between_rounds = later.is_shared
     return _minimal_recursion(
         _substituted(first, factors, zero_before=equal_at_start, zero_after=equal_between_rounds),
         _substituted(later, factors, zero_before=equal_between_rounds, zero_after=equal_between_rounds),
@@ -103,35 +105,37 @@ def _substituted(
     known: Mapping[str, Fraction | int],
     zero_before: NDArray[np.bool_],
     zero_after: NDArray[np.bool_],
-) -> Direction:
+) -> ExactRecursion:
     """Return a recursion in exact fractions, without the operators that only multiply by a known number.
 
     `known` gives that number by the operator's kind. The masks mark the states that are 0 before and after the rounds.
     """
     exact = _in_fractions(recursion)
-    exact.next[zero_after] = 0
+    exact.transition[zero_after] = 0
     arguments = [operator.argument for operator in exact.operators]
     unknown_operators = tuple(operator for operator in exact.operators if operator.kind not in known)
     # The new coordinates are the states and the results of the unknown operators.
     old_from_new = _substitution(recursion, arguments, known, zero_before)
-    return replace(exact, operators=unknown_operators).over(old_from_new, exact.next @ old_from_new)
+    return replace(exact, operators=unknown_operators).in_coordinates(old_from_new, exact.transition @ old_from_new)
 
 
-def _in_fractions(recursion: Recursion) -> Direction:
+def _in_fractions(recursion: Recursion) -> ExactRecursion:
     """Convert all coefficients of a recursion to fractions.
 
-    They are converted as one matrix, so that they share `noise`, the magnitude below which numbers count as 0.
+    They are converted as one matrix, so that they share `tolerance`, the magnitude below which numbers count as 0.
     """
-    n_states = len(recursion.next)
+    n_states = len(recursion.transition)
     argument_value_pairs = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
-    rows, noise = fractions(np.vstack([recursion.next, recursion.output, *argument_value_pairs]))
+    rows, tolerance = fractions(np.vstack([recursion.transition, recursion.output, *argument_value_pairs]))
     exact_pairs = rows[n_states + 1 :]
     arguments, values = exact_pairs[0::2], exact_pairs[1::2]
     operators = tuple(
-        Operator(operator.kind, argument, value, delta=meant(operator.delta))  # `meant` turns a float into a fraction
+        Operator(
+            operator.kind, argument, value, delta=intended_fraction(operator.delta)
+        )  # `intended_fraction` turns a float into a fraction
         for operator, argument, value in zip(recursion.operators, arguments, values, strict=True)
     )
-    return Direction(next=rows[:n_states], output=rows[n_states], operators=operators, noise=noise)
+    return ExactRecursion(transition=rows[:n_states], output=rows[n_states], operators=operators, tolerance=tolerance)
 
 
 def _substitution(
@@ -144,7 +148,7 @@ def _substitution(
         known: the number by which an operator multiplies its argument, by the operator's kind.
         is_absent: one flag for each state, which marks it as 0.
     """
-    n_states = len(recursion.shared)  # `shared` has one flag for each state
+    n_states = len(recursion.is_shared)  # `is_shared` has one flag for each state
     unknown = [place for place, operator in enumerate(recursion.operators) if operator.kind not in known]
     matrix = zeros(n_states + len(recursion.operators), n_states + len(unknown))
     state_rows, result_rows = matrix[:n_states], matrix[n_states:]  # views
@@ -159,57 +163,58 @@ def _substitution(
     return matrix
 
 
-def _minimal_recursion(first: Direction, later: Direction) -> Direction:
+def _minimal_recursion(first: ExactRecursion, later: ExactRecursion) -> ExactRecursion:
     """Return the recursion of the `later` rounds with as few states and inputs as possible.
 
-    `first` leads from x0 to the state where `later` begins. Numbers below `noise` count as 0.
+    `first` leads from x0 to the state where `later` begins. Numbers below `tolerance` count as 0.
     """
-    noise = max(first.noise, later.noise)
+    tolerance = max(first.tolerance, later.tolerance)
     x0_and_nonzero_inputs = np.concatenate([[True], _nonzero_inputs(first, identity(1))])  # a mask of columns
-    starts = first.next[:, x0_and_nonzero_inputs]
-    reachable, reachable_basis = _reachable_part(later, starts, noise)
-    minimal, minimal_from_reachable = _observable_part(reachable, noise)
+    starts = first.transition[:, x0_and_nonzero_inputs]
+    reachable, reachable_basis = _reachable_part(later, starts, tolerance)
+    minimal, minimal_from_reachable = _observable_part(reachable, tolerance)
 
     # Express the first rounds in the new states, to find the pairs of states that mixing ties together.
-    minimal_starts = minimal_from_reachable @ _solved(reachable_basis, starts, noise)
+    minimal_starts = minimal_from_reachable @ _solved(reachable_basis, starts, tolerance)
     column_selection = identity(len(x0_and_nonzero_inputs))[:, x0_and_nonzero_inputs]
-    minimal_first = first.over(column_selection, minimal_starts)
-    return replace(minimal, remembered=tuple(_pairs_tied_by_mixing(minimal_first, minimal)))
+    minimal_first = first.in_coordinates(column_selection, minimal_starts)
+    return replace(minimal, tied_pairs=tuple(_pairs_tied_by_mixing(minimal_first, minimal)))
 
 
-def _reachable_part(recursion: Direction, starts: Exact, noise: Fraction) -> tuple[Direction, Exact]:
+def _reachable_part(recursion: ExactRecursion, starts: Exact, tolerance: Fraction) -> tuple[ExactRecursion, Exact]:
     """Keep the states that rounds reach from the columns `starts`, and the inputs that can differ from 0.
 
     Returns:
         The smaller recursion, and the basis `[old states, new states]` of its states.
     """
-    basis, is_nonzero_input = _reachable(recursion, starts, noise)
+    basis, is_nonzero_input = _reachable(recursion, starts, tolerance)
     input_selection = identity(len(is_nonzero_input))[:, is_nonzero_input]
     old_from_new = _block_diagonal(basis, input_selection)
-    next_in_basis = _solved(basis, recursion.next @ old_from_new, noise)
-    return recursion.over(old_from_new, next_in_basis), basis
+    next_in_basis = _solved(basis, recursion.transition @ old_from_new, tolerance)
+    return recursion.in_coordinates(old_from_new, next_in_basis), basis
 
 
-def _observable_part(recursion: Direction, noise: Fraction) -> tuple[Direction, Exact]:
+def _observable_part(recursion: ExactRecursion, tolerance: Fraction) -> tuple[ExactRecursion, Exact]:
     """Keep the states that influence an operator or the output, and all inputs.
 
     Returns:
         The smaller recursion, and the matrix `[new states, old states]` that gives its states.
     """
-    projection = _observable(recursion, noise)
-    right_inverse = _solved(projection, identity(len(projection)), noise)
-    n_inputs = recursion.next.shape[1] - recursion.size
+    projection = _observable(recursion, tolerance)
+    right_inverse = _solved(projection, identity(len(projection)), tolerance)
+    n_inputs = recursion.transition.shape[1] - recursion.n_states
     old_from_new = _block_diagonal(right_inverse, identity(n_inputs))
-    return recursion.over(old_from_new, projection @ recursion.next @ old_from_new), projection
+    return recursion.in_coordinates(old_from_new, projection @ recursion.transition @ old_from_new), projection
 
 
-def _reachable(direction: Direction, starts: Exact, noise: Fraction) -> tuple[Exact, NDArray[np.bool_]]:
+def _reachable(direction: ExactRecursion, starts: Exact, tolerance: Fraction) -> tuple[Exact, NDArray[np.bool_]]:
     """Return a basis of the states that rounds reach from the columns `starts`, and which inputs can be nonzero.
 
-    `direction.next` maps the states and the inputs of a round to the next states. Numbers below `noise` count as 0.
+    `direction.transition` maps the states and the inputs of a round to the next states. Numbers below `tolerance` count
+    as 0.
     """
-    from_states, from_inputs = np.hsplit(direction.next, [direction.size])
-    space = invariant_space(from_states, starts, noise)
+    from_states, from_inputs = np.hsplit(direction.transition, [direction.n_states])
+    space = invariant_space(from_states, starts, tolerance)
     is_nonzero = np.zeros(0, bool)
     # Nonzero inputs enlarge the space, and a larger space can make further inputs nonzero.
     while True:
@@ -217,34 +222,34 @@ def _reachable(direction: Direction, starts: Exact, noise: Fraction) -> tuple[Ex
         if np.array_equal(is_nonzero, now_nonzero):
             return space, is_nonzero
         is_nonzero = now_nonzero
-        space = invariant_space(from_states, np.hstack([space, from_inputs[:, is_nonzero]]), noise)
+        space = invariant_space(from_states, np.hstack([space, from_inputs[:, is_nonzero]]), tolerance)
 
 
-def _observable(direction: Direction, noise: Fraction) -> Exact:
+def _observable(direction: ExactRecursion, tolerance: Fraction) -> Exact:
     """Return rows that span the states that an operator or the output can see, now or in a later round.
 
-    Numbers below `noise` are rounding errors, and count as 0.
+    Numbers below `tolerance` are rounding errors, and count as 0.
     """
     operator_rows = [row for operator in direction.operators for row in (operator.argument, operator.value)]
     seen = np.stack([direction.output, *operator_rows])
     # The columns of the states come before those of the inputs.
-    transition = direction.next[:, : direction.size]
-    seen_states = seen[:, : direction.size]
+    transition = direction.transition[:, : direction.n_states]
+    seen_states = seen[:, : direction.n_states]
     # `invariant_space` works with columns, so the rows are transposed and back.
-    columns = invariant_space(transition.T, seen_states.T, noise)
+    columns = invariant_space(transition.T, seen_states.T, tolerance)
     return columns.T
 
 
-def _pairs_tied_by_mixing(first: Direction, later: Direction) -> Iterator[Operator]:
+def _pairs_tied_by_mixing(first: ExactRecursion, later: ExactRecursion) -> Iterator[Operator]:
     """Find pairs of states of which one is always the mixing matrix times the other. Yield each as an `Operator`.
 
     LEAD has such a pair: one state is the sum of all vectors before mixing, and the other is the sum of the results.
     `first` is the recursion of the first rounds, which must establish the relation. Each `later` round must keep it.
     """
-    n_states, n_states_and_inputs = later.next.shape
+    n_states, n_states_and_inputs = later.transition.shape
     states = identity(n_states_and_inputs)[:n_states]
     # The change of each state in a later round, next to its value after the first rounds.
-    changes = np.hstack([later.next - states, first.next])
+    changes = np.hstack([later.transition - states, first.transition])
     for kind in ("W", "laplacian"):
         later_arguments, later_values = _rows_of_operators(later, kind)
         if len(later_arguments) == 0:
@@ -252,30 +257,30 @@ def _pairs_tied_by_mixing(first: Direction, later: Direction) -> Iterator[Operat
         first_arguments, first_values = _rows_of_operators(first, kind)
         arguments = _block_diagonal(later_arguments, first_arguments)
         values = _block_diagonal(later_values, first_values)
-        for unmixed, mixed in _matching_combinations(changes, arguments, values, later.noise):
+        for unmixed, mixed in _matching_combinations(changes, arguments, values, later.tolerance):
             yield Operator(kind, argument=unmixed @ states, value=mixed @ states)
 
 
 def _matching_combinations(
-    changes: Exact, arguments: Exact, values: Exact, noise: Fraction
+    changes: Exact, arguments: Exact, values: Exact, tolerance: Fraction
 ) -> Iterator[tuple[Exact, Exact]]:
     """Yield a basis of the pairs (a, b) with `a @ changes = c @ arguments` and `b @ changes = c @ values` for some c.
 
-    Numbers below `noise` count as 0.
+    Numbers below `tolerance` count as 0.
     """
     size = len(changes)
     equations = np.vstack([_block_diagonal(changes, changes), -np.hstack([arguments, values])])
-    for a_b_c in null_space(equations.T, noise).T:
+    for a_b_c in null_space(equations.T, tolerance).T:
         yield a_b_c[:size], a_b_c[size : 2 * size]
 
 
-def _rows_of_operators(direction: Direction, kind: str) -> tuple[Exact, Exact]:
+def _rows_of_operators(direction: ExactRecursion, kind: str) -> tuple[Exact, Exact]:
     """Return the arguments and the values of the operators of one kind, without those whose value is always 0."""
     operators = [operator for operator in direction.operators if operator.kind == kind and operator.value.any()]
     return np.array([operator.argument for operator in operators]), np.array([operator.value for operator in operators])
 
 
-def _nonzero_inputs(recursion: Direction, state_basis: Exact) -> NDArray[np.bool_]:
+def _nonzero_inputs(recursion: ExactRecursion, state_basis: Exact) -> NDArray[np.bool_]:
     """Return for each operator whether its result can be nonzero, if the state is in the span of `state_basis`.
 
     These results are the inputs of the recursion. Gradients and compression errors can always be nonzero. Mixing maps
@@ -284,7 +289,7 @@ def _nonzero_inputs(recursion: Direction, state_basis: Exact) -> NDArray[np.bool
     count = len(recursion.operators)
     state_columns = np.ones(state_basis.shape[1], bool)
     states_and_results = _block_diagonal(state_basis, identity(count))
-    rounding_error = recursion.noise
+    rounding_error = recursion.tolerance
     is_nonzero = np.zeros(count, bool)
     for place, operator in enumerate(recursion.operators):
         # An argument depends only on the state and on earlier results, which are already decided.
@@ -295,9 +300,9 @@ def _nonzero_inputs(recursion: Direction, state_basis: Exact) -> NDArray[np.bool
     return is_nonzero
 
 
-def _solved(matrix: Exact, right: Exact, noise: Fraction) -> Exact:
+def _solved(matrix: Exact, right: Exact, tolerance: Fraction) -> Exact:
     """Return the solution of a linear system that must have one."""
-    found = solve(matrix, right, noise)
+    found = solve(matrix, right, tolerance)
     assert found is not None
     return found
 
@@ -310,16 +315,18 @@ def _block_diagonal(state: Exact, inputs: Exact) -> Exact:
     return out
 
 
-def rests_at_optimum(mean: Direction, rest: Direction, spectrum: dict[str, Interval], changing: bool) -> bool:
+def rests_at_optimum(
+    mean: ExactRecursion, disagreement: ExactRecursion, spectrum: dict[str, Interval], changing: bool
+) -> bool:
     """Return whether the minimiser is a fixed point for all possible gradients of the nodes at this point.
 
-    `mean` and `rest` are the recursions of the nodes' mean and of their disagreement. `spectrum` has the range of the
-    eigenvalues of each matrix, and `changing` says whether the matrices may change between rounds.
+    `mean` and `disagreement` are the recursions of the nodes' mean and of their disagreement. `spectrum` has the range
+    of the eigenvalues of each matrix, and `changing` says whether the matrices may change between rounds.
     """
-    return _mean_stays_at_optimum(mean) and _nodes_can_agree(rest, spectrum, changing)
+    return _mean_stays_at_optimum(mean) and _nodes_can_agree(disagreement, spectrum, changing)
 
 
-def _mean_stays_at_optimum(mean: Direction) -> bool:
+def _mean_stays_at_optimum(mean: ExactRecursion) -> bool:
     """Return whether every optimum is a fixed point of the recursion of the nodes' mean.
 
     An optimum is a linear combination of two cases: any point with a zero gradient, and (with a composite term) a
@@ -331,7 +338,7 @@ def _mean_stays_at_optimum(mean: Direction) -> bool:
     return not has_composite or _has_fixed_point(mean, point=0, gradient=-1, subgradient=1, eigenvalues={})
 
 
-def _nodes_can_agree(disagreement: Direction, spectrum: dict[str, Interval], changing: bool) -> bool:
+def _nodes_can_agree(disagreement: ExactRecursion, spectrum: dict[str, Interval], changing: bool) -> bool:
     """Return whether there is a fixed point with equal models (disagreement 0), although the gradients differ.
 
     For a constant matrix, the fixed point may depend on the eigenvalues. It is a quotient of polynomials in them, so a
@@ -343,7 +350,7 @@ def _nodes_can_agree(disagreement: Direction, spectrum: dict[str, Interval], cha
     )
 
 
-def _sample_eigenvalues(recursion: Direction, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
+def _sample_eigenvalues(recursion: ExactRecursion, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
     """Yield a grid of eigenvalues within `spectrum`, each point as `{name of the matrix: eigenvalue}`.
 
     The recursion has a fixed point if a certain polynomial in the eigenvalues is 0. If that holds at `degree + 1`
@@ -351,7 +358,7 @@ def _sample_eigenvalues(recursion: Direction, spectrum: dict[str, Interval]) -> 
     """
     applied = {operator.kind for operator in recursion.operators}
     matrix_names = [name for name in spectrum if name in applied]
-    n_tied_pairs = len(recursion.remembered)  # pairs of states of which one is a matrix times the other
+    n_tied_pairs = len(recursion.tied_pairs)  # pairs of states of which one is a matrix times the other
     max_degree = len(recursion.operators) + n_tied_pairs  # each adds at most 1
     n_samples = max_degree + 1
     grids = []
@@ -363,7 +370,7 @@ def _sample_eigenvalues(recursion: Direction, spectrum: dict[str, Interval]) -> 
 
 
 def _has_fixed_point(
-    recursion: Direction, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]
+    recursion: ExactRecursion, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]
 ) -> bool:
     """Return whether a recursion has a fixed point with the model `point`, and with this gradient and subgradient.
 
@@ -371,11 +378,10 @@ def _has_fixed_point(
     matrix multiplies its argument, by the name of the matrix.
     """
     # An equation `(row, value)` means `row @ (states, results of operators) = value`.
-    state_changes = recursion.next - identity(recursion.next.shape[1])[: recursion.size]
+    state_changes = recursion.transition - identity(recursion.transition.shape[1])[: recursion.n_states]
     equations: list[tuple[Exact, int]] = [(change, 0) for change in state_changes]
     equations.append((recursion.output, point))
-    tied_pairs = recursion.remembered  # pairs of states of which one is a matrix times the other
-    for operator in (*recursion.operators, *tied_pairs):
+    for operator in (*recursion.operators, *recursion.tied_pairs):
         if operator.kind in eigenvalues:
             equations.append((operator.value - eigenvalues[operator.kind] * operator.argument, 0))
         elif operator.kind == "gradient":
@@ -386,4 +392,4 @@ def _has_fixed_point(
             equations += [(operator.argument, 0), (operator.value, 0)]
     rows = np.stack([row for row, _ in equations])
     values = exactly([value for _, value in equations])
-    return solve(rows, values[:, None], recursion.noise) is not None
+    return solve(rows, values[:, None], recursion.tolerance) is not None

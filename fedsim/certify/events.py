@@ -28,15 +28,15 @@ from fedsim.api.dynamics import Dynamics
 from fedsim.api.frozen import field_values
 from fedsim.certify.exact import Exact, exactly, fractions, identity, invariant_space, solve
 from fedsim.certify.inequalities import (
-    ONE,
+    SCALAR_BASIS,
     Array,
     Form,
     Multiplier,
-    between,
-    even,
-    functions,
+    convexity_form,
+    eigenvalue_form,
     smooth,
     symmetric,
+    symmetrised,
 )
 from fedsim.errors import Unsupported
 
@@ -63,7 +63,7 @@ class Table:
     message: Array
     output: Array
 
-    def over(self, new: Exact, old: Exact) -> Table:
+    def in_coordinates(self, new: Exact, old: Exact) -> Table:
         """Return the table in new coordinates `new @ variables`. `old` maps them back to the variables."""
         columns = {"gradient": new @ self.gradient, "gossip": new @ self.gossip, "flow": new @ self.flow @ old}
         rows = {name: field_values(self)[name] @ old for name in ("point", "residual", "message", "output")}
@@ -81,21 +81,21 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
         Unsupported: the table has features without a known inequality, or the minimiser is not a fixed point.
     """
     _refuse_unsupported_features(table)
-    exact, start_columns, noise = _in_fractions(table)  # numbers below `noise` count as 0
+    exact, start_columns, tolerance = _in_fractions(table)  # numbers below `tolerance` count as 0
     x0, own_gradient, mean_gradient = start_columns  # a node's start combines these three vectors
     differing_starts = [own_gradient] if common_start else [x0, own_gradient]
     # `columns` are the vectors that can enter the state, and `rows` read from the state.
     read_by_node = [exact.point, exact.residual, exact.output]
     mean = _minimal_table(
-        exact, columns=[exact.gradient, x0, own_gradient + mean_gradient], rows=read_by_node, noise=noise
+        exact, columns=[exact.gradient, x0, own_gradient + mean_gradient], rows=read_by_node, tolerance=tolerance
     )
     disagreement = _minimal_table(
         exact,
         columns=[exact.gradient, exact.gossip, *differing_starts],
         rows=[*read_by_node, exact.message],
-        noise=noise,
+        tolerance=tolerance,
     )
-    _check_minimiser_is_fixed_point(mean, disagreement, noise)
+    _check_minimiser_is_fixed_point(mean, disagreement, tolerance)
     return replace(mean, gossip=0 * mean.gossip), disagreement  # exchanges do not change the mean
 
 
@@ -107,14 +107,16 @@ def _refuse_unsupported_features(table: Dynamics) -> None:
         raise Unsupported("its nodes have no gradient clocks, which certificates need")
 
 
-def _check_minimiser_is_fixed_point(mean: Table, disagreement: Table, noise: Fraction) -> None:
-    """Raise `Unsupported` unless the nodes can stay at the minimiser. Numbers below `noise` count as 0.
+def _check_minimiser_is_fixed_point(mean: Table, disagreement: Table, tolerance: Fraction) -> None:
+    """Raise `Unsupported` unless the nodes can stay at the minimiser. Numbers below `tolerance` count as 0.
 
     There, the mean has any point and the gradient 0. The disagreement has the point 0, any gradient, and the message 0
     (`silent`). The tables are linear, so 1 stands for any value.
     """
-    mean_stays = _has_fixed_point(mean, point=1, gradient=0, silent=[], noise=noise)
-    disagreement_stays = _has_fixed_point(disagreement, point=0, gradient=1, silent=[disagreement.message], noise=noise)
+    mean_stays = _has_fixed_point(mean, point=1, gradient=0, silent=[], tolerance=tolerance)
+    disagreement_stays = _has_fixed_point(
+        disagreement, point=0, gradient=1, silent=[disagreement.message], tolerance=tolerance
+    )
     if not (mean_stays and disagreement_stays):
         raise Unsupported("it converges only to a neighbourhood of the minimiser if the gradients of the nodes differ")
 
@@ -152,29 +154,29 @@ def _fractions_by_name(blocks: dict[str, Array]) -> tuple[dict[str, Exact], Frac
     return exact, tolerance
 
 
-def _minimal_table(table: Table, columns: list[Exact], rows: list[Exact], noise: Fraction) -> Table:
+def _minimal_table(table: Table, columns: list[Exact], rows: list[Exact], tolerance: Fraction) -> Table:
     """Return a method's table of coefficients with as few variables as possible.
 
     `columns` are the vectors that can enter the state (starts and jumps), and `rows` read from the state. Only what the
-    flow reaches from the columns, and what then influences a row, is kept. Numbers below `noise` count as 0.
+    flow reaches from the columns, and what then influences a row, is kept. Numbers below `tolerance` count as 0.
     """
-    space = invariant_space(table.flow, np.stack(columns).T, noise)
-    left_inverse = solve(space.T @ space, space.T, noise)
+    space = invariant_space(table.flow, np.stack(columns).T, tolerance)
+    left_inverse = solve(space.T @ space, space.T, tolerance)
     assert left_inverse is not None, "a basis is independent"
     reachable_flow = left_inverse @ table.flow @ space
     reachable_rows = np.stack(rows) @ space
     # `invariant_space` works with columns, so the rows are transposed and back.
-    observed = invariant_space(reachable_flow.T, reachable_rows.T, noise).T
-    right_inverse = solve(observed, identity(len(observed)), noise)
+    observed = invariant_space(reachable_flow.T, reachable_rows.T, tolerance).T
+    right_inverse = solve(observed, identity(len(observed)), tolerance)
     assert right_inverse is not None, "its rows are independent"
-    return table.over(observed @ left_inverse, space @ right_inverse)
+    return table.in_coordinates(observed @ left_inverse, space @ right_inverse)
 
 
-def _has_fixed_point(table: Table, point: int, gradient: int, silent: list[Exact], noise: Fraction) -> bool:
+def _has_fixed_point(table: Table, point: int, gradient: int, silent: list[Exact], tolerance: Fraction) -> bool:
     """Return whether there is a fixed point of the flow and all events with this gradient point and model."""
     rows = np.vstack([table.flow, table.residual, table.point, table.output, *silent])
     values = [0] * len(table.flow) + [-gradient, point, point] + [0] * len(silent)
-    return solve(rows, exactly(values)[:, None], noise) is not None
+    return solve(rows, exactly(values)[:, None], tolerance) is not None
 
 
 @dataclass(frozen=True)
@@ -184,18 +186,18 @@ class Network:
     Attributes:
         L: smoothness constant of every f_i.
         mu: strong convexity constant of every f_i.
-        share: `1 / n`.
+        one_over_n: `1 / n`.
         chi1: `chi1` of the Laplacian of the rates.
         chi2: `chi2` of the Laplacian of the rates.
-        largest: upper bound of the eigenvalues of the Laplacian.
+        eigenvalue_bound: upper bound of the eigenvalues of the Laplacian.
     """
 
     L: Any
     mu: Any
-    share: Any
+    one_over_n: Any
     chi1: Any
     chi2: Any
-    largest: Any
+    eigenvalue_bound: Any
 
     def rounded(self) -> Network:
         """Return the same constants in floating point."""
@@ -204,16 +206,16 @@ class Network:
 
 # The numbers of the six inequalities: the decrease of `V` and its lower bound, for the mean and for the disagreement,
 # and two scalars for the jumps.
-_MEAN_DECREASE, _REST_DECREASE, _MEAN_BOUND, _REST_BOUND, _GRADIENT_JUMP, _EXCHANGE_JUMP = range(6)
+_MEAN_DECREASE, _DISAGREEMENT_DECREASE, _MEAN_BOUND, _DISAGREEMENT_BOUND, _GRADIENT_JUMP, _EXCHANGE_JUMP = range(6)
 
 
 class _Sides(NamedTuple):
     """The rows over the variables of the first four inequalities, in their order."""
 
     mean_decrease: _Side
-    rest_decrease: _Side
+    disagreement_decrease: _Side
     mean_bound: _Side
-    rest_bound: _Side
+    disagreement_bound: _Side
 
 
 @dataclass(frozen=True, eq=False)
@@ -223,7 +225,7 @@ class EventInequalities:
     limit: ClassVar[float] = 8.0
     network: Network
     mean: Table
-    rest: Table
+    disagreement: Table
 
     @property
     def sizes(self) -> tuple[int, ...]:
@@ -232,25 +234,27 @@ class EventInequalities:
         The variables are (v, u), (v, u, Lam m, v / Lam), (v, u) and (v, u, v / Lam). The last two are numbers.
         """
         p = len(self.mean.flow)
-        q = len(self.rest.flow)
+        q = len(self.disagreement.flow)
         return p + 1, 2 * q + 2, p + 1, 2 * q + 1, 1, 1
 
     def rounded(self) -> EventInequalities:
-        return replace(self, network=self.network.rounded(), mean=self.mean.rounded(), rest=self.rest.rounded())
+        return replace(
+            self, network=self.network.rounded(), mean=self.mean.rounded(), disagreement=self.disagreement.rounded()
+        )
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
         """Yield the unknowns of a proof that the Lyapunov function V decreases as `exp(-speed t)`.
 
         Each unknown comes with its terms in six inequalities. V must decrease, and have a lower bound, both for the
-        nodes' mean and for their disagreement (`rest`). The last two inequalities bound how much a gradient event and
+        nodes' mean and for their disagreement. The last two inequalities bound how much a gradient event and
         an exchange raise the term of V with the inverse Laplacian. `sides` has the variables of the first four.
         """
         sizes = self.sizes
         sides = _Sides(
             mean_decrease=_Side.of(self.mean, sizes[_MEAN_DECREASE]),
-            rest_decrease=_Side.of(self.rest, sizes[_REST_DECREASE]),
+            disagreement_decrease=_Side.of(self.disagreement, sizes[_DISAGREEMENT_DECREASE]),
             mean_bound=_Side.of(self.mean, sizes[_MEAN_BOUND]),
-            rest_bound=_Side.of(self.rest, sizes[_REST_BOUND]),
+            disagreement_bound=_Side.of(self.disagreement, sizes[_DISAGREEMENT_BOUND]),
         )
         # The matrices of the three quadratic terms of V.
         yield self._weight_of_mean(speed, sides)
@@ -258,8 +262,8 @@ class EventInequalities:
         yield self._weight_over_laplacian(speed, sides)
         # The weights of the known facts about events, about the nodes' functions, and about the Laplacian.
         yield from self._bounds_of_jumps(sides)
-        yield self._of_functions(speed, sides)
-        yield from self._of_laplacian(sides)
+        yield self._convexity_multiplier(speed, sides)
+        yield from self._laplacian_multipliers(sides)
 
     def _weight_of_mean(self, speed: Any, sides: _Sides) -> Multiplier:
         """Return the unknown matrix P of the term `v' P v` of the Lyapunov function, where v is the nodes' mean state.
@@ -268,20 +272,23 @@ class EventInequalities:
         node's state, where e is the gradient plus a residual. The square of this change counts with the factor 1/n.
         """
         jump = self.mean.gradient
-        one_over_n = self.network.share
+        one_over_n = self.network.one_over_n
 
         def squared_jumps(P: Array, side: _Side) -> Array:
-            return one_over_n * _scaled_product(_squared_jump(P, jump), side.e, side.e)
+            return one_over_n * _scaled_product(
+                _squared_jump(P, jump), side.gradient_plus_residual, side.gradient_plus_residual
+            )
 
         def mean_decrease(P: Array) -> Array:
             side = sides.mean_decrease
-            first_order_change = side.drift(P, side.v, speed)  # includes `speed v' P v`
+            first_order_change = side.drift(P, side.state, speed)  # includes `speed v' P v`
             return -first_order_change - squared_jumps(P, side)
 
         forms = {
             _MEAN_DECREASE: mean_decrease,
-            _REST_DECREASE: lambda P: -squared_jumps(P, sides.rest_decrease),  # the nodes' disagreement in e
-            _MEAN_BOUND: lambda P: _bilinear_form(sides.mean_bound.v, P, sides.mean_bound.v),
+            # The nodes' disagreement in e.
+            _DISAGREEMENT_DECREASE: lambda P: -squared_jumps(P, sides.disagreement_decrease),
+            _MEAN_BOUND: lambda P: _bilinear_form(sides.mean_bound.state, P, sides.mean_bound.state),
         }
         return Multiplier(basis=symmetric(len(jump)), cone="free", forms=forms)
 
@@ -292,27 +299,33 @@ class EventInequalities:
         one node's state, where e is the gradient plus a residual. The square of this change counts with the factor
         1 - 1/n.
         """
-        gradient_jump = self.rest.gradient
-        gossip_jump = self.rest.gossip
-        share_of_other_nodes = 1 - self.network.share
+        gradient_jump = self.disagreement.gradient
+        gossip_jump = self.disagreement.gossip
+        share_of_other_nodes = 1 - self.network.one_over_n
 
         def squared_gradient_jumps(P: Array, side: _Side) -> Array:
-            return share_of_other_nodes * _scaled_product(_squared_jump(P, gradient_jump), side.e, side.e)
+            return share_of_other_nodes * _scaled_product(
+                _squared_jump(P, gradient_jump), side.gradient_plus_residual, side.gradient_plus_residual
+            )
 
         def decrease(P: Array) -> Array:
             """Return `-(speed T + expected rate of change of T)` for the term `T = v' P v`, as a quadratic form."""
-            disagreement = sides.rest_decrease
-            message = disagreement.m
-            laplacian_times_message = disagreement.sent
-            without_exchanges = disagreement.drift(P, disagreement.v, speed) + squared_gradient_jumps(P, disagreement)
+            disagreement = sides.disagreement_decrease
+            message = disagreement.message
+            laplacian_times_message = disagreement.laplacian_message
+            without_exchanges = disagreement.drift(P, disagreement.state, speed) + squared_gradient_jumps(
+                P, disagreement
+            )
             first_order_exchanges = disagreement.exchange(P, laplacian_times_message)
             squared_exchanges = 2 * _scaled_product(_squared_jump(P, gossip_jump), laplacian_times_message, message)
             return -(without_exchanges + first_order_exchanges + squared_exchanges)
 
         forms = {
             _MEAN_DECREASE: lambda P: -squared_gradient_jumps(P, sides.mean_decrease),
-            _REST_DECREASE: decrease,
-            _REST_BOUND: lambda P: _bilinear_form(sides.rest_bound.v, P, sides.rest_bound.v),
+            _DISAGREEMENT_DECREASE: decrease,
+            _DISAGREEMENT_BOUND: lambda P: _bilinear_form(
+                sides.disagreement_bound.state, P, sides.disagreement_bound.state
+            ),
         }
         return Multiplier(basis=symmetric(len(gradient_jump)), cone="free", forms=forms)
 
@@ -323,22 +336,22 @@ class EventInequalities:
         adds to each inequality. Two scalar inequalities bound the squares of the jumps at gradient events and
         exchanges.
         """
-        gradient_jump = self.rest.gradient
-        gossip_jump = self.rest.gossip
+        gradient_jump = self.disagreement.gradient
+        gossip_jump = self.disagreement.gossip
 
         def decrease(P: Array) -> Array:
-            disagreement = sides.rest_decrease
-            inverse_laplacian_v = disagreement.over
-            message = disagreement.m  # an exchange applies Lam to it, which cancels `Lam^+`
+            disagreement = sides.disagreement_decrease
+            inverse_laplacian_v = disagreement.state_over_laplacian
+            message = disagreement.message  # an exchange applies Lam to it, which cancels `Lam^+`
             return -disagreement.drift(P, inverse_laplacian_v, speed) - disagreement.exchange(P, message)
 
         def lower_bound(P: Array) -> Array:
-            inverse_laplacian_v = sides.rest_bound.over
-            return _bilinear_form(inverse_laplacian_v, P, sides.rest_bound.v)
+            inverse_laplacian_v = sides.disagreement_bound.state_over_laplacian
+            return _bilinear_form(inverse_laplacian_v, P, sides.disagreement_bound.state)
 
         forms = {
-            _REST_DECREASE: decrease,
-            _REST_BOUND: lower_bound,
+            _DISAGREEMENT_DECREASE: decrease,
+            _DISAGREEMENT_BOUND: lower_bound,
             _GRADIENT_JUMP: lambda P: -_squared_jump(P, gradient_jump),
             _EXCHANGE_JUMP: lambda P: -_squared_jump(P, gossip_jump),
         }
@@ -355,40 +368,49 @@ class EventInequalities:
         `forms` has the term of s in each inequality.
         """
         mean = sides.mean_decrease
-        disagreement = sides.rest_decrease
+        disagreement = sides.disagreement_decrease
         chi1, chi2 = self.network.chi1, self.network.chi2
         gradient_forms = {
-            _MEAN_DECREASE: lambda s: -chi1 * s * np.outer(mean.e, mean.e),
-            _REST_DECREASE: lambda s: -chi1 * s * np.outer(disagreement.e, disagreement.e),
+            _MEAN_DECREASE: lambda s: -chi1 * s * np.outer(mean.gradient_plus_residual, mean.gradient_plus_residual),
+            _DISAGREEMENT_DECREASE: lambda s: (
+                -chi1 * s * np.outer(disagreement.gradient_plus_residual, disagreement.gradient_plus_residual)
+            ),
             _GRADIENT_JUMP: lambda s: s,
         }
-        yield Multiplier(basis=ONE, cone="positive", forms=gradient_forms)
-        laplacian_m = disagreement.sent
+        yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=gradient_forms)
+        laplacian_m = disagreement.laplacian_message
         exchange_forms = {
-            _REST_DECREASE: lambda s: -2 * chi2 * _scaled_product(s, laplacian_m, disagreement.m),
+            _DISAGREEMENT_DECREASE: lambda s: -2 * chi2 * _scaled_product(s, laplacian_m, disagreement.message),
             _EXCHANGE_JUMP: lambda s: s,
         }
-        yield Multiplier(basis=ONE, cone="positive", forms=exchange_forms)
+        yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=exchange_forms)
 
-    def _of_laplacian(self, sides: _Sides) -> Iterator[Multiplier]:
+    def _laplacian_multipliers(self, sides: _Sides) -> Iterator[Multiplier]:
         """Yield the multipliers for the fact that the eigenvalues of the Laplacian Lam lie between `low` and `high`.
 
-        The proof treats a vector x and `Lam x` as separate variables, and `between` states the fact for such pairs.
+        The proof treats a vector x and `Lam x` as separate variables, and `eigenvalue_form` states the fact for such
+        pairs.
         """
-        low, high = 1 / self.network.chi1, self.network.largest
+        low, high = 1 / self.network.chi1, self.network.eigenvalue_bound
 
         def multiplier(inequality: int, x: Array, laplacian_x: Array) -> Multiplier:
-            return Multiplier(symmetric(len(x)), "definite", {inequality: between(x, laplacian_x, low, high)})
+            return Multiplier(symmetric(len(x)), "definite", {inequality: eigenvalue_form(x, laplacian_x, low, high)})
 
-        # The decrease has two pairs: the state v is Lam times `over`, and `sent` is Lam times the message m.
-        decrease = sides.rest_decrease
+        # The decrease has two pairs: (v / Lam, v) for the state v, and (m, Lam m) for the message m.
+        decrease = sides.disagreement_decrease
         yield multiplier(
-            _REST_DECREASE, x=np.vstack([decrease.over, decrease.m]), laplacian_x=np.vstack([decrease.v, decrease.sent])
+            _DISAGREEMENT_DECREASE,
+            x=np.vstack([decrease.state_over_laplacian, decrease.message]),
+            laplacian_x=np.vstack([decrease.state, decrease.laplacian_message]),
         )
         # The lower bound involves no messages.
-        yield multiplier(_REST_BOUND, x=sides.rest_bound.over, laplacian_x=sides.rest_bound.v)
+        yield multiplier(
+            _DISAGREEMENT_BOUND,
+            x=sides.disagreement_bound.state_over_laplacian,
+            laplacian_x=sides.disagreement_bound.state,
+        )
 
-    def _of_functions(self, speed: Any, sides: tuple[_Side, ...]) -> Multiplier:
+    def _convexity_multiplier(self, speed: Any, sides: tuple[_Side, ...]) -> Multiplier:
         """Return the unknown weights of the convexity inequalities, and of the Lyapunov function's values of f.
 
         They form one block diagonal matrix, which `_basis_of_function_weights` describes. `sides` has the variables of
@@ -400,9 +422,9 @@ class EventInequalities:
         def form_in(inequality: int) -> Form:
             """Return the function that maps the matrix of weights to its term in one inequality of the proof."""
             side = sides[inequality]
-            point, gradient = side.point[None], side.u[None]
-            convexity_terms = functions(point, gradient, constants)
-            if inequality in (_MEAN_BOUND, _REST_BOUND):
+            point, gradient = side.point[None], side.gradient[None]
+            convexity_terms = convexity_form(point, gradient, constants)
+            if inequality in (_MEAN_BOUND, _DISAGREEMENT_BOUND):
                 return lambda weights: convexity_terms(weights[..., _IN_BOUND, _IN_BOUND])
             return lambda weights: (
                 convexity_terms(weights[..., _IN_DECREASE, _IN_DECREASE])
@@ -410,7 +432,7 @@ class EventInequalities:
             )
 
         basis = _basis_of_function_weights(speed, value_factor=constants[0])
-        inequalities = (_MEAN_DECREASE, _REST_DECREASE, _MEAN_BOUND, _REST_BOUND)
+        inequalities = (_MEAN_DECREASE, _DISAGREEMENT_DECREASE, _MEAN_BOUND, _DISAGREEMENT_BOUND)
         return Multiplier(basis, "positive", {inequality: form_in(inequality) for inequality in inequalities})
 
 
@@ -420,17 +442,17 @@ class _Side:
 
     Attributes:
         table: the table.
-        v: `[p, d]`, the state.
-        u: `[d]`, the gradient.
-        sent: `[d]`, Lam times the message.
-        over: `[p, d]`, the state divided by Lam.
+        state: `[p, d]`, the state v.
+        gradient: `[d]`, the gradient u.
+        laplacian_message: `[d]`, Lam times the message.
+        state_over_laplacian: `[p, d]`, the state divided by Lam.
     """
 
     table: Table
-    v: Array
-    u: Array
-    sent: Array
-    over: Array
+    state: Array
+    gradient: Array
+    laplacian_message: Array
+    state_over_laplacian: Array
 
     @classmethod
     def of(cls, table: Table, count: int) -> _Side:
@@ -440,28 +462,28 @@ class _Side:
         return cls(table, every[:p], every[p], every[-1], every[p + 1 : 2 * p + 1])
 
     @property
-    def e(self) -> Array:
-        """The vector by which a gradient event multiplies its jump."""
-        return self.u + self.table.residual @ self.v
+    def gradient_plus_residual(self) -> Array:
+        """The vector e by which a gradient event multiplies its jump."""
+        return self.gradient + self.table.residual @ self.state
 
     @property
-    def m(self) -> Array:
-        """The message."""
-        return self.table.message @ self.v
+    def message(self) -> Array:
+        """The message m."""
+        return self.table.message @ self.state
 
     @property
     def point(self) -> Array:
         """The point at which the gradient is computed."""
-        return self.table.point @ self.v
+        return self.table.point @ self.state
 
     def drift(self, P: Array, left: Array, speed: Any) -> Array:
         """Return `speed left' P v + 2 left' P dv`, with the first-order change dv by the flow and gradient events."""
-        moved = self.table.flow @ self.v + np.outer(self.table.gradient, self.e)
-        return even(left.T @ P @ (speed * self.v + 2 * moved))
+        moved = self.table.flow @ self.state + np.outer(self.table.gradient, self.gradient_plus_residual)
+        return symmetrised(left.T @ P @ (speed * self.state + 2 * moved))
 
     def exchange(self, P: Array, weight: Array) -> Array:
         """Return `2 v' P gossip weight`, the first-order change by exchanges."""
-        return 2 * even(self.v.T @ P @ np.outer(self.table.gossip, weight))
+        return 2 * symmetrised(self.state.T @ P @ np.outer(self.table.gossip, weight))
 
     def values_change(self, L: Any) -> Array:
         """Return an upper bound on the change of the function values, as a symmetric quadratic form.
@@ -470,16 +492,15 @@ class _Side:
         only has the first term, and the jumps at events have both.
         """
         table = self.table
-        symmetrised = even
-        gradient = self.u
-        flow_move = table.point @ table.flow @ self.v
+        gradient = self.gradient
+        flow_move = table.point @ table.flow @ self.state
         # A gradient event moves the point by `gradient_step * e`, where e is the gradient plus a residual.
         gradient_step = table.point @ table.gradient
-        first_order = symmetrised(np.outer(gradient, flow_move + gradient_step * self.e))
-        second_order = L / 2 * gradient_step**2 * np.outer(self.e, self.e)
+        first_order = symmetrised(np.outer(gradient, flow_move + gradient_step * self.gradient_plus_residual))
+        second_order = L / 2 * gradient_step**2 * np.outer(self.gradient_plus_residual, self.gradient_plus_residual)
         # An exchange moves it by `gossip_step` times the difference of two messages.
         gossip_step = table.point @ table.gossip
-        message, laplacian_times_message = self.m, self.sent
+        message, laplacian_times_message = self.message, self.laplacian_message
         exchanges = gossip_step * symmetrised(np.outer(laplacian_times_message, gradient + L * gossip_step * message))
         return first_order + second_order + exchanges
 
@@ -512,7 +533,7 @@ def _basis_of_function_weights(speed: Any, value_factor: Any) -> Array:
 
 def _bilinear_form(left: Array, P: Array, right: Array) -> Array:
     """Return the symmetric matrix of the quadratic form `left' P right`."""
-    return even(left.T @ P @ right)
+    return symmetrised(left.T @ P @ right)
 
 
 def _squared_jump(P: Array, jump: Array) -> Array:
@@ -522,4 +543,4 @@ def _squared_jump(P: Array, jump: Array) -> Array:
 
 def _scaled_product(number: Array, a: Array, b: Array) -> Array:
     """Return a number `[..., 1, 1]` times the quadratic form `a b`."""
-    return number * even(np.outer(a, b))
+    return number * symmetrised(np.outer(a, b))

@@ -9,34 +9,34 @@ import numpy as np
 from numpy.typing import NDArray
 
 Exact = NDArray[Any]  # of Fraction and int
-SIMPLE = 10**6  # largest denominator of the fraction that replaces a float, such as 1/10 for 0.1
+MAX_DENOMINATOR = 10**6  # largest denominator of the fraction that replaces a float, such as 1/10 for 0.1
 DIGITS = 12
-NOISE = Fraction(1, 10**9)
-TURNS = 4  # attempts to prove definiteness
-ROUNDED = 1e-14  # relative accuracy of eigenvalues
+ROUNDING_TOLERANCE = Fraction(1, 10**9)
+N_ATTEMPTS = 4  # attempts to prove definiteness
+EIGENVALUE_ACCURACY = 1e-14  # relative accuracy of eigenvalues
 
 
-def simple(value: float) -> Fraction | None:
+def as_simple_fraction(value: float) -> Fraction | None:
     """Return the simple fraction or short decimal that a float represents, or None if there is none.
 
-    A simple fraction, such as 1/3, has a denominator of at most `SIMPLE`. A short decimal has `DIGITS` digits.
+    A simple fraction, such as 1/3, has a denominator of at most `MAX_DENOMINATOR`. A short decimal has `DIGITS` digits.
     """
     if value == round(value):
         return Fraction(value)
-    short_fraction = Fraction(value).limit_denominator(SIMPLE)
+    short_fraction = Fraction(value).limit_denominator(MAX_DENOMINATOR)
     short_decimal = Fraction(f"{value:.{DIGITS}g}")
     for candidate in (short_fraction, short_decimal):
         # A small value may be a difference such as 1 - 0.999, with the rounding error of a number near 1.
         # So the tolerance for a simple fraction is at least 1e-15. Otherwise it is relative.
-        scale = max(1.0, abs(value)) if candidate.denominator <= SIMPLE else abs(value)
+        scale = max(1.0, abs(value)) if candidate.denominator <= MAX_DENOMINATOR else abs(value)
         if abs(float(candidate) - value) <= 1e-15 * scale:
             return candidate
     return None
 
 
-def meant(value: float) -> Fraction:
+def intended_fraction(value: float) -> Fraction:
     """Return the simple fraction that a float represents, or else its exact binary value."""
-    found = simple(value)
+    found = as_simple_fraction(value)
     return Fraction(value) if found is None else found
 
 
@@ -45,17 +45,17 @@ def fractions(values: Any) -> tuple[Exact, Fraction]:
 
     A float that stands for a fraction such as 1/3 becomes that fraction. If all floats do, the tolerance is 0. Other
     floats are rounded to 12 decimal places. That keeps sums such as `c + (1 - c) = 1` exact, but not products, so the
-    tolerance is then `NOISE`.
+    tolerance is then `ROUNDING_TOLERANCE`.
     """
     entries = []
-    noise = Fraction(0)
+    tolerance = Fraction(0)
     for value in np.ravel(values).tolist():
-        fraction = simple(value)
+        fraction = as_simple_fraction(value)
         if fraction is None:
             fraction = Fraction(round(value * 10**DIGITS), 10**DIGITS)
-            noise = NOISE
+            tolerance = ROUNDING_TOLERANCE
         entries.append(fraction)
-    return _array(entries, np.shape(values)), noise
+    return _array(entries, np.shape(values)), tolerance
 
 
 def exactly(values: Any) -> Exact:
@@ -79,32 +79,32 @@ def identity(size: int) -> Exact:
     return exactly(np.eye(size))
 
 
-def solve(matrix: Exact, right: Exact, noise: Fraction) -> Exact | None:
+def solve(matrix: Exact, right: Exact, tolerance: Fraction) -> Exact | None:
     """Return a solution `x` of `matrix x = right`, with free unknowns set to 0, or None if there is no solution."""
     unknowns = matrix.shape[1]
-    reduced, pivots = _eliminate(np.hstack([matrix, right]), unknowns, noise)
+    reduced, pivots = _eliminate(np.hstack([matrix, right]), unknowns, tolerance)
     residuals = reduced[len(pivots) :, unknowns:]
-    if any(abs(residual) > noise for residual in residuals.ravel()):
+    if any(abs(residual) > tolerance for residual in residuals.ravel()):
         return None
     solution = zeros(unknowns, right.shape[1])
     solution[pivots] = reduced[: len(pivots), unknowns:]
     return solution
 
 
-def invariant_space(matrix: Exact, columns: Exact, noise: Fraction) -> Exact:
+def invariant_space(matrix: Exact, columns: Exact, tolerance: Fraction) -> Exact:
     """Return a basis `[size, k]` of the smallest invariant subspace of a matrix that contains the given columns."""
-    basis = _independent(columns, noise)
+    basis = _independent(columns, tolerance)
     while True:
-        larger = _independent(np.hstack([basis, matrix @ basis]), noise)
+        larger = _independent(np.hstack([basis, matrix @ basis]), tolerance)
         if larger.shape[1] == basis.shape[1]:
             return basis
         basis = larger
 
 
-def null_space(matrix: Exact, noise: Fraction) -> Exact:
+def null_space(matrix: Exact, tolerance: Fraction) -> Exact:
     """Return a basis `[columns, k]` of the null space of a matrix."""
     width = matrix.shape[1]
-    reduced, pivots = _eliminate(matrix, width, noise)
+    reduced, pivots = _eliminate(matrix, width, tolerance)
     free = [column for column in range(width) if column not in pivots]
     basis = zeros(width, len(free))
     basis[free] = identity(len(free))
@@ -120,7 +120,7 @@ def positive_definite(matrix: Exact) -> bool:
     if M is.
     """
     assert all(isinstance(entry, int | Fraction) for entry in matrix.ravel()), "a float would prove nothing"
-    for _attempt in range(TURNS):
+    for _attempt in range(N_ATTEMPTS):
         # Each diagonal entry must exceed the rest of its row. The sum includes that entry, hence the factor 2.
         is_dominant = all(2 * row[i] > sum(abs(row)) for i, row in enumerate(matrix))
         if is_dominant:
@@ -129,20 +129,20 @@ def positive_definite(matrix: Exact) -> bool:
         if not values[-1] > 0:
             return False
         # Bring the matrix close to the identity for the next attempt.
-        smallest_reliable = ROUNDED * values[-1]  # Smaller eigenvalues are lost in rounding errors.
+        smallest_reliable = EIGENVALUE_ACCURACY * values[-1]  # Smaller eigenvalues are lost in rounding errors.
         scaled_axes = axes / np.sqrt(np.maximum(values, smallest_reliable))
         U = exactly(scaled_axes.T)
         matrix = U @ matrix @ U.T
     return False
 
 
-def _independent(columns: Exact, noise: Fraction) -> Exact:
+def _independent(columns: Exact, tolerance: Fraction) -> Exact:
     """Return a basis of the column space. Each basis vector has an entry 1 where all others have 0."""
-    reduced, pivots = _eliminate(columns.T, columns.shape[0], noise)
+    reduced, pivots = _eliminate(columns.T, columns.shape[0], tolerance)
     return reduced[: len(pivots)].T
 
 
-def _eliminate(matrix: Exact, width: int, noise: Fraction) -> tuple[Exact, list[int]]:
+def _eliminate(matrix: Exact, width: int, tolerance: Fraction) -> tuple[Exact, list[int]]:
     """Return the reduced row echelon form over the first `width` columns, and the columns of the pivots."""
     reduced = matrix.copy()
     pivots = []
@@ -151,7 +151,7 @@ def _eliminate(matrix: Exact, width: int, noise: Fraction) -> tuple[Exact, list[
         if row == len(reduced):
             break
         pivot_row = row + int(np.argmax(abs(reduced[row:, column])))
-        if abs(reduced[pivot_row, column]) <= noise:
+        if abs(reduced[pivot_row, column]) <= tolerance:
             reduced[row:, column] = 0
             continue
         reduced[[row, pivot_row]] = reduced[[pivot_row, row]]

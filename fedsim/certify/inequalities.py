@@ -36,7 +36,7 @@ class Multiplier(NamedTuple):
 
 
 def smooth(L: Any, mu: Any) -> tuple[Any, ...]:
-    """Return the constants of `functions` for L-smooth, mu-strongly convex functions.
+    """Return the constants of `convexity_form` for L-smooth, mu-strongly convex functions.
 
     With `m = mu/L`, and the differences y of two points and u of their gradients, they come from the inequality `2
     (1-m)/L (f_a - f_b - <u_b, y>) >= |u|^2 / L^2 + m |y|^2 - 2 (m/L) <u, y>`.
@@ -44,11 +44,11 @@ def smooth(L: Any, mu: Any) -> tuple[Any, ...]:
     return 2 * (1 - mu / L) / L, 1 / L**2, mu / L, mu / L**2
 
 
-CONVEX = (1, 0, 0, 0)  # the constants of `functions` for convex functions
-ONE = np.ones((1, 1, 1), object)  # the basis of a number
+CONVEX = (1, 0, 0, 0)  # the constants of `convexity_form` for convex functions
+SCALAR_BASIS = np.ones((1, 1, 1), object)  # the basis of a number
 
 
-def functions(points: Array, gradients: Array, constants: tuple[Any, ...]) -> Form:
+def convexity_form(points: Array, gradients: Array, constants: tuple[Any, ...]) -> Form:
     """Return a function that adds up the convexity inequalities between pairs of points, with given weights.
 
     For points a and b, let dy and du be the differences of the points and of their gradients. Without the function
@@ -64,7 +64,7 @@ def functions(points: Array, gradients: Array, constants: tuple[Any, ...]) -> Fo
         point_squares = points.T @ differences @ points  # the sum of |dy|^2
         # The sum of `slope <gradient_b, dy> - 2 product <du, dy>`.
         cross_terms = gradients.T @ (slope * slopes - 2 * product * differences) @ points
-        return square_u * gradient_squares + square_y * point_squares + even(cross_terms)
+        return square_u * gradient_squares + square_y * point_squares + symmetrised(cross_terms)
 
     return form
 
@@ -83,22 +83,22 @@ def _sums_over_pairs(weights: Array) -> tuple[Array, Array]:
     return differences, slopes
 
 
-def error(o: Operator) -> Form:
+def error_bound_form(o: Operator) -> Form:
     """Return `|e|^2 - (1 - delta) |v|^2` for the error e of a compressor with the input v."""
     return lambda weight: weight * (np.outer(o.value, o.value) - (1 - o.delta) * np.outer(o.argument, o.argument))
 
 
-def between(argument: Array, value: Array, low: Any, high: Any) -> Form:
+def eigenvalue_form(argument: Array, value: Array, low: Any, high: Any) -> Form:
     """Return `-(w - low z)' R (high z - w)` with w = W z, for eigenvalues of W between low and high."""
-    return lambda R: even((value - low * argument).T @ R @ (value - high * argument))
+    return lambda R: symmetrised((value - low * argument).T @ R @ (value - high * argument))
 
 
 def symmetry(argument: Array, value: Array) -> Form:
     """Return `z' K w` for a skew-symmetric K. It is 0, because W is symmetric."""
-    return lambda K: even(argument.T @ K @ value)
+    return lambda K: symmetrised(argument.T @ K @ value)
 
 
-def even(form: Array) -> Array:
+def symmetrised(form: Array) -> Array:
     """Return the symmetric matrix of a quadratic form."""
     return (form + _transposed(form)) * (Fraction(1, 2) if form.dtype == object else 0.5)
 

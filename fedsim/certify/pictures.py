@@ -30,7 +30,7 @@ def draw(cases: Sequence[Case], key: str, out: Path) -> list[Path]:
             colour = COLOURS[index % len(COLOURS)]
             marker = MARKERS[index % len(MARKERS)]
             step_sizes = best.value(key) * STEPS  # a range of multiples of the best value
-            proved_rounds = [_rounds_to_a_tenth(best.having(key, step_size)) for step_size in step_sizes]
+            proved_rounds = [_rounds_to_a_tenth(best.with_parameter(key, step_size)) for step_size in step_sizes]
             axes[0, 0].plot(step_sizes, proved_rounds, color=colour, marker=marker, markersize=4, label=case.name)
             if isinstance(best, RoundCase) and _has_mixing_matrix(best):
                 axes[0, 1].plot(GAPS, list(_over_gaps(best, key)), color=colour, marker=marker, markersize=4)
@@ -42,7 +42,7 @@ def draw(cases: Sequence[Case], key: str, out: Path) -> list[Path]:
 
 
 def _has_mixing_matrix(case: Case) -> bool:
-    return isinstance(case, RoundCase) and "W" in case.claim.spectrum
+    return isinstance(case, RoundCase) and "W" in case.assumptions.spectrum
 
 
 def _over_gaps(case: RoundCase, key: str) -> Iterator[float]:
@@ -52,7 +52,7 @@ def _over_gaps(case: RoundCase, key: str) -> Iterator[float]:
     """
     value = case.value(key)
     for gap in GAPS:
-        start = with_gap(case, gap).having(key, value)
+        start = with_gap(case, gap).with_parameter(key, value)
         best, _ = tuned(start, key)
         value = best.value(key)
         yield _rounds_to_a_tenth(best)

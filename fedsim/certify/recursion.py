@@ -27,12 +27,13 @@ from fedsim.engine.states import parts_of
 from fedsim.errors import Unsupported
 
 Matrix = NDArray[np.float64]
-SETTLED = 2  # number of first rounds that may differ, for example because a method needs past gradients
-TRIED = {SETTLED: 1.0, SETTLED + 1: 1e-5, SETTLED + 7: 1e7}  # rounds that are checked with random values of this size
+N_FIRST_ROUNDS = 2  # number of first rounds that may differ, for example because a method needs past gradients
+# The rounds that are checked with random values, and the size of these values.
+CHECK_SCALE_BY_ROUND = {N_FIRST_ROUNDS: 1.0, N_FIRST_ROUNDS + 1: 1e-5, N_FIRST_ROUNDS + 7: 1e7}
 TOLERANCE = 1e-9
 # Largest number of vectors. A round that makes one call for each coordinate needs more vectors than there are
 # coordinates, for any number of them.
-WIDEST = 512
+MAX_WIDTH = 512
 
 
 class Operator(NamedTuple):
@@ -49,7 +50,7 @@ class Operator(NamedTuple):
     value: Any
     delta: Any = 1.0
 
-    def over(self, old: Any) -> Operator:
+    def in_coordinates(self, old: Any) -> Operator:
         """Return the operator in new coordinates. `old` maps the new coordinates to the current ones."""
         return self._replace(argument=self.argument @ old, value=self.value @ old)
 
@@ -63,14 +64,14 @@ class Recursion:
     """The coefficients of one or several rounds, over `d` parts of the state and `r` results of operators.
 
     Attributes:
-        shared: bool `[d]`, which parts of the state are equal on all nodes.
-        next: `[d', d + r]`, the state after these rounds.
+        is_shared: bool `[d]`, which parts of the state are equal on all nodes.
+        transition: `[d', d + r]`, the state after these rounds.
         output: `[d + r]`, the model of a node after these rounds.
         operators: the operators in the order of their use, with rows `[d + r]`.
     """
 
-    shared: NDArray[np.bool_]
-    next: Matrix
+    is_shared: NDArray[np.bool_]
+    transition: Matrix
     output: Matrix
     operators: tuple[Operator, ...]
 
@@ -102,9 +103,9 @@ def extract(
             return _extract(algorithm, problem, others, common_start, width)
         except _TooNarrow:
             width *= 2
-            if width > WIDEST:
+            if width > MAX_WIDTH:
                 raise Unsupported(
-                    f"certify: {algorithm.called}: its first rounds use more than {WIDEST} vectors, or a number that"
+                    f"certify: {algorithm.called}: its first rounds use more than {MAX_WIDTH} vectors, or a number that"
                     " grows with the dimension. Certificates need few gradients and messages in a round"
                 ) from None
         except Exception as error:
@@ -123,14 +124,14 @@ def _extract(
     """Return the recursion of the first rounds together, and that of each later round.
 
     A tape stands in for the oracle and the network, and records their use on vectors of length `width`. Only the first
-    `SETTLED` rounds may differ from the later ones.
+    `N_FIRST_ROUNDS` rounds may differ from the later ones.
     """
     tape: Any = _Tape(width, problem)
-    state = tape.play(algorithm.start(tape.fresh(1), tape, tape.draws))  # `play` runs the coroutine
-    for k in range(SETTLED):
+    state = tape.play(algorithm.start(tape.new_unknowns(1), tape, tape.draws))  # `play` runs the coroutine
+    for k in range(N_FIRST_ROUNDS):
         state = tape.play(algorithm.round(state, k, tape, tape.draws))
     first = tape.recursion(algorithm, state, np.array([common_start]))
-    later = _one_round(algorithm, state, SETTLED, _Tape(width, problem))
+    later = _one_round(algorithm, state, N_FIRST_ROUNDS, _Tape(width, problem))
     _check_on_random_vectors(later, algorithm, state, problem, others, width)
     return first, later
 
@@ -144,14 +145,14 @@ def _check_on_random_vectors(
         """Return whether the recursion predicts round k of a node, on random vectors of this magnitude."""
         tape = _Tape(width, problem, magnitude, node)
         simulated = _one_round(algorithm, state, k, tape)
-        return _agree(recursion, simulated, random_inputs=torch.cat(tape.given).numpy())
+        return _agree(recursion, simulated, random_inputs=torch.cat(tape.issued_vectors).numpy())
 
-    for k, magnitude in TRIED.items():
+    for k, magnitude in CHECK_SCALE_BY_ROUND.items():
         if not predicts(k, magnitude):
             raise Unsupported(
                 "its rounds are not one linear recursion. Remove decaying steps, clipping, Adam and similar settings"
             )
-    if not all(predicts(SETTLED, 1.0, node) for node in other_nodes):
+    if not all(predicts(N_FIRST_ROUNDS, 1.0, node) for node in other_nodes):
         raise Unsupported(
             "it depends on the number of neighbours, which differs between the nodes. Use a regular "
             "graph, such as a ring"
@@ -161,7 +162,7 @@ def _check_on_random_vectors(
 def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recursion:
     """Simulate round k from a state of fresh unknowns, and return the recursion that the tape has recorded.
 
-    The tape stands in for the oracle and the network. It also makes the unknowns (`fresh`), and runs coroutines.
+    The tape stands in for the oracle and the network. It also makes the unknowns (`new_unknowns`), and runs coroutines.
     """
     _check_all_nodes_take_part(algorithm, k, tape)
     unknowns_by_field = {}
@@ -169,7 +170,7 @@ def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recur
     for name, value, is_per_node in parts_of(state):
         if isinstance(value, torch.Tensor) and value.numel():
             n_vectors = value.numel() // tape.width
-            unknowns_by_field[name] = tape.fresh(n_vectors).reshape(value.shape)
+            unknowns_by_field[name] = tape.new_unknowns(n_vectors).reshape(value.shape)
             is_shared_by_all_nodes += [not is_per_node] * n_vectors
     new_state = tape.play(algorithm.round(dataclasses.replace(state, **unknowns_by_field), k, tape, tape.draws))
     _check_coefficients_stay(state, new_state)
@@ -206,7 +207,7 @@ def _agree(recursion: Recursion, simulated: Recursion, random_inputs: Matrix) ->
 
     if [operator.kind for operator in recursion.operators] != [operator.kind for operator in simulated.operators]:
         return False
-    pairs = [(recursion.next, simulated.next), (recursion.output, simulated.output)]
+    pairs = [(recursion.transition, simulated.transition), (recursion.output, simulated.output)]
     for operator, simulated_operator in zip(recursion.operators, simulated.operators, strict=True):
         pairs += [(operator.argument, simulated_operator.argument), (operator.value, simulated_operator.value)]
     return all(is_predicted(coefficients, values) for coefficients, values in pairs)
@@ -235,8 +236,8 @@ class _NoDraws:
 class _Tape:
     """Oracle and network for one simulated node. They return new vectors and record all operators.
 
-    The new vectors are the unit vectors, in order, or random vectors with `random_scale`. `given` contains all of them,
-    with the shape `[1, width]` each.
+    The new vectors are the unit vectors, in order, or random vectors with `random_scale`. `issued_vectors` contains
+    all of them, with the shape `[1, width]` each.
     """
 
     def __init__(self, width: int, problem: Problem, random_scale: float | None = None, node: int = 0) -> None:
@@ -247,7 +248,7 @@ class _Tape:
         """
         self.width = width
         self.draws = _NoDraws(self)
-        self.given: list[torch.Tensor] = []  # all vectors that the tape has handed out
+        self.issued_vectors: list[torch.Tensor] = []  # all vectors that the tape has handed out
         self._random_scale = random_scale
         self._rng = np.random.default_rng(0)
         # The kind, argument, value and delta of each recorded `Operator`.
@@ -277,34 +278,36 @@ class _Tape:
     def __getattr__(self, name: str) -> Any:
         raise Unsupported(f"it uses {name} of its oracle, which has no known inequality")
 
-    def fresh(self, parts: int) -> torch.Tensor:
-        """Return `parts` new vectors side by side, `[1, parts * width]`, and add them to the list `given`.
+    def new_unknowns(self, parts: int) -> torch.Tensor:
+        """Return `parts` new vectors side by side, `[1, parts * width]`, and add them to the list `issued_vectors`.
 
         The vectors are random if the tape has a `_random_scale`. Otherwise they are the next unused unit vectors.
         """
         for _ in range(parts):
             if self._random_scale is not None:
-                self.given.append(torch.from_numpy(self._random_scale * self._rng.standard_normal((1, self.width))))
-            elif len(self.given) < self.width:
-                self.given.append(torch.from_numpy(np.eye(1, self.width, len(self.given))))
+                self.issued_vectors.append(
+                    torch.from_numpy(self._random_scale * self._rng.standard_normal((1, self.width)))
+                )
+            elif len(self.issued_vectors) < self.width:
+                self.issued_vectors.append(torch.from_numpy(np.eye(1, self.width, len(self.issued_vectors))))
             else:
                 raise _TooNarrow
-        return torch.cat(self.given[len(self.given) - parts :], dim=1)
+        return torch.cat(self.issued_vectors[len(self.issued_vectors) - parts :], dim=1)
 
-    def note(self, kind: str, argument: torch.Tensor, value: torch.Tensor, delta: float = 1.0) -> None:
+    def record_operator(self, kind: str, argument: torch.Tensor, value: torch.Tensor, delta: float = 1.0) -> None:
         """Record operators, one for each part of a stacked argument."""
         pairs = zip(argument.reshape(-1, self.width), value.reshape(-1, self.width), strict=True)
         self._operators += [(kind, a.clone(), v.clone(), delta) for a, v in pairs]
 
-    def recursion(self, algorithm: SyncAlgorithm, state: Any, shared: NDArray[np.bool_]) -> Recursion:
+    def recursion(self, algorithm: SyncAlgorithm, state: Any, is_shared: NDArray[np.bool_]) -> Recursion:
         """Return the final state, the model and the recorded operators of the simulation, as a `Recursion`.
 
-        `shared` marks the parts of the initial state that are equal on all nodes.
+        `is_shared` marks the parts of the initial state that are equal on all nodes.
         """
         # If the j-th unknown was the unit vector e_j, entry j of a computed vector is its coefficient of that unknown.
         # Entries beyond the number of unknowns are then unused. Random vectors use all their entries.
         uses_unit_vectors = self._random_scale is None
-        n_unknowns = len(self.given)
+        n_unknowns = len(self.issued_vectors)
         n_entries = n_unknowns if uses_unit_vectors else self.width
         tensors = [value for _name, value, _is_per_node in parts_of(state) if isinstance(value, torch.Tensor)]
         state_rows = torch.cat([tensor.reshape(-1, self.width) for tensor in tensors if tensor.numel()])
@@ -313,7 +316,7 @@ class _Tape:
             Operator(kind, argument.numpy()[:n_entries], value.numpy()[:n_entries], delta)
             for kind, argument, value, delta in self._operators
         ]
-        return Recursion(shared, state_rows.numpy()[:, :n_entries], model.numpy()[0, :n_entries], tuple(operators))
+        return Recursion(is_shared, state_rows.numpy()[:, :n_entries], model.numpy()[0, :n_entries], tuple(operators))
 
     # The following methods replace those that algorithms call.
 
@@ -321,8 +324,8 @@ class _Tape:
         """Return a fresh unknown vector in place of the gradient, and record that it is the gradient at x."""
         if batch is not None:
             raise Unsupported("its gradients use random batches. Remove batch")
-        g = self.fresh(1)
-        self.note("gradient", x, g)
+        g = self.new_unknowns(1)
+        self.record_operator("gradient", x, g)
         return g
 
     def take_pass(self) -> Pass:
@@ -330,14 +333,14 @@ class _Tape:
 
     def dual_gradient(self, s: torch.Tensor) -> torch.Tensor:
         """Return a new vector as the point at which the gradient is s."""
-        x = self.fresh(1)
-        self.note("gradient", x, s)
+        x = self.new_unknowns(1)
+        self.record_operator("gradient", x, s)
         return x
 
     def local_prox(self, v: torch.Tensor, step: torch.Tensor | float) -> torch.Tensor:
         """Return `v - step g`, where g is the gradient at this point."""
-        g = self.fresh(1)
-        self.note("gradient", v - step * g, g)
+        g = self.new_unknowns(1)
+        self.record_operator("gradient", v - step * g, g)
         return v - step * g
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
@@ -347,8 +350,8 @@ class _Tape:
         """
         if not self.has_composite:
             return v
-        g = self.fresh(1)
-        self.note("subgradient", v - step * g, g)
+        g = self.new_unknowns(1)
+        self.record_operator("subgradient", v - step * g, g)
         return v - step * g
 
     def inside(self, x: torch.Tensor) -> torch.Tensor:
@@ -398,9 +401,9 @@ class _Tape:
         kind, sent = _operator_of(request)
         if sent.numel() % self.width:
             raise Unsupported("it sends single numbers in addition to vectors, which certificates do not support")
-        # Each vector of the result is a new unknown, and `note` records the message from which it arises.
-        result = self.fresh(sent.numel() // self.width).reshape(sent.shape)
-        self.note(kind, sent, result)
+        # Each vector of the result is a new unknown, and `record_operator` records the message from which it arises.
+        result = self.new_unknowns(sent.numel() // self.width).reshape(sent.shape)
+        self.record_operator(kind, sent, result)
         return self.n * result if isinstance(request, Sum) else result
 
 
@@ -449,8 +452,8 @@ class _Compressor(Compressor):
             return DensePacket(v, v)
         tape = rng.tape  # the stand-in for the random numbers knows the tape that records the round
         n_vectors = v.numel() // tape.width
-        unknown_error = tape.fresh(n_vectors)
-        tape.note("error", argument=v, value=unknown_error, delta=delta)
+        unknown_error = tape.new_unknowns(n_vectors)
+        tape.record_operator("error", argument=v, value=unknown_error, delta=delta)
         return DensePacket(v + unknown_error, v)
 
 

@@ -23,17 +23,17 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fedsim.certify.decomposition import Direction
+from fedsim.certify.decomposition import ExactRecursion
 from fedsim.certify.exact import identity
 from fedsim.certify.inequalities import (
     CONVEX,
-    ONE,
+    SCALAR_BASIS,
     Array,
     Form,
     Multiplier,
-    between,
-    error,
-    functions,
+    convexity_form,
+    eigenvalue_form,
+    error_bound_form,
     skew,
     smooth,
     symmetric,
@@ -43,7 +43,7 @@ from fedsim.certify.recursion import Operator
 
 
 @dataclass(frozen=True)
-class Claim:
+class Assumptions:
     """The problems and networks of a certificate. Numbers are fractions, or floats after `rounded`.
 
     Attributes:
@@ -51,19 +51,20 @@ class Claim:
         mu: strong convexity constant of every f_i.
         spectrum: the interval of the eigenvalues of `W` and `laplacian`, without that of the mean.
         changing: whether the matrices may change in every round.
-        rests: whether the minimiser is a fixed point. Otherwise, the proof compares two runs with different starts.
+        minimiser_is_fixed_point: whether the minimiser is a fixed point. Otherwise, the proof compares two runs with
+            different starts.
     """
 
     L: Any
     mu: Any
     spectrum: dict[str, tuple[Any, Any]]
     changing: bool
-    rests: bool
+    minimiser_is_fixed_point: bool
 
-    def rounded(self) -> Claim:
-        """Return the same claim in floating point."""
+    def rounded(self) -> Assumptions:
+        """Return the same assumptions in floating point."""
         spectrum = {kind: (float(low), float(high)) for kind, (low, high) in self.spectrum.items()}
-        return Claim(float(self.L), float(self.mu), spectrum, self.changing, self.rests)
+        return Assumptions(float(self.L), float(self.mu), spectrum, self.changing, self.minimiser_is_fixed_point)
 
 
 @dataclass(frozen=True, eq=False)
@@ -81,14 +82,14 @@ class Unrolled:
     rounds: tuple[tuple[Operator, ...], ...]
 
     @classmethod
-    def of(cls, direction: Direction, rounds: int) -> Unrolled:
+    def of(cls, direction: ExactRecursion, rounds: int) -> Unrolled:
         """Apply the recursion `direction` several times, and express every vector as a row over the unknowns.
 
         The unknowns are `[first state | operators' results of round 0 | of round 1 | ...]`. The Lyapunov function takes
         a state and the results of `rounds - 1` rounds: `before` begins at the first state, and `after` at the second.
         """
-        n_states = direction.size
-        n_results = direction.next.shape[1] - n_states  # of the operators in one round
+        n_states = direction.n_states
+        n_results = direction.transition.shape[1] - n_states  # of the operators in one round
         unknowns = identity(n_states + rounds * n_results)
         state = unknowns[:n_states]
         second_state = unknowns[:0]  # stays empty without rounds
@@ -97,12 +98,12 @@ class Unrolled:
             begin = n_states + number * n_results
             inputs = np.vstack([state, unknowns[begin : begin + n_results]])
             operators = direction.operators
-            state = direction.next @ inputs
+            state = direction.transition @ inputs
             if number == 0:
                 # If one part of the first state is always a matrix times another, this is one more known product.
-                operators = (*operators, *direction.remembered)
+                operators = (*operators, *direction.tied_pairs)
                 second_state = state
-            operators_by_round.append(tuple(operator.over(inputs) for operator in operators))
+            operators_by_round.append(tuple(operator.in_coordinates(inputs) for operator in operators))
         before = unknowns[: len(unknowns) - n_results]
         after = np.vstack([second_state, unknowns[n_states + n_results :]])
         return cls(before, after, tuple(operators_by_round))
@@ -124,7 +125,7 @@ class Unrolled:
 
 
 # The numbers of the four inequalities: the decrease of `V` and its lower bound, for the mean and the disagreement.
-_MEAN_DECREASE, _REST_DECREASE, _MEAN_BOUND, _REST_BOUND = range(4)
+_MEAN_DECREASE, _DISAGREEMENT_DECREASE, _MEAN_BOUND, _DISAGREEMENT_BOUND = range(4)
 
 
 @dataclass(frozen=True, eq=False)
@@ -134,108 +135,119 @@ class RoundInequalities:
     The speed is `1 - rho`.
 
     Attributes:
-        claim: the problems and networks.
-        plays: the rounds of the mean and of the disagreement, first with the current round and then without it.
+        assumptions: the problems and networks.
+        unrolled_rounds: the rounds of the mean and of the disagreement, first with the current round and then without
+            it.
     """
 
     limit: ClassVar[float] = 1.0
-    claim: Claim
-    plays: tuple[Unrolled, ...]
+    assumptions: Assumptions
+    unrolled_rounds: tuple[Unrolled, ...]
 
     @classmethod
-    def of(cls, claim: Claim, mean: Direction, rest: Direction, memory: int) -> RoundInequalities:
+    def of(
+        cls, assumptions: Assumptions, mean: ExactRecursion, disagreement: ExactRecursion, memory: int
+    ) -> RoundInequalities:
         """Return the inequalities for a `V` that includes `memory` past rounds."""
-        return cls(claim, tuple(Unrolled.of(side, rounds) for rounds in (memory + 1, memory) for side in (mean, rest)))
+        return cls(
+            assumptions,
+            tuple(Unrolled.of(side, rounds) for rounds in (memory + 1, memory) for side in (mean, disagreement)),
+        )
 
     @property
     def sizes(self) -> tuple[int, ...]:
         """Sizes of the four matrices."""
-        return tuple(play.now.shape[1] for play in self.plays)
+        return tuple(play.now.shape[1] for play in self.unrolled_rounds)
 
     def rounded(self) -> RoundInequalities:
-        return RoundInequalities(self.claim.rounded(), tuple(play.rounded() for play in self.plays))
+        return RoundInequalities(self.assumptions.rounded(), tuple(play.rounded() for play in self.unrolled_rounds))
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
         """Yield the unknown matrices of a proof that a Lyapunov function V shrinks by `(1 - speed)^2` in a round.
 
         Each comes with its terms in four inequalities: the decrease and the lower bound of V, for the nodes' mean and
-        for their disagreement (`_REST_...`).
+        for their disagreement.
         """
         rho_squared = (1 - speed) ** 2
         yield self._matrix_of_lyapunov(_MEAN_DECREASE, _MEAN_BOUND, rho_squared)
-        yield self._matrix_of_lyapunov(_REST_DECREASE, _REST_BOUND, rho_squared)
-        yield from self._of_functions("gradient", smooth(self.claim.L, self.claim.mu), rho_squared)
-        yield from self._of_functions("subgradient", CONVEX, rho_squared)
-        yield from self._of_compression(_MEAN_DECREASE, _REST_DECREASE)
-        yield from self._of_compression(_MEAN_BOUND, _REST_BOUND)
+        yield self._matrix_of_lyapunov(_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND, rho_squared)
+        yield from self._convexity_multipliers("gradient", smooth(self.assumptions.L, self.assumptions.mu), rho_squared)
+        yield from self._convexity_multipliers("subgradient", CONVEX, rho_squared)
+        yield from self._compression_multipliers(_MEAN_DECREASE, _DISAGREEMENT_DECREASE)
+        yield from self._compression_multipliers(_MEAN_BOUND, _DISAGREEMENT_BOUND)
         # Only the disagreement depends on the eigenvalues of the network.
-        for inequality in (_REST_DECREASE, _REST_BOUND):
-            for matrix_name, interval in self.claim.spectrum.items():
-                yield from self._of_network(inequality, matrix_name, interval)
+        for inequality in (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND):
+            for matrix_name, interval in self.assumptions.spectrum.items():
+                yield from self._network_multipliers(inequality, matrix_name, interval)
 
     def _matrix_of_lyapunov(self, decrease: int, lower_bound: int, rho_squared: Any) -> Multiplier:
         """Return the unconstrained matrix P of `V = s' P s`, with its terms in these two inequalities."""
-        unrolled_rounds = self.plays[decrease]
+        unrolled_rounds = self.unrolled_rounds[decrease]
         length_of_s = len(unrolled_rounds.now)
         forms = {decrease: _decrease(unrolled_rounds, rho_squared), lower_bound: lambda P: P}
         return Multiplier(basis=symmetric(length_of_s), cone="free", forms=forms)
 
-    def _of_compression(self, mean_inequality: int, disagreement_inequality: int) -> Iterator[Multiplier]:
+    def _compression_multipliers(self, mean_inequality: int, disagreement_inequality: int) -> Iterator[Multiplier]:
         """Yield an unknown positive weight for the bound on each compression error.
 
         The bound holds for the sum over the nodes. So the same weight enters the inequality of the nodes' mean and that
         of their disagreement.
         """
-        error_bound_form = error
-        mean_rounds = self.plays[mean_inequality]
-        disagreement_rounds = self.plays[disagreement_inequality]
+        mean_rounds = self.unrolled_rounds[mean_inequality]
+        disagreement_rounds = self.unrolled_rounds[disagreement_inequality]
         compressions = zip(mean_rounds.operators("error"), disagreement_rounds.operators("error"), strict=True)
         for of_mean, of_disagreement in compressions:
             forms = {
                 mean_inequality: error_bound_form(of_mean),
                 disagreement_inequality: error_bound_form(of_disagreement),
             }
-            yield Multiplier(basis=ONE, cone="positive", forms=forms)
+            yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=forms)
 
-    def _of_functions(self, kind: str, constants: tuple[Any, ...], rho_squared: Any) -> Iterator[Multiplier]:
+    def _convexity_multipliers(self, kind: str, constants: tuple[Any, ...], rho_squared: Any) -> Iterator[Multiplier]:
         """Yield the unknown weights of the convexity inequalities between the points of all gradients or subgradients.
 
         The weights are a matrix with two diagonal blocks: one for the decrease of the Lyapunov function by
-        `rho_squared`, and one for its lower bound. The nodes' mean and their disagreement (`_REST_...`) share both.
+        `rho_squared`, and one for its lower bound. The nodes' mean and their disagreement share both.
         """
-        n_points = len(self.plays[_MEAN_DECREASE].operators(kind))
-        n_past_points = len(self.plays[_MEAN_BOUND].operators(kind))
+        n_points = len(self.unrolled_rounds[_MEAN_DECREASE].operators(kind))
+        n_past_points = len(self.unrolled_rounds[_MEAN_BOUND].operators(kind))
         decrease_block = slice(0, n_points + 1)  # the optimum is one more point
         bound_block = slice(n_points + 1, None)
         forms = {}
-        for inequality, unrolled_rounds in enumerate(self.plays):
-            block = decrease_block if inequality in (_MEAN_DECREASE, _REST_DECREASE) else bound_block
+        for inequality, unrolled_rounds in enumerate(self.unrolled_rounds):
+            block = decrease_block if inequality in (_MEAN_DECREASE, _DISAGREEMENT_DECREASE) else bound_block
             points, gradients = unrolled_rounds.rows(kind)
-            forms[inequality] = _of_part(functions(points, gradients, constants), block)
+            forms[inequality] = _of_part(convexity_form(points, gradients, constants), block)
         # Only if the minimiser is a fixed point can the Lyapunov function contain function values.
-        minimiser_is_fixed_point = self.claim.rests
-        basis = flows(n_points, n_past_points, rho_squared if minimiser_is_fixed_point else None)
+        minimiser_is_fixed_point = self.assumptions.minimiser_is_fixed_point
+        basis = convexity_weight_basis(n_points, n_past_points, rho_squared if minimiser_is_fixed_point else None)
         yield Multiplier(basis, "positive", forms)
         # All nodes have the same composite term. Its inequalities also hold for the disagreement alone.
         if kind == "subgradient" and minimiser_is_fixed_point:
-            disagreement_forms = {inequality: forms[inequality] for inequality in (_REST_DECREASE, _REST_BOUND)}
-            yield Multiplier(flows(n_points, n_past_points, square=None), "positive", disagreement_forms)
+            disagreement_forms = {
+                inequality: forms[inequality] for inequality in (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND)
+            }
+            yield Multiplier(
+                convexity_weight_basis(n_points, n_past_points, square=None), "positive", disagreement_forms
+            )
 
-    def _of_network(self, inequality: int, matrix_name: str, interval: tuple[Any, Any]) -> Iterator[Multiplier]:
+    def _network_multipliers(
+        self, inequality: int, matrix_name: str, interval: tuple[Any, Any]
+    ) -> Iterator[Multiplier]:
         """Yield the multipliers that add two facts about the matrix "W" or "laplacian" to one inequality of the proof.
 
         The eigenvalues lie in `interval`, which needs a positive definite multiplier. The matrix is symmetric, which
         allows any skew-symmetric one. If the matrix may change, the facts hold only within each round.
         """
-        unrolled = self.plays[inequality]
-        if self.claim.changing:
+        unrolled = self.unrolled_rounds[inequality]
+        if self.assumptions.changing:
             rounds_of_each_matrix = [slice(k, k + 1) for k in range(len(unrolled.rounds))]
         else:
             rounds_of_each_matrix = [slice(None)]
         for rounds in rounds_of_each_matrix:
             x, matrix_times_x = unrolled.rows(matrix_name, rounds)
             size = len(matrix_times_x)
-            yield Multiplier(symmetric(size), "definite", {inequality: between(x, matrix_times_x, *interval)})
+            yield Multiplier(symmetric(size), "definite", {inequality: eigenvalue_form(x, matrix_times_x, *interval)})
             yield Multiplier(skew(size), "free", {inequality: symmetry(x, matrix_times_x)})
 
 
@@ -248,7 +260,7 @@ def _of_part(form: Form, part: slice) -> Form:
     return lambda flow: form(flow[..., part, part])
 
 
-def flows(points: int, past: int, square: Any) -> Array:
+def convexity_weight_basis(points: int, past: int, square: Any) -> Array:
     """Return a basis of the matrices whose entry (a, b) weights the inequality `f_a >= f_b + ...` of convexity.
 
     A matrix has two diagonal blocks: one for the decrease of the Lyapunov function V, and one for its lower bound. Each
@@ -276,7 +288,8 @@ def flows(points: int, past: int, square: Any) -> Array:
 def _weights_for_value_at(a: int, n_points: int, n_past_points: int, rho_squared: Any) -> Array:
     """Return the weights of convexity inequalities that cancel a term `f_a` of the Lyapunov function V.
 
-    `f_a` is the function value at the past point a. The matrix has the two blocks that `flows` describes.
+    `f_a` is the function value at the past point a. The matrix has the two blocks that `convexity_weight_basis`
+    describes.
     """
     size = n_points + n_past_points + 2
     weights = np.zeros((size, size), object)

@@ -60,7 +60,7 @@ def _attempt(blocks: list[Array], scalings: list[Array]) -> _Attempt | None:
     With the new scalings of the result, the next attempt is better conditioned.
     """
     scaled = [scaling @ block @ scaling.T for scaling, block in zip(scalings, blocks, strict=True)]
-    theta = _widest_with_balanced_coefficients(scaled)
+    theta = _maximise_margin_balanced(scaled)
     spectra = [np.linalg.eigh(np.tensordot(theta, block, axes=1)) for block in scaled]
     largest = max(float(values[-1]) for values, _ in spectra)
     if not largest > 0:
@@ -81,14 +81,14 @@ def _whitening(values: Array, axes: Array, largest: float) -> Array:
     return (axes / np.sqrt(np.maximum(values, floor))).T
 
 
-def _widest_with_balanced_coefficients(blocks: list[Array]) -> Array:
-    """Return the `theta` of `_widest`. The solver gets each coefficient's matrices scaled to a largest entry of 1."""
+def _maximise_margin_balanced(blocks: list[Array]) -> Array:
+    """Return the `theta` of `_maximise_margin`. Each coefficient's matrices are scaled to a largest entry of 1."""
     scales = np.max([np.abs(block).max(axis=(1, 2)) for block in blocks], axis=0)
     scales[scales == 0] = 1.0
-    return _widest([block / scales[:, None, None] for block in blocks]) / scales
+    return _maximise_margin([block / scales[:, None, None] for block in blocks]) / scales
 
 
-def _widest(blocks: list[Array]) -> Array:
+def _maximise_margin(blocks: list[Array]) -> Array:
     """Return the `theta` with the largest `t` such that every `sum_k theta_k block_k - t I` is positive semidefinite.
 
     The sum of all traces is at most 1.

@@ -25,7 +25,7 @@ def shortened(case: Case, key: str) -> tuple[Case, Fraction | None]:
         if speed is not None:
             return best, speed
         value /= 2
-        best = case.having(key, value)
+        best = case.with_parameter(key, value)
     return case, None
 
 
@@ -64,7 +64,7 @@ def _first_faster(
     """
     for value in values:
         try:
-            other = case.having(key, value)
+            other = case.with_parameter(key, value)
         except InputError:  # the value is outside its range
             continue
         other_speed = other.speed(above=speed * BETTER)
@@ -78,8 +78,8 @@ def with_gap(case: RoundCase, gap: float) -> RoundCase:
 
     A symmetric interval of eigenvalues stays symmetric. Other intervals keep their lower end.
     """
-    low, high = case.claim.spectrum["W"]
+    low, high = case.assumptions.spectrum["W"]
     new_high = 1 - Fraction(gap).limit_denominator(10**6)
     new_low = -new_high if low == -high else min(low, new_high)
-    spectrum = {**case.claim.spectrum, "W": (new_low, new_high)}
-    return replace(case, claim=replace(case.claim, spectrum=spectrum))
+    spectrum = {**case.assumptions.spectrum, "W": (new_low, new_high)}
+    return replace(case, assumptions=replace(case.assumptions, spectrum=spectrum))

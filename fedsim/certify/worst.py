@@ -8,15 +8,15 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.certify.decomposition import Direction
+from fedsim.certify.decomposition import ExactRecursion
 from fedsim.certify.recursion import Operator
-from fedsim.certify.rounds import Claim
+from fedsim.certify.rounds import Assumptions
 
 Array = NDArray[np.float64]
 NODES = (2, 3)
-DRAWN = 400  # random instances
-KEPT = 8  # slowest instances, which are improved
-CLIMBS = 25  # steps of the local search
+N_DRAWN = 400  # random instances
+N_KEPT = 8  # slowest instances, which are improved
+N_CLIMBS = 25  # steps of the local search
 
 
 @dataclass(frozen=True, eq=False)
@@ -47,16 +47,19 @@ class Instances:
         return (self.basis * values[:, None]) @ np.swapaxes(self.basis, 1, 2)
 
 
-def worst(claim: Claim, mean: Direction, rest: Direction, seed: int = 0) -> tuple[float, Instances]:
+def worst(
+    assumptions: Assumptions, mean: ExactRecursion, disagreement: ExactRecursion, seed: int = 0
+) -> tuple[float, Instances]:
     """Search for the problem and network on which a method is slowest. Return `(factor, instance)`.
 
     A round multiplies the distance to the fixed point by `factor`, so larger is slower, and above 1 the method
-    diverges. `claim` bounds the curvatures and eigenvalues. `mean` and `rest` are the method's recursions for the
-    nodes' mean and for their disagreement. The search is random and local, so there may be even slower instances.
+    diverges. `assumptions` bounds the curvatures and eigenvalues. `mean` and `disagreement` are the method's recursions
+    for the nodes' mean and for their disagreement. The search is random and local, so there may be even slower
+    instances.
     """
-    claim = claim.rounded()  # from exact fractions to floats
+    assumptions = assumptions.rounded()  # from exact fractions to floats
     rng = np.random.default_rng(seed)
-    results = [_slowest_with(n, claim, mean, rest, rng) for n in NODES]
+    results = [_slowest_with(n, assumptions, mean, disagreement, rng) for n in NODES]
     largest_factor, slowest = results[0]
     for factor, instance in results[1:]:
         # Prefer the instance with fewer nodes if the rates are equal.
@@ -66,52 +69,55 @@ def worst(claim: Claim, mean: Direction, rest: Direction, seed: int = 0) -> tupl
 
 
 def _slowest_with(
-    n: int, claim: Claim, mean: Direction, rest: Direction, rng: np.random.Generator
+    n: int, assumptions: Assumptions, mean: ExactRecursion, disagreement: ExactRecursion, rng: np.random.Generator
 ) -> tuple[float, Instances]:
     """Search for the slowest problem and network with n nodes. Return `(rate, instance)`.
 
-    `mean` and `rest` are the method's recursions for the nodes' mean and for their disagreement. Each step keeps the
-    `KEPT` slowest instances, and tries equally many random neighbours of each.
+    `mean` and `disagreement` are the method's recursions for the nodes' mean and for their disagreement. Each step
+    keeps the `N_KEPT` slowest instances, and tries equally many random neighbours of each.
     """
-    instances = _drawn(claim, n, rng)
-    rates = growth(mean, rest, instances)
-    for climb in range(CLIMBS):
-        slowest = np.argsort(-rates)[:KEPT]
+    instances = _drawn(assumptions, n, rng)
+    rates = growth(mean, disagreement, instances)
+    for climb in range(N_CLIMBS):
+        slowest = np.argsort(-rates)[:N_KEPT]
         radius = 0.7**climb  # The changes become ever smaller.
-        neighbours = _near(claim, instances[np.repeat(slowest, KEPT)], radius, rng)
+        neighbours = _near(assumptions, instances[np.repeat(slowest, N_KEPT)], radius, rng)
         instances = instances[slowest] + neighbours  # concatenates
-        rates = np.concatenate([rates[slowest], growth(mean, rest, neighbours)])
+        rates = np.concatenate([rates[slowest], growth(mean, disagreement, neighbours)])
     top = int(rates.argmax())
     return float(rates[top]), instances[top : top + 1]
 
 
-def growth(mean: Direction, rest: Direction, instances: Instances) -> Array:
+def growth(mean: ExactRecursion, disagreement: ExactRecursion, instances: Instances) -> Array:
     """Return the spectral radius `[count]` of a round for each instance (a quadratic problem with a network).
 
-    `mean` and `rest` are the method's linear recursions for the nodes' mean and for their disagreement. The mean lies
-    along the first eigenvector of the mixing matrix W, and the disagreement along the others.
+    `mean` and `disagreement` are the method's linear recursions for the nodes' mean and for their disagreement. The
+    mean lies along the first eigenvector of the mixing matrix W, and the disagreement along the others.
     """
     n = instances.curvature.shape[1]
-    recursions = [mean] + [rest] * (n - 1)  # one for each eigenvector of W
+    recursions = [mean] + [disagreement] * (n - 1)  # one for each eigenvector of W
     selectors = _selectors(recursions)
     round_matrix = _round_matrix(recursions, selectors, instances)
-    for relation in rest.remembered:
+    for relation in disagreement.tied_pairs:
         round_matrix = _without_unreachable_states(round_matrix, relation, selectors[1:], instances)
     return np.abs(np.linalg.eigvals(round_matrix)).max(axis=1)
 
 
-def _round_matrix(recursions: list[Direction], selectors: list[Array], instances: Instances) -> Array:
+def _round_matrix(recursions: list[ExactRecursion], selectors: list[Array], instances: Instances) -> Array:
     """Return the matrix that maps the states before a round to those after it, `[instances, states, states]`.
 
     Each recursion gives its next states from its states and inputs (such as gradients). Its selector is the matrix that
     picks these from the vector of all states, followed by all inputs.
     """
-    n_states = sum(recursion.size for recursion in recursions)
+    n_states = sum(recursion.n_states for recursion in recursions)
     # Solve `state_coefficients @ states + input_coefficients @ inputs = 0` for the inputs.
     state_coefficients, input_coefficients = np.split(_equations(recursions, selectors, instances), [n_states], axis=2)
     negative_inputs = np.linalg.solve(input_coefficients, state_coefficients)
     next_states = np.concatenate(
-        [recursion.next.astype(float) @ selector for recursion, selector in zip(recursions, selectors, strict=True)]
+        [
+            recursion.transition.astype(float) @ selector
+            for recursion, selector in zip(recursions, selectors, strict=True)
+        ]
     )
     return next_states[:, :n_states] - next_states[:, n_states:] @ negative_inputs
 
@@ -131,11 +137,11 @@ def _without_unreachable_states(
     return round_matrix - projector_onto_violations
 
 
-def _selectors(recursions: list[Direction]) -> list[Array]:
+def _selectors(recursions: list[ExactRecursion]) -> list[Array]:
     """Return the rows that select each recursion's states and inputs from a vector of all states, then all inputs."""
-    state_counts = [recursion.size for recursion in recursions]
-    # `next` has a column for each state and each input.
-    input_counts = [recursion.next.shape[1] - recursion.size for recursion in recursions]
+    state_counts = [recursion.n_states for recursion in recursions]
+    # `transition` has a column for each state and each input.
+    input_counts = [recursion.transition.shape[1] - recursion.n_states for recursion in recursions]
     state_ends = np.cumsum([0, *state_counts])
     input_ends = state_ends[-1] + np.cumsum([0, *input_counts])
     unit_rows = np.eye(input_ends[-1])
@@ -147,7 +153,7 @@ def _selectors(recursions: list[Direction]) -> list[Array]:
     return selectors
 
 
-def _equations(recursions: list[Direction], selectors: list[Array], instances: Instances) -> Array:
+def _equations(recursions: list[ExactRecursion], selectors: list[Array], instances: Instances) -> Array:
     """Return the linear equations that a round's gradients and mixing satisfy, `[instances, equations, unknowns]`.
 
     On a quadratic problem, each of these operations multiplies by a matrix, here in the eigenvectors of the mixing
@@ -164,7 +170,9 @@ def _equations(recursions: list[Direction], selectors: list[Array], instances: I
     return np.concatenate(equations, axis=1)
 
 
-def _equations_of_kind(kind: str, matrix: Array, recursions: list[Direction], selectors: list[Array]) -> list[Array]:
+def _equations_of_kind(
+    kind: str, matrix: Array, recursions: list[ExactRecursion], selectors: list[Array]
+) -> list[Array]:
     """Return the equations `value - matrix @ argument = 0` for each operation of one kind, such as "gradient".
 
     `matrix` is `[instances, k, k]` for k recursions, and each result is `[instances, at most k, unknowns]`. Every
@@ -191,32 +199,32 @@ def _operator_rows(operators: Sequence[Operator], selectors: list[Array]) -> tup
     return arguments, values
 
 
-def _drawn(claim: Claim, n: int, rng: np.random.Generator) -> Instances:
-    """Return a batch of `DRAWN` random quadratic problems on n nodes, each with a mixing matrix W.
+def _drawn(assumptions: Assumptions, n: int, rng: np.random.Generator) -> Instances:
+    """Return a batch of `N_DRAWN` random quadratic problems on n nodes, each with a mixing matrix W.
 
-    Half of all curvatures and eigenvalues are at one end of their interval in `claim`. A method with a server has no W,
-    so its eigenvalues are just 0.
+    Half of all curvatures and eigenvalues are at one end of their interval in `assumptions`. A method with a server has
+    no W, so its eigenvalues are just 0.
     """
 
     def between(low: float, high: float, count: int) -> Array:
-        values = rng.choice([low, high], (DRAWN, count))
-        return np.where(rng.random((DRAWN, count)) < 0.5, values, rng.uniform(low, high, (DRAWN, count)))
+        values = rng.choice([low, high], (N_DRAWN, count))
+        return np.where(rng.random((N_DRAWN, count)) < 0.5, values, rng.uniform(low, high, (N_DRAWN, count)))
 
-    eigenvalues = between(*claim.spectrum.get("W", (0.0, 0.0)), n - 1)
-    curvature = between(claim.mu, claim.L, n)
-    eigenvectors = _orthonormal(rng.standard_normal((DRAWN, n, n)))
+    eigenvalues = between(*assumptions.spectrum.get("W", (0.0, 0.0)), n - 1)
+    curvature = between(assumptions.mu, assumptions.L, n)
+    eigenvectors = _orthonormal(rng.standard_normal((N_DRAWN, n, n)))
     return Instances(curvature, eigenvalues, basis=eigenvectors)
 
 
-def _near(claim: Claim, at: Instances, size: float, rng: np.random.Generator) -> Instances:
+def _near(assumptions: Assumptions, at: Instances, size: float, rng: np.random.Generator) -> Instances:
     """Return instances that differ a little from the given ones."""
 
     def moved(values: Array, low: float, high: float) -> Array:
         return np.clip(values + size * (high - low) * rng.standard_normal(values.shape), low, high)
 
-    eigenvalues = moved(at.eigenvalues, *claim.spectrum.get("W", (0.0, 0.0)))
+    eigenvalues = moved(at.eigenvalues, *assumptions.spectrum.get("W", (0.0, 0.0)))
     basis = _orthonormal(at.basis + size * rng.standard_normal(at.basis.shape))
-    return Instances(moved(at.curvature, claim.mu, claim.L), eigenvalues, basis)
+    return Instances(moved(at.curvature, assumptions.mu, assumptions.L), eigenvalues, basis)
 
 
 def _orthonormal(columns: Array) -> Array:

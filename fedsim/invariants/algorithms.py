@@ -16,7 +16,7 @@ from fedsim.api.algorithm import Algorithm, EventAlgorithm, ServerAlgorithm, Syn
 from fedsim.api.frozen import field_values
 from fedsim.api.problem import Problem
 from fedsim.api.requests import Gathered, Request, Routed
-from fedsim.certify.answer import at_once
+from fedsim.certify.answer import try_quick_proof
 from fedsim.engine.events.run import start_gradient_names
 from fedsim.engine.rounds.run import Rounds
 from fedsim.engine.runner import Runner
@@ -207,7 +207,7 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
 
 def _quick_certificate(prepared: Prepared) -> str:
     """Return the text of a quick attempt to prove the method's convergence. It is empty if the question stays open."""
-    answer = at_once(prepared)
+    answer = try_quick_proof(prepared)
     return "" if answer is None else answer.text()
 
 

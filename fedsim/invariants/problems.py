@@ -46,7 +46,7 @@ def check_problem(problem: Problem, seed: int) -> Report:
     _check_loss_at_shared_point(subject)
     # This seeds the global random generators, and fails if the problem uses them.
     with generators(seed=1):
-        reference = {name: compute(subject.all).clone() for name, compute in subject.quantities().items()}
+        reference = {name: compute(subject.all_nodes).clone() for name, compute in subject.quantities().items()}
     _check_with_other_generators(subject, reference)
     report.held.append("the global random generators are neither used nor moved")
     _check_in_blocks(subject, reference)
@@ -60,7 +60,7 @@ def check_problem(problem: Problem, seed: int) -> Report:
 
 def _check_with_other_generators(subject: _Subject, reference: dict[str, torch.Tensor]) -> None:
     """Check that gradients, losses and so on are bit-identical to `reference` if the global generators are reseeded."""
-    all_nodes = subject.all
+    all_nodes = subject.all_nodes
     how = "when global generators are in another state"
     with generators(seed=2):  # any seed but that of the reference
         for name, compute in subject.quantities().items():
@@ -103,21 +103,23 @@ class _Subject:
     def __init__(self, problem: Problem, seed: int) -> None:
         self.problem = problem
         self._streams = Streams(seed)
-        self.all = np.arange(problem.n, dtype=np.int64)
+        self.all_nodes = np.arange(problem.n, dtype=np.int64)
         self.x = self._normal("x")  # a random point for each node
-        self.y = self._normal("y")  # a second one, which also serves as a direction
+        self.random_vectors = self._normal("y")  # a second one, which also serves as a direction
         self._rng = self._streams.shared("blocks", 0)  # splits the nodes into random blocks
-        self.gradients = self._checked_gradients() if problem.has_gradient else torch.zeros_like(self.x)
+        self.gradients_at_x = self._checked_gradients() if problem.has_gradient else torch.zeros_like(self.x)
         has_records = problem.records.min() > 0
         if has_records:
-            self.sampled = draw(Sampling(size=3), self._streams.seed, nodes=self.all, steps=0, records=problem.records)
+            self.minibatch = draw(
+                Sampling(size=3), self._streams.seed, nodes=self.all_nodes, steps=0, records=problem.records
+            )
         else:
-            self.sampled = None
+            self.minibatch = None
         self.has_dual = self._dual_exists()
 
     def _checked_gradients(self) -> torch.Tensor:
         """Return the gradients of all nodes at x. Raise AssertionError if their shape or type is wrong."""
-        gradients = self.gradient(self.all)
+        gradients = self.gradient(self.all_nodes)
         if gradients.shape != self.x.shape or gradients.dtype != self.problem.dtype:
             raise AssertionError(
                 f"the gradient has shape {tuple(gradients.shape)} and type {gradients.dtype};"
@@ -126,7 +128,7 @@ class _Subject:
         return gradients
 
     def _normal(self, what: str) -> torch.Tensor:
-        return torch.from_numpy(self._streams.normal(what, self.all, 0, self.problem.dim)).to(self.problem.dtype)
+        return torch.from_numpy(self._streams.normal(what, self.all_nodes, 0, self.problem.dim)).to(self.problem.dtype)
 
     def _oracle(self, nodes: NDArray[np.int64]) -> BlockOracle:
         oracle = BlockOracle(self.problem, nodes.copy(), self._streams, Counts())
@@ -137,22 +139,22 @@ class _Subject:
         return self._oracle(nodes).gradient((self.x if x is None else x)[torch.from_numpy(nodes)])
 
     def minibatch_gradient(self, nodes: NDArray[np.int64]) -> torch.Tensor:
-        assert self.sampled is not None
-        batch = Minibatch(self.sampled.indices[nodes], self.sampled.weights[nodes])
+        assert self.minibatch is not None
+        batch = Minibatch(self.minibatch.indices[nodes], self.minibatch.weights[nodes])
         return self._oracle(nodes).gradient(self.x[torch.from_numpy(nodes)], batch)
 
     def hessian_product(self, nodes: NDArray[np.int64]) -> torch.Tensor:
-        return self._oracle(nodes).hessian_product(self.x[nodes], self.y[nodes])
+        return self._oracle(nodes).hessian_product(self.x[nodes], self.random_vectors[nodes])
 
     def dual_gradient(self, nodes: NDArray[np.int64]) -> torch.Tensor:
-        return self._oracle(nodes).dual_gradient(self.gradients[torch.from_numpy(nodes)])
+        return self._oracle(nodes).dual_gradient(self.gradients_at_x[torch.from_numpy(nodes)])
 
     def loss(self, nodes: NDArray[np.int64]) -> torch.Tensor:
         twice = np.repeat(nodes, 2) if len(nodes) == 1 else nodes  # oracles also compute a single row twice
         return self.problem.loss(self.x[torch.from_numpy(twice)], twice)[: len(nodes)]
 
     def values(self, nodes: NDArray[np.int64]) -> torch.Tensor:
-        points = torch.stack([self.x, self.y, self.x], dim=1)
+        points = torch.stack([self.x, self.random_vectors, self.x], dim=1)
         return self._oracle(nodes).query(points[torch.from_numpy(nodes)])
 
     def prox(self, nodes: NDArray[np.int64]) -> torch.Tensor:
@@ -166,7 +168,7 @@ class _Subject:
             functions["Hessian product"] = self.hessian_product
         if self.problem.has_gradient:
             functions["gradient"] = self.gradient
-        if self.sampled is not None:
+        if self.minibatch is not None:
             functions["minibatch gradient"] = self.minibatch_gradient
         if self.has_dual:
             functions["dual gradient"] = self.dual_gradient
@@ -175,9 +177,9 @@ class _Subject:
     def blocks(self) -> Iterator[NDArray[np.int64]]:
         """Yield blocks of 1, 2, 3, 7 rows in order, and blocks of random sizes in a random order."""
         for size in BLOCKS:
-            yield from (self.all[begin : begin + size] for begin in range(0, len(self.all), size))
+            yield from (self.all_nodes[begin : begin + size] for begin in range(0, len(self.all_nodes), size))
         for _ in range(3):
-            order = self._rng.permutation(self.all)
+            order = self._rng.permutation(self.all_nodes)
             if len(order) > 1:
                 cuts = np.sort(self._rng.integers(1, len(order), 3))
             else:
@@ -188,7 +190,7 @@ class _Subject:
         if not self.problem.has_gradient:
             return False
         try:
-            self.dual_gradient(self.all)
+            self.dual_gradient(self.all_nodes)
         except Unsupported:
             return False
         return True
@@ -197,12 +199,12 @@ class _Subject:
 def _refuse_writes(s: _Subject) -> None:
     """Raise an error if a call modifies its points, nodes or minibatch, because other code may still need them."""
     for name, call in _calls_of(s).items():
-        x, nodes, batch = s.x.clone(), s.all.copy(), deepcopy(s.sampled)
+        x, nodes, batch = s.x.clone(), s.all_nodes.copy(), deepcopy(s.minibatch)
         call(x, nodes, batch)
-        after_and_before = {"the point": (x.numpy(), s.x.numpy()), "the node numbers": (nodes, s.all)}
-        if batch is not None and s.sampled is not None:
-            after_and_before["the minibatch"] = (batch.weights, s.sampled.weights)
-            after_and_before["the minibatch's records"] = (batch.indices, s.sampled.indices)
+        after_and_before = {"the point": (x.numpy(), s.x.numpy()), "the node numbers": (nodes, s.all_nodes)}
+        if batch is not None and s.minibatch is not None:
+            after_and_before["the minibatch"] = (batch.weights, s.minibatch.weights)
+            after_and_before["the minibatch's records"] = (batch.indices, s.minibatch.indices)
         for what, (after, before) in after_and_before.items():
             if not np.array_equal(after, before):
                 raise AssertionError(f"{name} modified {what} it was given; others may still need it")
@@ -218,7 +220,7 @@ def _calls_of(s: _Subject) -> dict[str, Call]:
     }
     if s.problem.has_gradient:
         calls["gradient"] = lambda x, nodes, _: s.problem.gradient(x, nodes)
-        if s.sampled is not None:
+        if s.minibatch is not None:
             calls["gradient of a minibatch"] = s.problem.gradient
     if s.has_dual:
         calls["dual_gradient"] = lambda x, nodes, _: s.problem.dual_gradient(x, nodes)
@@ -229,9 +231,9 @@ def _check_loss_at_shared_point(s: _Subject) -> None:
     """Raise an error if the loss does not accept a single point for all nodes, `[1, dim]`."""
     x = s.x[:1].contiguous()
     what = "the loss at a point that all nodes share, x [1, dim]"
-    at_copies = s.problem.loss(x.expand(len(s.all), -1).contiguous(), s.all)
+    at_copies = s.problem.loss(x.expand(len(s.all_nodes), -1).contiguous(), s.all_nodes)
     try:
-        shared = s.problem.loss(x, s.all)
+        shared = s.problem.loss(x, s.all_nodes)
     except (IndexError, RuntimeError, ValueError) as error:
         raise AssertionError(f"{what}: {error}") from error
     if shared.shape != at_copies.shape:
@@ -274,15 +276,14 @@ def _check_derivative(s: _Subject) -> str | None:
     # The operator of an equilibrium is not a gradient.
     if s.problem.dtype != torch.float64 or goal_of(s.problem) == "equilibrium":
         return None
-    all_nodes = s.all
-    random_vectors = s.y
-    direction = random_vectors / random_vectors.norm(dim=1, keepdim=True)
+    all_nodes = s.all_nodes
+    direction = s.random_vectors / s.random_vectors.norm(dim=1, keepdim=True)
     step = 1e-5 * (1 + s.x.norm(dim=1, keepdim=True))
     loss_change = s.problem.loss(s.x + step * direction, all_nodes) - s.problem.loss(s.x - step * direction, all_nodes)
     measured_slope = loss_change / (2 * step[:, 0])
-    expected_slope = (s.gradients * direction).sum(dim=1)
+    expected_slope = (s.gradients_at_x * direction).sum(dim=1)
     # The tolerance is relative to the gradient's norm. Adding the change of the loss leaves some where that norm is 0.
-    scale = s.gradients.norm(dim=1) + loss_change.abs()
+    scale = s.gradients_at_x.norm(dim=1) + loss_change.abs()
     _assert_close("the gradient is not that of the loss", measured_slope, expected_slope, tolerance=1e-5, scale=scale)
     return "the gradient is that of the loss (central differences)"
 
@@ -290,42 +291,45 @@ def _check_derivative(s: _Subject) -> str | None:
 def _check_hessian(s: _Subject) -> str | None:
     """Compare Hessian products with central differences of the gradient. Return what holds, or None.
 
-    `s.hessian_product` multiplies the Hessian at the point `s.x` by the random direction `s.y`.
+    `s.hessian_product` multiplies the Hessian at the point `s.x` by the random direction `s.random_vectors`.
     """
     if s.problem.dtype != torch.float64 or not s.problem.has_hessian:
         return None
-    direction = s.y
+    direction = s.random_vectors
     h = 1e-6 * (1 + s.x.norm(dim=1, keepdim=True)) / direction.norm(dim=1, keepdim=True)
-    change = (s.gradient(s.all, s.x + h * direction) - s.gradient(s.all, s.x - h * direction)) / (2 * h)
+    change = (s.gradient(s.all_nodes, s.x + h * direction) - s.gradient(s.all_nodes, s.x - h * direction)) / (2 * h)
 
     # The rounding error of the difference grows with the gradients, so these widen the tolerance.
-    gradients_at_x = s.gradients
-    scale = _row_magnitudes(change) + 1e-3 * _row_magnitudes(gradients_at_x)
+    scale = _row_magnitudes(change) + 1e-3 * _row_magnitudes(s.gradients_at_x)
     what = "hessian_product is not the derivative of the gradient"
-    _assert_close(what, s.hessian_product(s.all), change, tolerance=1e-5, scale=scale)
+    _assert_close(what, s.hessian_product(s.all_nodes), change, tolerance=1e-5, scale=scale)
     return "the Hessian product is the derivative of the gradient (central differences)"
 
 
 def _check_minibatches(s: _Subject) -> str | None:
     """Check that gradients use their minibatch, and its weights. Return what holds, or None."""
-    if s.sampled is None:
+    if s.minibatch is None:
         return None
     place = np.arange(s.problem.records.max())[None]
     is_record = place < s.problem.records[:, None]
     batch = Minibatch(np.where(is_record, place, 0), np.where(is_record, 1.0 / s.problem.records[:, None], 0.0))
-    got = s.problem.gradient(s.x, s.all, batch)
+    got = s.problem.gradient(s.x, s.all_nodes, batch)
     _assert_close(
-        "a batch of all records is not the exact gradient", got, s.gradients, TIGHT, _row_magnitudes(s.gradients)
+        "a batch of all records is not the exact gradient",
+        got,
+        s.gradients_at_x,
+        TIGHT,
+        _row_magnitudes(s.gradients_at_x),
     )
-    one = Minibatch(np.zeros((len(s.all), 1), np.int64), np.ones((len(s.all), 1)))
-    if s.problem.records.max() > 1 and torch.equal(s.problem.gradient(s.x, s.all, one), s.gradients):
+    one = Minibatch(np.zeros((len(s.all_nodes), 1), np.int64), np.ones((len(s.all_nodes), 1)))
+    if s.problem.records.max() > 1 and torch.equal(s.problem.gradient(s.x, s.all_nodes, one), s.gradients_at_x):
         raise AssertionError("the gradient on one record is the exact one on every node: `batch` seems to be ignored")
     return "a batch of all records gives the exact gradient, one record another"
 
 
 def _check_compiled_gradient(s: _Subject) -> str | None:
     """Compare the compiled gradient, on all records, with the usual one. Return what holds, or None."""
-    nodes = s.all[::-1][: max(1, len(s.all) - 1)].copy()  # in another order, and without one of the nodes
+    nodes = s.all_nodes[::-1][: max(1, len(s.all_nodes) - 1)].copy()  # in another order, and without one of the nodes
     objective = s.problem.compiled(nodes)
     if objective is None:
         return None
@@ -337,7 +341,7 @@ def _check_compiled_gradient(s: _Subject) -> str | None:
     for slot, node in enumerate(nodes):
         x = s.x[int(node)].numpy()
         objective.gradient(slot, x, no_indices, no_weights, objective.reals, objective.ints, scratch, got[slot])
-    expected = s.gradients[torch.from_numpy(nodes)]
+    expected = s.gradients_at_x[torch.from_numpy(nodes)]
     _assert_close(
         "the compiled gradient is another one", torch.from_numpy(got), expected, TIGHT, _row_magnitudes(expected)
     )
@@ -362,14 +366,13 @@ def _check_along_power_iteration(
 ) -> None:
     """Check that L and mu bound the change of the gradient along each step of a power iteration.
 
-    All steps start at `s.x` and have the same length. The first one leads to the random point `s.y`.
+    All steps start at `s.x` and have the same length. The first one leads to the random point `s.random_vectors`.
     `next_direction(step, change)` gives the direction of the next step.
     """
-    gradients_at_x = s.gradients
-    step = s.x - s.y
+    step = s.x - s.random_vectors
     length = step.norm(dim=1, keepdim=True)
     for _ in range(POWER_STEPS):
-        change = gradients_at_x - s.gradient(s.all, s.x - step)
+        change = s.gradients_at_x - s.gradient(s.all_nodes, s.x - step)
         _refuse_change(step, change, L, mu)
         direction = next_direction(step, change)
         norm = direction.norm(dim=1, keepdim=True)
@@ -398,7 +401,7 @@ def _check_optimum(s: _Subject) -> str | None:
     if best is None or goal_of(s.problem) == "bilevel":
         return None
     x = best.expand(s.problem.n, -1).contiguous()
-    gradients = s.problem.gradient(x, s.all)
+    gradients = s.problem.gradient(x, s.all_nodes)
     if s.problem.L is None:
         step = 1.0
     else:
@@ -416,7 +419,7 @@ def _check_dual_gradient(s: _Subject) -> str | None:
     if not s.has_dual:
         return None
     _assert_close(
-        "dual_gradient is not the inverse of gradient", s.dual_gradient(s.all), s.x, 1e-7, _row_magnitudes(s.x)
+        "dual_gradient is not the inverse of gradient", s.dual_gradient(s.all_nodes), s.x, 1e-7, _row_magnitudes(s.x)
     )
     return "the dual gradient is the inverse of the gradient"
 

@@ -63,7 +63,7 @@ class Entry:
         return self.round, self.release, self.step, self.worker
 
     @property
-    def cost(self) -> tuple[float, float, int | None]:
+    def release_kind(self) -> tuple[float, float, int | None]:
         """Values that determine the privacy cost."""
         return self.z, self.rate, self.worker
 
@@ -99,7 +99,7 @@ class Ledger:
         # All releases, and their totals.
         self.entries: list[Entry] = []
         self._latest_by_place: dict[_SchedulePlace, Entry] = {}
-        self._costs: Counter[_ReleaseKind] = Counter()  # number of releases of each kind
+        self._counts_by_kind: Counter[_ReleaseKind] = Counter()  # number of releases of each kind
         # Without sampling, costs simply add up as mu^2, the squared parameter of Gaussian differential privacy.
         self._mu_squared_by_worker = np.zeros(len(self.exposure))
         self.sampled = False
@@ -107,8 +107,8 @@ class Ledger:
         # An interrupted process may have made releases after its last checkpoint. Their budget is used, but the resumed
         # run has not reached them yet. The two totals "so far" leave them out. They are aliases of the full totals
         # until `merge` finds such releases.
-        self._ahead: dict[_SchedulePlace, Entry] = {}
-        self._costs_so_far = self._costs
+        self._entries_ahead: dict[_SchedulePlace, Entry] = {}
+        self._counts_so_far = self._counts_by_kind
         self._mu_squared_so_far = self._mu_squared_by_worker
 
         # The file.
@@ -133,15 +133,15 @@ class Ledger:
             earlier = self._latest_by_place.get(entry.place)
             if earlier is None:
                 new.append(entry)
-            elif self._has_fresh_noise or (earlier.cost, earlier.key) != (entry.cost, entry.key):
+            elif self._has_fresh_noise or (earlier.release_kind, earlier.key) != (entry.release_kind, entry.key):
                 # With fresh noise, or with another cost or key, a repeated release reveals more. It counts again.
                 new.append(replace(entry, attempt=earlier.attempt + 1))
         return new
 
     def _catch_up_with(self, entry: Entry) -> None:
         """If an interrupted process has made a release at the same position, count that one as reached."""
-        if entry.place in self._ahead:
-            self._count_as_reached(self._ahead.pop(entry.place))
+        if entry.place in self._entries_ahead:
+            self._count_as_reached(self._entries_ahead.pop(entry.place))
 
     def write(self, entries: Iterable[Entry]) -> None:
         """Add releases. They are written to disk first.
@@ -153,7 +153,7 @@ class Ledger:
             self._append("".join(line for _, line in new), durable=self._has_fresh_noise)
         # Suppose that a run stopped in round 15, and resumes from round 10. The totals for the budget include all 15
         # rounds, whereas `epsilon_so_far` has separate totals until the run has caught up. New releases count in both.
-        is_catching_up = bool(self._ahead)
+        is_catching_up = bool(self._entries_ahead)
         for entry, line in new:
             self._add(entry, line)
             if is_catching_up:
@@ -162,19 +162,20 @@ class Ledger:
     def _add(self, entry: Entry, line: str) -> None:
         """Add a release to the hash of all entries and to the totals in memory. `line` is its text in the file.
 
-        `entry.place` is its position in the schedule, and `entry.cost` is (noise multiplier, sampling rate, worker).
+        `entry.place` is its position in the schedule, and `entry.release_kind` is (noise multiplier, sampling rate,
+        worker).
         """
         self._hash_of_entries.update(line.encode())
         self.entries.append(entry)
         self._latest_by_place[entry.place] = entry
-        self._costs[entry.cost] += 1
+        self._counts_by_kind[entry.release_kind] += 1
         self.sampled = self.sampled or entry.rate < 1
         if entry.rate == 1:
             self._mu_squared_by_worker = self._mu_squared_by_worker + self._mu_squared_increase(entry)
 
     def _count_as_reached(self, entry: Entry) -> None:
         """Add a release to the totals of those that the resumed run has reached so far."""
-        self._costs_so_far[entry.cost] += 1
+        self._counts_so_far[entry.release_kind] += 1
         if entry.rate == 1:
             self._mu_squared_so_far = self._mu_squared_so_far + self._mu_squared_increase(entry)
 
@@ -186,15 +187,15 @@ class Ledger:
 
     def epsilon(self) -> float:
         """Return the epsilon of the most exposed worker."""
-        return self._epsilon(self._costs, self._mu_squared_by_worker)
+        return self._epsilon(self._counts_by_kind, self._mu_squared_by_worker)
 
     def epsilon_so_far(self) -> float:
         """Return the epsilon of the most exposed worker at this point of the run, as in an uninterrupted run.
 
         It is smaller than `epsilon` while a resumed run repeats rounds whose releases are already in the ledger.
         """
-        if self._ahead:
-            return self._epsilon(self._costs_so_far, self._mu_squared_so_far)
+        if self._entries_ahead:
+            return self._epsilon(self._counts_so_far, self._mu_squared_so_far)
         return self.epsilon()
 
     def rough_epsilon(self, growth: float = math.inf, so_far: bool = True) -> float:
@@ -208,8 +209,8 @@ class Ledger:
             so_far: whether to bound `epsilon_so_far`, instead of `epsilon`.
         """
         # A resumed run has releases ahead of it if the interrupted process made some after its last checkpoint.
-        omits_releases_ahead = so_far and bool(self._ahead)
-        counts = self._costs_so_far if omits_releases_ahead else self._costs
+        omits_releases_ahead = so_far and bool(self._entries_ahead)
+        counts = self._counts_so_far if omits_releases_ahead else self._counts_by_kind
         if all(sampling_rate == 1 for _noise, sampling_rate, _worker in counts):
             # Without sampling, the exact value is cheap.
             return self.epsilon_so_far() if so_far else self.epsilon()
@@ -234,7 +235,7 @@ class Ledger:
         if not self.sampled:
             return [epsilon_of(math.sqrt(float(mu_squared)), self.delta) for mu_squared in self._mu_squared_by_worker]
         n_workers = len(self.exposure)
-        releases_by_worker = [self._events(self._costs, worker) for worker in range(n_workers)]
+        releases_by_worker = [self._events(self._counts_by_kind, worker) for worker in range(n_workers)]
         if len(set(releases_by_worker)) > 32:
             return [self.epsilon()] * n_workers
         return [total_epsilon(releases, self.delta, self.relation) for releases in releases_by_worker]
@@ -256,7 +257,7 @@ class Ledger:
 
         The accountant is slow, so it is only asked if neither its earlier answers nor the calibration settle this.
         """
-        counts_after = self._costs + new_counts
+        counts_after = self._counts_by_kind + new_counts
         if any(counts_after <= fitting for fitting in self._known_to_fit):
             return True
         # The noise was calibrated such that the `promised` releases fit, and so does any part of them.
@@ -275,7 +276,7 @@ class Ledger:
         # Halve the number of repetitions until they fit. The next call starts from there, as the budget only shrinks.
         while self._n_repetitions_to_test >= 1:
             repeated = Counter({kind: self._n_repetitions_to_test * count for kind, count in new_counts.items()})
-            counts_ahead = self._costs + repeated
+            counts_ahead = self._counts_by_kind + repeated
             if self._largest_epsilon(counts_ahead) <= budget * (1 + TOLERANCE):
                 # Only the last eight results are remembered.
                 self._known_to_fit = [*self._known_to_fit[-7:], counts_ahead]
@@ -328,7 +329,7 @@ class Ledger:
         largest_counts: dict[tuple[float, float], int] = {}
         for worker in range(len(self.exposure)):
             mu_squared = 0.0
-            for z, rate, count in self._events(self._costs, worker):
+            for z, rate, count in self._events(self._counts_by_kind, worker):
                 if rate == 1:
                     mu_squared += count / z**2
                 else:
@@ -365,7 +366,7 @@ class Ledger:
     @property
     def reached(self) -> int:
         """Number of releases that the run has reached."""
-        return len(self.entries) - len(self._ahead)
+        return len(self.entries) - len(self._entries_ahead)
 
     @property
     def seal(self) -> bytes:
@@ -447,11 +448,11 @@ class Ledger:
         self._catch_up_with(entry)
         self._add(entry, _line(entry))
         if is_yet_to_be_repeated:
-            self._ahead[entry.place] = entry
+            self._entries_ahead[entry.place] = entry
 
     def _separate_totals_so_far(self) -> None:
         """Keep the totals so far apart from now on: later releases have used the budget, but are not yet reached."""
-        self._costs_so_far = self._costs.copy()
+        self._counts_so_far = self._counts_by_kind.copy()
         self._mu_squared_so_far = self._mu_squared_by_worker
 
     def _check_seal(self, checkpoint_seal: bytes, n_releases: int) -> None:

@@ -9,7 +9,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from fedsim.api.algorithm import DynamicsAlgorithm
-from fedsim.certify.answer import at_once
+from fedsim.certify.answer import try_quick_proof
 from fedsim.errors import InputError, few
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.privacy.joint_spending import refuse_mixtures
@@ -83,7 +83,7 @@ def _described(p: Prepared, precision: float, ranks: int | None) -> dict[str, An
         facts["spread"] = spread(p, ranks)  # the nodes and traffic of each process
     if p.platform is not None and not is_flower_app:
         facts["cluster"] = on_cluster(p)
-    quick_certificate = at_once(p)  # fedsim's own attempt to prove a rate, if that takes little time
+    quick_certificate = try_quick_proof(p)  # fedsim's own attempt to prove a rate, if that takes little time
     if quick_certificate is not None:
         scope = quick_certificate.about(which="every")  # a phrase of the form "for every ... problem"
         facts["certified"] = {**quick_certificate.as_dict(), "about": scope}

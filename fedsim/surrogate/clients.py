@@ -13,16 +13,16 @@ from fedsim.surrogate.history import History
 
 
 def _counts_before_and_after(
-    f: Oracle, counts: NDArray[np.int64], asks: int, memory: int | None
+    f: Oracle, counts: NDArray[np.int64], n_new_queries: int, memory: int | None
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return how many old queries each client keeps, and how many it stores after the `asks` queries of this round.
+    """Return how many old queries each client keeps, and how many it stores after the new queries of this round.
 
     Participating clients drop their oldest queries, so that they never store more than `memory`.
     """
     takes_part = np.ones(f.n, dtype=bool) if f.cohort is None else np.isin(np.arange(f.n), f.cohort)
-    max_kept = np.inf if memory is None else max(0, memory - asks)
+    max_kept = np.inf if memory is None else max(0, memory - n_new_queries)
     n_kept = np.where(takes_part, np.minimum(counts, max_kept).astype(np.int64), counts)
-    return n_kept, n_kept + asks * takes_part
+    return n_kept, n_kept + n_new_queries * takes_part
 
 
 class Clients:
@@ -32,9 +32,9 @@ class Clients:
         points: queries of earlier rounds, `[rows, kept, dim]`.
         values: their function values, `[rows, kept]`.
         counts: number of stored queries of each node, int64 `[n]`.
-        asks: number of queries in this round.
+        n_new_queries: number of queries in this round.
         memory: number of newest queries that a client stores, or None to store all.
-        make: function that creates a `History` from a client's buffers and count.
+        make_history: function that creates a `History` from a client's buffers and count.
 
     Attributes:
         points, values, counts: the same arrays, with space for this round's queries. The next round starts from them.
@@ -46,9 +46,9 @@ class Clients:
         points: torch.Tensor,
         values: torch.Tensor,
         counts: NDArray[np.int64],
-        asks: int,
+        n_new_queries: int,
         memory: int | None,
-        make: Callable[[torch.Tensor, torch.Tensor, int], History],
+        make_history: Callable[[torch.Tensor, torch.Tensor, int], History],
     ) -> None:
         """Copy the clients' stored queries into larger buffers, with room for the queries of this round.
 
@@ -57,12 +57,12 @@ class Clients:
             points: the stored query points, `[rows, capacity, dim]`.
             values: their function values, `[rows, capacity]`.
             counts: the number of stored queries of each node before this round, for all processes.
-            asks: the number of new queries per client in this round.
+            n_new_queries: the number of new queries per client in this round.
             memory: the most queries that a client stores, or None. The oldest ones are dropped.
-            make: creates one client's history from its points, its values and their number.
+            make_history: creates one client's history from its points, its values and their number.
         """
         self._f = f
-        counts_kept, counts_after_round = _counts_before_and_after(f, counts, asks, memory)
+        counts_kept, counts_after_round = _counts_before_and_after(f, counts, n_new_queries, memory)
         self.counts = counts_after_round
         capacity = int(self.counts.max())
         self.points = points.new_zeros((len(f.nodes), capacity, points.shape[2]))
@@ -73,9 +73,9 @@ class Clients:
             newest = slice(counts[node] - n_kept_queries, counts[node])
             self.points[row, :n_kept_queries] = points[row, newest]
             self.values[row, :n_kept_queries] = values[row, newest]
-            self.histories.append(make(self.points[row], self.values[row], n_kept_queries))
+            self.histories.append(make_history(self.points[row], self.values[row], n_kept_queries))
 
-    def ask(self, points: torch.Tensor) -> None:
+    def evaluate(self, points: torch.Tensor) -> None:
         """Evaluate the clients' functions at `points [rows, count, dim]`, and store the values."""
         values = self._f.query(points)
         for row, history in enumerate(self.histories):

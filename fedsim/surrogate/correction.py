@@ -9,7 +9,7 @@ import torch
 from fedsim.surrogate.history import History
 
 
-def best_length(drift: torch.Tensor, correction: torch.Tensor) -> float:
+def best_gamma(drift: torch.Tensor, correction: torch.Tensor) -> float:
     """Return the factor gamma in [0, 1] for which `gamma * correction` is nearest to `drift`.
 
     It is `<drift, correction> / ||correction||^2`, clipped. See Proposition 1 of FZooS, whose appendix omits the
@@ -21,17 +21,17 @@ def best_length(drift: torch.Tensor, correction: torch.Tensor) -> float:
     return min(1.0, max(0.0, float(drift @ correction) / squared_norm))
 
 
-def theory_length(history: History, x: torch.Tensor, heterogeneity: float, clients: int, features: int) -> float:
+def theoretical_gamma(history: History, x: torch.Tensor, heterogeneity: float, clients: int, features: int) -> float:
     """Return gamma in [0, 1], the length of the gradient correction by Corollary 2 of FZooS (arXiv 2308.04077).
 
     It is `heterogeneity / (heterogeneity + 2 error)`, so the correction is weak if the surrogates have a large error.
-    Call `history.gradient(x)` first: it sets `history.noise` and `history.spread` for the queries near x.
+    Call `history.gradient(x)` first: it sets `history.noise` and `history.value_range` for the queries near x.
     """
     # The paper's error is `omega * variance + N epsilon` for N clients. It gives only the order of epsilon, 1/features.
     omega = len(x) + 2.0 * (math.sqrt(len(x)) + 1.0) * math.log(10.0)  # The logarithm is ln(1/delta), for delta = 0.1.
     error = omega * _remaining_gradient_variance(history, x) + clients / features
     # The error refers to values that are scaled to [0, 1]. Their squared range converts it to the function's units.
-    return heterogeneity / (heterogeneity + 2.0 * history.spread**2 * error)
+    return heterogeneity / (heterogeneity + 2.0 * history.value_range**2 * error)
 
 
 def _remaining_gradient_variance(history: History, x: torch.Tensor) -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from fedsim.surrogate.kernels import Kernel, Name
-from fedsim.surrogate.length_scale import STEPS, best, likelihoods
+from fedsim.surrogate.length_scale import N_LENGTH_SCALES, best, likelihoods
 from fedsim.surrogate.posterior import Posterior
 
 GAP = torch.finfo(torch.float64).max  # marks a missing function value, because states must contain finite numbers
@@ -23,8 +23,8 @@ class History:
 
     Attributes:
         kernel: kernel of the surrogate. Set it before the first gradient.
-        raised: number of times that the noise was multiplied by ten.
-        spread: range of the values in the window of the last gradient.
+        n_noise_increases: number of times that the noise was multiplied by ten.
+        value_range: range of the values in the window of the last gradient.
         noise: variance of the noise of these values after normalisation.
     """
 
@@ -41,19 +41,19 @@ class History:
         self.values = values
         self.count = count
         self.kernel = Kernel("se", 1.0)  # squared exponential, until the caller sets another kernel
-        self.raised = 0  # how often a failed factorisation has multiplied the noise by ten
+        self.n_noise_increases = 0  # how often a failed factorisation has multiplied the noise by ten
         self._window = window
         self._noise = noise  # a variance, for values that are scaled to [0, 1]
         self._noise_level = noise_level  # a standard deviation, in the units of the function
         self._has_gaps = bool((values[:count] == GAP).any())  # `GAP` stands for a missing value.
         self._posterior: Posterior | None = None
-        self._last_window = torch.empty(0, dtype=torch.int64)
-        self.spread = 0.0  # the range of the values that the last surrogate was fitted to
+        self._last_query_indices = torch.empty(0, dtype=torch.int64)
+        self.value_range = 0.0  # the range of the values that the last surrogate was fitted to
 
     @property
     def noise(self) -> float:
         """Variance of the noise of normalised values."""
-        return self._noise_of(self.spread)
+        return self._noise_of(self.value_range)
 
     def _noise_of(self, spread: float) -> float:
         return self._noise + (self._noise_level / (spread or 1.0)) ** 2
@@ -115,14 +115,14 @@ class History:
         return float((difference * difference).sum() / max(1, len(difference)))
 
     def likelihoods(self, name: Name, x: torch.Tensor) -> torch.Tensor:
-        """Return the log likelihood of the queries near x for each of the `STEPS` candidate length scales.
+        """Return the log likelihood of the queries near x for each of the `N_LENGTH_SCALES` candidate length scales.
 
         `name` is that of the kernel. If all function values are equal, no length scale is preferred, and the result is
         zeros.
         """
         points, values, spread, noise = self.normalised(x, self._window)
         if not spread:
-            return torch.zeros(STEPS, dtype=torch.float64)
+            return torch.zeros(N_LENGTH_SCALES, dtype=torch.float64)
         # This is the function of the module `length_scale`.
         return likelihoods(name, points, values, noise)
 
@@ -161,17 +161,17 @@ class History:
         points = self.points[: self.count] if uses_all_points else self.points[chosen]
 
         self._condition_counting_noise_increases(self._posterior, points, x, n_reused)
-        self._last_window = chosen
-        self.spread = spread
+        self._last_query_indices = chosen
+        self.value_range = spread
         return self._posterior
 
     def _condition_counting_noise_increases(
         self, posterior: Posterior, points: torch.Tensor, x: torch.Tensor, n_reused: int
     ) -> None:
-        """Condition `posterior` on `points`, and add to `self.raised` how often its factorisation needed more noise."""
-        n_increases_before = posterior.raised
+        """Condition `posterior` on `points`, and count how often its factorisation needed more noise."""
+        n_increases_before = posterior.n_noise_increases
         posterior.condition(points, x, n_reused)
-        self.raised += posterior.raised - n_increases_before
+        self.n_noise_increases += posterior.n_noise_increases - n_increases_before
 
     def _n_reusable_points(self, query_indices: torch.Tensor, value_range: float) -> int:
         """Return the number of queries in the last fit if a new fit can extend its factorisation, and otherwise 0.
@@ -180,8 +180,8 @@ class History:
         """
         if self._posterior is None or self._posterior.kernel != self.kernel:
             return 0
-        last_indices = self._last_window
+        last_indices = self._last_query_indices
         has_only_grown = torch.equal(query_indices[: len(last_indices)], last_indices)
         # A fit divides the function's noise level by the range of the values, so another range changes its noise.
-        has_same_noise = self._noise_level == 0.0 or value_range == self.spread
+        has_same_noise = self._noise_level == 0.0 or value_range == self.value_range
         return len(last_indices) if has_only_grown and has_same_noise else 0

@@ -11,19 +11,19 @@ from numpy.typing import NDArray
 from fedsim.surrogate.kernels import Kernel, Name, lower_squares
 from fedsim.surrogate.posterior import log_likelihood
 
-STEPS = 16
+N_LENGTH_SCALES = 16
 
 
 def grid(dim: int) -> NDArray[np.float64]:
-    """Return the grid of length scales `[STEPS]`.
+    """Return the grid of length scales `[N_LENGTH_SCALES]`.
 
     It is logarithmically spaced, from 0.03 to 10 times the diagonal of the unit cube.
     """
-    return math.sqrt(dim) * np.logspace(-1.5, 1.0, STEPS)
+    return math.sqrt(dim) * np.logspace(-1.5, 1.0, N_LENGTH_SCALES)
 
 
 def likelihoods(name: Name, points: torch.Tensor, values: torch.Tensor, noise: float) -> torch.Tensor:
-    """Return the log marginal likelihood of one client's values at every length scale of the grid, `[STEPS]`."""
+    """Return the log marginal likelihood of one client's values at every length scale of the grid."""
     centred = points - points.mean(dim=0)
     squares = lower_squares(centred, (centred * centred).sum(dim=1))
     by_scale = [log_likelihood(Kernel(name, float(s)), squares, values, noise) for s in grid(points.shape[1])]
@@ -46,8 +46,8 @@ def best(likelihood: torch.Tensor, dim: int) -> float:
     scales = grid(dim)
     top = int(likelihood.argmax())
     if float(likelihood.min()) == float(likelihood.max()):
-        return float(scales[STEPS // 2])  # equal likelihoods give no information
-    if top in (0, STEPS - 1):
+        return float(scales[N_LENGTH_SCALES // 2])  # equal likelihoods give no information
+    if top in (0, N_LENGTH_SCALES - 1):
         return float(scales[top])
     shift = _peak_of_parabola(*likelihood[top - 1 : top + 2].tolist())
     # The grid is even in the logarithm, and `shift` counts its points.

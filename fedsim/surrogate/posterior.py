@@ -23,13 +23,13 @@ class Posterior:
 
     Attributes:
         noise: the noise in use. It is multiplied by ten until the matrix is numerically positive definite.
-        raised: number of these multiplications.
+        n_noise_increases: number of these multiplications.
     """
 
     def __init__(self, kernel: Kernel, noise: float) -> None:
         self.kernel = kernel
         self.noise = noise
-        self.raised = 0  # how often a failed factorisation has multiplied the noise by ten
+        self.n_noise_increases = 0  # how often a failed factorisation has multiplied the noise by ten
         self.factor: torch.Tensor | None = None  # the lower Cholesky factor of `K + noise I`
         self._relative_points = torch.empty(0)  # the data points minus the point x of `condition`
 
@@ -51,7 +51,7 @@ class Posterior:
         """Return the Cholesky factor of `K + noise I`, given the squared distances between the points.
 
         Only the lower triangle of `squares` is used, and it is overwritten. While the factorisation fails, the noise
-        grows tenfold until it reaches `LARGEST_NOISE`. `self.raised` counts these increases.
+        grows tenfold until it reaches `LARGEST_NOISE`. `self.n_noise_increases` counts these increases.
         """
         k = self.kernel.value(squares)
         while True:
@@ -60,7 +60,7 @@ class Posterior:
             if int(info) == 0 or not self.noise < LARGEST_NOISE:  # also stops if the noise is nan
                 return factor
             self.noise *= 10.0
-            self.raised += 1
+            self.n_noise_increases += 1
 
     def _try_to_extend_factor(self, known: int) -> bool:
         """Append rows to the factor in O(n^2). Return False if this fails and a new factorisation is necessary."""

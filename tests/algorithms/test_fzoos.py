@@ -303,24 +303,24 @@ def test_parameters_that_do_not_fit_are_refused(parameters, words):
 
 def test_lengths_of_theory_lie_between_none_and_all():
     """Corollary 2 grows with heterogeneity from 0 towards 1; Proposition 1's length is cut to [0, 1]."""
-    from fedsim.surrogate.correction import best_length, theory_length
+    from fedsim.surrogate.correction import best_gamma, theoretical_gamma
 
     points = torch.rand(30, 4, generator=torch.Generator().manual_seed(0)).double()
     history = History(points, points.sum(1), 30, None, 1e-6)
     history.kernel = Kernel("se", 1.0)
     history.gradient(points[0])
-    found = [theory_length(history, points[0], G, 5, 1000) for G in (1e-6, 1.0, 1e9)]
+    found = [theoretical_gamma(history, points[0], G, 5, 1000) for G in (1e-6, 1.0, 1e9)]
     assert 0 < found[0] < found[1] < found[2] < 1
     omega = 4 + 2 * (2 + 1) * np.log(10)
     iota = float(((points - points[0]) ** 2).sum(1).mean())
     known = 4 * omega * iota * (np.exp(-iota / 2) / 2) ** 2 / (4 + 1e-6 * 4 / 30)
     rest = omega * 1.0 - known + 5 / 1000
-    assert found[1] == pytest.approx(1 / (1 + 2 * float(history.spread) ** 2 * rest), rel=1e-12)
+    assert found[1] == pytest.approx(1 / (1 + 2 * float(history.value_range) ** 2 * rest), rel=1e-12)
     a, c = torch.tensor([1.0, 0.0]).double(), torch.tensor([2.0, 5.0]).double()
-    assert best_length(a, c) == pytest.approx(2 / 29)
-    assert best_length(-a, c) == 0.0
-    assert best_length(9 * c, c) == 1.0
-    assert best_length(a, 0 * c) == 0.0
+    assert best_gamma(a, c) == pytest.approx(2 / 29)
+    assert best_gamma(-a, c) == 0.0
+    assert best_gamma(9 * c, c) == 1.0
+    assert best_gamma(a, 0 * c) == 0.0
 
 
 @pytest.mark.parametrize(

@@ -92,9 +92,9 @@ def test_published_rates(kappa, sigma, beta, published):
 def test_rates_are_tight(method, span, rate):
     """Networks, servers, a prox: the worst instance found is as slow as the certificate, but for a ten-thousandth."""
     answer = certify(case(span=span, **method))
-    assert answer.case.rests
-    assert answer.found <= 1 - answer.speed
-    assert answer.found == pytest.approx(rate, abs=1e-4)
+    assert answer.case.minimiser_is_fixed_point
+    assert answer.worst_growth <= 1 - answer.speed
+    assert answer.worst_growth == pytest.approx(rate, abs=1e-4)
     assert 1 - answer.speed == pytest.approx(rate, abs=1e-4)
 
 
@@ -154,19 +154,19 @@ def test_a_run_diverges_as_foretold(tmp_path):
     """Where a method is said to diverge, `fedsim run` shows it on the instance, at the rate that was said."""
     tracking = certify(case("gradient_tracking", eta=0.03))
     assert tracking.speed is None
-    assert tracking.found == pytest.approx(1.4917, abs=1e-3)
+    assert tracking.worst_growth == pytest.approx(1.4917, abs=1e-3)
     assert "Diverges for some problem" in tracking.text()
     assert any("lazy" in advice for advice in tracking.advice)
     result = fedsim.run(write(tracking, tmp_path / "worst.yaml"), folder=tmp_path / "run")
     distance = result.metrics["distance"].to_numpy()
-    assert (distance[-1] / distance[-11]) ** (1 / 20) == pytest.approx(tracking.found, rel=1e-3)
+    assert (distance[-1] / distance[-11]) ** (1 / 20) == pytest.approx(tracking.worst_growth, rel=1e-3)
 
 
 def test_a_wrong_sign_is_caught():
     """EXTRA with one sign wrong has no certificate at any step, and an instance that shows why."""
     answer = certify(case(WrongExtra, eta=0.01))
     assert answer.speed is None
-    assert answer.found > 1
+    assert answer.worst_growth > 1
     assert not answer.advice
 
 
@@ -182,11 +182,11 @@ def test_a_proof_is_of_its_rate():
     from fedsim.certify.certificate import _blocks
     from fedsim.certify.semidefinite import Solver
 
-    needed = case("nids", eta=0.1, span=(-0.5, 0.5)).needed()
+    needed = case("nids", eta=0.1, span=(-0.5, 0.5)).proof_inequalities()
     theta = Solver().solve(_blocks(needed.rounded(), 0.09))
     assert proves(needed, Fraction(9, 100), theta)
     assert not proves(needed, Fraction(11, 100), theta)
-    assert not proves(replace(needed, claim=replace(needed.claim, L=Fraction(40))), Fraction(9, 100), theta)
+    assert not proves(replace(needed, assumptions=replace(needed.assumptions, L=Fraction(40))), Fraction(9, 100), theta)
 
 
 @pytest.mark.parametrize(
@@ -346,4 +346,4 @@ def test_no_run_beats_a_certificate(method, graphs):
         early, late = (float((x - models[-1]).norm()) for x in models[:2])
         assert late > 1e-10
         assert (late / early) ** (1 / 40) <= 1 - float(proved.speed(digits=3)) + 1e-3
-        assert proved.rests == (float((models[-1] - prepared.problem.optimum()).norm()) < 1e-5)
+        assert proved.minimiser_is_fixed_point == (float((models[-1] - prepared.problem.optimum()).norm()) < 1e-5)

@@ -12,7 +12,7 @@ from fedsim.parallel.machine import prepare
 from fedsim.surrogate.features import Features, features
 from fedsim.surrogate.history import GAP, History
 from fedsim.surrogate.kernels import Kernel, squared_distances
-from fedsim.surrogate.length_scale import STEPS, best, grid, likelihoods
+from fedsim.surrogate.length_scale import N_LENGTH_SCALES, best, grid, likelihoods
 from fedsim.surrogate.posterior import Posterior
 
 prepare()
@@ -191,7 +191,7 @@ def test_a_kernel_matrix_that_is_not_positive_definite_gets_more_noise_and_says_
     points, x = cloud(60, 2, 0.001)
     made = history(torch.cat([points] * 3), torch.cat([points.sum(1)] * 3), noise=1e-300, kernel=Kernel("se", 5.0))
     assert made.gradient(x).isfinite().all()
-    assert made.raised > 0
+    assert made.n_noise_increases > 0
 
 
 @pytest.mark.parametrize("name", KERNELS)
@@ -313,7 +313,7 @@ def test_surrogates_are_linear_in_their_weights():
 
 def test_the_length_scale_of_a_known_process_is_found():
     """Values drawn from a process of scale 1.5 give about 1.5, from one client's likelihood or the sum of three."""
-    total = torch.zeros(STEPS, dtype=torch.float64)
+    total = torch.zeros(N_LENGTH_SCALES, dtype=torch.float64)
     for seed in range(3):
         points, _ = cloud(60, 2, 2.0, seed)
         k = Kernel("se", 1.5).value(squared_distances(points, points).fill_diagonal_(0.0)) + 1e-6 * torch.eye(
@@ -322,8 +322,8 @@ def test_the_length_scale_of_a_known_process_is_found():
         drawn = torch.from_numpy(np.random.default_rng(seed).standard_normal(60))
         total += likelihoods("se", points, torch.linalg.cholesky(k) @ drawn, 1e-6)
     assert 1.2 < best(total, 2) < 1.9
-    assert best(torch.zeros(STEPS), 2) == grid(2)[STEPS // 2]
-    assert best(torch.arange(STEPS).double(), 2) == grid(2)[-1]
+    assert best(torch.zeros(N_LENGTH_SCALES), 2) == grid(2)[N_LENGTH_SCALES // 2]
+    assert best(torch.arange(N_LENGTH_SCALES).double(), 2) == grid(2)[-1]
 
 
 def test_no_gradient_of_features_depends_on_the_others_of_a_call():

@@ -331,7 +331,10 @@ def _distance(attack: _Attack, kind: str) -> _Distance:
     if the record is present. The observer's statistic `sum(w_k value_k) / ||w||` then shifts by `||w||`.
     """
     tally = attack.tallies[kind]
-    weighted_sums, squared_norms = tally.sum, tally.square  # `sum(w_k value_k)` and `||w||^2` of each planted record
+    weighted_sums, squared_norms = (
+        tally.weighted_sum,
+        tally.squared_weights,
+    )  # `sum(w_k value_k)` and `||w||^2` of each planted record
     is_released = squared_norms > 0
     if not is_released.any():
         return _Distance(claimed=math.nan, measured=math.nan, error=math.nan)
@@ -392,14 +395,14 @@ def _attack(
     """
     runs: list[Play] = []
     noises = Noises()
-    while sum(len(run.upper) for run in runs) < trials or not runs:
+    while sum(len(run.is_present) for run in runs) < trials or not runs:
         # Every run has another seed. The groups "first" and "last" are attacked in one audit, so theirs differ too.
         offset = 1000 * len(runs) + (1 if group == "last" else 0)
         runs.append(Play(p, noise_multipliers, group, seed + offset, rounds))
         noises += runs[-1].noises
     tallies = {kind: Tally.joined(run.tallies[kind] for run in runs) for kind in runs[0].tallies}
     statistic = _standardised_statistic(tallies)
-    is_present = np.concatenate([run.upper for run in runs])  # false for a record that is left out or replaced
+    is_present = np.concatenate([run.is_present for run in runs])  # false for a record that is left out or replaced
     # A run without noise shows exactly how far one record changes each kind of release: its "reach".
     reach = Play(p, noise_multipliers, group, seed, rounds, silent=True).reach
     return _Attack(statistic, tallies, is_present, ledger=runs[0].ledger, reach=reach, noises=noises)
@@ -407,6 +410,6 @@ def _attack(
 
 def _standardised_statistic(tallies: dict[str, Tally]) -> NDArray[np.float64]:
     """Return for each planted record the weighted sum of its values in all releases, scaled to a variance of 1."""
-    variance = sum((tally.square for tally in tallies.values()), np.zeros(1))
-    weighted_sum = sum((tally.sum for tally in tallies.values()), np.zeros(1))
+    variance = sum((tally.squared_weights for tally in tallies.values()), np.zeros(1))
+    weighted_sum = sum((tally.weighted_sum for tally in tallies.values()), np.zeros(1))
     return weighted_sum / np.sqrt(np.where(variance > 0, variance, 1.0))

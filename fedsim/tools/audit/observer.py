@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from fedsim.api.privacy import Privacy
     from fedsim.runtime.prepared import Prepared
 
-PER_WORKER, UNUSED = 40, 40  # canaries among a worker's records; coordinates that no record changes
+MAX_CANARIES_PER_WORKER, N_NOISE_COORDINATES = (
+    40,
+    40,
+)  # canaries among a worker's records; coordinates that no record changes
 DIFFERENCES = ("difference", "local")  # releases of clipped differences of gradients
 
 
@@ -31,19 +34,19 @@ class Tally:
     The weight is the change of a release by the canary, in the same units: the sampling rate divided by the multiplier.
     """
 
-    sum: NDArray[np.float64]
-    square: NDArray[np.float64]
+    weighted_sum: NDArray[np.float64]
+    squared_weights: NDArray[np.float64]
 
     @classmethod
     def joined(cls, parts: Iterable[Tally]) -> Tally:
         """Combine the tallies of several runs."""
         every = list(parts)
-        return cls(np.concatenate([p.sum for p in every]), np.concatenate([p.square for p in every]))
+        return cls(np.concatenate([p.weighted_sum for p in every]), np.concatenate([p.squared_weights for p in every]))
 
     def add(self, canaries: NDArray[np.bool_], weight: float, heard: NDArray[np.float64]) -> None:
         """Add one release that contains some of the canaries."""
-        self.sum[canaries] += weight * heard[canaries]
-        self.square[canaries] += weight**2
+        self.weighted_sum[canaries] += weight * heard[canaries]
+        self.squared_weights[canaries] += weight**2
 
 
 @dataclass
@@ -51,16 +54,17 @@ class Noises:
     """Statistics of the noise in coordinates that no record changes, in units of the claimed noise.
 
     Attributes:
-        power: by kind of release, sum of squares and number of values.
-        rounds: sum of squares of each coordinate's sum over all releases, and sum of squares of their numbers of terms.
-        coordinates: the same for each release's sum over all coordinates.
-        workers: sum of the products of two workers' noise in one release, and number of products.
+        squares_by_kind: by kind of release, sum of squares and number of values.
+        round_totals: sum of squares of each coordinate's sum over all releases, and sum of squares of their numbers of
+            terms.
+        coordinate_totals: the same for each release's sum over all coordinates.
+        worker_totals: sum of the products of two workers' noise in one release, and number of products.
     """
 
-    power: dict[str, tuple[float, int]] = field(default_factory=dict)
-    rounds: tuple[float, int] = (0.0, 0)
-    coordinates: tuple[float, int] = (0.0, 0)
-    workers: tuple[float, int] = (0.0, 0)
+    squares_by_kind: dict[str, tuple[float, int]] = field(default_factory=dict)
+    round_totals: tuple[float, int] = (0.0, 0)
+    coordinate_totals: tuple[float, int] = (0.0, 0)
+    worker_totals: tuple[float, int] = (0.0, 0)
 
     def add(self, kind: str, heard: NDArray[np.float64]) -> None:
         """Add the observed noise of one release, `heard [rows, coordinates]`, with one row or one for every worker."""
@@ -70,52 +74,53 @@ class Noises:
             self._add_to_worker_correlation(heard)
 
     def _add_to_variance(self, kind: str, sum_of_squares: float, n_values: int) -> None:
-        """Add noise values to `power`, which has their sum of squares and their number for each kind of release."""
-        self.power[kind] = _plus(self.power.get(kind, (0.0, 0)), (sum_of_squares, n_values))
+        """Add noise values to the sum of squares and the number of values of their kind of release."""
+        self.squares_by_kind[kind] = _plus(self.squares_by_kind.get(kind, (0.0, 0)), (sum_of_squares, n_values))
 
     def _add_to_coordinate_correlation(self, noise: NDArray[np.float64]) -> None:
         """Accumulate the squares of the row sums of `noise`, which show whether the coordinates are correlated."""
         n_rows, n_coordinates = noise.shape
         row_sums = noise.sum(axis=1)
-        squared_term_counts = (
-            n_rows * n_coordinates**2
-        )  # for the standard error: each row sum has `n_coordinates` terms
-        self.coordinates = _plus(self.coordinates, (float(row_sums @ row_sums), squared_term_counts))
+        # For the standard error: each row sum has `n_coordinates` terms.
+        squared_term_counts = n_rows * n_coordinates**2
+        self.coordinate_totals = _plus(self.coordinate_totals, (float(row_sums @ row_sums), squared_term_counts))
 
     def _add_to_worker_correlation(self, noise: NDArray[np.float64]) -> None:
         """Accumulate the products of the noise of consecutive workers (rows), and the number of these products."""
         products = noise[1:] * noise[:-1]
-        self.workers = _plus(self.workers, (float(products.sum()), products.size))
+        self.worker_totals = _plus(self.worker_totals, (float(products.sum()), products.size))
 
     def __iadd__(self, other: Noises) -> Noises:
         """Pool the noise statistics of another run with these."""
-        for kind, (sum_of_squares, n_values) in other.power.items():
+        for kind, (sum_of_squares, n_values) in other.squares_by_kind.items():
             self._add_to_variance(kind, sum_of_squares, n_values)
         # The correlations between rounds, between coordinates and between workers each have two running totals.
-        self.rounds = _plus(self.rounds, other.rounds)
-        self.coordinates = _plus(self.coordinates, other.coordinates)
-        self.workers = _plus(self.workers, other.workers)
+        self.round_totals = _plus(self.round_totals, other.round_totals)
+        self.coordinate_totals = _plus(self.coordinate_totals, other.coordinate_totals)
+        self.worker_totals = _plus(self.worker_totals, other.worker_totals)
         return self
 
     def deviations(self) -> dict[str, tuple[float, float]]:
         """Return the standard deviation by kind of release, which should be 1, with its standard error."""
-        return {kind: (math.sqrt(square / n), 1 / math.sqrt(2 * n)) for kind, (square, n) in self.power.items()}
+        return {
+            kind: (math.sqrt(square / n), 1 / math.sqrt(2 * n)) for kind, (square, n) in self.squares_by_kind.items()
+        }
 
     def correlations(self) -> dict[str, tuple[float, float]]:
         """Return measures of the noise's correlation between rounds, coordinates and workers, with standard errors.
 
         Each is 0 for independent noise.
         """
-        squares_and_counts = self.power.values()  # of the noise values in each kind of release
+        squares_and_counts = self.squares_by_kind.values()  # of the noise values in each kind of release
         total_square = sum(square for square, _ in squares_and_counts)
         n_values = sum(count for _, count in squares_and_counts)
         if not total_square:
             return {}
         correlations = {
-            "rounds": _excess_variance(*self.rounds, total_square, n_values),
-            "coordinates": _excess_variance(*self.coordinates, total_square, n_values),
+            "rounds": _excess_variance(*self.round_totals, total_square, n_values),
+            "coordinates": _excess_variance(*self.coordinate_totals, total_square, n_values),
         }
-        sum_of_products, n_products = self.workers  # products of the noise of two workers in the same release
+        sum_of_products, n_products = self.worker_totals  # products of the noise of two workers in the same release
         if n_products:
             covariance = sum_of_products / n_products
             variance = total_square / n_values
@@ -159,7 +164,7 @@ class Play:
         silent: whether no noise is added, and all canaries are in their first form.
 
     Attributes:
-        upper: `[m]`, which canaries are in their first form.
+        is_present: `[m]`, which canaries are in their first form.
         tallies: tallies of releases without sampling (`plain`), and with it (`sampled`).
         reach: by kind of release, the largest change by a canary, relative to the sensitivity for which the noise was
             computed.
@@ -186,7 +191,7 @@ class Play:
         self._n_canaries = len(self._owners)
         self._sensitivity_factor = privacy.factor
         is_present = np.random.default_rng(seed).random(self._n_canaries) < (1.0 if silent else 0.5)
-        self.upper = is_present
+        self.is_present = is_present
         self._problem = self._canary_problem(p, privacy, group)
         layout = Layout(p.topology)
         self._guard = Guard(privacy, z, self._problem, layout, seed)  # adds the noise to each release
@@ -208,7 +213,7 @@ class Play:
         self.reach: dict[str, float] = {}
         self.noises = Noises()
         # Sums of the noise over all releases, and their numbers of terms: in row 0 the server's, then each worker's.
-        self._sums = np.zeros((1 + n_workers, UNUSED))
+        self._sums = np.zeros((1 + n_workers, N_NOISE_COORDINATES))
         self._terms = np.zeros(1 + n_workers, np.int64)
 
     def _run_rounds(self, algorithm: Any, layout: Any, seed: int, rounds: int) -> None:
@@ -223,24 +228,23 @@ class Play:
     def _store_correlation_between_rounds(self) -> None:
         """Store the totals from which `Noises.correlations` estimates the correlation of the noise between rounds.
 
-        Each of the `UNUSED` coordinates without a record has a sum of its noise over all releases.
+        Each of the `N_NOISE_COORDINATES` coordinates without a record has a sum of its noise over all releases.
         """
         squared_sums = float(np.square(self._sums).sum())
-        squared_term_counts = UNUSED * int(self._terms @ self._terms)
-        self.noises.rounds = squared_sums, squared_term_counts
+        squared_term_counts = N_NOISE_COORDINATES * int(self._terms @ self._terms)
+        self.noises.round_totals = squared_sums, squared_term_counts
 
     def _canary_problem(self, p: Prepared, privacy: Privacy, group: str) -> Canaries:
-        """Return a problem with a coordinate for each planted record (canary), and `UNUSED` more for pure noise.
+        """Return a problem with a coordinate for each planted record (canary), and further ones for pure noise.
 
         Privacy compares two neighbouring data sets: one has the canary, and the other leaves it out or replaces it by a
         record with the opposite gradient. With `group="last"`, the canaries are the last records of their workers.
         """
-        is_present = self.upper
         factor_if_absent = -1.0 if privacy.relation == "replace_one" else 0.0
-        canary_factors = np.where(is_present, 1.0, factor_if_absent)
+        canary_factors = np.where(self.is_present, 1.0, factor_if_absent)
         # The coordinates for pure noise have no gradient and no owner.
-        gradient_factors = np.concatenate([canary_factors, np.zeros(UNUSED)])
-        owners = np.concatenate([self._owners, np.full(UNUSED, -1)])
+        gradient_factors = np.concatenate([canary_factors, np.zeros(N_NOISE_COORDINATES)])
+        owners = np.concatenate([self._owners, np.full(N_NOISE_COORDINATES, -1)])
         return Canaries(p.problem.records, p.problem.shares, gradient_factors, owners, at_end=group == "last")
 
     def _listen(self, request: Release | Perturb, seen: NDArray[np.float64]) -> None:
@@ -341,8 +345,8 @@ def _owners(p: Prepared, privacy: Privacy) -> NDArray[np.int64]:
     # With local trust, each worker releases separately, so its weight in the mean does not matter.
     record_weights = np.ones(problem.n) if privacy.trust == "local" else problem.shares / problem.records
     workers = _heaviest(record_weights)
-    # A worker gets half as many canaries as it has records, but at least one and at most `PER_WORKER`.
-    canaries_each = np.clip(problem.records[workers] // 2, 1, PER_WORKER)
+    # A worker gets half as many canaries as it has records, but at least one and at most `MAX_CANARIES_PER_WORKER`.
+    canaries_each = np.clip(problem.records[workers] // 2, 1, MAX_CANARIES_PER_WORKER)
     return np.repeat(workers, canaries_each)
 
 

@@ -62,24 +62,24 @@ class EverybodySilent(Silent):
 
 
 class Repeating(Guard):
-    """A guard that returns the answers of another one, if they are `given`. `answers` contains its own."""
+    """A guard that returns the answers of another one, if they are `answers_to_replay`. `answers` contains its own."""
 
-    given: Sequence[list[Any]] = ()
+    answers_to_replay: Sequence[list[Any]] = ()
     answers: list[list[Any]]
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Answer requests like a guard, and log the answers to releases in `self.answers`.
 
-        If `self.given` has the log of an earlier run, the k-th release gets that run's k-th answer instead.
+        If `self.answers_to_replay` has the log of an earlier run, the k-th release gets that run's k-th answer instead.
         """
         computed = super().answer(requests, pass_on)
         if not isinstance(requests[0], Release | Perturb):
             return computed
         release_number = len(self.answers)
         self.answers.append(computed)
-        if not self.given:
+        if not self.answers_to_replay:
             return computed
-        return self.given[release_number]
+        return self.answers_to_replay[release_number]
 
 
 class _ObservedRelease(NamedTuple):
@@ -168,7 +168,7 @@ def _run_without_noise(
     problem = _with_magnified_record(p.problem, magnification)
     guard = Repeating(p.setting.privacy, noise_multipliers, problem, layout, seed)  # handles the releases
     guard.noise = EverybodySilent(layout, seed)
-    guard.given = replayed_answers
+    guard.answers_to_replay = replayed_answers
     guard.answers = []
     releases = _record_releases(guard, noise_multipliers)
     algorithm: Any = p.algorithm
