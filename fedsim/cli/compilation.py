@@ -11,12 +11,12 @@ from typing import Any
 from fedsim.cli.job import leads
 
 MESSAGE = "Compiling numerical code. This takes some seconds, and later runs read it from a cache."
-PATIENCE = 0.5  # seconds of compilation after which the message is shown
+SECONDS_BEFORE_MESSAGE = 0.5  # seconds of compilation after which the message is shown
 
 
 @contextmanager
 def compilation_explained(tell: Callable[[str], None] | None) -> Iterator[None]:
-    """Call `tell` once if numba compiles for longer than `PATIENCE`. With None, no message is shown."""
+    """Call `tell` once if numba compiles for longer than `SECONDS_BEFORE_MESSAGE`. With None, no message is shown."""
     if tell is None:
         yield
         return
@@ -31,7 +31,7 @@ def compilation_explained(tell: Callable[[str], None] | None) -> Iterator[None]:
         told = False
 
         def on_start(self, event: Any) -> None:
-            """Note that numba starts to compile a function. Tell the user once, after `PATIENCE` seconds in all.
+            """Note that numba starts to compile a function. Tell the user once, after `SECONDS_BEFORE_MESSAGE` in all.
 
             `depth` counts nested compilations. The outermost one started at `began`, and the finished ones took `spent`
             seconds.
@@ -40,7 +40,7 @@ def compilation_explained(tell: Callable[[str], None] | None) -> Iterator[None]:
             if not self.depth:
                 self.began = now
             self.depth += 1
-            if not self.told and self.spent + now - self.began >= PATIENCE:
+            if not self.told and self.spent + now - self.began >= SECONDS_BEFORE_MESSAGE:
                 self.told = True
                 tell(MESSAGE)
 

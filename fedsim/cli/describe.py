@@ -12,7 +12,7 @@ from fedsim.errors import InputError, did_you_mean
 
 SCHEMA = Path(__file__).parents[1] / "schema.json"
 WIDTH = 110
-PLAIN = {  # sections whose kinds share one class
+SHARED_CLASS_BY_SECTION = {  # sections whose kinds share one class
     "rates": "fedsim.topology.sections:Rates",
     "mixing": "fedsim.topology.sections:Mixing",
     "adversary": "fedsim.api.byzantine:Attack",
@@ -58,7 +58,7 @@ def names_of() -> dict[str, dict[str, str]]:
     kinds["topology"] = _described_kinds(sections["topology"])
     # A last line stands for the topologies that are not listed.
     kinds["topology"]["..."] = "any generator of networkx by its name, or `file: ...` instead of a kind"
-    for name in PLAIN:
+    for name in SHARED_CLASS_BY_SECTION:
         kinds[name] = _enumerated_kinds(sections[name])
     return kinds
 
@@ -129,12 +129,12 @@ def _class_of(section: str, kind: str) -> type:
 
     if (section, kind) == ("problem", apps.KIND):
         return registry.find(section, apps.KEYS, Path.cwd())
-    if section not in PLAIN:
+    if section not in SHARED_CLASS_BY_SECTION:
         return registry.find(section, kind, Path.cwd())
     kinds = names_of()[section]
     if kind not in kinds:
         raise InputError(f"{section}.kind: {kind!r} is not known{did_you_mean(kind, kinds)}; known: {', '.join(kinds)}")
-    return registry.find(section, PLAIN[section], Path.cwd())
+    return registry.find(section, SHARED_CLASS_BY_SECTION[section], Path.cwd())
 
 
 def _key_lines(keys_class: type) -> list[str]:

@@ -12,7 +12,7 @@ from fedsim.results.folder import RUN, continuation, to_json
 
 
 @contextmanager
-def summarised(as_json: bool) -> Iterator[None]:
+def summary_on_error(as_json: bool) -> Iterator[None]:
     """Handle an error or an interruption of the run inside this context, and raise it again.
 
     With `--json`, the JSON summary of the run is printed first, with its status. In a job, only rank 0 prints
@@ -38,7 +38,7 @@ def summarised(as_json: bool) -> Iterator[None]:
         raise
 
 
-def left_behind(error: BaseException) -> str:
+def results_folder_hint(error: BaseException) -> str:
     """Return the lines to append to an error message, which say where the run's results are and what to do next.
 
     For a diverged run, they have the folder and the command for a report. For another failure or an interruption, they

@@ -14,12 +14,12 @@ from pydantic.fields import FieldInfo
 from fedsim.api.frozen import field_values
 from fedsim.components.factory import Registered, kinds_of
 
-WORDS = {int: "whole number", float: "number", bool: "true | false", str: "text"}
-BOUNDS = {"gt": ">", "ge": ">=", "lt": "<", "le": "<="}
+WORDS_BY_TYPE = {int: "whole number", float: "number", bool: "true | false", str: "text"}
+SYMBOL_BY_BOUND = {"gt": ">", "ge": ">=", "lt": "<", "le": "<="}
 # Larger bounds only prevent overflows, and would distract readers.
 LARGEST_BOUND = 1e9
 # Parts of a docstring with descriptions that do not belong to its text.
-PARTS = re.compile(r"^(?:Attributes|Args|Returns|Raises):\n(?:    .*\n)+\n?", re.MULTILINE)
+DOCSTRING_SECTIONS = re.compile(r"^(?:Attributes|Args|Returns|Raises):\n(?:    .*\n)+\n?", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -78,7 +78,7 @@ def _name_in_scenarios(name: str, type_: Any) -> str:
 
 def text_of(documented: Any) -> str:
     """Return a docstring without the descriptions of attributes, arguments and errors."""
-    return PARTS.sub("", (inspect.getdoc(documented) or "") + "\n").strip()
+    return DOCSTRING_SECTIONS.sub("", (inspect.getdoc(documented) or "") + "\n").strip()
 
 
 def _meanings(cls: type, names: list[str]) -> dict[str, str]:
@@ -106,7 +106,7 @@ def values_of(type_: Any) -> str:
     if is_dataclass(type_) and isinstance(type_, type):
         return _alternatives([type_])
     name = getattr(type_, "__name__", str(type_))
-    return WORDS.get(type_, name)
+    return WORDS_BY_TYPE.get(type_, name)
 
 
 def _values_of_generic(origin: Any, arguments: tuple[Any, ...]) -> str:
@@ -190,7 +190,7 @@ def _bounds(marks: list[Any]) -> list[str]:
     for mark in marks:
         constraints += mark.metadata if isinstance(mark, FieldInfo) else [mark]
     texts = []
-    for name, sign in BOUNDS.items():
+    for name, sign in SYMBOL_BY_BOUND.items():
         for constraint in constraints:
             if hasattr(constraint, name) and getattr(constraint, name) < LARGEST_BOUND:
                 texts.append(f"{sign} {getattr(constraint, name):g}")

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli import examining, listing, presenting, running
-from fedsim.cli.job import leads, leave_job, left_behind
+from fedsim.cli.job import leads, leave_job, results_folder_hint
 from fedsim.files import UNWRITABLE, unwritable
 
 app = typer.Typer(
@@ -30,7 +30,7 @@ data_app.command("get")(listing.data_get)
 app.add_typer(data_app, name="data", rich_help_panel="Look things up")
 
 # `--help` lists the commands in these groups and in this order. Each has the name of its function.
-GROUPS = {
+COMMAND_GROUPS = {
     "Start here": (listing.init, examining.check, running.run, presenting.report, presenting.compare, presenting.plot),
     "More ways to run": (running.sweep, running.resume, running.flower, running.replay),
     "More views of results": (presenting.watch, presenting.timeline, presenting.export),
@@ -38,7 +38,7 @@ GROUPS = {
     "Test your machines": (examining.doctor, examining.verify, examining.calibrate),
     "Look things up": (listing.list_, listing.schema),
 }
-for title, commands in GROUPS.items():
+for title, commands in COMMAND_GROUPS.items():
     for command in commands:
         app.command(command.__name__.removesuffix("_"), rich_help_panel=title)(command)
 
@@ -60,14 +60,14 @@ def options(
     """Simulate decentralised and federated optimisation. Start with `fedsim init` and `fedsim run first.yaml`."""
 
 
-INTERRUPTED = 130  # what typer turns Ctrl-C into
+EXIT_CODE_INTERRUPTED = 130  # what typer turns Ctrl-C into
 
 
 def main() -> None:
     """Run the command line. The exit code is 0 on success, 2 for an error in the input, and 1 for a failed run.
 
     In a job of several processes, `leave_job(None)` ends together with the others, and `leave_job(error)` can end them
-    all at once. Only rank 0 prints known errors (`leads`). `left_behind` names the folder of the results.
+    all at once. Only rank 0 prints known errors (`leads`). `results_folder_hint` names the folder of the results.
     """
     from fedsim.errors import FedsimError, Stopped, printable
     from fedsim.system.wrapping import wrapped
@@ -75,7 +75,7 @@ def main() -> None:
     _prepare_interpreter()
     try:
         code = app(standalone_mode=False)
-        if code == INTERRUPTED:
+        if code == EXIT_CODE_INTERRUPTED:
             raise KeyboardInterrupt
         leave_job(None)
         sys.exit(code if isinstance(code, int) else 0)  # The exit code of `typer.Exit`.
@@ -83,12 +83,12 @@ def main() -> None:
         # `Stopped` means that all processes have stopped after a checkpoint, so they can leave together.
         leave_job(None if isinstance(error, Stopped) else error)
         if leads():
-            message = printable(f"fedsim: {error}{left_behind(error)}")
+            message = printable(f"fedsim: {error}{results_folder_hint(error)}")
             print(wrapped(message, sys.stderr), file=sys.stderr)
         sys.exit(error.exit_code)
     except KeyboardInterrupt as error:
         leave_job(error)
-        print(f"fedsim: interrupted{left_behind(error)}", file=sys.stderr)
+        print(f"fedsim: interrupted{results_folder_hint(error)}", file=sys.stderr)
         sys.exit(1)
     except Exception as error:
         _exit_if_explainable(error)

@@ -13,7 +13,7 @@ from fedsim.files import writing
 from fedsim.results.folder import RUN, to_json
 from fedsim.system.wrapping import labelled, wrapped
 
-LABELS = {".tex": "table", ".html": "page"}
+LABEL_BY_SUFFIX = {".tex": "table", ".html": "page"}
 
 
 def print_result(result: Any, as_json: bool, pictures: bool) -> None:
@@ -58,7 +58,7 @@ def _print_main_files(folder: Path, files: list[Path]) -> None:
     """Print the folder, one file of each kind, and the command for a report if none was written."""
     print(f"results  {folder}")
     # Figures come in several formats, so only the first file of each label is shown.
-    one_of_each_kind = {LABELS.get(file.suffix, "figure"): file for file in reversed(files)}
+    one_of_each_kind = {LABEL_BY_SUFFIX.get(file.suffix, "figure"): file for file in reversed(files)}
     for label, file in one_of_each_kind.items():
         print(f"{label:<8} {file}")
     if not any(file.suffix == ".html" for file in files):
@@ -132,7 +132,7 @@ def _print_for_pipe(result: Any, files: list[Path]) -> None:
     _print_notes(result)
     print(f"results  {result.folder}")
     for file in files:
-        print(f"{LABELS.get(file.suffix, 'figure'):<8} {file}")
+        print(f"{LABEL_BY_SUFFIX.get(file.suffix, 'figure'):<8} {file}")
     if ending:
         print(f"\n{ending}")
 

@@ -67,7 +67,7 @@ class _RunDisplay:
 
 
 @contextmanager
-def cells_shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
+def sweep_progress_display(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
     """Yield a callback that shows the runs of a sweep, and its best points of the grid (cells).
 
     Without a terminal, it prints lines.
@@ -171,7 +171,7 @@ def _facts(now: float, row: dict[str, Any]) -> str:
         speed = ""
     values = {name: v for name, v in row.items() if isinstance(v, float) and column_of(name).kind == "metric"}
     metrics = [f"{name} {value:.2e}" for name, value in values.items()]
-    return f"t={now:g}{speed}  {'  '.join(metrics[:MOST])}"
+    return f"t={now:g}{speed}  {'  '.join(metrics[:MAX_METRICS])}"
 
 
-MOST = 4  # metrics that fit on a line
+MAX_METRICS = 4  # metrics that fit on a line

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from fedsim.cli.arguments import Hooks, Json, NoPlot, NoProgress, Overrides, ScenarioFile, ScenarioOrFolder, Short
-from fedsim.cli.job import leads, summarised
+from fedsim.cli.job import leads, summary_on_error
 from fedsim.cli.printing import print_result
 from fedsim.errors import InputError, printable
 from fedsim.results.folder import RUN, to_json
@@ -34,7 +34,7 @@ def run(
     from fedsim.cli.progress import shown
     from fedsim.runtime.user_hooks import hooks
 
-    with summarised(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
+    with summary_on_error(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
         import fedsim.study.run  # On a new installation, this import compiles code.
 
         started = _started(folder) if requeued else None
@@ -102,7 +102,7 @@ def flower(
         printed = redirect_stdout(sys.stderr)
     else:
         printed = nullcontext()
-    with summarised(as_json), shown(not (no_progress or as_json), silent=as_json) as progress, printed:
+    with summary_on_error(as_json), shown(not (no_progress or as_json), silent=as_json) as progress, printed:
         connected()  # Only one process of a job prints errors.
         scenario = scenario_of(app_folder, config or (), clients, seed, processes, client_timeout)
         result = fedsim.study.run.run(scenario, overrides=settings or (), folder=folder, progress=progress)
@@ -135,14 +135,14 @@ def sweep(
     no_plot: NoPlot = False,
 ) -> None:
     """Run all variants for every point of a grid or a search, in parallel. Runs that have already finished are kept."""
-    from fedsim.cli.progress import cells_shown
+    from fedsim.cli.progress import sweep_progress_display
 
     _check_executor_options(on, slurm, jobs)
     # The progress appears before the imports, which take seconds.
     only_lists_cells = cells
-    progress_display = cells_shown(wanted=not (no_progress or as_json or only_lists_cells), silent=as_json)
-    # If the sweep fails, `summarised` still prints its JSON summary. That is not wanted for a single cell.
-    with summarised(as_json and cell is None), progress_display as progress:
+    progress_display = sweep_progress_display(wanted=not (no_progress or as_json or only_lists_cells), silent=as_json)
+    # If the sweep fails, `summary_on_error` still prints its JSON summary. That is not wanted for a single cell.
+    with summary_on_error(as_json and cell is None), progress_display as progress:
         from fedsim.runtime.user_hooks import hooks
         from fedsim.scenario.load import load_study
         from fedsim.study import sweep as sweeping
@@ -209,10 +209,10 @@ def _user_accepts_danger(folder: Path) -> bool:
 
     A safe folder needs no trust, so the result is False without a question.
     """
-    from fedsim.results.ownership import traps
+    from fedsim.results.ownership import reason_unsafe
 
     # This is a text about foreign links or code, or empty. `plays` says that the folder's code would be run.
-    danger = traps(folder, plays=True)
+    danger = reason_unsafe(folder, plays=True)
     if not danger:
         return False
     return typer.confirm(f"{printable(danger)}\nDo you trust this folder, and want to continue?", err=True)
@@ -238,7 +238,7 @@ def resume(
 
     if not trust and sys.stdin.isatty():
         trust = _user_accepts_danger(folder)
-    with summarised(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
+    with summary_on_error(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
         result = fedsim.study.run.resume(folder, progress=progress, trust=trust, overrides=horizon or ())
     print_result(result, as_json, pictures=not no_plot)
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     Rows = Sequence[tuple[str, Sequence[Spread]]]
 
-GAP = 3  # characters between two columns
+COLUMN_GAP = 3  # characters between two columns
 NAME_WIDTH = 24  # width to which the first column is wrapped if a table is too wide
 RESERVED_LINES = 6  # lines of the screen for the number of runs and the files, and for the next prompt
 MIN_VARIANTS = 3  # variants that the end of a study shows on any screen
@@ -74,7 +74,7 @@ def cell_text(cell: Mapping[str, Any]) -> str:
 
 def print_answer(result: Result | StudyResult) -> None:
     """Print one table, its notes, and last the conclusion. The table has as many variants as fit on the screen."""
-    from fedsim.results.answer import ROWS as MAX_VARIANTS
+    from fedsim.results.answer import MAX_TABLE_ROWS as MAX_VARIANTS
     from fedsim.results.answer import answer
 
     console = Console(highlight=False)
@@ -138,7 +138,7 @@ def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:
     widths = []
     for k, head in enumerate(heads):
         words = head.split() + [row[k] for row in cells]
-        widths.append(GAP + max(map(len, words)))
+        widths.append(COLUMN_GAP + max(map(len, words)))
     parts = split_columns([min(widths[0], NAME_WIDTH), *widths[1:]], width)
     return [_table_of_columns(heads, cells, columns) for columns in parts]
 
@@ -149,7 +149,7 @@ def _table_of_columns(heads: Sequence[str], rows: Sequence[Sequence[Cell]], colu
 
 def _with_selection(study_answer: Answer, heads: list[str], rows: Rows, width: int) -> Table:
     """Return the table of a single panel. For a tuned study, a column shows each variant's selected parameters."""
-    padding = 2 * GAP * len(heads)
+    padding = 2 * COLUMN_GAP * len(heads)
     room_for_numbers = width - NAME_WIDTH - padding
     table_rows = _fitting_cells(rows, room=room_for_numbers)
     choices = study_answer.result.facts.get("select", {}).get("choices", ())
@@ -215,7 +215,7 @@ def _column_widths(section: Section) -> list[int]:
     widths = [min(max(map(len, names)), NAME_WIDTH)]
     for head, *values in value_columns:
         lines = [line for value in values for line in _on_two_lines(value)]
-        widths.append(GAP + max(map(len, [head, *lines])))
+        widths.append(COLUMN_GAP + max(map(len, [head, *lines])))
     return widths
 
 

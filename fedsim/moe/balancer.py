@@ -12,16 +12,16 @@ from fedsim.api.frozen import field_values
 from fedsim.components.factory import make
 from fedsim.errors import InputError
 from fedsim.moe.model import gates_of, scores_of
-from fedsim.moe.rules import BY_LOADS, Balancing, quantile_bias, refuse_senseless, updated
+from fedsim.moe.rules import LOAD_BASED_RULES, Balancing, quantile_bias, refuse_contradictions, updated
 from fedsim.moe.selection import refuse_impossible
 
 
 def _refuse_unsupported(bias_rule: str, given_keys: Collection[str], score_func: str) -> None:
     """Raise an InputError for a rule, a key or a score function that `LoadBalancer` does not have."""
-    if bias_rule not in (*BY_LOADS, "none", "qb"):
+    if bias_rule not in (*LOAD_BASED_RULES, "none", "qb"):
         raise InputError(
             f"LoadBalancer: bias_rule {bias_rule} selects experts within each batch and "
-            f"keeps no bias. Use {', '.join(BY_LOADS)}, qb or none"
+            f"keeps no bias. Use {', '.join(LOAD_BASED_RULES)}, qb or none"
         )
     for key in ("bias_delay", "bias_sync"):
         if key in given_keys:
@@ -98,7 +98,7 @@ class LoadBalancer(torch.nn.Module):
         """
         super().__init__()
         self.rule: Balancing = make(Balancing, rule, at=("LoadBalancer",))
-        refuse_senseless(self.rule)  # options of the rule that contradict each other
+        refuse_contradictions(self.rule)  # options of the rule that contradict each other
         refuse_impossible(num_experts, top_k, groups, limited)  # sizes that allow no selection
         _refuse_unsupported(self.rule.bias_rule, given_keys=rule, score_func=score_func)
         self.top_k = top_k

@@ -121,8 +121,8 @@ class ByteLanguage(Problem):
         begins, ends = self.parts.T
         self.records = ends - begins - p.sequence  # a record is a place at which a sequence can begin
 
-        self.common = model.count(self.shape.common())
-        self.per_host = model.count(self.shape.one_expert()) * self.shape.layers * p.moe_num_experts // n
+        self.common = model.count(self.shape.common_sizes())
+        self.per_host = model.count(self.shape.expert_sizes()) * self.shape.layers * p.moe_num_experts // n
         self.dim = self.common + n * self.per_host
         self.initial = self._initial_model(seed)
         # The cache of `evaluate`: its last arguments as bytes, and its last result.
@@ -138,9 +138,9 @@ class ByteLanguage(Problem):
     def _initial_model(self, seed: int) -> torch.Tensor:
         """Return random weights `[dim]`: the common ones, and then the experts of each host, layer by layer."""
         rng = np.random.default_rng(seed)
-        expert_sizes = self.shape.one_expert()
+        expert_sizes = self.shape.expert_sizes()
         experts = [model.initial(expert_sizes, rng) for _ in range(self.shape.layers * self.shape.experts)]
-        common = model.initial(self.shape.common(), rng)
+        common = model.initial(self.shape.common_sizes(), rng)
         return torch.from_numpy(np.concatenate([common, *experts])).to(self.dtype)
 
     @property
@@ -183,9 +183,9 @@ class ByteLanguage(Problem):
 
     def taken_apart(self, whole: torch.Tensor) -> tuple[Weights, list[list[Weights]]]:
         """Split a model `[dim]` into the common weights by name, and the experts of every layer in order."""
-        common = model.named(whole[: self.common], self.shape.common())
+        common = model.named(whole[: self.common], self.shape.common_sizes())
         hosts = [self.host_experts(part) for part in whole[self.common :].view(self.n, -1)]
-        sizes = self.shape.one_expert()
+        sizes = self.shape.expert_sizes()
         by_layer = []
         for layer in range(self.shape.layers):
             by_layer.append([model.named(expert, sizes) for host in hosts for expert in host[layer]])

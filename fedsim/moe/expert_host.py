@@ -74,7 +74,7 @@ class Host:
         """Start a micro-batch, and run its bytes `[B, S + 1]` through block 0, which has no experts."""
         self._targets = text[:, 1:]
         self._cuts = []  # for each layer, where the autograd graph was cut to send tokens
-        self._away = []  # for each layer, the inputs and results of this host's experts
+        self._expert_passes = []  # for each layer, the inputs and results of this host's experts
         self.micro_loads = np.zeros_like(self.loads)  # selections of each expert in this micro-batch
         # In block 0, `before_experts` is the whole block. Its second result, the input of experts, is not needed.
         self._x, _ = model.before_experts(self.shape, self.weights, 0, model.embed(self.weights, text[:, :-1]))
@@ -162,7 +162,7 @@ class Host:
     def play_experts(self, layer: int, received: torch.Tensor, counts: NDArray[np.int64]) -> torch.Tensor:
         """Run this host's experts on the received rows, and return the results in the same order.
 
-        The inputs and results are also kept in `_away`, for the backward pass in `back_experts`.
+        The inputs and results are also kept in `_expert_passes`, for the backward pass in `back_experts`.
 
         Args:
             received: `[items, d]`, ordered by source host, then by expert.
@@ -175,13 +175,13 @@ class Host:
         parts = leaf[order].split(counts.sum(axis=0).tolist())
         outputs = [model.feed_forward(w, part) for w, part in zip(self.experts[layer], parts, strict=True)]
         results = torch.empty_like(leaf).index_copy(0, order, torch.cat(outputs))
-        self._away.append(Away(leaf, results))
+        self._expert_passes.append(Away(leaf, results))
         return results.detach()
 
     def back_experts(self, layer: int, gradient: torch.Tensor) -> torch.Tensor:
         """Run the backward pass of this host's experts, and return the gradient of the received rows."""
-        torch.autograd.backward([self._away[layer].results], [gradient])
-        return _gradient(self._away[layer].received)
+        torch.autograd.backward([self._expert_passes[layer].results], [gradient])
+        return _gradient(self._expert_passes[layer].received)
 
     def _slots_to_send(self, gating: Gating) -> tuple[torch.Tensor, NDArray[np.int64]]:
         """Return the slots to send, ordered by expert, and their number for each expert.

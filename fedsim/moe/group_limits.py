@@ -22,8 +22,8 @@ from fedsim.moe.oracle import Assignment, dual_value
 from fedsim.system.kernels import njit
 
 Floats = NDArray[np.float64]
-MOST = 2000  # largest number of ways to select M of G groups
-STEPS = 300  # number of subgradient steps
+MAX_GROUP_SETS = 2000  # largest number of ways to select M of G groups
+N_SUBGRADIENT_STEPS = 300  # number of subgradient steps
 FIRST_RELATIVE_SLACK = 1e-3  # in standard deviations of the scores
 MAX_SLACK_GROWTH = 8  # from one integer program to the next
 ROUNDING_MARGIN = 1e-9
@@ -85,10 +85,10 @@ def _search_with_growing_slack(
 
 def _group_sets(groups: int, limited: int) -> NDArray[np.int64]:
     """Return all ways to select `limited` of the groups, `[sets, limited]`, unless there are too many."""
-    if comb(groups, limited) > MOST:
+    if comb(groups, limited) > MAX_GROUP_SETS:
         raise InputError(
             f"oracle: there are {comb(groups, limited)} ways to select {limited} of {groups} groups, "
-            f"and the limit is {MOST}. Use oracle: none"
+            f"and the limit is {MAX_GROUP_SETS}. Use oracle: none"
         )
     return np.array(list(combinations(range(groups), limited)))
 
@@ -105,7 +105,7 @@ def _prices(gamma: Floats, top_k: int, groups: int, group_sets: NDArray[np.int64
     step = 0.5 * float(gamma.std())
     prices = best_prices = np.zeros(experts)
     lowest_value = np.inf
-    for n in range(1, STEPS + 1):
+    for n in range(1, N_SUBGRADIENT_STEPS + 1):
         biased = gamma + prices
         choices = _choices(biased, group_sets, groups, top_k)
         # Each token takes the set of groups in which its top K biased scores have the largest sum.

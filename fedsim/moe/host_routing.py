@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 # Sums over a host's tokens, in this order: selected scores, the same with biases, benefits of switching, the host's
 # part of sum eps (A - L)^2, scores after dropping, dropped slots, gates, regret, auxiliary loss.
-SUMS = ("score", "biased", "benefit", "penalty", "kept", "dropped", "gate", "regret", "aux")
+SUM_NAMES = ("score", "biased", "benefit", "penalty", "kept", "dropped", "gate", "regret", "aux")
 
 
 class Part:
@@ -41,7 +41,7 @@ class Part:
             self.logits = None
         else:
             self.logits = batch.logits[layer][token_indices]
-        self._routed = len(self.scores)  # number of tokens with at least one expert
+        self._n_routed_tokens = len(self.scores)  # number of tokens with at least one expert
         token_count_by_host = problem.records
         tokens_on_earlier_hosts = int(token_count_by_host[:node].sum())
         self.selected = self._select(tokens_on_earlier_hosts)
@@ -55,7 +55,9 @@ class Part:
         scores = self.scores
         match self.rule.bias_rule:
             case "force_balanced":  # The tokens take the experts in turn, whatever their scores.
-                experts = rules.forced(len(scores), n_earlier_tokens, problem.experts, problem.top_k, problem.n)
+                experts = rules.forced_assignment(
+                    len(scores), n_earlier_tokens, problem.experts, problem.top_k, problem.n
+                )
                 return self._selection_of(experts)
             case "bip":  # The bias comes from an integer program for this batch.
                 bias = rules.integer_programme_bias(scores, problem.top_k, self.rule.rule_rounds)
@@ -77,11 +79,11 @@ class Part:
     def _let_experts_choose(self) -> Selected:
         """Return the selection in which each expert takes its best tokens.
 
-        Some tokens may get no expert, so `_routed` is set to the number of those that get one.
+        Some tokens may get no expert, so `_n_routed_tokens` is set to the number of those that get one.
         """
         problem = self.problem
         is_taken = rules.expert_choice(self.scores, problem.top_k)
-        self._routed = int(is_taken.any(axis=1).sum())
+        self._n_routed_tokens = int(is_taken.any(axis=1).sum())
         score = float(self.scores[is_taken].sum())
         # Tokens have different numbers of experts, which fit no array `[T, K]`.
         experts_unlisted = np.empty((len(self.scores), 0), np.int64)
@@ -134,7 +136,7 @@ class Part:
         """Return the sum of all gates. Normalised gates add up to 1 for each token that has an expert."""
         options = self.problem.p
         are_normalised = options.route_norm and self.problem.top_k > 1
-        return options.route_scale * (self._routed if are_normalised else self.selected.score)
+        return options.route_scale * (self._n_routed_tokens if are_normalised else self.selected.score)
 
     def _dropped_count_and_kept_score(self, capacity_factor: float) -> tuple[float, float]:
         """Return how many selected (token, expert) pairs exceed their expert's capacity, and the others' score."""

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from fedsim.moe.on_device import selected
 
-VOCABULARY = 256
+VOCABULARY_SIZE = 256
 Weights = dict[str, torch.Tensor]
 Sizes = dict[str, tuple[int, ...]]
 
@@ -52,10 +52,10 @@ class Shape:
     route_norm: bool = True
     route_scale: float = 1.0
 
-    def common(self) -> Sizes:
+    def common_sizes(self) -> Sizes:
         """Return the sizes of the common weights: embeddings, attention, dense and shared experts, routers."""
         d = self.d
-        sizes: Sizes = {"embedding": (VOCABULARY, d), "position": (self.sequence, d), "norm": (d,)}
+        sizes: Sizes = {"embedding": (VOCABULARY_SIZE, d), "position": (self.sequence, d), "norm": (d,)}
         for block in range(self.layers + 1):  # `layers` counts only the blocks with experts
             sizes |= {
                 f"{block}.norm1": (d,),
@@ -70,9 +70,9 @@ class Shape:
                 sizes |= {f"{block}.up": (d, 2 * width), f"{block}.down": (width, d)}
             if block:
                 sizes[f"{block}.router"] = (d, self.experts)  # one logit for each routed expert
-        return sizes | {"head": (d, VOCABULARY)}
+        return sizes | {"head": (d, VOCABULARY_SIZE)}
 
-    def one_expert(self) -> Sizes:
+    def expert_sizes(self) -> Sizes:
         """Return the sizes of the weights of one expert."""
         return {"up": (self.d, 2 * self.expert), "down": (self.expert, self.d)}
 
@@ -126,7 +126,7 @@ def initial(sizes: Sizes, generator: np.random.Generator) -> NDArray[np.float64]
     return np.concatenate(parts)
 
 
-def decayed(sizes: Sizes, device: torch.device | None = None) -> torch.Tensor:
+def weight_decay_mask(sizes: Sizes, device: torch.device | None = None) -> torch.Tensor:
     """Return 1 for weights with weight decay (matrices), and 0 for the others (norms, embeddings)."""
     parts = []
     for name, size in sizes.items():

@@ -16,7 +16,7 @@ from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.requests import Mean, Rows, Shared, Sum
 from fedsim.errors import InputError
 from fedsim.moe import rules, theory
-from fedsim.moe.host_routing import SUMS, Part
+from fedsim.moe.host_routing import SUM_NAMES, Part
 from fedsim.moe.replay_metrics import View
 from fedsim.moe.router_scores import Batch, RouterScores
 from fedsim.moe.rules import Balancing
@@ -35,7 +35,7 @@ class ReplayState:
         proposal: next biases (rule `qb`) or gradients (rule `aux_loss`).
         own: selections of the host's tokens, int64 `[rows, layers, E]`.
         known: loads that the host's rule uses, newest first, int64 `[rows, delay + 1, layers, E]`.
-        sums: float64 `[rows, 9 * layers]`, see `fedsim.moe.host_routing.SUMS`.
+        sums: float64 `[rows, 9 * layers]`, see `fedsim.moe.host_routing.SUM_NAMES`.
         loads: loads of all tokens, int64 `[1, layers, E]`.
         optimum: optimum of this step's batch, or 0 if it was not computed, `[1, 1]`.
     """
@@ -56,7 +56,7 @@ def _switching_benefit(new_biased_total: float, bias: torch.Tensor, last: Replay
     Had they kept their last experts, they would have their last total score, plus the new bias of each of these.
     """
     last_loads = last.own[row, layer]
-    last_score = float(last.sums[row].reshape(len(SUMS), -1)[SUMS.index("score"), layer])
+    last_score = float(last.sums[row].reshape(len(SUM_NAMES), -1)[SUM_NAMES.index("score"), layer])
     return new_biased_total - float((bias * last_loads).sum()) - last_score
 
 
@@ -129,7 +129,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         problem = setting.problem
         if not isinstance(problem, RouterScores):
             raise InputError(f"router_replay needs problem 'router_scores', got {problem.kind!r}")
-        rules.refuse_senseless(self)
+        rules.refuse_contradictions(self)
         self._check_rule_fits(problem)
         ready = self.derived(_problem=problem)
         if not self.regret:
@@ -179,7 +179,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
     @property
     def _is_curvature_known(self) -> bool:
         """Whether the theory of the dual function applies to this rule, and its curvature could be estimated."""
-        return self._selects_by_common_added_bias and bool(self._problem.bends)
+        return self._selects_by_common_added_bias and bool(self._problem.bias_and_curvatures)
 
     def _regret_constant(self, growth: theory.Growth) -> Constant:
         """Describe one layer's `growth` of the regret by its factor for all layers, or else by its exponent."""
@@ -193,7 +193,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         The curvature is the Laplacian matrix of how often two experts tie for a token's last place. In the texts for
         the user, u is `bias_update_rate`, and `sign` is the rule that takes steps of this fixed size.
         """
-        bias_and_curvature_by_layer = self._problem.bends
+        bias_and_curvature_by_layer = self._problem.bias_and_curvatures
         smallest = min(curvature.smallest for _, curvature in bias_and_curvature_by_layer)
         spread = max(float(np.ptp(optimal_bias)) for optimal_bias, _ in bias_and_curvature_by_layer)
         return [
@@ -238,7 +238,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
     @property
     def _largest_curvature(self) -> float:
-        return max(bend.largest for _, bend in self._problem.bends)
+        return max(bend.largest for _, bend in self._problem.bias_and_curvatures)
 
     @property
     def _stable_rate(self) -> float:
@@ -260,7 +260,9 @@ class RouterReplay(Balancing, SyncAlgorithm):
         updates_every_step = self.bias_update_interval == 1 and self.bias_freeze_step is None
         if not problem.iid or not updates_every_step or self.bias_delay or self.bias_cap is not None:
             return None
-        _optimal_bias, curvature = problem.bends[0]  # i.i.d. layers are alike, so only the first has an estimate
+        _optimal_bias, curvature = problem.bias_and_curvatures[
+            0
+        ]  # i.i.d. layers are alike, so only the first has an estimate
         return theory.predicted_regret(
             self.bias_rule,
             self.bias_schedule,
@@ -314,7 +316,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         # The dual function only describes a selection by `scores + bias`, with the same bias on all hosts.
         dual_applies = self._selects_by_common_added_bias
         # These rules keep their bias between steps (`none` never changes it), so it can be tried on other tokens.
-        keeps_one_global_bias = self.bias_rule in ("none", "qb", *rules.BY_LOADS) and self.bias_sync == "global"
+        keeps_one_global_bias = self.bias_rule in ("none", "qb", *rules.LOAD_BASED_RULES) and self.bias_sync == "global"
         return {
             "score_ratio": self._has_optimum,
             "gap": dual_applies and self._has_optimum,
@@ -433,14 +435,14 @@ class RouterReplay(Balancing, SyncAlgorithm):
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Route each host's tokens. Return the loads, the proposals for the next update, and the totals over tokens.
 
-        Loads and proposals have the shape `[rows, layers, E]`. The totals are named in `SUMS`, and have the shape
-        `[rows, SUMS, layers]`.
+        Loads and proposals have the shape `[rows, layers, E]`. The totals are named in `SUM_NAMES`, and have the shape
+        `[rows, SUM_NAMES, layers]`.
         """
         problem: RouterScores = self._problem
         best_fixed_bias = self._best
         loads = torch.zeros_like(bias, dtype=torch.int64)
         proposal = torch.zeros_like(bias)
-        totals = bias.new_zeros(len(bias), len(SUMS), problem.layers)
+        totals = bias.new_zeros(len(bias), len(SUM_NAMES), problem.layers)
         for row, layer in np.ndindex(len(bias), problem.layers):
             routing = Part(self, problem, batch, int(nodes[row]), layer, bias[row, layer].numpy())
             loads.numpy()[row, layer] = routing.selected.loads
@@ -450,17 +452,17 @@ class RouterReplay(Balancing, SyncAlgorithm):
                 total_by_name["benefit"] = _switching_benefit(
                     total_by_name["biased"], bias[row, layer], last, row, layer
                 )
-            totals.numpy()[row, :, layer] = [total_by_name.get(name, 0.0) for name in SUMS]
+            totals.numpy()[row, :, layer] = [total_by_name.get(name, 0.0) for name in SUM_NAMES]
         return loads, proposal, totals
 
     def _add_terms_of_last_step(self, totals: torch.Tensor, last: ReplayState, bias: torch.Tensor) -> None:
-        """Fill in the two `totals [rows, SUMS, layers]` that still depend on the last step, in place.
+        """Fill in the two `totals [rows, SUM_NAMES, layers]` that still depend on the last step, in place.
 
         - penalty = sum over experts of (new bias - last bias) * (target load - last load)
         - regret = this step's regret + that of all earlier steps
         """
-        penalty_column = SUMS.index("penalty")
-        regret_column = SUMS.index("regret")
+        penalty_column = SUM_NAMES.index("penalty")
+        regret_column = SUM_NAMES.index("regret")
         last_totals = last.sums.reshape(totals.shape)
         totals[:, penalty_column] = self._penalty(last, bias)
         totals[:, regret_column] += last_totals[:, regret_column]

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.moe import theory
-from fedsim.moe.host_routing import SUMS
+from fedsim.moe.host_routing import SUM_NAMES
 from fedsim.moe.oracle import dual_value
 
 if TYPE_CHECKING:
@@ -21,20 +21,20 @@ class View:
     def __init__(self, mean: NDArray[np.float64], problem: RouterScores) -> None:
         """Unpack the mean of the vectors that the hosts report.
 
-        A vector has a place for the biases of every host, then the loads, the totals over tokens that `SUMS` names, and
+        A vector has a place for the biases of every host, then the loads, the totals over tokens (`SUM_NAMES`), and
         last the optimum. Each host reports only its own biases and its own part of the loads and totals.
         """
         self.problem = problem
         n_hosts = problem.n
         n_loads = problem.layers * problem.experts
         sum_over_hosts = mean * n_hosts
-        lengths = [n_hosts * n_loads, n_loads, len(SUMS) * problem.layers]
+        lengths = [n_hosts * n_loads, n_loads, len(SUM_NAMES) * problem.layers]
         biases, loads, totals, _ = np.split(sum_over_hosts, np.cumsum(lengths))
         self.biases_by_host = biases.reshape(n_hosts, problem.layers, problem.experts)
         self.bias_of_host_0 = self.biases_by_host[0]
         self.loads = np.round(loads).reshape(problem.layers, problem.experts)
-        totals_by_layer = totals.reshape(len(SUMS), problem.layers)
-        self.sums: dict[str, NDArray[np.float64]] = dict(zip(SUMS, totals_by_layer, strict=True))
+        totals_by_layer = totals.reshape(len(SUM_NAMES), problem.layers)
+        self.sums: dict[str, NDArray[np.float64]] = dict(zip(SUM_NAMES, totals_by_layer, strict=True))
         # The largest total score under balanced loads. Every host reports the same, so it is read from the mean.
         self.optimum = float(mean[-1])
 

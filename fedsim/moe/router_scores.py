@@ -18,13 +18,13 @@ from fedsim.api.ranges import Count, Finite, Positive
 from fedsim.data.draws import generator, generators
 from fedsim.errors import InputError, Unsupported
 from fedsim.moe.selection import Selected, refuse_impossible, select
-from fedsim.moe.streams import MOVING, ScoreFunc, Workload, offsets, recorded, to_scores
+from fedsim.moe.streams import MOVING_WORKLOADS, ScoreFunc, Workload, offsets, recorded, to_scores
 from fedsim.problems.parameters import Parameters, Seed
 
 if TYPE_CHECKING:
     from fedsim.moe.theory import Curvature
 
-SAMPLED = 2**23  # largest number of scores from which the best fixed bias is computed
+MAX_SAMPLED_SCORES = 2**23  # largest number of scores from which the best fixed bias is computed
 HELD_OUT = 2**15  # number of tokens that represent the stream's distribution in estimates
 
 
@@ -112,20 +112,19 @@ class RouterScores(Problem):
     def __init__(self, p: RouterScoresParameters, n: int, seed: int, base: Path) -> None:
         """Load the recorded scores if there is a file, and check the sizes.
 
-        `limited` is the number of groups of experts that a token may use. `records` is the number of tokens of each
-        host, because tokens are this problem's records.
+        `records` is the number of tokens of each host, because tokens are this problem's records.
         """
         self.p = p
         self.n = n
         self._seed = seed
         self._base = base
-        self._recorded = None if p.file is None else recorded(base / p.file)
+        self._recording = None if p.file is None else recorded(base / p.file)
         self.steps, self.layers, self.tokens, self.experts = self._sizes()
         self.dim = self.layers * self.experts
         self.top_k = p.moe_top_k
         self.groups = p.num_expert_groups
-        self.limited = self.groups if p.num_limited_groups is None else p.num_limited_groups
-        refuse_impossible(self.experts, self.top_k, self.groups, self.limited)
+        self.groups_per_token = self.groups if p.num_limited_groups is None else p.num_limited_groups
+        refuse_impossible(self.experts, self.top_k, self.groups, self.groups_per_token)
         self.records = self._tokens_per_host()
         self._last: tuple[Any, Batch] | None = None  # (cache key, batch) of the last call of `batch`
 
@@ -147,45 +146,45 @@ class RouterScores(Problem):
         """Return the numbers of steps, layers, tokens and experts. If there is a file, they are those of the file."""
         p = self.p
         declared = {"layers": p.layers, "tokens": p.tokens, "moe_num_experts": p.moe_num_experts}
-        if self._recorded is None:
+        if self._recording is None:
             return 1, p.layers or 1, p.tokens or 512, p.moe_num_experts or 8
-        for (name, value), in_file in zip(declared.items(), self._recorded.shape[1:], strict=True):
+        for (name, value), in_file in zip(declared.items(), self._recording.shape[1:], strict=True):
             if value not in (None, in_file):
                 raise InputError(
                     f"problem.{name}: got {value}, but {p.file} has {in_file}: [steps, layers, tokens, experts] ="
-                    f" {list(self._recorded.shape)}. Remove {name}"
+                    f" {list(self._recording.shape)}. Remove {name}"
                 )
-        steps, layers, tokens, experts = self._recorded.shape
+        steps, layers, tokens, experts = self._recording.shape
         return steps, layers, tokens, experts
 
     @property
     def stationary(self) -> bool:
         """Whether every step has the same batch."""
-        if self._recorded is not None:
+        if self._recording is not None:
             return self.steps == 1
         return not (self.moving or self.p.fresh)
 
     @property
     def iid(self) -> bool:
         """Whether batches are sampled independently from one distribution."""
-        return self._recorded is None and self.p.fresh and not self.moving
+        return self._recording is None and self.p.fresh and not self.moving
 
     @property
     def limited_groups(self) -> bool:
         """Whether group limits restrict the selection. The dual bound of the biases is then not valid."""
-        return self.groups > self.limited
+        return self.groups > self.groups_per_token
 
     @property
     def moving(self) -> bool:
         """Whether the distribution of the scores changes from step to step."""
-        return self._recorded is None and self.p.workload in MOVING
+        return self._recording is None and self.p.workload in MOVING_WORKLOADS
 
     def batch(self, step: int, rng: np.random.Generator) -> Batch:
         """Return the global batch of a step. The last batch is cached.
 
         `rng` is this step's random generator. It is only used if the options ask for new noise in every step.
         """
-        has_new_noise = self._recorded is None and self.p.fresh
+        has_new_noise = self._recording is None and self.p.fresh
         noise_rng = rng if has_new_noise else None
         key = self._cache_key(step, noise_rng)
         if self._last is not None:
@@ -206,7 +205,7 @@ class RouterScores(Problem):
 
     def select(self, scores: NDArray, bias: NDArray, multiply: bool = False) -> Selected:
         """Return the selection of tokens `[T, E]` under a bias `[E]`, within the group limits."""
-        return select(scores, bias, self.top_k, self.groups, self.limited, multiply)
+        return select(scores, bias, self.top_k, self.groups, self.groups_per_token, multiply)
 
     def optimum_of(self, batch: Batch) -> float:
         """Return the largest total score of a batch under balanced loads and group limits, summed over layers."""
@@ -214,10 +213,10 @@ class RouterScores(Problem):
         from fedsim.moe.oracle import exact_assignment
 
         if batch.optimum is None:
-            # A token may use `limited` groups. Its K experts lie in at most K groups, so a larger limit never matters.
-            does_limit_matter = self.limited < min(self.groups, self.top_k)
+            # The K experts of a token lie in at most K groups, so a larger limit never matters.
+            does_limit_matter = self.groups_per_token < min(self.groups, self.top_k)
             if does_limit_matter:
-                best = (limited_assignment(s, self.top_k, self.groups, self.limited) for s in batch.scores)
+                best = (limited_assignment(s, self.top_k, self.groups, self.groups_per_token) for s in batch.scores)
             else:
                 best = (exact_assignment(s, self.top_k) for s in batch.scores)
             batch.optimum = sum(assignment.value for assignment in best)
@@ -270,7 +269,7 @@ class RouterScores(Problem):
     @cached_property
     def held_out(self) -> NDArray:
         """Scores `[layers, T, E]` that represent the stream's distribution."""
-        return self.sample(min(HELD_OUT, max(1, SAMPLED // self.dim)))
+        return self.sample(min(HELD_OUT, max(1, MAX_SAMPLED_SCORES // self.dim)))
 
     @cached_property
     def best_fixed(self) -> NDArray[np.float64]:
@@ -282,11 +281,11 @@ class RouterScores(Problem):
             tokens = self.steps * self.tokens
         else:
             scores_per_token = self.dim
-            tokens = max(1, SAMPLED // scores_per_token)  # `SAMPLED` limits the number of scores
+            tokens = max(1, MAX_SAMPLED_SCORES // scores_per_token)  # `MAX_SAMPLED_SCORES` limits the number of scores
         return np.stack([best_bias_of_layer(part, self.top_k) for part in self.sample(tokens)])
 
     @cached_property
-    def bends(self) -> list[tuple[NDArray[np.float64], Curvature]]:
+    def bias_and_curvatures(self) -> list[tuple[NDArray[np.float64], Curvature]]:
         """For each layer, the pair of the optimal bias `[E]` and the curvature of the dual function at this bias.
 
         The list is empty if there is no estimate: every token uses all experts, there are fewer than 40 tokens per
@@ -296,7 +295,7 @@ class RouterScores(Problem):
         from fedsim.moe.theory import curvature
 
         # Random layers all have the same distribution, so only the first one gets an entry.
-        scores_by_layer = self.held_out[:1] if self._recorded is None else self.held_out
+        scores_by_layer = self.held_out[:1] if self._recording is None else self.held_out
         n_tokens = scores_by_layer.shape[1]
         if self.top_k == self.experts or n_tokens < 40 * self.experts:
             return []
@@ -331,15 +330,15 @@ class RouterScores(Problem):
         Without `noise_rng`, the random logits of every step have the same noise.
         """
         options = self.p
-        if self._recorded is None:
+        if self._recording is None:
             logits = self._draw_logits(step, noise_rng)
             scores = to_scores(logits, options.score_func)
         elif options.file_holds == "logits":
-            logits = self._recorded[step % self.steps]
+            logits = self._recording[step % self.steps]
             scores = to_scores(logits, options.score_func)
         else:
             logits = None
-            scores = self._recorded[step % self.steps]
+            scores = self._recording[step % self.steps]
         token_indices_by_host = self._tokens_of_hosts(scores)
         return Batch(logits, scores, token_indices_by_host)
 

@@ -16,7 +16,7 @@ from fedsim.errors import InputError
 Rule = Literal[
     "none", "sign", "prop", "tanh", "mult", "aux_loss", "qb", "bip", "sinkhorn", "expert_choice", "force_balanced"
 ]
-BY_LOADS = ("sign", "prop", "tanh", "mult")  # rules that only use loads
+LOAD_BASED_RULES = ("sign", "prop", "tanh", "mult")  # rules that only use loads
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class Balancing:
         return self.bias_update_rate / divisors[self.bias_schedule]
 
 
-def refuse_senseless(rule: Balancing) -> None:
+def refuse_contradictions(rule: Balancing) -> None:
     """Raise an error for keys that contradict each other.
 
     Raises:
@@ -86,7 +86,7 @@ def refuse_senseless(rule: Balancing) -> None:
         raise InputError(f"algorithm.momentum: got {rule.momentum}, but only bias_rule tanh has momentum")
     if rule.ema and rule.bias_rule != "qb":
         raise InputError(f"algorithm.ema: got {rule.ema}, but only bias_rule qb averages its biases")
-    if rule.bias_delay and rule.bias_rule not in BY_LOADS:
+    if rule.bias_delay and rule.bias_rule not in LOAD_BASED_RULES:
         raise InputError(f"algorithm.bias_delay: got {rule.bias_delay}, but {rule.bias_rule} does not depend on loads")
 
 
@@ -117,7 +117,7 @@ def updated(
         loads: int64, broadcastable to the biases. Each token counts for `top_k` experts.
     """
     rate = rule.rate(step_number)
-    if rule.bias_rule not in BY_LOADS or rate == 0.0:
+    if rule.bias_rule not in LOAD_BASED_RULES or rate == 0.0:
         return bias, velocity
     error = _load_error(loads.to(bias.dtype), top_k, rule.error_unit)
     if rule.bias_rule == "tanh":  # a bounded step with momentum; `kappa` scales the error
@@ -216,7 +216,7 @@ def expert_choice(scores: NDArray, top_k: int) -> NDArray[np.bool_]:
     return is_taken
 
 
-def forced(tokens: int, first: int, experts: int, top_k: int, hosts: int = 1) -> NDArray[np.int64]:
+def forced_assignment(tokens: int, first: int, experts: int, top_k: int, hosts: int = 1) -> NDArray[np.int64]:
     """Return experts `[tokens, K]` with equal loads per expert and per host, independent of the scores.
 
     A slot is one of a token's K choices. The slots take the experts in a fixed cycle. If the number of slots is not

@@ -16,9 +16,9 @@ from fedsim.errors import InputError
 Workload = Literal[
     "balanced", "skew", "hot_experts", "hot_host", "spread_hot", "zero_expert_host", "rotating", "burst", "drift"
 ]
-MOVING = ("rotating", "burst", "drift")
+MOVING_WORKLOADS = ("rotating", "burst", "drift")
 ScoreFunc = Literal["sigmoid", "softmax", "sqrtsoftplus"]
-KEYS = ("step", "layer", "token")  # columns of a Parquet table that are not experts
+INDEX_COLUMNS = ("step", "layer", "token")  # columns of a Parquet table that are not experts
 
 
 @lru_cache(maxsize=1)  # Samples have thousands of batches of the same step.
@@ -136,7 +136,7 @@ def _from_parquet(file: Path) -> NDArray:
     experts = _expert_columns(table, file)
     # A missing key has the same value in all rows.
     step, layer, token = (
-        table[key].to_numpy() if key in table.column_names else np.zeros(table.num_rows) for key in KEYS
+        table[key].to_numpy() if key in table.column_names else np.zeros(table.num_rows) for key in INDEX_COLUMNS
     )
     shape = _steps_layers_and_tokens(step, layer, file)
     scores = np.stack([table[name].to_numpy() for name in experts], axis=1)
@@ -147,13 +147,13 @@ def _expert_columns(table: Any, file: Path) -> list[str]:
     """Return the names of the experts' columns in a Parquet table. There must be some, and they must be floats."""
     import pyarrow as pa
 
-    names = [name for name in table.column_names if name not in KEYS]
+    names = [name for name in table.column_names if name not in INDEX_COLUMNS]
     for name in names:
         kind = table.schema.field(name).type
         if not pa.types.is_floating(kind) or table[name].null_count:
             raise InputError(
                 f"problem.file: {file}: column {name!r} is {kind} with {table[name].null_count} nulls. Except for"
-                f" {', '.join(KEYS)}, every column must have the scores of an expert, as floats"
+                f" {', '.join(INDEX_COLUMNS)}, every column must have the scores of an expert, as floats"
             )
     if not names or not table.num_rows:
         raise InputError(

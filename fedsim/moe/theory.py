@@ -40,7 +40,7 @@ def load_metrics(loads: Floats, hosts: int) -> dict[str, float]:
         return {"maxvio": 0.0, "min_load": 0.0, "overload": 0.0, "load_cv": 0.0, "host_maxvio": 0.0, "dead": 0.0}
     relative = loads / target
     # Each host has a range of consecutive experts, whose loads are added up.
-    first_experts = starts(loads.shape[1], hosts)
+    first_experts = first_experts_of_hosts(loads.shape[1], hosts)
     per_host = np.add.reduceat(relative, first_experts, axis=1)
     sizes = np.diff([*first_experts, loads.shape[1]])
     return {
@@ -75,7 +75,7 @@ def balance_metric(name: str, loads: Floats, reported_bias: Floats, biases_by_ho
     return load_metrics(loads, hosts=len(biases_by_host))[name]
 
 
-def starts(experts: int, hosts: int) -> list[int]:
+def first_experts_of_hosts(experts: int, hosts: int) -> list[int]:
     """Return the first expert of every host that has experts. The experts of host h start at `h E // hosts`."""
     borders = [host * experts // hosts for host in range(hosts + 1)]
     return [begin for begin, end in pairwise(borders) if end > begin]

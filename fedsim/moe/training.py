@@ -144,13 +144,13 @@ class MoETraining(Step, SyncAlgorithm):
         problem = setting.problem
         if not isinstance(problem, ByteLanguage):
             raise InputError(f"moe_training needs problem 'byte_language', got {problem.kind!r}")
-        if self.bias_rule not in ("none", *rules.BY_LOADS):
+        if self.bias_rule not in ("none", *rules.LOAD_BASED_RULES):
             raise InputError(
                 f"algorithm.bias_rule: got {self.bias_rule}, but training supports none, "
-                f"{', '.join(rules.BY_LOADS)}. For an auxiliary loss, use aux_loss_coeff with "
+                f"{', '.join(rules.LOAD_BASED_RULES)}. For an auxiliary loss, use aux_loss_coeff with "
                 "bias_rule none; router_replay supports the other rules"
             )
-        rules.refuse_senseless(self)
+        rules.refuse_contradictions(self)
         return self.derived(_problem=problem, _steps=self._steps_of_schedule(setting.rounds))
 
     def _steps_of_schedule(self, rounds: int) -> int:
@@ -234,9 +234,9 @@ class MoETraining(Step, SyncAlgorithm):
         # One clipped AdamW step for the common weights, and one for each host's experts. m and v are AdamW's moments.
         common_gradient, expert_gradients = await self._mean_gradients(hosts)
         scale = await self._clipping_factor(common_gradient, expert_gradients)
-        weights, m, v = self._adamw(s.weights, s.m, s.v, common_gradient * scale, k, shape.common())
+        weights, m, v = self._adamw(s.weights, s.m, s.v, common_gradient * scale, k, shape.common_sizes())
         experts, m_experts, v_experts = self._adamw(
-            s.experts, s.m_experts, s.v_experts, expert_gradients * scale, k, shape.one_expert()
+            s.experts, s.m_experts, s.v_experts, expert_gradients * scale, k, shape.expert_sizes()
         )
 
         selected_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
@@ -294,7 +294,7 @@ class MoETraining(Step, SyncAlgorithm):
         selected_loads = s.own
         loads_after_dropping = s.sent
         values_of_hosts = s.experts, s.bias, selected_loads, loads_after_dropping
-        placed = [_in_place_of_host(values, f, device) for values in values_of_hosts]
+        placed = [_padded_for_gathering(values, f, device) for values in values_of_hosts]
         return torch.cat([common_weights, *placed, s.loss.to(device)], dim=1)
 
     def metrics(self, setting: Setting) -> Mapping[str, Callable[[torch.Tensor], float | None]]:
@@ -318,8 +318,8 @@ class MoETraining(Step, SyncAlgorithm):
         def trainable_copies(flat: torch.Tensor, sizes: Any) -> dict[str, torch.Tensor]:
             return {name: w.clone().requires_grad_() for name, w in model.named(flat, sizes).items()}
 
-        common = trainable_copies(s.weights[0], shape.common())  # all hosts share the only row
-        expert_sizes = shape.one_expert()
+        common = trainable_copies(s.weights[0], shape.common_sizes())  # all hosts share the only row
+        expert_sizes = shape.expert_sizes()
         experts_by_layer = problem.host_experts(s.experts[row])
         experts = [[trainable_copies(expert, expert_sizes) for expert in layer] for layer in experts_by_layer]
         capacity = None
@@ -450,7 +450,7 @@ class MoETraining(Step, SyncAlgorithm):
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Return the weights and moments after step k (Loshchilov & Hutter, 2019). Weight decay applies to matrices."""
         rate = self.rate_of_learning(k)
-        is_decayed = model.decayed(sizes, x.device).to(x.dtype)
+        is_decayed = model.weight_decay_mask(sizes, x.device).to(x.dtype)
         # `sizes` may describe one expert, while a row of x has all experts of a host. Repeat the mask for each of them.
         is_decayed = is_decayed.repeat(x.shape[1] // len(is_decayed))
         m = self.beta1 * m + (1 - self.beta1) * g
@@ -459,7 +459,7 @@ class MoETraining(Step, SyncAlgorithm):
         return x - rate * (step + self.weight_decay * is_decayed * x), m, v
 
 
-def _in_place_of_host(values: torch.Tensor, f: Oracle, device: torch.device) -> torch.Tensor:
+def _padded_for_gathering(values: torch.Tensor, f: Oracle, device: torch.device) -> torch.Tensor:
     """Return a vector for each local host, such that the mean over all n hosts lists the `values` of every host.
 
     A vector has one place for each host. A host fills its own with n times its values, and leaves the others at 0.

@@ -18,7 +18,7 @@ from fedsim.report.sweeps import cell_runs, label_of, method_of
 from fedsim.results.answer import Answer, View
 from fedsim.results.comparison.choices import own_variants
 from fedsim.results.comparison.curves import (
-    EDGE,
+    EDGE_MARK,
     Spread,
     band,
     broke_off,
@@ -33,13 +33,13 @@ from fedsim.results.comparison.tuning import cell_value
 from fedsim.results.figures.panel import is_spread_out, limits, visible_part
 from fedsim.results.folder import CLIENTS
 from fedsim.results.frames import Frames, read_frames
-from fedsim.results.result import ENDED, Result, StudyResult
+from fedsim.results.result import ENDED_STATUSES, Result, StudyResult
 
-POINTS = 200  # largest number of points of a curve
+MAX_CURVE_POINTS = 200  # largest number of points of a curve
 ALL_POINTS = 20_000  # the same for one curve of every variant together
 N_COLOURS = 8  # variants that readers can tell apart; the others are grey
-DETAILED = 24  # variants with curves for all menus; the others only have the first curve
-GRAPHS = 12  # variants whose frames are on the page
+MAX_DETAILED_VARIANTS = 24  # variants with curves for all menus; the others only have the first curve
+MAX_GRAPHS = 12  # variants whose frames are on the page
 MAX_METRICS = 12  # entries of the menu of metrics
 MOST_CLIENTS = 2000
 
@@ -105,7 +105,7 @@ class _Content:
     columns: dict[str, dict[str, Any]]
     looks: dict[str, int]
     pool: _Pool = field(default_factory=_Pool)
-    graphs_left: int = GRAPHS
+    graphs_left: int = MAX_GRAPHS
 
     def view(self, view: View) -> dict[str, Any]:
         """Return the data of one panel of the page: its title, and the numbers and curves of each variant.
@@ -127,10 +127,10 @@ class _Content:
         A variant that is ranked low and drawn in grey only gets the main metric and the main cost, which come first.
         """
         runs = view.lines[name]
-        method = _look_key(name, runs)
+        method = _colour_key(name, runs)
         colour_number = self.looks[method]
         has_own_colour = colour_number < N_COLOURS
-        is_detailed = place < DETAILED or has_own_colour
+        is_detailed = place < MAX_DETAILED_VARIANTS or has_own_colour
         metrics = self.metrics if is_detailed else self.metrics[:1]
         costs = self.costs if is_detailed else self.costs[:1]
         numbers = _numbers(self.answer, view, runs, metrics, costs)
@@ -140,15 +140,15 @@ class _Content:
     def _curves_by_cost(self, runs: Sequence[Result], metric: str, costs: Sequence[str]) -> dict[str, Any]:
         """Return the curves of a metric, with a variant's share of the points that the page may have."""
         n_variants = sum(len(view.lines) for view in self.answer.views)
-        points = max(20, min(POINTS, ALL_POINTS // n_variants))
+        points = max(20, min(MAX_CURVE_POINTS, ALL_POINTS // n_variants))
         return dict(_curves(runs, metric, costs, self.columns[metric]["log"], points, self.pool))
 
     def _take_graph(self, runs: Sequence[Result], place: int) -> dict[str, Any] | None:
         """Return the animated graph of a variant, or None. `place` is the variant's rank in its panel (view).
 
-        The page has at most `GRAPHS` graphs. A panel may use half of an equal share of them, or three if that is more.
+        A panel may use half of an equal share of the page's `MAX_GRAPHS` graphs, or three if that is more.
         """
-        most_per_view = max(3, GRAPHS // len(self.answer.views) // 2)
+        most_per_view = max(3, MAX_GRAPHS // len(self.answer.views) // 2)
         if not self.graphs_left or place >= most_per_view:
             return None
         graph = _graph(runs, self.answer.cost)
@@ -171,15 +171,15 @@ def _menus(answer: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]
     return metrics[:MAX_METRICS], costs
 
 
-def _look_key(name: str, runs: Sequence[Result]) -> str:
+def _colour_key(name: str, runs: Sequence[Result]) -> str:
     """Return the name under which a line has its colour. The cells of a tuning have that of their method."""
-    return method_of(runs[0]) if runs[0].facts.get("is_tuning") else name.removesuffix(EDGE)
+    return method_of(runs[0]) if runs[0].facts.get("is_tuning") else name.removesuffix(EDGE_MARK)
 
 
 def _colour_numbers(answer: Answer) -> dict[str, int]:
     """Return a colour number for each method. Methods with a number of `N_COLOURS` or more are drawn in grey."""
     # There is a pair (method, first run) for each curve. Each panel (view) lists its best curve first.
-    curves = [(_look_key(name, runs), runs[0]) for view in answer.views for name, runs in view.lines.items()]
+    curves = [(_colour_key(name, runs), runs[0]) for view in answer.views for name, runs in view.lines.items()]
     if len({method for method, _ in curves}) <= N_COLOURS:
         # Few methods keep the colours that they have in figures, which follow the order of the scenario.
         place_in_scenario = {id(run): k for k, run in enumerate(answer.result.runs)}
@@ -360,7 +360,7 @@ def _tuning(
     for variant_number, (variant, runs_by_cell) in enumerate(cell_runs(swept).items()):
         for trial, runs in enumerate(runs_by_cell, 1):
             cell = runs[0].facts.get("cell")
-            if not cell or not all(run.status in ENDED for run in runs):
+            if not cell or not all(run.status in ENDED_STATUSES for run in runs):
                 continue
             colour_number = colour_numbers.get(method_of(runs[0]), variant_number)
             entry = _cell_entry(variant, runs, criterion, colour_number=colour_number, trial=trial)

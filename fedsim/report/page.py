@@ -27,7 +27,7 @@ from fedsim.results.comparison.curves import Spread, final_value, outcomes
 from fedsim.results.comparison.tables import texts
 from fedsim.results.folder import write_whole
 from fedsim.results.ownership import refuse_traps
-from fedsim.results.result import ENDED, Result, StudyResult, load, with_runs
+from fedsim.results.result import ENDED_STATUSES, Result, StudyResult, load, with_runs
 
 FILE = "report.html"
 
@@ -126,11 +126,11 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
     result = study_answer.result
     tuning = result.tuning
     all_runs = [*(tuning.runs if tuning else []), *result.runs]
-    has_ended = bool(result.runs) and all(run.status in ENDED for run in all_runs)
+    has_ended = bool(result.runs) and all(run.status in ENDED_STATUSES for run in all_runs)
 
     # During a tuning, the page draws the best parameters so far.
     drawn_answer, notes = _shown_answer(study_answer)
-    sweep = _swept(result)
+    sweep = _study_with_cells(result)
     numbers = page_data(drawn_answer, sweep, result.facts.get("select") or {})
     sections = {
         "top": _top(study_answer, all_runs, has_ended),
@@ -192,7 +192,7 @@ def _top(study_answer: Answer, all_runs: list[Result], has_ended: bool) -> str:
     fragments: Any = _templates().get_template("answer.html").module
     result = study_answer.result
     status_sentence = _status_sentence(result)
-    _, have_reported_runs_finished = runs.standing(result.runs)
+    _, have_reported_runs_finished = runs.status_summary(result.runs)
     status = all_runs[0].outcome if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcomes(all_runs)}"
     return fragments.top(
         name=_name_of(result),
@@ -279,9 +279,9 @@ def contents(study_answer: Answer, with_figures: bool = True) -> dict[str, Any]:
     """
     result = study_answer.result
     tuning = study_answer.result.tuning
-    swept = _swept(study_answer.result)
+    swept = _study_with_cells(study_answer.result)
     all_runs = [*result.runs, *(tuning.runs if tuning else [])]
-    first_runs = runs.first_of_each(result)
+    first_runs = runs.first_run_by_variant(result)
     if result.runs:
         compared, compared_notes = comparison.comparisons(result)
     else:
@@ -289,7 +289,7 @@ def contents(study_answer: Answer, with_figures: bool = True) -> dict[str, Any]:
     graphs, graph_notes = pictures.topologies(first_runs) if with_figures else ([], [])
     return {
         "sentence": _status_sentence(result),
-        "figures": with_figures and pictures.families(result),
+        "figures": with_figures and pictures.expert_figures(result),
         "compared": compared,
         "compared_notes": compared_notes,
         "costs": runs.costs(result),
@@ -307,7 +307,7 @@ def contents(study_answer: Answer, with_figures: bool = True) -> dict[str, Any]:
         "digest": result.digest,
         "tuning_digest": tuning.digest if tuning else None,
         "is_study": len(all_runs) > 1,
-        "again": reproduce.again(result),
+        "again": reproduce.instructions(result),
     }
 
 
@@ -316,10 +316,10 @@ def _status_sentence(result: Result | StudyResult) -> str:
     tuning = result.tuning
     if tuning and not result.runs:
         return f"The tuning has had {len(tuning.runs)} runs so far: {outcomes(tuning.runs)}."
-    sentence, _ = runs.standing(result.runs)
+    sentence, _ = runs.status_summary(result.runs)
     if not tuning:
         return sentence
-    of_tuning, _ = runs.standing(tuning.runs)
+    of_tuning, _ = runs.status_summary(tuning.runs)
     return f"{sentence} Tuning: {of_tuning}"
 
 
@@ -327,7 +327,7 @@ def _claim(result: Result | StudyResult) -> str:
     return result.facts.get("claim") or next((run.settings.get("claim", "") for run in result.runs), "")
 
 
-def _swept(result: Result | StudyResult) -> StudyResult | None:
+def _study_with_cells(result: Result | StudyResult) -> StudyResult | None:
     """Return the study that has the cells of a sweep: the tuning, or the result itself. None if nothing was swept."""
     swept = result.tuning or result
     if isinstance(swept, StudyResult) and any(swept.facts.get("sweep", {}).get("axes", {}).values()):

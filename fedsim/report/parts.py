@@ -11,8 +11,8 @@ from typing import Any
 from fedsim.results.comparison.curves import quartiles
 from fedsim.results.comparison.section import split_columns
 
-PAGE = 135  # characters in a row of a table that is as wide as the page
-LONG = 40  # characters up to which a cell is kept on one line
+PAGE_CHARACTERS = 135  # characters in a row of a table that is as wide as the page
+MAX_UNWRAPPED_LENGTH = 40  # characters up to which a cell is kept on one line
 NUMBER = re.compile(r"^([-+]?(\d|∞)|–$)")
 
 
@@ -44,25 +44,25 @@ class Table:
 
     def wraps(self, column: int, cell: str) -> bool:
         """Return whether a cell may be wrapped, because it contains text or is long."""
-        return self.columns[column] in self.words or len(cell) > LONG
+        return self.columns[column] in self.words or len(cell) > MAX_UNWRAPPED_LENGTH
 
     def fitted(self) -> list[Table]:
         """Return tables that fit the width of the page: the table itself, transposed, or split between columns.
 
         A table with sentences (`prose`) or columns of text (`words`) stays as it is, because its cells can wrap.
         """
-        if self.prose or self.words or sum(self._widths) <= PAGE:
+        if self.prose or self.words or sum(self._widths) <= PAGE_CHARACTERS:
             return [self]
         heads, *body = zip(self.columns, *self.rows, strict=True)
         transposed = replace(self, columns=list(heads), rows=[list(row) for row in body])
-        if sum(transposed._widths) <= PAGE:
+        if sum(transposed._widths) <= PAGE_CHARACTERS:
             return [transposed]
         # Split the orientation with fewer columns, which usually gives fewer parts.
         if len(self.columns) > len(self.rows) + 1:
             to_split = transposed
         else:
             to_split = self
-        parts = [to_split._part(columns) for columns in split_columns(to_split._widths, PAGE)]
+        parts = [to_split._part(columns) for columns in split_columns(to_split._widths, PAGE_CHARACTERS)]
         return [replace(parts[0], caption=self.caption), *parts[1:]]
 
     def _part(self, columns: list[int]) -> Table:
@@ -75,7 +75,8 @@ class Table:
     @cached_property
     def _widths(self) -> list[int]:
         return [
-            max(min(len(cell), LONG) for cell in column) + 2 for column in zip(self.columns, *self.rows, strict=True)
+            max(min(len(cell), MAX_UNWRAPPED_LENGTH) for cell in column) + 2
+            for column in zip(self.columns, *self.rows, strict=True)
         ]
 
     def heads_numbers(self, column: int) -> bool:

@@ -13,13 +13,13 @@ import numpy as np
 
 from fedsim.errors import FedsimError
 from fedsim.report.parts import Picture, number
-from fedsim.results.comparison.curves import FAMILIES
-from fedsim.results.figures.draw import MANY, draw_rates
+from fedsim.results.comparison.curves import PER_EXPERT_METRICS
+from fedsim.results.figures.draw import MAX_NODES_WITH_BARS, draw_rates
 from fedsim.results.figures.figure import CLASS_COLOURS
 from fedsim.results.folder import FRAMES
 from fedsim.results.result import Result, StudyResult, Subset
 
-NODES = 400  # largest graph that is drawn: in larger ones, nothing can be recognised
+MAX_DRAWN_NODES = 400  # largest graph that is drawn: in larger ones, nothing can be recognised
 # Metadata contain the date. Without them, equal results give equal pages.
 METADATA = re.compile(r"<metadata>.*?</metadata>", re.S)
 
@@ -33,13 +33,13 @@ def embedded(draw: Callable[[Path], object], alt: str, caption: str, wide: bool 
     return Picture(f"data:image/svg+xml;base64,{base64.b64encode(text.encode()).decode()}", alt, caption, wide)
 
 
-def families(result: Result | StudyResult) -> list[Picture]:
+def expert_figures(result: Result | StudyResult) -> list[Picture]:
     """Return figures of the loads and biases of a mixture of experts, if they were recorded.
 
     A family is such a metric, with one column for each expert. The names of its columns are numbered from 0.
     """
     runs = [run for run in result.runs if run.observations > 1]
-    recorded = [family for family in FAMILIES if runs and runs[0].has(f"{family}.0")]
+    recorded = [family for family in PER_EXPERT_METRICS if runs and runs[0].has(f"{family}.0")]
     if not recorded:
         return []
     from fedsim.results.figures import experts
@@ -47,7 +47,7 @@ def families(result: Result | StudyResult) -> list[Picture]:
 
     # Of many variants, a figure only has room for the user's own and the best ones.
     shown = best_of(Subset(result.folder, tuple(runs), result))
-    drawable = [family for family in recorded if experts.draws(shown, family)]
+    drawable = [family for family in recorded if experts.can_draw(shown, family)]
     pictures = []
     for name in drawable:
         alt = f"{name} of every expert over the rounds, one panel per variant."
@@ -77,7 +77,7 @@ def _partition(facts: dict[str, Any]) -> dict[str, Any]:
     names = facts.get("names") or range(len(table))
     counts = table[:, 2:] if classes else table[:, 1:]
     bars = []
-    if len(table) <= MANY:
+    if len(table) <= MAX_NODES_WITH_BARS:
         bars = [*zip(names, records.tolist(), counts.tolist(), strict=True)]
     return {"caption": caption, "bars": bars, "most": records.max(), "classes": classes, "colours": CLASS_COLOURS}
 
@@ -141,7 +141,7 @@ def _topology(run: Result, rates: dict[str, Any] | None) -> Picture | str:
         return f"All {graph.n} nodes communicate only with a server, so there is no graph to draw."
     caption = f"{graph.name}: {graph.n} nodes, {graph.m} edges; {_degrees_in_words(graph.edges, graph.n)}"
     shown = {graph.name: np.ones(graph.m)}
-    if graph.n > NODES:
+    if graph.n > MAX_DRAWN_NODES:
         return f"{caption}: too many nodes to draw."
     if rates is not None:
         from fedsim.topology.rates.build import build_rates

@@ -15,8 +15,8 @@ from fedsim.results.result import Result
 if TYPE_CHECKING:
     from fedsim.results.result import StudyResult
 
-EACH = 12  # runs up to which every command is printed; for more runs, a shell loop is printed
-SHOWN = 24  # scenarios that are printed in full
+MAX_LISTED_COMMANDS = 12  # runs up to which every command is printed; for more runs, a shell loop is printed
+MAX_SHOWN_SCENARIOS = 24  # scenarios that are printed in full
 
 
 @dataclass(frozen=True)
@@ -34,15 +34,15 @@ class Again:
     files: list[tuple[str, str]] = field(default_factory=list)
 
 
-def again(result: Result | StudyResult) -> Again:
+def instructions(result: Result | StudyResult) -> Again:
     """Return commands, notes and scenarios for a folder of a run or a study."""
     runs = result.runs
     commands = [] if isinstance(result, Result) else _study_commands(result)
     live = [run for run in runs if _is_live(run)]
     virtual = [run for run in runs if run not in live]
     if virtual:
-        in_one_process = _run_commands(result, virtual, "fedsim run")
-        with_mpi = _run_commands(result, virtual, "mpirun -n 4 fedsim run")
+        in_one_process = _commands_for_runs(result, virtual, "fedsim run")
+        with_mpi = _commands_for_runs(result, virtual, "mpirun -n 4 fedsim run")
         commands.append(("Each run separately, in one process", in_one_process))
         commands.append(("With four MPI processes, which gives the same digests", with_mpi))
     if live:
@@ -62,8 +62,8 @@ def _is_live(run: Result) -> bool:
 
 
 def _scenarios_of_runs(result: Result | StudyResult) -> list[tuple[str, str]]:
-    """Return the relative path and the text of the saved scenarios of the first `SHOWN` runs."""
-    saved = [run for run in result.runs[:SHOWN] if (run.folder / SCENARIO).exists()]
+    """Return the relative path and the text of the saved scenarios of the first `MAX_SHOWN_SCENARIOS` runs."""
+    saved = [run for run in result.runs[:MAX_SHOWN_SCENARIOS] if (run.folder / SCENARIO).exists()]
     return [(str(run.folder.relative_to(result.folder) / SCENARIO), run.scenario) for run in saved]
 
 
@@ -104,9 +104,9 @@ def _stored_scenario(study: StudyResult) -> Any:
     return scenario_and_overrides.get("source")
 
 
-def _run_commands(result: Result | StudyResult, runs: list[Result], command: str) -> list[str]:
+def _commands_for_runs(result: Result | StudyResult, runs: list[Result], command: str) -> list[str]:
     """Return a shell command for each run, or one loop over all folders if there are many runs."""
-    if len(runs) > EACH:
+    if len(runs) > MAX_LISTED_COMMANDS:
         root = _quoted(result.folder)
         loop = f'for s in {root}/*/{SCENARIO}; do {command} "$s" --folder "again/$(basename "$(dirname "$s")")"; done'
         return [loop]
@@ -129,9 +129,10 @@ def _notes(runs: list[Result]) -> list[str]:
         f"Digests are equal if the instruction set and the versions of the libraries are the same{in_brackets}."
         " They do not depend on the block size or the number of processes. `--json` prints them."
     ]
-    if len(runs) > SHOWN:
+    if len(runs) > MAX_SHOWN_SCENARIOS:
         notes.append(
-            f"The scenarios of the first {SHOWN} runs are printed below. The folders of the runs contain all of them."
+            f"The scenarios of the first {MAX_SHOWN_SCENARIOS} runs are printed below. "
+            "The folders of the runs contain all of them."
         )
     named = sorted({name for run in runs for name in run.facts.get("files", {})})
     if named:

@@ -12,11 +12,11 @@ from fedsim.results.comparison.grouping import nested
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
 
-COLUMNS = 6  # largest number of columns with values in a table of constants
+MAX_VALUE_COLUMNS = 6  # largest number of columns with values in a table of constants
 SECTIONS_OF_EACH = ("name", "claim", "seed", "data_seed", "keep", "checkpoint", "engine")
 
 
-def standing(runs: list[Result]) -> tuple[str, bool]:
+def status_summary(runs: list[Result]) -> tuple[str, bool]:
     """Return a sentence about the status of the runs, and whether all of them finished."""
     states = {run.outcome for run in runs}
     have_finished = states in ({"finished"}, {"finished", "pruned"})
@@ -142,7 +142,7 @@ def _total_costs(run: Result) -> dict[str, float]:
     return totals
 
 
-def first_of_each(result: Result | StudyResult) -> dict[str, Result]:
+def first_run_by_variant(result: Result | StudyResult) -> dict[str, Result]:
     """Return one run per variant: the first one that has computed its constants, or else the first one."""
     return {
         name: next((run for run in runs if "constants" in run.facts), runs[0])
@@ -152,7 +152,7 @@ def first_of_each(result: Result | StudyResult) -> dict[str, Result]:
 
 def constants(result: Result | StudyResult) -> list[Table]:
     """Return the constants with their formulas. Variants with equal constants share a column."""
-    first_runs = first_of_each(result)
+    first_runs = first_run_by_variant(result)
     # The variants by the text of their constants.
     groups = dict[str, list[str]]()
     for name, run in first_runs.items():
@@ -163,7 +163,7 @@ def constants(result: Result | StudyResult) -> list[Table]:
     for names in groups.values():
         title = common_title if len(names) == len(first_runs) else few(names, 4)
         columns.append((title, first_runs[names[0]].constants))
-    return [_constants_table(columns[k : k + COLUMNS]) for k in range(0, len(columns), COLUMNS)]
+    return [_constants_table(columns[k : k + MAX_VALUE_COLUMNS]) for k in range(0, len(columns), MAX_VALUE_COLUMNS)]
 
 
 def _constants_table(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.errors import few
 from fedsim.privacy.statement import MEANING as RELATIONS
 from fedsim.report.parts import Table, text_of
-from fedsim.report.runs import first_of_each
+from fedsim.report.runs import first_run_by_variant
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -50,7 +50,7 @@ class Source:
 def sources(result: Result | StudyResult) -> list[Source]:
     """Return the algorithms of the runs, in the order of the study."""
     groups: dict[str, dict[str, Result]] = {}
-    for name, run in first_of_each(result).items():
+    for name, run in first_run_by_variant(result).items():
         if "algorithm" in run.facts:
             groups.setdefault(run.facts["algorithm"], {})[name] = run
     return [_source(kind, runs) for kind, runs in groups.items()]
@@ -116,11 +116,11 @@ def _by_text(lines: dict[str, list[str]]) -> list[str]:
 
 def privacy(result: Result | StudyResult) -> tuple[list[str], list[Table]]:
     """Return lines and tables about privacy. They are empty if no run is private."""
-    private = {name: run for name, run in first_of_each(result).items() if run.facts.get("privacy")}
+    private = {name: run for name, run in first_run_by_variant(result).items() if run.facts.get("privacy")}
     if not private:
         return [], []
     lines = _total_privacy_lines(result.facts.get("privacy") or {})
-    unprotected = [name for name in first_of_each(result) if name not in private]
+    unprotected = [name for name in first_run_by_variant(result) if name not in private]
     if unprotected:
         lines.append(f"These variants are not private: {few(unprotected)}.")
     columns = [c for run in private.values() for c in run.facts.get("non_private", {}).get("columns", [])]

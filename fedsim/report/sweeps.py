@@ -6,7 +6,7 @@ from typing import Any
 
 from fedsim.columns import column_of
 from fedsim.report.parts import Table, text_of
-from fedsim.results.comparison.curves import EDGE, edge_notes, outcomes, tie_note
+from fedsim.results.comparison.curves import EDGE_MARK, edge_notes, outcomes, tie_note
 from fedsim.results.comparison.question import Question
 from fedsim.results.result import Result, StudyResult, Subset
 
@@ -84,7 +84,7 @@ def _choice_row(choice: dict[str, Any], metric: str) -> list[str]:
     """Return the row of a variant in the table of selected cells. A cell is one combination of swept values."""
     # A dagger marks a selected cell that lies at the boundary of the swept values.
     boundaries = choice["edges"]
-    dagger = EDGE if boundaries else ""
+    dagger = EDGE_MARK if boundaries else ""
     selected_cell = choice["cell"]
     n_tried_cells = choice["cells"]
     criterion = choice.get("judged", metric)  # the metric, or the cost to reach a target

@@ -22,9 +22,9 @@ from fedsim.report.page import details_of, live_data, no_data, page_of
 from fedsim.results.answer import Answer, answer
 from fedsim.results.folder import FRAMES, RUN
 from fedsim.results.recorder import PARQUET, STREAM
-from fedsim.results.result import ENDED, STUDY, Folder, Result, StudyResult, load, with_runs
+from fedsim.results.result import ENDED_STATUSES, STUDY, Folder, Result, StudyResult, load, with_runs
 
-PAUSE = 2.0  # seconds between two updates
+SECONDS_BETWEEN_UPDATES = 2.0  # seconds between two updates
 HOST = "127.0.0.1"
 
 
@@ -122,7 +122,7 @@ class Watch:
 
         Once all runs have ended, it is always written again, and includes the figures.
         """
-        has_ended = all(status in ENDED for status in statuses)
+        has_ended = all(status in ENDED_STATUSES for status in statuses)
         if statuses == self._statuses and not has_ended:
             return self._details_html
         return details_of(outcome, with_figures=has_ended)
@@ -174,7 +174,7 @@ class Watch:
         script_output = display(Javascript(""), display_id=True)
 
         def follow(shown: dict[str, Any]) -> None:
-            while script_output and not shown["hasEnded"] and not self._closed.wait(PAUSE):
+            while script_output and not shown["hasEnded"] and not self._closed.wait(SECONDS_BETWEEN_UPDATES):
                 latest = self.data()
                 if latest is not shown:
                     shown = latest

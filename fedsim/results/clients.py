@@ -13,18 +13,18 @@ from numpy.typing import NDArray
 from fedsim.errors import InputError
 from fedsim.results.client_metrics import HELD_OUT, held_out_arrays
 from fedsim.results.comparison import tables
-from fedsim.results.comparison.choices import stated
+from fedsim.results.comparison.choices import stated_question
 from fedsim.results.comparison.curves import is_maximised, outcomes
 from fedsim.results.comparison.grouping import Lines, grouped
 from fedsim.results.comparison.latex import tabular
-from fedsim.results.comparison.question import LEVEL
+from fedsim.results.comparison.question import SIGNIFICANCE_LEVEL
 from fedsim.results.comparison.tables import Section, lines_of
 from fedsim.results.result import Folder, Result, several
 
 Values = NDArray[np.float64]
 ALONE, CENTRAL = "local_only", "centralised"
-CERTAIN = 2.0  # number of known standard errors above which a difference is considered significant
-SHOWN = 50  # clients in a printed table; CSV and JSON contain all of them
+N_STANDARD_ERRORS = 2.0  # number of known standard errors above which a difference is considered significant
+MAX_PRINTED_CLIENTS = 50  # clients in a printed table; CSV and JSON contain all of them
 
 
 def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = None) -> pd.DataFrame:
@@ -167,7 +167,7 @@ def _mean_with_error(differences: Values) -> tuple[Values, Values]:
 def _client_metric(metric: str | None, clients: pd.DataFrame, results: Sequence[Any]) -> str:
     """Return the metric to compare, by default that of the study's question."""
     recorded = [name for name in clients.columns if name not in ("records", "tests")]
-    asked = stated(results)
+    asked = stated_question(results)
     if metric is None and asked and asked.metric in recorded:
         metric = asked.metric
     return _checked_metric(metric, recorded)
@@ -219,12 +219,12 @@ def _margin_of_chance(
     from scipy.special import stdtrit
 
     # The error is estimated from a few seeds, so it needs Student's factor. One seed leaves the margin unknown (NaN).
-    margin_of_seeds = stdtrit(n_seeds - 1, 1 - LEVEL / 2) * error
+    margin_of_seeds = stdtrit(n_seeds - 1, 1 - SIGNIFICANCE_LEVEL / 2) * error
     if not metric.endswith("accuracy"):
         return margin_of_seeds
     # If d more of m test records are correct, the standard error of d is about sqrt(d). That of the difference in
-    # accuracy, d / m, is then `sqrt(d) / m = sqrt(difference / m)`. The margin is `CERTAIN` standard errors.
-    margin_of_records = CERTAIN * np.sqrt(np.abs(difference) / np.maximum(n_held_out, 1))
+    # accuracy, d / m, is then `sqrt(d) / m = sqrt(difference / m)`. The margin is `N_STANDARD_ERRORS` standard errors.
+    margin_of_records = N_STANDARD_ERRORS * np.sqrt(np.abs(difference) / np.maximum(n_held_out, 1))
     return np.hypot(np.nan_to_num(margin_of_seeds), margin_of_records)
 
 
@@ -256,10 +256,10 @@ def written(frame: pd.DataFrame, format: str = "markdown") -> str:
         return tables.written(frame, "csv").rstrip()
     variants = list(frame.attrs["baselines"])
     head = _headings(frame)
-    rows = [_cells(client, row, variants) for client, row in frame.head(SHOWN).iterrows()]
+    rows = [_cells(client, row, variants) for client, row in frame.head(MAX_PRINTED_CLIENTS).iterrows()]
     notes: Sequence[str] = frame.attrs["notes"]
-    if len(frame) > SHOWN:
-        notes = [f"the first {SHOWN} of {len(frame)} clients; --format csv has all", *notes]
+    if len(frame) > MAX_PRINTED_CLIENTS:
+        notes = [f"the first {MAX_PRINTED_CLIENTS} of {len(frame)} clients; --format csv has all", *notes]
     if format == "latex":
         comments = [f"% {tables.one_line(note)}" for note in notes]
         return "\n".join([*tabular(Section("", head, rows)), *comments])

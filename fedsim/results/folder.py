@@ -31,7 +31,7 @@ CHECKPOINT = "checkpoint"
 MANIFEST = "manifest.json"
 # Version 0.1.0 numbered checkpoints by the rows of metrics before them, later ones number them consecutively.
 STATE = re.compile(r"state-(\d{8,})\.npz")
-WORDS = ("inf", "-inf", "nan")
+NON_FINITE_TEXTS = ("inf", "-inf", "nan")
 # The mean model, the models of all nodes, the best mean model, the shared untrained tensors, and points in user units.
 MODELS = ("model.npz", "nodes.npy", "best.npy", "frozen.npz", "points.npz")
 CLIENTS = "clients.npz"  # final metrics of each client on its own held-out records
@@ -109,7 +109,7 @@ class RunFolder:
 
     def write_manifest(self, checkpoints: Sequence[Mapping[str, Any]]) -> None:
         """Write the facts of the valid checkpoints, the newest first."""
-        text = json.dumps(_in_words({**checkpoints[0], "before": checkpoints[1:]}), allow_nan=False)
+        text = json.dumps(_non_finite_as_text({**checkpoints[0], "before": checkpoints[1:]}), allow_nan=False)
         write_whole(self.path / CHECKPOINT / MANIFEST, text + "\n")
 
     def remove_checkpoints(self) -> None:
@@ -276,7 +276,7 @@ def to_json(facts: Any, indent: str = "") -> str:
     try:
         return json.dumps(facts, allow_nan=False, default=str)
     except ValueError:
-        return json.dumps(_in_words(facts), allow_nan=False, default=str)
+        return json.dumps(_non_finite_as_text(facts), allow_nan=False, default=str)
 
 
 def from_json(text: str) -> Any:
@@ -284,25 +284,25 @@ def from_json(text: str) -> Any:
     return json.loads(text, object_hook=lambda found: {k: _as_number(k, v) for k, v in found.items()})
 
 
-def _in_words(value: Any) -> Any:
+def _non_finite_as_text(value: Any) -> Any:
     """Return a copy in which inf, -inf and nan are texts, since standard JSON lacks these numbers."""
     if isinstance(value, dict):
-        return {key: _in_words(inner) for key, inner in value.items()}
+        return {key: _non_finite_as_text(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [_in_words(inner) for inner in value]
+        return [_non_finite_as_text(inner) for inner in value]
     if isinstance(value, float) and not math.isfinite(value):
         return str(float(value))
     return value
 
 
 def _as_number(key: str, value: Any) -> Any:
-    """Turn the texts "inf", "-inf" and "nan" (`WORDS`) in a JSON value back into numbers.
+    """Turn the texts "inf", "-inf" and "nan" (`NON_FINITE_TEXTS`) in a JSON value back into numbers.
 
     They stay texts under keys that hold names (`NAMES`), since a variant may be called "nan".
     """
     if isinstance(value, list):
         return [_as_number(key, inner) for inner in value]
-    if isinstance(value, str) and value in WORDS and key not in NAMES:
+    if isinstance(value, str) and value in NON_FINITE_TEXTS and key not in NAMES:
         return float(value)
     return value
 
@@ -344,9 +344,9 @@ def _parse_facts(text: str, needed: Sequence[str]) -> dict[str, Any]:
             raise ValueError(f"it has no {name}")
     if stored_hash not in (None, _hash(facts)):
         raise ValueError("it is not what was written")
-    # Non-finite numbers are stored as the texts in `WORDS`, such as "inf". `from_json` restores them while it parses,
+    # Non-finite numbers are stored as `NON_FINITE_TEXTS`, such as "inf". `from_json` restores them while it parses,
     # which needs a second pass. Few files contain them, and a search is faster than a check of each value.
-    may_have_non_finite = any(f'"{word}"' in text for word in WORDS)
+    may_have_non_finite = any(f'"{word}"' in text for word in NON_FINITE_TEXTS)
     return from_json(json.dumps(facts)) if may_have_non_finite else facts
 
 

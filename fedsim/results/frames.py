@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 # Largest number of nodes for which a layout is optimised. That of larger graphs is a projection, which is faster.
-OPTIMISED = 150
-PIVOTS = 30  # nodes from which the distances of this projection are measured
+MAX_OPTIMISED_NODES = 150
+N_PIVOTS = 30  # nodes from which the distances of this projection are measured
 
 
 @dataclass(frozen=True)
@@ -93,7 +93,7 @@ def read_frames(folder: Path) -> Frames | None:
 
 def layout_of(n: int, edges: NDArray[np.integer]) -> NDArray[np.float64]:
     """Return coordinates `[n, 2]` whose distances resemble those in the graph. They are the same in every call."""
-    if n > OPTIMISED:
+    if n > MAX_OPTIMISED_NODES:
         return _projected_layout(_hops_to_pivots(n, edges))
     import networkx as nx
 
@@ -110,7 +110,7 @@ def _hops_to_pivots(n: int, edges: NDArray[np.integer]) -> NDArray[np.float64]:
     adjacency = csr_array((np.ones(len(edges)), tuple(edges.T.astype(np.int32))), (n, n))
     distances = []
     pivot = 0
-    for _ in range(PIVOTS):
+    for _ in range(N_PIVOTS):
         distances.append(shortest_path(adjacency, directed=False, unweighted=True, indices=pivot))
         pivot = int(np.min(distances, axis=0).argmax())
     return np.array(distances).T

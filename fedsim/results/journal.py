@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 # Factors by which the last value of a finished run is far above its first one. A start may be near the optimum.
-FAR = {"distance": 1e6, "loss": 10}
-PATIENCE = 1.0  # seconds to wait for a process that only checks the lock of a folder
+DIVERGENCE_FACTORS = {"distance": 1e6, "loss": 10}
+LOCK_WAIT_SECONDS = 1.0  # seconds to wait for a process that only checks the lock of a folder
 
 
 class InUse(InputError):
@@ -131,7 +131,7 @@ class Journal:
         assert self._recorder is not None
         first = self._recorder.first
         last = self._recorder.last
-        for name, factor in FAR.items():
+        for name, factor in DIVERGENCE_FACTORS.items():
             begin, end = first.get(name), last.get(name)
             if begin is None or end is None:
                 continue
@@ -210,7 +210,7 @@ def _lock_folder(root: Path) -> ExitStack:
     """
     held = ExitStack()
     try:
-        is_held = held.enter_context(holding(root, PATIENCE))
+        is_held = held.enter_context(holding(root, LOCK_WAIT_SECONDS))
     except OSError as error:
         raise unwritable(root, error) from error
     if not is_held:

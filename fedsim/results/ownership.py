@@ -3,8 +3,8 @@
 A folder is trusted if the user owns it and if it is the original. `run.json` and `study.json` contain its inode number,
 which differs in copies and unpacked archives.
 
-`components/trust.py` stops the code of other folders at the places where it would run, inside `guarded`. `traps` only
-looks ahead, so that users are asked before a run has started.
+`components/trust.py` stops the code of other folders at the places where it would run, inside `guarded`.
+`reason_unsafe` only looks ahead, so that users are asked before a run has started.
 """
 
 from __future__ import annotations
@@ -61,17 +61,17 @@ def named_by_user(sections: Any, base: Path) -> list[Code]:
 
 
 def refuse_traps(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> None:
-    """Raise an error if `traps` finds a reason not to use the folder.
+    """Raise an error if `reason_unsafe` finds a reason not to use the folder.
 
     Raises:
         InputError: contains the reason, and the command to trust the folder.
     """
-    danger = traps(folder, plays, allowed)
+    danger = reason_unsafe(folder, plays, allowed)
     if danger:
         raise refusal(folder, danger)
 
 
-def traps(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> str:
+def reason_unsafe(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> str:
     """Return the reason why a copied or foreign folder is not safe to use, or an empty text if it is safe.
 
     There are two kinds of traps: links to other places, to which fedsim would write, and code that fedsim would run.
@@ -128,7 +128,7 @@ def objects_of(found: Result | StudyResult) -> dict[str | None, tuple[str, ...]]
     return {run.facts.get("variant"): tuple(run.facts.get("objects", ())) for run in found.runs}
 
 
-def needed_again(
+def objects_needed_again(
     found: Result | StudyResult, given: Mapping[str, Any], variants: Mapping[str, Mapping[str, Any]]
 ) -> dict[str | None, dict[str, Any]]:
     """Return the Python objects that a resumed run or study needs, as `{variant: {section: object}}`.

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 FILE = "queries.parquet"
-UNITS = "units"  # key in the file's metadata. Earlier versions lack it, and wrote points relative to the box.
+UNITS_KEY = "units"  # key in the file's metadata. Earlier versions lack it, and wrote points relative to the box.
 
 
 def write_queries(folder: Path, columns: dict[str, NDArray], layout: Layout) -> None:
@@ -42,7 +42,7 @@ def write_queries(folder: Path, columns: dict[str, NDArray], layout: Layout) -> 
         table[name] = pa.array(list(in_order) if in_order.ndim > 1 else in_order)
     with whole(folder / FILE) as file:
         # This mark tells readers that `x` needs no conversion. Files of earlier versions lack it.
-        pq.write_table(pa.table(table, metadata={UNITS: "of the user"}), file)
+        pq.write_table(pa.table(table, metadata={UNITS_KEY: "of the user"}), file)
 
 
 def read_queries(folder: Path) -> pd.DataFrame:
@@ -58,6 +58,6 @@ def read_queries(folder: Path) -> pd.DataFrame:
     table = pq.read_table(folder / FILE)
     log = table.to_pandas()
     # Logs without this metadata are from earlier versions, which saved the points relative to the box.
-    if "x" in log and len(log) and UNITS.encode() not in (table.schema.metadata or {}):
+    if "x" in log and len(log) and UNITS_KEY.encode() not in (table.schema.metadata or {}):
         log["x"] = list(from_unit_box(folder, np.stack(log["x"].to_list())))
     return log

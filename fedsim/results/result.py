@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 STUDY = "study.json"
 TUNING = "tuning"  # folder of the tuning runs in the folder of a tuned study
-ENDED = ("finished", "failed", "pruned")  # statuses of runs that nobody needs to wait for
+ENDED_STATUSES = ("finished", "failed", "pruned")  # statuses of runs that nobody needs to wait for
 
 
 @dataclass(frozen=True)
@@ -332,7 +332,7 @@ class StudyResult(_Folder):
         is_tuning = "select" in self.facts and not self.facts["select"]["choices"]
         if is_tuning:
             tuning_runs = self.tuning.runs if self.tuning else []
-            unfinished = [run.status for run in tuning_runs if run.status not in ENDED]
+            unfinished = [run.status for run in tuning_runs if run.status not in ENDED_STATUSES]
             # Even if all tuning runs have ended, the reported runs still wait for their start.
             statuses = [*unfinished, "waiting"]
         else:

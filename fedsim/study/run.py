@@ -19,9 +19,17 @@ from fedsim.errors import InputError, shell_word
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import free_cores
 from fedsim.parallel.machine import prepare as prepare_machine
-from fedsim.results.comparison.choices import stated
+from fedsim.results.comparison.choices import stated_question
 from fedsim.results.folder import RUN, SCENARIO, RunFolder
-from fedsim.results.ownership import adopt, guarded, is_own, named_by_user, needed_again, refuse_objects, refuse_traps
+from fedsim.results.ownership import (
+    adopt,
+    guarded,
+    is_own,
+    named_by_user,
+    objects_needed_again,
+    refuse_objects,
+    refuse_traps,
+)
 from fedsim.results.result import STUDY, Result, StudyResult, load
 from fedsim.runtime.play import Progress
 from fedsim.scenario.load import Study, load_study
@@ -211,11 +219,11 @@ def _changed_scenario(result: Result, overrides: dict[str, Any], short: bool, ro
 def _question_of(results: Result | StudyResult) -> dict[str, Any]:
     """Return what finished results compare, from their `select` or `question`, as plain data; else empty.
 
-    The metric is the one that reports use (`stated`): a score on test records replaces one on validation records.
+    The metric is that of reports (`stated_question`): a score on test records replaces one on validation records.
     """
     select = results.facts.get("select") or results.facts.get("question") or {}
     question = {key: select[key] for key in ("metric", "best", "at", "to", "cost") if key in select}
-    if asked := stated([results]):
+    if asked := stated_question([results]):
         question["metric"] = asked.metric
     return question
 
@@ -299,7 +307,7 @@ def _load_saved_runs(
     _check_sweep_can_resume(results, changes)
     is_unfinished = any(run.status != "finished" for run in results.runs)
     needs_objects = bool(common_objects or variant_objects or changes or is_unfinished)
-    objects_by_variant = needed_again(results, common_objects, variant_objects) if needs_objects else {}
+    objects_by_variant = objects_needed_again(results, common_objects, variant_objects) if needs_objects else {}
     return _SavedRuns(results, root, readable, objects_by_variant)
 
 

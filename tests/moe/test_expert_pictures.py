@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.results.figures.experts import predicted
+from fedsim.results.figures.experts import predicted_regret_curve
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +62,7 @@ def test_predicted_growth_has_its_shape():
     """ln N, sqrt N, N and powers, from a given start."""
     steps = np.array([10.0, 100.0, 1000.0])
     law = lambda shape, value: {"formula": f"predicted growth per {shape}", "value": value}
-    assert predicted(law("ln N", 2.0), steps, 1.0) == pytest.approx(1 + 2 * np.log(steps / 10))
-    assert predicted(law("sqrt N", 2.0), steps, 1.0)[2] == pytest.approx(1 + 2 * (1000**0.5 - 10**0.5))
-    assert predicted(law("N", 2.0), steps, 1.0)[1] == pytest.approx(181)
-    assert predicted(law("N^power", 0.5), steps, 1.0)[1] == pytest.approx(10**0.5)
+    assert predicted_regret_curve(law("ln N", 2.0), steps, 1.0) == pytest.approx(1 + 2 * np.log(steps / 10))
+    assert predicted_regret_curve(law("sqrt N", 2.0), steps, 1.0)[2] == pytest.approx(1 + 2 * (1000**0.5 - 10**0.5))
+    assert predicted_regret_curve(law("N", 2.0), steps, 1.0)[1] == pytest.approx(181)
+    assert predicted_regret_curve(law("N^power", 0.5), steps, 1.0)[1] == pytest.approx(10**0.5)

@@ -374,7 +374,7 @@ def test_the_first_come_are_kept_by_position():
 def test_forced_balance_is_equal_per_expert_and_per_host(tokens, experts, top_k, hosts):
     """Loads differ by at most one, per expert and per host, also where K exceeds a host's experts."""
     parts = np.array_split(np.arange(tokens), hosts)
-    made = np.concatenate([rules.forced(len(p), int(p[0]), experts, top_k, hosts) for p in parts])
+    made = np.concatenate([rules.forced_assignment(len(p), int(p[0]), experts, top_k, hosts) for p in parts])
     loads = np.bincount(made.ravel(), minlength=experts)
     assert np.ptp(loads) <= 1
     assert np.ptp(loads.reshape(hosts, -1).sum(axis=1)) <= 1
@@ -578,7 +578,7 @@ def test_workloads_are_what_they_are_called():
 def test_senseless_keys_are_refused(keys, words):
     """Keys that a rule does not have are named."""
     with pytest.raises(InputError, match=words):
-        rules.refuse_senseless(Balancing(**keys))
+        rules.refuse_contradictions(Balancing(**keys))
 
 
 def test_frozen_delayed_and_capped_rules():

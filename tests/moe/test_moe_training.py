@@ -330,7 +330,7 @@ def test_dropping_bounds_what_an_expert_takes(policy):
 def test_empty_experts_and_one_expert_for_all():
     """Routers that send every token to one expert train on: the others get no rows and zero gradients."""
     problem = made(moe_top_k=1)
-    sizes = problem.shape.common()
+    sizes = problem.shape.common_sizes()
     start = model.named(problem.initial[: problem.common], sizes)
     for layer in (1, 2):
         start[f"{layer}.router"].zero_()  # all scores equal: ties go to expert 0

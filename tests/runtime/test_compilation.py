@@ -9,7 +9,7 @@ from fedsim.cli.progress import shown
 def test_long_compilations_are_explained_once(monkeypatch, capsys):
     """A line on stderr says why a first run starts slowly; not under --json, and not for short compilations."""
     for silent, patience, lines in ((False, 0.0, 1), (True, 0.0, 0), (False, 60.0, 0)):
-        monkeypatch.setattr(compilation, "PATIENCE", patience)
+        monkeypatch.setattr(compilation, "SECONDS_BEFORE_MESSAGE", patience)
         with shown(False, silent=silent):
             for _ in range(2):
                 with trigger_event("numba:compile"), trigger_event("numba:compile"):

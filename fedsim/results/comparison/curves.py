@@ -19,12 +19,14 @@ from fedsim.scenario.selection import higher_is_better
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
 
-EDGE = "\N{DAGGER}"
-LOST = 1e4  # factor by which an ill-conditioned problem may amplify rounding errors
-SUMMED = 100  # factor by which the rounding error of a sum over all records may exceed that of one operation
+EDGE_MARK = "\N{DAGGER}"
+CONDITIONING_FACTOR = 1e4  # factor by which an ill-conditioned problem may amplify rounding errors
+SUM_ROUNDING_FACTOR = (
+    100  # factor by which the rounding error of a sum over all records may exceed that of one operation
+)
 EPSILON = float(np.finfo(float).eps)
-HUGE = 1e100  # largest value that is drawn
-FAMILIES = ("load", "bias")  # metrics with one column per expert, which are recorded on request
+MAX_DRAWN_VALUE = 1e100  # largest value that is drawn
+PER_EXPERT_METRICS = ("load", "bias")  # metrics with one column per expert, which are recorded on request
 
 
 Spread = tuple[float, float, float] | str
@@ -100,8 +102,8 @@ def _drawable_curve(
     """
     values = run.column(metric)
     has_value = ~np.isnan(values)
-    lowest = 1 / HUGE if logarithmic else -HUGE
-    return run.column(cost)[has_value], np.clip(values[has_value], lowest, HUGE)
+    lowest = 1 / MAX_DRAWN_VALUE if logarithmic else -MAX_DRAWN_VALUE
+    return run.column(cost)[has_value], np.clip(values[has_value], lowest, MAX_DRAWN_VALUE)
 
 
 def _common_grid(
@@ -196,17 +198,17 @@ def start_of(run: Result, metric: str) -> float:
 def rounding_level(run: Result, metric: str) -> float:
     """Return the level of a metric below which differences are rounding errors.
 
-    Exact methods stall there, at a value that depends on the order of sums and not on the method. `LOST` and `SUMMED`
-    are the factors by which ill-conditioning and a sum over all records may amplify the machine precision `EPSILON`.
+    Exact methods stall there, at a value that depends on the order of sums and not on the method. Ill-conditioning and
+    a sum over all records may amplify the machine precision `EPSILON`.
     """
     # The power is 1 for errors, 2 for squared errors, and 0 for metrics whose minimum is not zero.
     power = column_of(metric).rounding
     if not power:
         return 0.0
-    level = start_of(run, metric) * (LOST * EPSILON) ** power
+    level = start_of(run, metric) * (CONDITIONING_FACTOR * EPSILON) ** power
     if metric == "suboptimality":
         # It is a difference of two objectives, which may be far larger than it.
-        level = max(level, SUMMED * EPSILON * abs(run.facts.get("optimal_loss", 0.0)))
+        level = max(level, SUM_ROUNDING_FACTOR * EPSILON * abs(run.facts.get("optimal_loss", 0.0)))
     return float(level)
 
 
@@ -218,14 +220,14 @@ def broke_off(run: Result) -> bool:
     return run.status in ("failed", "killed") or run.outcome == "diverged"
 
 
-def trained_by(run: Result, cost: str, amount: float) -> int | None:
+def last_trained_row(run: Result, cost: str, amount: float) -> int | None:
     """Return the row of the last observation up to this cost, or None if only the start was observed by then."""
     clock = next((run.column(c) for c in ("round", "time") if run.has(c)), np.arange(run.observations))
     rows = np.flatnonzero((clock > 0) & (run.column(cost) <= amount))
     return int(rows[-1]) if len(rows) else None
 
 
-def at_edges(result: Result | StudyResult) -> dict[str, list[str]]:
+def grid_edges_by_variant(result: Result | StudyResult) -> dict[str, list[str]]:
     """Return the tuned variants whose selected cell is at an edge of the grid, with a description of the edges."""
     choices: list[dict[str, Any]] = result.facts.get("select", {}).get("choices", [])
     return {choice["variant"]: choice["edges"] for choice in choices if choice["edges"]}
@@ -234,7 +236,7 @@ def at_edges(result: Result | StudyResult) -> dict[str, list[str]]:
 def edge_notes(result: Result | StudyResult) -> list[str]:
     """Return footnotes on the tuned variants whose best parameters may lie outside those that were tried.
 
-    Each note begins with the dagger (`EDGE`) that marks these variants in tables and figures. If a study reports
+    Each note begins with the dagger (`EDGE_MARK`) that marks these variants in tables and figures. If a study reports
     several values of an axis, each method has one note for all of them.
     """
     space = "range" if result.facts.get("select", {}).get("trials") else "grid"
@@ -246,9 +248,9 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
         if doubt.is_unsettled:
             unsettled.append(label)
         if doubt.edges:
-            notes.append(f"{EDGE} {label}: {', '.join(doubt.edges)} of its {space}; the best may lie beyond")
+            notes.append(f"{EDGE_MARK} {label}: {', '.join(doubt.edges)} of its {space}; the best may lie beyond")
     if unsettled:
-        notes.append(f"{EDGE} {', '.join(unsettled)}: {UNSETTLED}; more select.trials may find a better cell")
+        notes.append(f"{EDGE_MARK} {', '.join(unsettled)}: {UNSETTLED}; more select.trials may find a better cell")
     return notes
 
 
@@ -274,7 +276,7 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
     """
     reported_as = {run.variant: run.facts.get("reported_as") for run in result.runs}
     panel_titles: dict[_TuningDoubt, list[str]] = {}
-    for variant, reasons in at_edges(result).items():
+    for variant, reasons in grid_edges_by_variant(result).items():
         method_and_panel = reported_as.get(variant) or {"method": variant, "value": ""}
         edges = tuple(reason for reason in reasons if reason != UNSETTLED)
         doubt = _TuningDoubt(method_and_panel["method"], edges, is_unsettled=UNSETTLED in reasons)
@@ -341,7 +343,7 @@ def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:
         if not run.has(column):
             names = run.columns
             hint = did_you_mean(str(column), names)
-            if column in FAMILIES:
+            if column in PER_EXPERT_METRICS:
                 hint = f" (to record it, add '{column}.*' to record.metrics)"
             raise InputError(f"{command}: {run.folder} did not record {column!r}{hint}. It has {', '.join(names)}")
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError, did_you_mean
-from fedsim.results.comparison.curves import EDGE, at_edges, variants
+from fedsim.results.comparison.curves import EDGE_MARK, grid_edges_by_variant, variants
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -49,7 +49,7 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
     all_variants = []
     for result in results:
         for name, runs in variants(result).items():
-            all_variants.append(_Variant(result, name, runs, at_edge=name in at_edges(result)))
+            all_variants.append(_Variant(result, name, runs, at_edge=name in grid_edges_by_variant(result)))
     if by is None:
         return {"": _runs_by_name(all_variants)}
     if by == FOLDER:
@@ -183,7 +183,7 @@ def _runs_by_name(group: Sequence[_Variant], groups: Sequence[Sequence[_Variant]
     """Return `{name: runs}` for a group of variants, with the names that tables and figures show.
 
     `groups` are all groups of the table or figure; by default, `group` is the only one. If any group has a name twice,
-    every name begins with the folder of its result, as in `folder: name`. A dagger (`EDGE`) follows if the tuned
+    every name begins with the folder of its result, as in `folder: name`. A dagger (`EDGE_MARK`) follows if the tuned
     parameters are at an edge of their grid.
     """
     groups = groups or [group]
@@ -194,7 +194,7 @@ def _runs_by_name(group: Sequence[_Variant], groups: Sequence[Sequence[_Variant]
     by_name: Lines = {}
     for variant in group:
         prefix = f"{folder_names[variant.source.folder]}: " if has_duplicate_name else ""
-        dagger = EDGE if variant.at_edge else ""
+        dagger = EDGE_MARK if variant.at_edge else ""
         by_name.setdefault(prefix + variant.name + dagger, []).extend(variant.runs)
     return by_name
 

@@ -87,11 +87,11 @@ PREAMBLE = (
     r"\ifcsname u8:\detokenize{#1}\endcsname#1\else#2\fi\fi\fi}%",
 )
 POWER = re.compile(r"(?<![\w.])(-?[\d.]+)e([-+]\d+)(?!\w)")
-SIZE = re.compile(r"(?<!\w)([A-Za-z]) = ([\d.]+)(?!\w)")  # the value of a variable, such as n = 8
-COLUMN = 234.0  # points of the narrowest common column of two
-GAP = 4.0  # points on either side of a cell
-WIDE = set("MWmw@%")
-NARROW = set("ijlI.,:;!'()[]| ")
+VARIABLE_WITH_VALUE = re.compile(r"(?<!\w)([A-Za-z]) = ([\d.]+)(?!\w)")  # the value of a variable, such as n = 8
+PAGE_COLUMN_POINTS = 234.0  # points of the narrowest common column of two
+CELL_PADDING_POINTS = 4.0  # points on either side of a cell
+WIDE_CHARACTERS = set("MWmw@%")
+NARROW_CHARACTERS = set("ijlI.,:;!'()[]| ")
 
 
 def escaped(text: str) -> str:
@@ -176,7 +176,7 @@ def framed(comment: str, lines: Sequence[str]) -> str:
         macro_comment, macro_definition = PREAMBLE
         head.append(macro_comment)
         lines = [macro_definition, *lines]
-    return "\n".join([*head, rf"{{\footnotesize\setlength{{\tabcolsep}}{{{GAP:g}pt}}%", *lines, "}"])
+    return "\n".join([*head, rf"{{\footnotesize\setlength{{\tabcolsep}}{{{CELL_PADDING_POINTS:g}pt}}%", *lines, "}"])
 
 
 def heading(text: str, width: float, below: Sequence[str] = ()) -> str:
@@ -198,9 +198,9 @@ def fitted(section: Section) -> Section:
     First, dashes replace texts such as `not reached`. If that is not enough, the quartiles are dropped from cells such
     as `2 [1, 3]`.
     """
-    if width_of(section) > COLUMN:
+    if width_of(section) > PAGE_COLUMN_POINTS:
         section = without_words(section)
-    if width_of(section) > COLUMN:
+    if width_of(section) > PAGE_COLUMN_POINTS:
         rows = [[name, *(cell.partition(" [")[0] for cell in cells)] for name, *cells in section.rows]
         section = replace(section, rows=rows)
     return section
@@ -216,7 +216,7 @@ def width_of(section: Section) -> float:
     """Estimate the width of a table in points, for a font size of 8 points."""
     heads = [" ".join(lines) if len(lines) < 2 else max(lines, key=points) for lines in _headings(section)]
     columns = zip(heads, *section.rows, strict=True)
-    return sum(max(map(points, column)) for column in columns) + 2 * GAP * (len(section.head) - 1)
+    return sum(max(map(points, column)) for column in columns) + 2 * CELL_PADDING_POINTS * (len(section.head) - 1)
 
 
 def points(text: str) -> float:
@@ -227,9 +227,9 @@ def points(text: str) -> float:
 
 def _letter_points(letter: str) -> float:
     """Estimate the width of a character in points, for a font size of 8 points."""
-    if letter in WIDE:
+    if letter in WIDE_CHARACTERS:
         return 7.0
-    if letter in NARROW:
+    if letter in NARROW_CHARACTERS:
         return 2.5
     return 5.8 if letter.isupper() else 4.0
 
@@ -251,7 +251,7 @@ def _headings(section: Section) -> list[list[str]]:
 
 def _lines(lines: Sequence[str]) -> str:
     if len(lines) == 1:
-        return SIZE.sub(r"$\1 = \2$", escaped(lines[0]))
+        return VARIABLE_WITH_VALUE.sub(r"$\1 = \2$", escaped(lines[0]))
     return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\".join(map(escaped, lines)), r"\end{tabular}"])
 
 

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
     from fedsim.topology.topology import Topology
 
-MANY = 1000  # largest number of nodes with one bar each: thinner bars would not be visible
-NAMED = 20  # largest number of nodes whose names fit below their bars
+MAX_NODES_WITH_BARS = 1000  # largest number of nodes with one bar each: thinner bars would not be visible
+MAX_NAMED_NODES = 20  # largest number of nodes whose names fit below their bars
 
 
 def draw_rates(topology: Topology, schemes: dict[str, NDArray[np.float64]], out: Path) -> list[Path]:
@@ -55,7 +55,7 @@ def draw_rates(topology: Topology, schemes: dict[str, NDArray[np.float64]], out:
 def draw_partition(result: Result | StudyResult, out: Path, width: Width | None = None) -> Drawing | None:
     """Draw the records per node of a first run, stacked by class. Return None if there are none, or too many nodes."""
     facts = result.runs[0].facts.get("problem", {}).get("partition")
-    if not facts or len(facts["counts"]) > MANY:
+    if not facts or len(facts["counts"]) > MAX_NODES_WITH_BARS:
         return None
     counts, labels = _counts_by_class(facts)
     for_paper = width is not None
@@ -93,7 +93,7 @@ def _draw_stacked_bars(axis: Axes, counts: NDArray[np.int64], node_names: Sequen
         bottom += of_class
     axis.set(xlabel="node", ylabel="records", xlim=(-0.7, n_nodes - 0.3))
     axis.xaxis.set_major_locator(MaxNLocator(integer=True))
-    if len(node_names) == n_nodes <= NAMED:
+    if len(node_names) == n_nodes <= MAX_NAMED_NODES:
         axis.set_xticks(range(n_nodes), [as_label(str(name)) for name in node_names], rotation=40, ha="right")
 
 

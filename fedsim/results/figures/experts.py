@@ -13,7 +13,7 @@ from fedsim.results.comparison.curves import variants
 from fedsim.results.figures.figure import (
     COLOURS,
     FORMATS,
-    NARROWEST,
+    MIN_PANEL_INCHES,
     Drawing,
     Width,
     as_label,
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 TERMS = {"gap": "D(p) - OPT", "benefit": "rise: switching benefits", "penalty": "fall: sum of eps (A - L)²"}
 
 
-def draws(result: Result | StudyResult, metric: str) -> bool:
+def can_draw(result: Result | StudyResult, metric: str) -> bool:
     """Return whether this module has a special plot for `metric` that the result has the columns for.
 
     There are such plots for the regret, for the Lagrangian (whose terms include the column `benefit`), and for a family
@@ -52,8 +52,8 @@ def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Wid
     The plots of the regret and of the Lagrangian have labelled lines, so they get a legend. The panels of the
     Lagrangian each have their own y axis.
     """
-    # `draws` says whether a run has the columns for this plot.
-    groups = {name: runs for name, runs in variants(result).items() if draws(runs[0], metric)}
+    # `can_draw` says whether a run has the columns for this plot.
+    groups = {name: runs for name, runs in variants(result).items() if can_draw(runs[0], metric)}
     for_paper = width is not None
     if width is None:
         panel_inches, margin_inches = 3.3, 0.5
@@ -86,7 +86,7 @@ def _arrangement(n_panels: int, inches: float) -> tuple[int, int, float]:
     least_panel_height = 1.3
     height_per_width = 0.72
     room = inches - side_margin
-    columns = max(1, min(3, n_panels, int(room / NARROWEST)))
+    columns = max(1, min(3, n_panels, int(room / MIN_PANEL_INCHES)))
     rows = math.ceil(n_panels / columns)
     panel_height = max(least_panel_height, height_per_width * room / columns)
     return rows, columns, panel_height * rows + vertical_margin
@@ -176,14 +176,14 @@ def _draw_regret(axis: Axes, runs: list[Result]) -> None:
     law = next((c for c in runs[0].constants if c["name"] == "regret"), None)
     if law:
         first = len(steps) // 10
-        growth = predicted(law, steps[first:], middle[first])
+        growth = predicted_regret_curve(law, steps[first:], middle[first])
         axis.plot(steps[first:], growth, "--", color=COLOURS[1], label="predicted")
     axis.set_ylabel("regret")
     axis.set_xscale("log")
     axis.grid(True, alpha=0.25, linewidth=0.6)
 
 
-def predicted(law: dict[str, Any], steps: np.ndarray, start: float) -> np.ndarray:
+def predicted_regret_curve(law: dict[str, Any], steps: np.ndarray, start: float) -> np.ndarray:
     """Return the regret that theory predicts at the step counts `steps`, beginning with the value `start`.
 
     `law["formula"]` is the text "predicted growth per SHAPE", where N is the number of steps. For the shape `N^power`,

@@ -26,7 +26,7 @@ STYLES = ("-", "--", "-.", ":")
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*")
 FORMATS = (".png", ".svg", ".pdf")
 FONTS: Any = {"pdf.fonttype": 42, "ps.fonttype": 42, "svg.fonttype": "none"}  # Journals reject Type 3 fonts.
-SCREEN: Any = {
+SCREEN_STYLE: Any = {
     "figure.dpi": 160,
     "font.size": 9,
     "axes.spines.top": False,
@@ -41,7 +41,7 @@ SCREEN: Any = {
     "svg.hashsalt": "fedsim",
     **FONTS,
 }
-PAPER: Any = {
+PAPER_STYLE: Any = {
     "figure.dpi": 300,
     "font.size": 8,
     "axes.labelsize": 8,
@@ -56,7 +56,7 @@ PAPER: Any = {
 
 Width = Literal["column", "text"] | float
 INCHES = {"column": 3.25, "text": 6.75}
-NARROWEST = 1.35  # smallest width of a panel in inches; further panels go to the next row
+MIN_PANEL_INCHES = 1.35  # smallest width of a panel in inches; further panels go to the next row
 
 
 def inches_of(command: str, width: Width | str) -> float:
@@ -125,7 +125,7 @@ def panels(
             with rc_context(rc=FONTS):
                 super().savefig(fname, **options)
 
-    with rc_context(rc=SCREEN | (PAPER if paper else {})):
+    with rc_context(rc=SCREEN_STYLE | (PAPER_STYLE if paper else {})):
         figure = Embeddable(figsize=inches, layout="constrained")
         yield figure, figure.subplots(rows, columns, squeeze=False, **shared)
 
@@ -149,7 +149,7 @@ def legend_fits(labels: Sequence[str], inches: tuple[float, float], paper: bool)
 
 
 def _legend_style(paper: bool) -> dict[str, Any]:
-    rc = SCREEN | (PAPER if paper else {})
+    rc = SCREEN_STYLE | (PAPER_STYLE if paper else {})
     return {"legend.fontsize": rc["font.size"], **rc}
 
 

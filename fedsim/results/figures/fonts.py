@@ -25,7 +25,7 @@ def families(texts: Iterable[str]) -> list[str]:
     missing = characters - _characters(_file(tuple(usual)))
     if not missing:
         return usual
-    return [*usual, *_others("".join(sorted(missing)))]
+    return [*usual, *_fallback_families("".join(sorted(missing)))]
 
 
 def use_fonts(figure: Any) -> None:
@@ -48,7 +48,7 @@ def without_glyph_warnings() -> Iterator[None]:
 
 
 @cache
-def _others(missing: str) -> tuple[str, ...]:
+def _fallback_families(missing: str) -> tuple[str, ...]:
     """Find fallback fonts: return installed font families that together contain the `missing` characters.
 
     If no font has some of the characters, a warning suggests a package to install.

@@ -11,7 +11,7 @@ import numpy as np
 
 from fedsim.errors import InputError, did_you_mean
 from fedsim.files import writing
-from fedsim.results.comparison.curves import EDGE
+from fedsim.results.comparison.curves import EDGE_MARK
 from fedsim.results.comparison.grouping import grouped
 from fedsim.results.figures.figure import FORMATS, Drawing, Width, as_label, inches_of, panels, save
 from fedsim.results.frames import Frames, read_frames
@@ -21,8 +21,8 @@ from fedsim.results.result import Folder, Result, several
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-MOST = 4  # variants in a figure by default
-COLOURS = "RdYlBu_r"
+MAX_DEFAULT_VARIANTS = 4  # variants in a figure by default
+COLOUR_MAP = "RdYlBu_r"
 
 
 def plot_graph(
@@ -83,7 +83,8 @@ def _write_film(graphs: dict[str, tuple[Frames, str]], width: Width | None, file
 def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, tuple[Frames, str]]:
     """Return for each variant to draw its snapshots (frames) and its unit of time, "round" or "time".
 
-    All requested `variants` must have frames. Without a request, the first `MOST` variants that have frames are used.
+    All requested `variants` must have frames. Without a request, the first `MAX_DEFAULT_VARIANTS` variants that
+    have frames are used.
     """
     first_runs = _first_runs(results)
     if variants:
@@ -94,7 +95,7 @@ def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str,
         graphs = dict(_with_frames(variants, first_runs))
         n_needed = len(variants)
     else:
-        graphs = dict(islice(_with_frames(first_runs, first_runs), MOST))
+        graphs = dict(islice(_with_frames(first_runs, first_runs), MAX_DEFAULT_VARIANTS))
         n_needed = 1
     if len(graphs) < n_needed:
         raise InputError(
@@ -106,9 +107,9 @@ def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str,
 
 def _first_runs(results: Sequence[Any]) -> dict[str, Result]:
     """Return the first run of each variant, by its name."""
-    # Without a key to group by, there is a single group. Its names may end in a dagger (`EDGE`) for a footnote.
+    # Without a key to group by, there is a single group. Its names may end in a dagger (`EDGE_MARK`) for a footnote.
     (only_group,) = grouped("plot", results).values()
-    return {name.removesuffix(EDGE): runs[0] for name, runs in only_group.items()}
+    return {name.removesuffix(EDGE_MARK): runs[0] for name, runs in only_group.items()}
 
 
 def _with_frames(names: Iterable[str], run_by_name: dict[str, Result]) -> Iterator[tuple[str, tuple[Frames, str]]]:
@@ -188,7 +189,7 @@ def _add_colour_bar(figure: Any, axes: Any, scale: Any, all_frames: Sequence[Fra
     from matplotlib.cm import ScalarMappable
 
     label = " or ".join(dict.fromkeys(frames.label for frames in all_frames))
-    bar = figure.colorbar(ScalarMappable(scale, COLOURS), ax=axes, shrink=0.8, aspect=25 * len(axes), label=label)
+    bar = figure.colorbar(ScalarMappable(scale, COLOUR_MAP), ax=axes, shrink=0.8, aspect=25 * len(axes), label=label)
     bar.outline.set_visible(False)
 
 
@@ -208,7 +209,7 @@ def _panel(
     lines = LineCollection(list(places[frames.edges]), colors="#566274", alpha=0.6, capstyle="round")
     axis.add_collection(lines)
     style = {"edgecolors": "#2b3440", "linewidths": size / 20, "zorder": 2}
-    dots = axis.scatter(*places.T, s=size**2, c=np.ones(len(places)), cmap=COLOURS, norm=scale, **style)
+    dots = axis.scatter(*places.T, s=size**2, c=np.ones(len(places)), cmap=COLOUR_MAP, norm=scale, **style)
     axis.scatter(*places[frames.byzantine].T, s=(1.5 * size) ** 2, marker="X", c="black", edgecolors="white", zorder=3)
     axis.set_aspect("equal", adjustable="datalim")
     axis.axis("off")

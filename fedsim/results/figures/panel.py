@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from fedsim.results.comparison.question import Question
     from fedsim.results.result import Result
 
-APART = 10  # If costs differ by more than this factor, their axis is logarithmic.
-FEW = 12  # largest number of observations with one marker each
-MARKS = 7  # number of markers on lines with more observations
+LOG_AXIS_COST_RATIO = 10  # If costs differ by more than this factor, their axis is logarithmic.
+MAX_FULLY_MARKED_POINTS = 12  # largest number of observations with one marker each
+N_MARKERS = 7  # number of markers on lines with more observations
 BLOW_UP_FACTOR = 1e4  # largest growth of a metric, relative to its start, that is shown
 
 
@@ -149,7 +149,7 @@ def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | N
 def is_spread_out(runs: Sequence[Result], cost: str) -> bool:
     """Return whether costs differ by orders of magnitude: a linear axis would hide the cheaper methods."""
     ends = [run.last(cost) for run in runs]
-    return bool(ends) and min(ends) > 0 and max(ends) > APART * min(ends)
+    return bool(ends) and min(ends) > 0 and max(ends) > LOG_AXIS_COST_RATIO * min(ends)
 
 
 def label_of(name: str, runs: Sequence[Result]) -> str:
@@ -198,7 +198,7 @@ def _n_above_rounding_errors(curve: NDArray[np.float64], runs: Sequence[Result],
 
 def _marked_points(n_points: int, look: Look) -> tuple[int, int]:
     """Return the first point of a line that gets a marker, and the number of points from one marker to the next."""
-    spacing = 1 if n_points <= FEW else n_points // MARKS
+    spacing = 1 if n_points <= MAX_FULLY_MARKED_POINTS else n_points // N_MARKERS
     # The first marker depends on the variant, so that markers alternate if lines coincide.
     return look.index * 3 % spacing, spacing
 

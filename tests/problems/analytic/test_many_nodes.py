@@ -135,7 +135,7 @@ def test_rows_are_written_in_the_order_of_the_nodes(tmp_path: Path) -> None:
     """The file equals that of `np.save`, also if only few rows are copied together."""
     rows, order = np.arange(12.0).reshape(4, 3), np.array([2, 0, 3, 1])
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(models, "TOGETHER", 50)
+        patch.setattr(models, "BYTES_PER_COPY", 50)
         models.write_rows(tmp_path / "ours.npy", rows, order)
     np.save(tmp_path / "plain.npy", rows[order])
     assert (tmp_path / "ours.npy").read_bytes() == (tmp_path / "plain.npy").read_bytes()

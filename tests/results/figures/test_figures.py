@@ -61,7 +61,7 @@ def test_characters_without_a_font_are_named_once(tmp_path, caplog):
     """If no installed font has the characters of a name, a message says which package to install, and nothing fails."""
     from fedsim.results.figures import fonts
 
-    fonts._others.cache_clear()
+    fonts._fallback_families.cache_clear()
     study(tmp_path, [("two\n\U00012000\U00012001", 0, [9, 1])]).plot(
         metric="loss", against="bytes", out=tmp_path / "f.png"
     )
