@@ -85,7 +85,7 @@ def _described(p: Prepared, precision: float, ranks: int | None) -> dict[str, An
         facts["cluster"] = on_cluster(p)
     quick_certificate = try_quick_proof(p)  # fedsim's own attempt to prove a rate, if that takes little time
     if quick_certificate is not None:
-        scope = quick_certificate.about(which="every")  # a phrase of the form "for every ... problem"
+        scope = quick_certificate.scope_text(which="every")
         facts["certified"] = {**quick_certificate.as_dict(), "about": scope}
     if guarantee is not None:
         facts["guarantee"] = asdict(guarantee)
