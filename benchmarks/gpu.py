@@ -96,7 +96,7 @@ def script(problem: ModuleProblem, topology: Topology, x: torch.Tensor, size: in
     model, device = problem._model, x.device
     names = {name: p.shape for name, p in model.named_parameters()}
     sizes = [shape.numel() for shape in names.values()]
-    a, b = problem._rows.feed(torch.arange(len(problem.data), device=x.device))
+    a, b = problem._gradient_engine.feed(torch.arange(len(problem.data), device=x.device))
     own = torch.from_numpy(np.stack(problem.parts)).to(device)
     W = torch.from_numpy(mixing_matrix(topology).toarray()).to(device, x.dtype).to_sparse_csr()
 

@@ -65,7 +65,7 @@ class ByHand:
     def __init__(self, model: nn.Module, problem: ModuleProblem, ring: Topology) -> None:
         self.n = problem.n
         self.model = model
-        self.a, self.b = problem._rows.feed(torch.arange(len(problem.data)))
+        self.a, self.b = problem._gradient_engine.feed(torch.arange(len(problem.data)))
         self.W = torch.from_numpy(mixing_matrix(ring).toarray()).float()
         self.x = torch.cat([p.detach().reshape(-1) for p in model.parameters()]).repeat(self.n, 1)
         statistics = [b.reshape(-1) for b in model.buffers() if b.is_floating_point()]

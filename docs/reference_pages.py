@@ -14,7 +14,7 @@ from fedsim.cli.keys import Key, keys_of_section, text_of
 from fedsim.columns import COUNTS, TABLE, Counts
 from fedsim.components import registry
 from fedsim.components.factory import keys_of
-from fedsim.problems.parameters import NO_ARGUMENTS
+from fedsim.problems.parameters import PERCEPTRONS
 from fedsim.scenario.sections import PLAIN
 from fedsim.scenario.selection import Select
 from fedsim.topology.generators import SHORT, keys_of_kind, maker
@@ -180,7 +180,7 @@ def slug(heading: str) -> str:
 
 def _arguments(kind: str, model: Any) -> type:
     """Return a class with the arguments of a model that scenarios can set. The first two depend on the data."""
-    cls = keys_of(model, len(signature(model).parameters) if kind in NO_ARGUMENTS else 2, typed=True)
+    cls = keys_of(model, len(signature(model).parameters) if kind in PERCEPTRONS else 2, typed=True)
     cls.__doc__ = (getdoc(model) or "").replace("Args:\n", "Attributes:\n")
     return cls
 

@@ -25,11 +25,11 @@ from numpy.typing import NDArray
 from fedsim.api.per_record import Gradients, Signals
 
 ROUNDING = 4
-SUMMING = 1e-14
+SUMMATION_ERROR = 1e-14
 """Bounds for the rounding error of a difference whose two parts cancel each other.
 
 `ROUNDING` is the number of roundings in an entry of the sum (u, w, a product, and the sum), in units of the last bit.
-`SUMMING` is the relative error of summing squares in double precision.
+`SUMMATION_ERROR` is the relative error of summing squares in double precision.
 """
 
 Activation = Literal["tanh", "softplus", "none"]
@@ -111,7 +111,7 @@ class _LayerDifference(NamedTuple):
         second = _square(self.old_signal) * _square(self.input_change)
         mixed = 2 * _inner(self.signal_change, self.old_signal) * _inner(self.new_input, self.input_change)
         # The mixed term can cancel the others, so the bound allows for two errors in proportion to their sizes.
-        error_of_float64_sum = SUMMING * (first + second)
+        error_of_float64_sum = SUMMATION_ERROR * (first + second)
         square = first + second + mixed + error_of_float64_sum
         error_of_entries = ROUNDING * torch.finfo(self.signal_change.dtype).eps * (first.sqrt() + second.sqrt())
         return (square.clamp(min=0).sqrt() + error_of_entries).square()
@@ -182,7 +182,7 @@ class DenseRecords:
         records: Callable[[int, NDArray[np.int64]], tuple[torch.Tensor, torch.Tensor]],
     ) -> None:
         self.layers = tuple(layers)
-        self._activation, self._slope = ACTIVATIONS[activation]
+        self._activation, self._activation_derivative = ACTIVATIONS[activation]
         self._output_gradient = output_gradient
         self._records = records
 
@@ -196,7 +196,7 @@ class DenseRecords:
         last_to_first = [LayerSignals(inputs[-1], signal)]
         for place in reversed(range(len(weights) - 1)):
             next_weight, _ = weights[place + 1]
-            signal = (signal @ next_weight) * self._slope(outputs[place], inputs[place + 1])
+            signal = (signal @ next_weight) * self._activation_derivative(outputs[place], inputs[place + 1])
             last_to_first.append(LayerSignals(inputs[place], signal))
         return DenseSignals(self.layers, last_to_first[::-1])
 

@@ -12,15 +12,15 @@ import torch
 from fedsim.api.problem import Nodes, Problem
 
 TOLERANCE = 1e-15
-MOST = 200_000
+MAX_ITERATIONS = 200_000
 
 
 def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | None = None) -> torch.Tensor | None:
     """Return the minimiser `[dim]` of the mean of these nodes' `f_i` plus the composite term, or None.
 
     The method needs gradients, a known L, and a known mu > 0. It stops when x no longer changes in double precision.
-    The result is None if this needs more than `MOST` steps, or if it never happens because the user has specified a too
-    small L.
+    The result is None if this needs more than `MAX_ITERATIONS` steps, or if it never happens because the user has
+    specified a too small L.
 
     Args:
         pooled: a faster function for the mean gradient of these nodes, on NumPy arrays `[dim]`. With it, the momentum
@@ -35,7 +35,7 @@ def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | Non
     inverse_root_kappa = math.sqrt(mu / L)
     # The bound on the error falls by exp(-inverse_root_kappa / 2) per step, and exp(-35) is near the rounding error.
     needed_steps = 2 * 35 / inverse_root_kappa
-    if needed_steps > MOST:
+    if needed_steps > MAX_ITERATIONS:
         return None
     momentum = (1 - inverse_root_kappa) / (1 + inverse_root_kappa)
     gradient = _mean_gradient_function(problem, np.asarray(nodes), pooled)
@@ -61,7 +61,7 @@ def _accelerated_descent(
 ) -> torch.Tensor | None:
     """Take accelerated proximal gradient steps from 0. Return the limit `[dim]`, or None if they do not converge."""
     x = previous = torch.zeros(1, problem.dim, dtype=torch.float64)
-    for _ in range(MOST):
+    for _ in range(MAX_ITERATIONS):
         y = x + momentum * (x - previous)
         previous = x
         x = problem.prox(y - gradient(y) / L, 1.0 / L)

@@ -14,7 +14,7 @@ import torch
 from fedsim.api.problem import Matrix, Minibatch, Nodes, Pass, Problem, Training
 from fedsim.problems.networks.module import ModuleProblem
 
-BYTES = 64 << 20  # memory for the gradients of the nodes that are computed at the same time
+GRADIENT_BYTES = 64 << 20  # memory for the gradients of the nodes that are computed at the same time
 
 
 def _relative_record_weights(problem: Problem, shares: np.ndarray) -> np.ndarray:
@@ -146,7 +146,7 @@ class Pooled(Problem):
         scales = self._problem.scale[nodes]
         factors = torch.from_numpy(shares / np.where(scales > 0, scales, 1.0)).to(x)[:, None]
         total = torch.zeros_like(x)
-        nodes_at_once = max(1, BYTES // (x.numel() * x.element_size()))
+        nodes_at_once = max(1, GRADIENT_BYTES // (x.numel() * x.element_size()))
         for begin in range(0, len(nodes), nodes_at_once):
             chunk = np.arange(begin, min(begin + nodes_at_once, len(nodes)))
             batch: Any = None if node_batches is None else node_batches.of(chunk)

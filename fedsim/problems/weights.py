@@ -49,7 +49,7 @@ def _with_mean_one(values: list[float] | NDArray[np.int64], total: float) -> NDA
     return np.array(values, dtype=np.float64) * (len(values) / total)
 
 
-def intercept_under(l2: float, is_penalised: bool, what: str = "the intercept", term: str = "l2") -> str:
+def intercept_penalty_note(l2: float, is_penalised: bool, what: str = "the intercept", term: str = "l2") -> str:
     """Return the sentence of `fedsim check` that says whether a penalty applies to the intercept.
 
     Args:

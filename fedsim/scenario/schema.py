@@ -15,7 +15,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from fedsim.columns import CONDITIONS
 from fedsim.components import registry
 from fedsim.components.factory import adapter, keys_of
-from fedsim.problems.parameters import NO_ARGUMENTS
+from fedsim.problems.parameters import PERCEPTRONS
 from fedsim.scenario import apps
 from fedsim.scenario.baselines import COMMON, known_baselines
 from fedsim.scenario.grid import RANGES
@@ -263,7 +263,7 @@ def _models() -> tuple[dict[str, Any], list[dict[str, Any]]]:
     for kind in registry.kinds("model"):
         model = registry.find("model", kind, Path())
         names.append({"const": kind, "title": kind, "description": _summary(model)})
-        if kind in NO_ARGUMENTS:
+        if kind in PERCEPTRONS:
             of_arguments = {"maxProperties": 0}
         else:
             # The first 2 parameters of a model come from the data, and not from the scenario.

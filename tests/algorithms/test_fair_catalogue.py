@@ -124,7 +124,7 @@ def test_a_loss_far_above_its_start_has_a_note(tmp_path):
 @pytest.mark.parametrize("dense", [300, 0])
 def test_ill_conditioned_local_problems_are_solved_exactly(kind, dense, monkeypatch):
     """Dual gradients and proximal points satisfy their equations, with a matrix and with conjugate gradients."""
-    monkeypatch.setattr(local_logistic, "DENSE", dense)
+    monkeypatch.setattr(local_logistic, "MAX_DIM_FOR_HESSIAN", dense)
     rng = np.random.default_rng(0)
     features = rng.normal(size=(30, 4)) * [30, 1, 1, 0.03]
     parts = [np.arange(10), np.arange(10, 30)]

@@ -11,7 +11,7 @@ from fedsim.components import registry
 from fedsim.components.factory import Registered, build, dataclasses_in, kinds_of
 from fedsim.errors import InputError
 from fedsim.problems.build import checked
-from fedsim.problems.parameters import NO_ARGUMENTS
+from fedsim.problems.parameters import PERCEPTRONS
 from fedsim.scenario.load import load_study
 from fedsim.scenario.schema import FILE
 
@@ -54,7 +54,7 @@ def test_an_unknown_argument_of_a_model_is_refused(model):
     """`arguments` that a model would not use are rejected before any data are read."""
     section = {"kind": "module", "data": {"kind": "iris"}, "model": model, "arguments": {"wrong": 1}}
     with pytest.raises(
-        InputError, match="has none. Use hidden" if model in NO_ARGUMENTS else r"problem\.arguments\.wrong: unknown"
+        InputError, match="has none. Use hidden" if model in PERCEPTRONS else r"problem\.arguments\.wrong: unknown"
     ):
         checked(section, Path())
 

@@ -123,7 +123,11 @@ def test_recorded_gradients_are_those_of_the_function(model):
     problem.use("cuda")
     there = [problem.gradient(x.cuda(), nodes, batch) for x, batch in batches]
     assert all(torch.allclose(a, b.cpu(), rtol=1e-12, atol=1e-14) for a, b in zip(here, there, strict=True))
-    assert problem._rows.why_plain if model is Careful else problem._rows._recorded._graphs
+    assert (
+        problem._gradient_engine.plain_loop_reason
+        if model is Careful
+        else problem._gradient_engine._graphed_gradient._graphs
+    )
 
 
 def test_a_resumed_run_has_the_bits_of_an_uninterrupted_one(tmp_path):

@@ -21,7 +21,7 @@ INFINITE = Clip(math.inf)
 
 def explicit(p):
     """Return a module problem's per-record gradients by `vmap(grad)`."""
-    return ModuleRecords(p._records_of, p._rows.record_loss, p.tensor_sizes)
+    return ModuleRecords(p._records_of, p._gradient_engine.record_loss, p.tensor_sizes)
 
 
 def points(p, far):
@@ -136,7 +136,7 @@ def test_layers_are_the_same_by_factors_and_written_down():
     """Per layer a weight matrix and its biases are one group, whichever way the gradients are computed."""
     p = problem({**NETWORK, "hidden": [9, 7]})
     (x, y), records, weights = points(p, 0.1), np.arange(20), np.full(20, 0.05)
-    written = ModuleRecords(p._records_of, p._rows.record_loss, p._layout.layer_sizes)
+    written = ModuleRecords(p._records_of, p._gradient_engine.record_loss, p._layout.layer_sizes)
     assert p._layout.layer_sizes == [layer.size for layer in p.per_record().layers]
     for before in (None, y):
         one, other = (

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from fedsim.problems.analytic.newton import Vector, conjugate_gradients
 
 MOST_STEPS = 500
-DENSE = 300  # largest dimension at which a step forms the Hessian
+MAX_DIM_FOR_HESSIAN = 300  # largest dimension at which a step forms the Hessian
 
 
 def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vector) -> Vector:
@@ -71,7 +71,7 @@ def _logits(a: Any, x: Vector) -> Vector:
 
 def _softmax_step(a: Any, chances: Vector, weight: float, ridge: Vector, g: Vector) -> Vector:
     """Return Newton's step of softmax regression for the gradient g. Only small dense problems form the Hessian."""
-    if isinstance(a, np.ndarray) and len(g) <= DENSE:
+    if isinstance(a, np.ndarray) and len(g) <= MAX_DIM_FOR_HESSIAN:
         return np.linalg.solve(weight * _softmax_hessian(a, chances) + np.diag(ridge), g)
 
     def hessian_times(v: Vector) -> Vector:
@@ -146,7 +146,7 @@ def newton_step(a: Any, curvature: Vector, ridge: Vector, g: Vector) -> Vector:
     """Return the solution of `(a' diag(curvature) a + diag(ridge)) step = g`."""
     if not np.isfinite(g).all() or not g.any():
         return g
-    if isinstance(a, np.ndarray) and len(g) <= DENSE:
+    if isinstance(a, np.ndarray) and len(g) <= MAX_DIM_FOR_HESSIAN:
         return np.linalg.solve((a.T * curvature) @ a + np.diag(ridge), g)
     tolerance = 1e-8 * float(np.linalg.norm(g))
     return conjugate_gradients(lambda v: a.T @ (curvature * (a @ v)) + ridge * v, g, tolerance)

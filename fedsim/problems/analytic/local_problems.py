@@ -13,7 +13,9 @@ from fedsim.errors import Unsupported
 from fedsim.problems.analytic.compiled import RecordsProblem
 from fedsim.problems.analytic.newton import Vector
 
-HARD = 100  # condition number of a local problem from which Newton's method is faster than Nesterov's
+MIN_CONDITION_FOR_NEWTON = (
+    100  # condition number of a local problem from which Newton's method is faster than Nesterov's
+)
 
 
 class LocallySolved(RecordsProblem):
@@ -41,14 +43,14 @@ class LocallySolved(RecordsProblem):
     def local_prox(self, v: torch.Tensor, step: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the minimiser of `f_i(x) + |x - v_i|^2 / (2 step_i)` for each row of v.
 
-        Rows with a condition number above `HARD` use Newton's method, whose cost hardly depends on that number. The
-        other rows use the method of the base class.
+        Rows with a condition number above `MIN_CONDITION_FOR_NEWTON` use Newton's method, whose cost hardly depends
+        on that number. The other rows use the method of the base class.
         """
         step = step.expand(len(v), 1)
         ridges = 1 / step[:, 0].double().cpu().numpy()
         assert self.mu is not None
         # The condition number of a row's proximal problem is `(L + ridge) / (mu + ridge)`.
-        is_hard = self.L[nodes] + ridges > HARD * (self.mu[nodes] + ridges)
+        is_hard = self.L[nodes] + ridges > MIN_CONDITION_FOR_NEWTON * (self.mu[nodes] + ridges)
         if not is_hard.any():
             return super().local_prox(v, step, nodes)
         hard = np.flatnonzero(is_hard).tolist()

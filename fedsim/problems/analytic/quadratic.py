@@ -12,7 +12,7 @@ from fedsim.problems.analytic.compiled import GRADIENT, LOSS, CompiledProblem
 from fedsim.problems.analytic.record_sums import dot
 from fedsim.system.kernels import njit
 
-CACHED = 1 << 16  # number of values that fit into the cache
+VALUES_IN_CACHE = 1 << 16  # number of values that fit into the cache
 
 
 @njit(GRADIENT, cache=True)
@@ -99,7 +99,7 @@ class Quadratic(CompiledProblem):
         self.diagonal = curvature.ndim == 2
         self._refuse_unusable(curvature, centre)
         self.records = np.zeros(self.n, dtype=np.int64)
-        self._scratch = self.dim  # length of the scratch array of the compiled functions
+        self._scratch_length = self.dim  # length of the scratch array of the compiled functions
         self._store_coefficients(curvature, centre, numbers)
         self._set_constants(self._extreme_eigenvalues(curvature) if extremes is None else extremes)
 
@@ -235,12 +235,12 @@ def shuffle(values: NDArray[np.float64], rng: np.random.Generator) -> None:
     """Do the same as `rng.shuffle(values)`, but several times as fast if the values do not fit into the cache.
 
     This is a Fisher-Yates shuffle from the end, and `values[: last + 1]` is still unshuffled. `_continue_shuffle` gets
-    a batch of `CACHED` random words, each of which places at most one value. NumPy shuffles the rest once it fits into
-    the cache.
+    a batch of `VALUES_IN_CACHE` random words, each of which places at most one value. NumPy shuffles the rest once
+    it fits into the cache.
     """
     last = len(values) - 1
-    while last > CACHED:
-        last = _continue_shuffle(values, last, rng.integers(2**32, size=CACHED, dtype=np.uint32))
+    while last > VALUES_IN_CACHE:
+        last = _continue_shuffle(values, last, rng.integers(2**32, size=VALUES_IN_CACHE, dtype=np.uint32))
     rng.shuffle(values[: last + 1])
 
 

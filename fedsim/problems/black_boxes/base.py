@@ -16,7 +16,9 @@ from fedsim.components.registry import comes_with_fedsim
 from fedsim.errors import RunError, Unsupported
 from fedsim.system.generators import follow, seed_at, seeded
 
-HOPELESS = 10  # number of failed evaluations, without any success, after which fedsim reports a broken function
+MAX_FAILURES_WITHOUT_VALUE = (
+    10  # number of failed evaluations, without any success, after which fedsim reports a broken function
+)
 
 
 @dataclass(frozen=True)
@@ -61,8 +63,8 @@ class BlackBox(Problem):
         self.noise = noise
         self.records = np.zeros(n, dtype=np.int64)
         # For each client: whether it has ever returned a value, and how many of its evaluations had none.
-        self._known = np.zeros(n, dtype=bool)
-        self._missing = np.zeros(n, dtype=np.int64)
+        self._has_returned_value = np.zeros(n, dtype=bool)
+        self._n_failures = np.zeros(n, dtype=np.int64)
 
     @abstractmethod
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
@@ -134,7 +136,7 @@ class BlackBox(Problem):
             rows, columns = (values.isnan() & is_finite_point).nonzero(as_tuple=True)
             if not len(rows):
                 break
-            is_first_failure = n_failed == 0 and not self._missing.any()  # `_missing` counts those of earlier calls
+            is_first_failure = n_failed == 0 and not self._n_failures.any()
             if is_first_failure:
                 warnings.warn(f"{self.reason}; further failures are counted as `failures`", stacklevel=3)
             n_failed += len(rows)
@@ -153,18 +155,18 @@ class BlackBox(Problem):
         return self.values(points[:, None], nodes)[:, 0]
 
     def _refuse_broken(self, missing: torch.Tensor, nodes: Nodes) -> None:
-        """Raise a RunError for a client that has failed `HOPELESS` times and has never returned a value.
+        """Raise a RunError for a client that has failed `MAX_FAILURES_WITHOUT_VALUE` times and never gave a value.
 
-        `missing [rows, count]` marks the failures of this call. They are added to each client's total in `_missing`.
-        `_known` tells whether a client has ever returned a value.
+        `missing [rows, count]` marks the failures of this call. They are added to each client's total in `_n_failures`.
+        `_has_returned_value` tells whether a client has ever returned a value.
         """
         has_value = ~missing.all(dim=1).numpy()
-        self._known[nodes[has_value]] = True
-        np.add.at(self._missing, nodes, missing.sum(dim=1).numpy())
-        broken = nodes[~self._known[nodes] & (self._missing[nodes] >= HOPELESS)]
+        self._has_returned_value[nodes[has_value]] = True
+        np.add.at(self._n_failures, nodes, missing.sum(dim=1).numpy())
+        broken = nodes[~self._has_returned_value[nodes] & (self._n_failures[nodes] >= MAX_FAILURES_WITHOUT_VALUE)]
         if len(broken):
             raise RunError(
-                f"client {broken[0]} returned no value in {self._missing[broken[0]]} evaluations. The "
+                f"client {broken[0]} returned no value in {self._n_failures[broken[0]]} evaluations. The "
                 f"last error: {self.reason}"
             )
 

@@ -47,7 +47,7 @@ class Evaluate(Protocol):
         ...
 
 
-class Here:
+class InThisProcess:
     """Evaluates a function in this process. Error messages call it `name`.
 
     The caller restores the global random generators.
@@ -162,7 +162,7 @@ def _started(function_name: str, base_folder: str) -> Child:
 def serve(name: str, base: str) -> None:
     """Evaluate a function for the parent process, through standard input and output, until the parent exits."""
     questions, answers = pipes_to_parent()
-    evaluate = Here(registry.find("problem", name, Path(base)), name)
+    evaluate = InThisProcess(registry.find("problem", name, Path(base)), name)
     send(answers, True)
     with suppress(EOFError, OSError):
         while True:

@@ -69,11 +69,11 @@ class Attack(BlackBox):
         self._high = float(data.features.max())
         pixels = (data.features - self._low) / (self._high - self._low)
         labels = np.asarray(data.labels, dtype=np.int64)
-        self._models = [self._classifier(node, pixels[part], labels[part]) for node, part in enumerate(parts)]
+        self._models = [self._train_classifier(node, pixels[part], labels[part]) for node, part in enumerate(parts)]
         self._classes_by_client = [sorted({data.classes[c] for c in labels[part]}) for part in parts]
         self._image_pixels, self._true_label = self._choose_image(pixels, labels, image)
 
-    def _classifier(self, node: int, pixels: np.ndarray, labels: np.ndarray) -> torch.Tensor:
+    def _train_classifier(self, node: int, pixels: np.ndarray, labels: np.ndarray) -> torch.Tensor:
         rng = generator(self._p.seed, "classifier", node)
         return tanh_network.trained(self._widths, pixels, labels, rng, 1e-4, 60)
 

@@ -13,7 +13,7 @@ import torch
 from fedsim.api.problem import Nodes
 from fedsim.errors import InputError, RunError, Unsupported, quoted
 from fedsim.problems.black_boxes.constraints import own_function
-from fedsim.problems.black_boxes.evaluation import Here
+from fedsim.problems.black_boxes.evaluation import InThisProcess
 from fedsim.problems.black_boxes.user_functions import OwnBlackBox, OwnFailures, OwnParameters
 from fedsim.system.generators import follow, seeded
 
@@ -64,7 +64,7 @@ class Ranking(OwnBlackBox):
     only_ranks = True
 
     def __init__(self, p: RankingParameters, n: int, base: Path, rank: Callable[..., Any]) -> None:
-        super().__init__(p, n, base, Here(rank, p.function), {"function": p.function})
+        super().__init__(p, n, base, InThisProcess(rank, p.function), {"function": p.function})
         self._rank = rank
 
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:

@@ -23,11 +23,11 @@ from fedsim.components.trust import refuse_code
 from fedsim.errors import InputError
 from fedsim.problems.black_boxes.base import BlackBox, Failures
 from fedsim.problems.black_boxes.constraints import Box, Constraints, own_function
-from fedsim.problems.black_boxes.evaluation import Command, Evaluate, Failed, Here, InProcesses
+from fedsim.problems.black_boxes.evaluation import Command, Evaluate, Failed, InProcesses, InThisProcess
 from fedsim.problems.parameters import Parameters
 from fedsim.system.generators import seeded
 
-SHOWN = 10  # number of coordinates of a point that error messages show
+N_SHOWN_COORDINATES = 10  # number of coordinates of a point that error messages show
 SCRIPTS = (".py", ".sh", ".R", ".jl", ".m", ".pl")  # a first argument with such an ending is a script
 
 
@@ -88,7 +88,7 @@ class FunctionParameters(OwnParameters):
         """Return the problem. This imports the function."""
         function = own_function(self.function, "problem.function", base)
         if self.workers == 1 and self.failures.timeout is None:
-            return OwnBlackBox(self, n, base, Here(function, self.function), {"function": self.function})
+            return OwnBlackBox(self, n, base, InThisProcess(function, self.function), {"function": self.function})
         evaluate = InProcesses(self.function, base, self.failures.timeout)
         return OwnBlackBox(self, n, base, evaluate, {"function": self.function})
 
@@ -284,8 +284,11 @@ class OwnBlackBox(BlackBox):
         try:
             return self._evaluate(x, node, seed), ""
         except Failed as error:
-            shown = ", ".join(f"{v!r}" for v in x[:SHOWN].tolist())
-            return math.nan, f"{error}, for client {node} at x = [{shown}{', ...' if len(x) > SHOWN else ''}]"
+            shown = ", ".join(f"{v!r}" for v in x[:N_SHOWN_COORDINATES].tolist())
+            return (
+                math.nan,
+                f"{error}, for client {node} at x = [{shown}{', ...' if len(x) > N_SHOWN_COORDINATES else ''}]",
+            )
         finally:
             self.evaluations += 1
 

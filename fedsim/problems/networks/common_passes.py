@@ -16,7 +16,7 @@ from fedsim.problems.networks.row_gradients import RowGradients
 from fedsim.problems.networks.steps import Outcome
 from fedsim.problems.networks.tasks import Answers, Task
 
-RECORDS = 1024  # records of a pass
+RECORDS_PER_PASS = 1024  # records of a pass
 
 
 class CommonPasses:
@@ -42,7 +42,7 @@ class CommonPasses:
         self._parameters = x.clone()
         self._buffers = buffers.clone()
         # The records of all nodes are cut into passes of `_pass_size` records, which start at `_pass_begins`.
-        self._pass_size = min(rows.evaluation_size, RECORDS)
+        self._pass_size = min(rows.evaluation_size, RECORDS_PER_PASS)
         self._record_losses = np.zeros(len(lists.records))
         self._pass_begins = np.arange(0, len(lists.records), self._pass_size)
         self._is_known = np.zeros(len(self._pass_begins), bool)
@@ -85,7 +85,7 @@ class CommonPasses:
             part = slice(k * self._pass_size, (k + 1) * self._pass_size)
             with self._evaluator.evaluating(self._parameters, self._buffers, None):
                 records = torch.from_numpy(self._node_records.records[part]).to(self._parameters.device)
-                losses, outputs, labels = self._evaluator.of_records(records)
+                losses, outputs, labels = self._evaluator.evaluate_records(records)
             self._record_losses[part] = losses.numpy(force=True)
             if self._task.has_accuracy:
                 answers = Answers(self._task)

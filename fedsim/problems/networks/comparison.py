@@ -10,8 +10,9 @@ import torch
 
 from fedsim.data.record_lists import Parts
 
-STEP = 0.01  # length of a step in a comparison, relative to the length of the model
-KEPT = 1 << 16  # numbers of a gradient that are kept for a comparison, in addition to the norms of its tensors
+RELATIVE_STEP_LENGTH = 0.01  # length of a step in a comparison, relative to the length of the model
+# numbers of a gradient that are kept for a comparison, in addition to the norms of its tensors
+N_COMPARED_ENTRIES = 1 << 16
 
 
 class Samples(NamedTuple):
@@ -19,12 +20,12 @@ class Samples(NamedTuple):
 
     Attributes:
         batches: a few records of two nodes. The first batch is the longer one.
-        further: 48 records from all parts of the data set.
+        random_records: 48 records from all parts of the data set.
         labels: records with many different labels.
     """
 
     batches: Sequence[torch.Tensor]
-    further: torch.Tensor
+    random_records: torch.Tensor
     labels: torch.Tensor
 
 
@@ -49,7 +50,7 @@ def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
     records_with_many_labels = np.r_[_covering_the_labels(candidates, labels), candidates[:n_random_besides_covering]]
     return Samples(
         batches=(on_device(of_first_node), on_device(of_last_node)),
-        further=on_device(random_records),
+        random_records=on_device(random_records),
         labels=on_device(records_with_many_labels),
     )
 
@@ -84,7 +85,7 @@ class Summary(NamedTuple):
 def summary(g: torch.Tensor, sizes: list[int], buffers: torch.Tensor, loss: torch.Tensor) -> Summary:
     """Return the summary of a step with the gradient `g [dim]`. It needs little memory, even for a large model."""
     norms = torch.stack([part.norm() for part in g.split(sizes)])
-    return Summary(*(v.double().cpu().clone() for v in (g[:: 1 + len(g) // KEPT], norms, buffers, loss)))
+    return Summary(*(v.double().cpu().clone() for v in (g[:: 1 + len(g) // N_COMPARED_ENTRIES], norms, buffers, loss)))
 
 
 def close(expected: torch.Tensor, actual: torch.Tensor, tolerance: float, floor: float = 1e-3) -> bool:

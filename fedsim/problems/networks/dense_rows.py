@@ -18,7 +18,9 @@ from fedsim.problems.networks.layout import ModelLayout
 from fedsim.problems.networks.losses import PerRecord, cross_entropy
 from fedsim.system.kernels import njit
 
-FEW = 16  # up to this number of records, a matrix library needs more time to rearrange the weights than to multiply
+FEW_RECORDS = (
+    16  # up to this number of records, a matrix library needs more time to rearrange the weights than to multiply
+)
 ACTIVATIONS = {torch.nn.ReLU: False, torch.nn.Tanh: True}
 
 
@@ -74,12 +76,12 @@ def _gradient(widths, uses_tanh, records, labels, parameters, batch, weights, ou
     where they are. Otherwise it uses matrix products with a copy of them.
     """
     m = len(batch)
-    has_few_records = m <= FEW
+    has_few_records = m <= FEW_RECORDS
     # Plain constants have types of their own, for which numba would compile `_layer` again.
     start = np.int64(0)
     first_layer = np.int64(1)
     n_copied = 0 if has_few_records else m
-    copied_inputs = _taken(records, batch, n_copied)
+    copied_inputs = _copy_of_records(records, batch, n_copied)
 
     # Forward pass
     matrix, bias = _layer(parameters, start, widths, first_layer)
@@ -146,7 +148,7 @@ def _back_through_later_layers(
 
 
 @_part
-def _taken(records, which, count):  # pragma: no cover - compiled
+def _copy_of_records(records, which, count):  # pragma: no cover - compiled
     """Return a copy of the first `count` of the chosen records."""
     a = np.empty((count, records.shape[1]), records.dtype)
     for j in range(count):

@@ -22,12 +22,12 @@ from fedsim.errors import InputError, few
 from fedsim.problems.networks.classes import Classes, Predict, classes_of
 from fedsim.problems.networks.feeds import AsGiven, Collate, Converted, Feed, LabelForm
 from fedsim.problems.networks.layout import evaluating
-from fedsim.problems.networks.losses import FAILURES, OF_MODEL, Loss, mean_square, refuse_width
-from fedsim.problems.networks.objective import settle
+from fedsim.problems.networks.losses import FAILURES, OF_MODEL, Loss, check_output_width, mean_square
+from fedsim.problems.networks.objective import settle_loss
 from fedsim.problems.networks.proof import why_unproved
 from fedsim.problems.networks.reader import Reader, accepted_by
 from fedsim.problems.networks.steps import CustomStep, DefaultStep, Step
-from fedsim.problems.networks.tasks import DECLARED, Task
+from fedsim.problems.networks.tasks import TASK_BY_NAME, Task
 from fedsim.system.modules import copied
 
 CPU = torch.device("cpu")
@@ -96,7 +96,7 @@ class Form(ABC):
         """Return the batches of the training, test or validation records."""
 
     @abstractmethod
-    def why_plain(self, model: torch.nn.Module, feed: Feed) -> str | None:
+    def plain_loop_reason(self, model: torch.nn.Module, feed: Feed) -> str | None:
         """Return the reason why no shortcut is allowed, or None."""
 
     def evaluation_size(self, fitting: int) -> int:
@@ -117,7 +117,7 @@ class CustomForm(Form):
     def __init__(self, model: torch.nn.Module, custom: Custom, data: Data, precision: torch.dtype | None) -> None:
         super().__init__(model, data, precision)
         self._collate = custom.collate
-        self.task = DECLARED[custom.task]  # the task that the user has named
+        self.task = TASK_BY_NAME[custom.task]  # the task that the user has named
         # `Originals` are the user's unconverted records. Converted ones may have renumbered labels.
         if not isinstance(data.features, Originals):
             self.notes += _renumbering_notes(data)
@@ -137,7 +137,7 @@ class CustomForm(Form):
     def feed(self, table: Data, device: torch.device) -> Feed:
         return AsGiven(table, self._collate, self._dtype, device)
 
-    def why_plain(self, model: torch.nn.Module, feed: Feed) -> str:
+    def plain_loop_reason(self, model: torch.nn.Module, feed: Feed) -> str:
         return "it has a custom step"
 
 
@@ -205,7 +205,7 @@ class ShortForm(Form):
         loss = self._loss
         is_mean_over_records = loss.by_records  # Such a loss needs no joining.
         # The model computes the loss itself, adds its `aux_loss`, or hands its whole result to the loss.
-        needs_more_than_scores = loss.of_model or loss.auxiliary or loss.gets_all
+        needs_more_than_scores = loss.is_computed_by_model or loss.auxiliary or loss.gets_whole_result
         return is_independent and not is_mean_over_records and not needs_more_than_scores
 
     def step(self, model: torch.nn.Module, function: Any) -> DefaultStep:
@@ -214,15 +214,15 @@ class ShortForm(Form):
     def feed(self, table: Data, device: torch.device) -> Feed:
         return Converted(table, self._label_form, self._dtype, device)
 
-    def why_plain(self, model: torch.nn.Module, feed: Feed) -> str | None:
+    def plain_loop_reason(self, model: torch.nn.Module, feed: Feed) -> str | None:
         """Return why the model must train in the plain loop, node by node, or None if faster ways are safe.
 
-        Records that are read on demand (`Batches`) state their own reason. `of_model` means that the model computes the
-        loss. The last check inspects the model's structure with the inputs of one record.
+        Records that are read on demand (`Batches`) state their own reason. The last check inspects the model's
+        structure with the inputs of one record.
         """
         if isinstance(self._data.features, Batches):
             return self._data.features.why
-        if self._loss.of_model or self._loss.auxiliary:
+        if self._loss.is_computed_by_model or self._loss.auxiliary:
             return "it computes its own loss"
         if not self._loss.is_mean:
             return "its loss is no known mean over records"
@@ -278,7 +278,7 @@ class ShortForm(Form):
         """
         has_named_no_loss = self._users_loss_argument is None
         may_use_models_loss = self._users_loss_argument == OF_MODEL or (
-            has_named_no_loss and self._reader(model).label_name
+            has_named_no_loss and self._reader(model).label_argument
         )
         prefers_axis = self._data.has_label_axis and (self._loss.is_of_user or may_use_models_loss)
         if prefers_axis:
@@ -293,11 +293,11 @@ class ShortForm(Form):
         """Choose and store the loss for labels without an added axis. Return the trial records' scores and labels."""
         self._label_form = self._label_form._replace(has_axis=False)
         step, feed = self._prepare_trial(model, candidate_loss)
-        # `settle` runs the model, and records in `step.loss` which loss to use.
-        scores, notes = settle(step.read, step.loss, self._users_loss_argument, feed, self._trial_records)
+        # `settle_loss` runs the model, and records in `step.loss` which loss to use.
+        scores, notes = settle_loss(step.read, step.loss, self._users_loss_argument, feed, self._trial_records)
         self._loss = step.loss
         self.notes += notes
-        if has_tried_axis and (step.loss.is_of_user or step.loss.of_model):
+        if has_tried_axis and (step.loss.is_of_user or step.loss.is_computed_by_model):
             self.notes.append("the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step")
         _, labels = feed(self._trial_records)
         return scores, labels
@@ -305,17 +305,17 @@ class ShortForm(Form):
     def _choose_loss_with_label_axis(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor] | None:
         """Try the loss with labels `[m, 1]`. Return the scores and labels `[m]` of the trial records, or None.
 
-        `settle` runs the model, and decides on the loss. If the loss fits such labels, this method stores it in `_loss`
-        and adds to `notes`.
+        `settle_loss` runs the model, and decides on the loss. If the loss fits such labels, this method stores it in
+        `_loss` and adds to `notes`.
         """
         self._label_form = self._label_form._replace(has_axis=True)
         step, feed = self._prepare_trial(model, function)
         try:
-            output, notes = settle(step.read, step.loss, self._users_loss_argument, feed, self._trial_records)
+            output, notes = settle_loss(step.read, step.loss, self._users_loss_argument, feed, self._trial_records)
         except InputError:
             return None
         # Only a loss of the user or the model keeps the label axis, and only if it does not broadcast it.
-        is_of_user_or_model = step.loss.is_of_user or step.loss.of_model
+        is_of_user_or_model = step.loss.is_of_user or step.loss.is_computed_by_model
         if not is_of_user_or_model or _broadcasts(step, feed):
             return None
         self._loss = step.loss
@@ -334,8 +334,8 @@ class ShortForm(Form):
         """Check the model's trial `output`, find the label that the loss ignores, and return the prediction task."""
         loss = self._loss
         all_labels = self.feed(self._data, CPU).labels
-        refuse_width(output, labels, self._data, model_name, loss)
-        if not loss.of_model:
+        check_output_width(output, labels, self._data, model_name, loss)
+        if not loss.is_computed_by_model:
             stride = 1 + all_labels.numel() // 2**20  # About a million labels suffice.
             loss.find_ignored(output, all_labels[::stride])
         return self._infer_task(output, labels, all_labels, predict)
@@ -356,7 +356,7 @@ class ShortForm(Form):
                 return task
         # Losses of torch need two classes as the numbers 0.0 and 1.0. They get a rule for scores such as the AUC.
         rule = classes_of(output, labels.long(), self._loss, predict=None) if predicts_zero_or_one else None
-        return Task(self._with_targets, rule, has_numbers=is_real_valued)
+        return Task(self._with_targets, rule, predicts_numbers=is_real_valued)
 
     def _task_with_accuracy(
         self, output: Any, labels: torch.Tensor, predict: Predict | None, is_real_valued: bool
@@ -367,7 +367,7 @@ class ShortForm(Form):
             return None
         if rule.note:
             self.notes.append(rule.note)
-        return Task(self._with_targets, rule, has_accuracy=True, has_numbers=is_real_valued)
+        return Task(self._with_targets, rule, has_accuracy=True, predicts_numbers=is_real_valued)
 
     def _with_targets(self, outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
         """Return the outputs, and the labels that the loss compares them with."""
@@ -387,7 +387,7 @@ class ShortForm(Form):
         """Yield a note on whether the `aux_loss` that a model returns counts in the loss."""
         aux_factor = self._loss.auxiliary
         model_returns_aux = self._loss.has_auxiliary
-        loss_sees_whole_output = self._loss.gets_all  # The user's loss then decides for itself.
+        loss_sees_whole_output = self._loss.gets_whole_result  # The user's loss then decides for itself.
         if aux_factor:
             yield f"the loss includes the model's aux_loss, with the factor {aux_factor:g}"
         elif model_returns_aux and not loss_sees_whole_output:

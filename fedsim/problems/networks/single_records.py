@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from fedsim.api.per_record import CHUNK_BYTES, Explicit, Gradients, RecordGradients
 from fedsim.errors import Unsupported
-from fedsim.problems.networks.comparison import STEP, close
+from fedsim.problems.networks.comparison import RELATIVE_STEP_LENGTH, close
 from fedsim.problems.networks.loop import Loop
 from fedsim.problems.networks.losses import FAILURES
 from fedsim.problems.networks.node_records import NodeRecords
@@ -46,7 +46,7 @@ class PlainRecords:
         """Return the gradients `[m, dim]` at x of the m records with the numbers `places`, one after another."""
         gradients = x.new_empty(len(places), len(x))
         for row, place in zip(gradients, places, strict=True):
-            row.copy_(self.loop.of_record(x, place))
+            row.copy_(self.loop.gradient_of_record(x, place))
         return gradients
 
 
@@ -68,10 +68,10 @@ class MappedRecords(PlainRecords):
 
     def _gradients(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
         with suppress(*FAILURES), warnings.catch_warnings(action="ignore"):
-            return self.mapped(places, x)
+            return self.vmapped_gradients(places, x)
         return super()._gradients(places, x)
 
-    def mapped(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+    def vmapped_gradients(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
         """Return the gradient at x of each of the m records with the numbers `places`, as `[m, dim]`, by `vmap`.
 
         Raises:
@@ -120,12 +120,12 @@ def is_mean_of_records(loop: Loop, places: torch.Tensor) -> bool:
     batch_gradient = torch.empty_like(x)
     with seeded(0):
         weighted_sum = sum(
-            float(weight) * loop.of_record(x, place) for weight, place in zip(weights, places, strict=True)
+            float(weight) * loop.gradient_of_record(x, place) for weight, place in zip(weights, places, strict=True)
         )
-        # `of_record` has loaded x into the model. The empty state gives the model its initial attributes.
+        # `gradient_of_record` has loaded x into the model. The empty state gives the model its initial attributes.
         with loop.in_state({}):
             mean_weight = float(weights.sum()) / len(places)
-            loop.write(places, weights=x.new_full(places.shape, mean_weight), out=batch_gradient)
+            loop.write_gradient(places, weights=x.new_full(places.shape, mean_weight), out=batch_gradient)
     # The results must share 40% of the digits of the model's least precise type, but never more than four digits.
     tolerance = max(1e-4, loop.effects.epsilon**0.4)
     return close(batch_gradient, torch.as_tensor(weighted_sum), tolerance)
@@ -148,7 +148,7 @@ def first_that_agrees(
                 if isinstance(shortcut, MappedRecords):
                     # This probe raises an error if vmap fails. In normal use, the shortcut would hide the failure: it
                     # would try vmap in every call, and then fall back on the slow loop.
-                    shortcut.mapped(plain.table.of(0)[trial_records], expected[0].x)
+                    shortcut.vmapped_gradients(plain.table.of(0)[trial_records], expected[0].x)
                 actual = [_result_at(shortcut, trial_records, reference.x) for reference in expected]
         except FAILURES:
             continue
@@ -183,7 +183,7 @@ def _reference_results(plain: PlainRecords, records: NDArray[np.int64]) -> list[
     """
     start = plain.loop.layout.initial
     at_start = _result_at(plain, records, start)
-    step_size = STEP * start.norm().clamp(min=1) / at_start.gradient_sum.norm().clamp(min=1e-6)
+    step_size = RELATIVE_STEP_LENGTH * start.norm().clamp(min=1) / at_start.gradient_sum.norm().clamp(min=1e-6)
     after_step = start - step_size * at_start.gradient_sum
     return [at_start, _result_at(plain, records, after_step)]
 

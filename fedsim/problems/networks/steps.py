@@ -161,20 +161,20 @@ class DefaultStep(Step):
         self.loss = loss
         self.by_records = loss.by_records  # whether the loss of a batch is the mean of the losses of its records
         self.joins_parts = joins_parts
-        model_computes_loss = loss.of_model
+        model_computes_loss = loss.is_computed_by_model
         model_adds_term = loss.auxiliary
-        loss_reads_whole_model_result = loss.gets_all
+        loss_reads_whole_model_result = loss.gets_whole_result
         # In these cases, the outputs alone do not give the loss. It needs the forward pass.
         self.needs_pass = bool(model_computes_loss or model_adds_term or loss_reads_whole_model_result)
 
     def __call__(self, inputs: Any, labels: Any) -> Outcome:
         """Pass a batch through the model, and return its loss, scores and labels, and its weight in an evaluation."""
         weight = None  # stands for the number of records
-        ignores_some_labels = self.loss.some
+        ignores_some_labels = self.loss.skips_ignored_labels
         if ignores_some_labels:
             labelled_share_by_record = self.loss.amounts(labels)
             weight = labelled_share_by_record.sum()
-        model_computes_loss = self.loss.of_model
+        model_computes_loss = self.loss.is_computed_by_model
         if model_computes_loss:
             value, scores = self._models_own_loss(inputs, labels)
         else:
@@ -187,7 +187,7 @@ class DefaultStep(Step):
 
         `if_labelled` replaces the loss by 0 if all labels of the batch are ignored.
         """
-        result = self.read.result(inputs, labels if self.read.label_name else None)
+        result = self.read.result(inputs, labels if self.read.label_argument else None)
         value, scores = loss_and_scores_in(result)
         assert value is not None
         return self.loss.if_labelled(value.mean(), labels), scores
@@ -196,7 +196,7 @@ class DefaultStep(Step):
         """Return the loss of a model's result, with its `aux_loss` if this counts, and its scores."""
         loss = self.loss
         scores = scores_in(result)
-        gets_whole_result = loss.gets_all and not isinstance(result, torch.Tensor)
+        gets_whole_result = loss.gets_whole_result and not isinstance(result, torch.Tensor)
         value = loss(result if gets_whole_result else scores, labels)
         auxiliary_term = field_of(result, "aux_loss") if loss.auxiliary else None
         if auxiliary_term is not None:
@@ -207,9 +207,9 @@ class DefaultStep(Step):
         return self.read(inputs, tensors)
 
     def loss_of(self, outputs: Any, labels: Any) -> torch.Tensor:
-        if self.by_records and not self.loss.some:
-            return self.loss.each(outputs, labels)
-        return self.loss(outputs, self.loss.targets(labels) if self.loss.shifts else labels)
+        if self.by_records and not self.loss.skips_ignored_labels:
+            return self.loss.per_record(outputs, labels)
+        return self.loss(outputs, self.loss.targets(labels) if self.loss.shifts_labels else labels)
 
     def amounts(self, labels: torch.Tensor) -> torch.Tensor:
         return self.loss.amounts(labels)
@@ -217,7 +217,7 @@ class DefaultStep(Step):
     def weighted(self, inputs: Any, labels: Any, weights: torch.Tensor) -> torch.Tensor:
         by_label = weights * self.amounts(labels).to(weights)
         factor = weights.sum() / by_label.sum().clamp(min=torch.finfo(weights.dtype).eps ** 2)
-        return factor * (by_label * self.loss.each(self.read(inputs), labels)).sum()
+        return factor * (by_label * self.loss.per_record(self.read(inputs), labels)).sum()
 
     def in_parts(self, fetch: Fetch, parts: Sequence[torch.Tensor]) -> Outcome:
         """Pass a large batch through the model one part at a time, and compute the loss of the joined outputs.

@@ -27,16 +27,16 @@ class Task:
             count become -100.
         rule: how outputs predict classes, or None if they do not.
         has_accuracy: whether runs record the accuracy by default.
-        has_numbers: whether the outputs predict real numbers.
+        predicts_numbers: whether the outputs predict real numbers.
     """
 
     compared: Callable[[Any, Any], Pair]
     rule: Classes | None = None
     has_accuracy: bool = False
-    has_numbers: bool = False
+    predicts_numbers: bool = False
 
     @property
-    def kinds(self) -> tuple[str, ...]:
+    def output_kinds(self) -> tuple[str, ...]:
         """The kinds of answers that metrics can use: `classes`, `scores` and `numbers`, or else only `loss`.
 
         A `rule` turns outputs into classes. The outputs are also scores of the classes, unless the user's own function
@@ -47,7 +47,7 @@ class Task:
             kinds.append("classes")
             if self.rule.predict is None:
                 kinds.append("scores")
-        if self.has_numbers:
+        if self.predicts_numbers:
             kinds.append("numbers")
         return tuple(kinds) if kinds else ("loss",)
 
@@ -55,7 +55,7 @@ class Task:
         """Return whether all labels that `compared` has returned are missing."""
         if self.rule is not None:
             return bool((labels == IGNORED).all())
-        return self.has_numbers and bool(labels.isnan().all())
+        return self.predicts_numbers and bool(labels.isnan().all())
 
 
 def _tensors(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
@@ -134,10 +134,10 @@ def _with_record_axis(outputs: Any, labels: Any) -> Pair:
     return outputs, labels
 
 
-DECLARED: dict[str | None, Task] = {
+TASK_BY_NAME: dict[str | None, Task] = {
     "classes": Task(_of_classes, Classes(axis=1), has_accuracy=True),
     "binary": Task(_of_binary, Classes(), has_accuracy=True),
-    "numbers": Task(_of_numbers, has_numbers=True),
+    "numbers": Task(_of_numbers, predicts_numbers=True),
     None: Task(_with_record_axis),
 }
 """The tasks of a custom step, by name."""

@@ -72,8 +72,8 @@ def test_extreme_constants_are_those_of_all_nodes(monkeypatch: pytest.MonkeyPatc
         plain = make()
         assert plain.largest_L == plain.L.max()
         with monkeypatch.context() as patch:
-            patch.setattr(compiled, "MANY", 1)
-            patch.setattr(extreme_constants, "FIRST", 3)
+            patch.setattr(compiled, "MIN_NODES_FOR_BOUNDS", 1)
+            patch.setattr(extreme_constants, "N_EXACT_FIRST", 3)
             fast = make()
             assert (fast.largest_L, fast.smallest_mu) == (plain.L.max(), np.min(plain.mu))  # type: ignore[arg-type]
             assert "L" not in vars(fast)
@@ -85,7 +85,7 @@ def test_minimiser_of_many_records_is_as_accurate(monkeypatch: pytest.MonkeyPatc
     numbers = Data(data.features * [1.0, 1e-3, 1e5, 1.0], data.labels * 1.0, {}, "toy", "regression")
     problem = LeastSquares(numbers, parts, 0.01)
     exact = problem.optimum()
-    monkeypatch.setattr(least_squares, "LARGE", 0)
+    monkeypatch.setattr(least_squares, "NORMAL_EQUATIONS_FROM", 0)
     fast = problem.optimum()
     assert exact is not None
     assert fast is not None

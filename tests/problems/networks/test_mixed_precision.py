@@ -23,7 +23,7 @@ def plain_gradient(model, inputs, labels, dtype=None):
 @pytest.mark.parametrize("large", [1, 1 << 20])
 def test_gradients_with_mixed_precision_are_those_of_a_torch_loop(large, monkeypatch):
     """Parameters and gradients are float32, and products bfloat16. Large models give the same bits as small ones."""
-    monkeypatch.setattr(loop, "LARGE", large)
+    monkeypatch.setattr(loop, "MANY_PARAMETERS", large)
     model, (inputs, labels) = Tied(), texts()
     problem = fedsim.Network(model, (inputs, labels), mixed_precision=torch.bfloat16).problem(1, 0, None)
     x, nodes = problem.initial[None], problem.parts[0]
@@ -43,13 +43,13 @@ def test_a_large_batch_is_computed_in_parts_that_fit_into_the_memory(monkeypatch
     problem = fedsim.Network(model, (inputs, labels)).problem(1, 0, None)
     x, nodes = problem.initial[None], problem.parts[0]
     whole = plain_gradient(model, {name: value[nodes] for name, value in inputs.items()}, labels[nodes])
-    monkeypatch.setattr(problem._rows, "size", 5)
-    step = problem._rows.step
-    monkeypatch.setattr(problem._rows, "step", Mock(wraps=step, by_records=True, joins_parts=False))
+    monkeypatch.setattr(problem._gradient_engine, "size", 5)
+    step = problem._gradient_engine.step
+    monkeypatch.setattr(problem._gradient_engine, "step", Mock(wraps=step, by_records=True, joins_parts=False))
     for large in (1, 1 << 20):
-        monkeypatch.setattr(loop, "LARGE", large)
+        monkeypatch.setattr(loop, "MANY_PARAMETERS", large)
         assert torch.allclose(problem.gradient(x, [0])[0], whole, atol=1e-7)
-    assert [len(call.args[1]) for call in problem._rows.step.call_args_list[:3]] == [5, 5, 2]
+    assert [len(call.args[1]) for call in problem._gradient_engine.step.call_args_list[:3]] == [5, 5, 2]
 
 
 def test_mixed_precision_is_refused_where_it_does_not_work(tmp_path):

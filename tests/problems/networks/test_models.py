@@ -82,7 +82,7 @@ def by_autograd(problem, x, node):
     leaves = {n: p.detach().clone() for n, p in problem._model.named_parameters()}
     for (name, old), new in zip(list(leaves.items()), x.split([p.numel() for p in leaves.values()]), strict=True):
         leaves[name] = new.reshape(old.shape).clone().requires_grad_()
-    a, b = problem._rows.feed(torch.arange(len(problem.data)))
+    a, b = problem._gradient_engine.feed(torch.arange(len(problem.data)))
     own = torch.from_numpy(np.sort(problem.parts[node]))
     output = functional_call(problem._model, leaves, (a[own],))
     torch.nn.functional.cross_entropy(output.flatten(0, -2), b[own].flatten()).backward()
@@ -343,7 +343,7 @@ def test_written_out_gradients_of_linear_layers_are_those_of_autograd(hidden, ac
     data = Data(rng.standard_normal((40, 20)), rng.integers(5, size=40), {}, "made", "multiclass", tuple("abcde"))
     parts = [np.arange(40)[k::5] for k in range(5)]
     problem = ModuleProblem(mlp(20, 5, hidden, 0, activation), data, parts, "cross_entropy", dtype=dtype)
-    rows, written = problem._rows, problem._rows._dense
+    rows, written = problem._gradient_engine, problem._gradient_engine._dense
     assert written is not None
     x = problem.start(np.arange(5)) + torch.from_numpy(0.1 * rng.standard_normal((5, problem.dim))).to(problem.dtype)
     places, weights = torch.from_numpy(rng.integers(40, size=(5, 19))), torch.full((5, 19), 1 / 19, dtype=problem.dtype)

@@ -377,7 +377,7 @@ def test_outer_variables_that_change_are_named(tmp_path):
 
 def test_a_backward_pass_inside_the_step_is_not_part_of_the_gradient(tmp_path, monkeypatch):
     """Adversarial training equals plain torch, also for a model whose gradients are collected tensor by tensor."""
-    monkeypatch.setattr(loop, "LARGE", 1)
+    monkeypatch.setattr(loop, "MANY_PARAMETERS", 1)
 
     def adversarial(model, batch):
         inputs = batch[0].clone().requires_grad_()
