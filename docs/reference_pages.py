@@ -17,7 +17,7 @@ from fedsim.components.factory import keys_of
 from fedsim.problems.parameters import PERCEPTRONS
 from fedsim.scenario.sections import PLAIN
 from fedsim.scenario.selection import Select
-from fedsim.topology.generators import SHORT, keys_of_kind, maker
+from fedsim.topology.generators import BUILT_IN_GENERATORS, generator_of_kind, keys_of_kind
 from fedsim.topology.sections import GraphFile, Mixing, Rates
 
 ROOT = Path(__file__).parent.parent
@@ -166,10 +166,10 @@ def _is_common(key: Key, common: list[Group]) -> bool:
 def topology_page() -> str:
     """Return the reference of the graphs that fedsim generates. Their keys are explained by the description."""
     lines = ["# Topologies", "", TOPOLOGIES, "", row("kind", "keys", "description"), "|---|---|---|"]
-    for kind in (*SHORT, "server"):
+    for kind in (*BUILT_IN_GENERATORS, "server"):
         keys = [key for key in keys_of_section(keys_of_kind(kind)) if key.name not in ("name", "order")]
         texts = [f"`{key.name}: {key.default}`" if key.default else f"`{key.name}`" for key in keys]
-        lines.append(row(f"`{kind}`", ", ".join(texts), summary(maker(kind))))
+        lines.append(row(f"`{kind}`", ", ".join(texts), summary(generator_of_kind(kind))))
     return "\n".join([*lines, ""])
 
 

@@ -102,9 +102,9 @@ def describe(section: str, kind: str) -> str:
     from fedsim.cli.keys import text_of
 
     if section == "topology":
-        from fedsim.topology.generators import keys_of_kind, maker
+        from fedsim.topology.generators import generator_of_kind, keys_of_kind
 
-        documented = maker(kind)
+        documented = generator_of_kind(kind)
         keys_class = keys_of_kind(kind)
     else:
         documented = keys_class = _class_of(section, kind)

@@ -223,7 +223,7 @@ def make(cls: type, values: Mapping[str, Any], base: Path = Path(), at: Key = ()
     return component
 
 
-def described_in(made: Any, at: Key = ()) -> dict[str, Any]:
+def build_described_fields(made: Any, at: Key = ()) -> dict[str, Any]:
     """Build the components that the object `made` still holds as plain data. Return the new values by field name.
 
     For example, a script may pass `compress={"kind": "top_k", ...}` to a constructor, or a list as a schedule. `at` is
@@ -248,7 +248,7 @@ def _rebuilt_nested_components(values: Mapping[str, Any], at: Key) -> dict[str, 
     copies = {}
     for name, value in values.items():
         is_component = is_dataclass(value) and not isinstance(value, type)
-        built_fields = described_in(value, (*at, name)) if is_component else {}
+        built_fields = build_described_fields(value, (*at, name)) if is_component else {}
         if built_fields:
             # Components are frozen, so the built fields are set in a copy.
             copies[name] = copy(value)

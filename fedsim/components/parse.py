@@ -56,16 +56,16 @@ class _QuickLoader(yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoade
 class Lines:
     """The line of every key in a file by its path, the lines of repeated keys, and the number of values."""
 
-    values: int = 0
-    of: dict[tuple[str, ...], int] = field(default_factory=dict)
-    again: list[tuple[tuple[str, ...], int]] = field(default_factory=list)
+    n_values: int = 0
+    line_by_path: dict[tuple[str, ...], int] = field(default_factory=dict)
+    repeated_keys: list[tuple[tuple[str, ...], int]] = field(default_factory=list)
 
     def nearest(self, path: Iterable[str]) -> int | None:
         """Return the line of a key, or of the closest section around it."""
         parts = tuple(str(p) for p in path)
         while parts:
-            if parts in self.of:
-                return self.of[parts]
+            if parts in self.line_by_path:
+                return self.line_by_path[parts]
             parts = parts[:-1]
         return None
 
@@ -249,17 +249,17 @@ def _error_message(error: yaml.YAMLError) -> str:
 
 
 def _record_lines(node: yaml.Node, path: tuple[str, ...], lines: Lines, name: str, inside: tuple[int, ...]) -> None:
-    """Enter the line of every key below a YAML node in `lines.of`, and that of a repeated key in `lines.again`.
+    """Enter the line of every key below a YAML node in `lines.line_by_path`, or in `lines.repeated_keys`.
 
-    `path` leads to the node, `name` is the file's name, and `inside` has the ids of the enclosing nodes. `lines.values`
-    counts all nodes. Raise an InputError if an alias contains itself, or if there are too many nodes.
+    `path` leads to the node, `name` is the file's name, and `inside` has the ids of the enclosing nodes.
+    `lines.n_values` counts all nodes. Raise an InputError if an alias contains itself, or if there are too many nodes.
     """
     if id(node) in inside:
         raise InputError(
             f"{name}:{node.start_mark.line + 1}: {'.'.join(path)} contains itself. Remove the alias *{path[-1]}"
         )
-    lines.values += 1
-    if lines.values > MAX_VALUES_PER_FILE:
+    lines.n_values += 1
+    if lines.n_values > MAX_VALUES_PER_FILE:
         line = lines.nearest(path[:1]) or 1
         raise InputError(
             f"{name}:{line}: {path[0]}: more than {MAX_VALUES_PER_FILE:,} values in this file. Check for nested anchors"
@@ -267,10 +267,10 @@ def _record_lines(node: yaml.Node, path: tuple[str, ...], lines: Lines, name: st
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
             place = (*path, str(key.value))
-            if place in lines.of:
-                lines.again.append((place, key.start_mark.line + 1))
+            if place in lines.line_by_path:
+                lines.repeated_keys.append((place, key.start_mark.line + 1))
             else:
-                lines.of[place] = key.start_mark.line + 1
+                lines.line_by_path[place] = key.start_mark.line + 1
             _record_lines(value, place, lines, name, (*inside, id(node)))
     elif isinstance(node, yaml.SequenceNode):
         for index, value in enumerate(node.value):

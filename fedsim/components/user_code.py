@@ -237,7 +237,8 @@ def _has_hash(file: Path, known: str) -> bool:
 def files_of(module: str, base: Path) -> dict[str, Path]:
     """Return the files of the user's modules that `file.py` or `package.module` may import, by name. No code runs.
 
-    The files are also recorded, so that `unforeseen` can tell them from files that only dynamic imports load.
+    The files are also recorded, so that `dynamic_import_hashes` can tell them from files that only dynamic imports
+    load.
     """
     file = _named_file(module, base)
     if file is None:
@@ -257,20 +258,20 @@ def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
     return {name: hash_of(files[name]) for name in sorted(files)}
 
 
-def unforeseen(base: Path, own: Collection[str] = ()) -> dict[str, str]:
+def dynamic_import_hashes(base: Path, known_hashes: Collection[str] = ()) -> dict[str, str]:
     """Return the hash, by path, of the user's files that a run may have imported dynamically, as by `import_module`.
 
     Args:
         base: the scenario's folder. Paths of files inside it are relative to it.
-        own: hashes of the files that the run is already known to need.
+        known_hashes: hashes of the files that the run is already known to need.
     """
     base = base.resolve()
-    has_dynamic_imports = any(file_hash in _hashes_with_dynamic_imports for file_hash in own)
+    has_dynamic_imports = any(file_hash in _hashes_with_dynamic_imports for file_hash in known_hashes)
     hashes = {}
     for file, file_hash in sorted(_loaded_by_fedsim.values()):
         is_reached_by_no_import_statement = file not in _statically_known_files
         # A dynamic import may also get a module that an earlier run has loaded, which leaves no trace.
-        may_be_reused_from_other_run = has_dynamic_imports and file_hash not in own
+        may_be_reused_from_other_run = has_dynamic_imports and file_hash not in known_hashes
         if is_reached_by_no_import_statement or may_be_reused_from_other_run:
             path = file.relative_to(base) if file.is_relative_to(base) else file
             hashes[str(path)] = file_hash
@@ -278,14 +279,15 @@ def unforeseen(base: Path, own: Collection[str] = ()) -> dict[str, str]:
 
 
 def changed(hashes: Mapping[str, str], base: Path) -> list[str]:
-    """Return the files in an earlier result of `unforeseen` that have changed since."""
+    """Return the files in an earlier result of `dynamic_import_hashes` that have changed since."""
     return [file for file, known in hashes.items() if not _has_hash(base / file, known)]
 
 
 def _reachable_files(names: Iterable[str], base: Path) -> dict[str, Path]:
     """Return the files of the user's modules `names`, of their packages, and of all that they import, by module name.
 
-    The files are also recorded, so that `unforeseen` can tell them from files that only dynamic imports load.
+    The files are also recorded, so that `dynamic_import_hashes` can tell them from files that only dynamic imports
+    load.
     """
     files: dict[str, Path] = {}
     spec_cache: dict[str, ModuleSpec | None] = {}

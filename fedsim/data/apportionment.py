@@ -31,7 +31,7 @@ def apportion(total: int, shares: NDArray[np.float64]) -> NDArray[np.int64]:
     return counts
 
 
-def raise_to(counts: NDArray[np.int64], least: int) -> NDArray[np.int64]:
+def with_min_row_sums(counts: NDArray[np.int64], least: int) -> NDArray[np.int64]:
     """Return `counts` `[n, classes]` with row sums of at least `least` and unchanged column sums.
 
     Single records are moved from the row that currently has the most records, out of its largest class.

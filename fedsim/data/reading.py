@@ -123,10 +123,10 @@ def _of_arrays(inputs: Any, labels: Any) -> Pairs:
         if _is_too_large(first, len(inputs)):
             batches = _batches(read_inputs, len(inputs), first, why=TOO_LARGE)
             return Pairs(batches, as_labels(labels), _notes_on(inputs))
-    return Pairs(_in_memory(as_inputs(inputs)), as_labels(labels), _notes_on(inputs))
+    return Pairs(_tensor_or_batches(as_inputs(inputs)), as_labels(labels), _notes_on(inputs))
 
 
-def _in_memory(inputs: Inputs) -> torch.Tensor | Batches:
+def _tensor_or_batches(inputs: Inputs) -> torch.Tensor | Batches:
     """Return a single input as it is, and named inputs as a reader of batches."""
     if isinstance(inputs, torch.Tensor):
         return inputs
@@ -214,7 +214,7 @@ def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
         if watch is not None:
             reason_for_batches = watch.reason() or _why_different(read, inputs, labels)
         if reason_for_batches is None:
-            return Pairs(_in_memory(inputs), labels, notes)
+            return Pairs(_tensor_or_batches(inputs), labels, notes)
 
     notes += _notes_on_unseeded_randomness(which, reason_for_batches, watch)
     labels, label_notes = _labels_of_large(reader, is_constant) if is_large else (reader.all_labels(), ())

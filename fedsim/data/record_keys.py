@@ -13,14 +13,14 @@ from fedsim.data.batches import LABELS
 from fedsim.errors import InputError
 
 INPUTS = ("image", "img", "x", "input", "inputs", "input_ids", "pixel_values", "text")
-TOKENS = ("attention_mask", "token_type_ids")  # further outputs of a tokenizer, in addition to input_ids
+TOKENIZER_EXTRA_KEYS = ("attention_mask", "token_type_ids")  # further outputs of a tokenizer, in addition to input_ids
 
 
 class Accepted(NamedTuple):
     """The arguments of a network's `forward`: their names, and whether it takes any others (`**kwargs`)."""
 
     names: tuple[str, ...]
-    is_open: bool = False
+    has_kwargs_parameter: bool = False
 
 
 class Keys:
@@ -90,20 +90,21 @@ class Keys:
     def _further_inputs(self, item: Mapping[str, Any], usable_keys: list[str], input_key: str) -> list[str]:
         """Return the usable keys of the record `item` that the network gets besides its main input, `input_key`.
 
-        A tokenizer's further outputs (`TOKENS`) come first.
+        A tokenizer's further outputs (`TOKENIZER_EXTRA_KEYS`) come first.
         """
         argument_names = self._accepted.names if self._accepted else ()
-        has_kwargs = self._accepted is not None and self._accepted.is_open
+        has_kwargs = self._accepted is not None and self._accepted.has_kwargs_parameter
         may_take_any_name = has_kwargs or not argument_names
 
         wanted = set(argument_names)
         if input_key == "input_ids" and may_take_any_name:
-            wanted.update(TOKENS)
+            wanted.update(TOKENIZER_EXTRA_KEYS)
         if has_kwargs:
             wanted.update(key for key in usable_keys if _is_array(item[key]))
 
         chosen = [key for key in usable_keys if key in wanted and key != input_key]
-        return [key for key in TOKENS if key in chosen] + [key for key in chosen if key not in TOKENS]
+        tokenizer_keys = [key for key in TOKENIZER_EXTRA_KEYS if key in chosen]
+        return tokenizer_keys + [key for key in chosen if key not in TOKENIZER_EXTRA_KEYS]
 
     def _candidates(
         self, item: Mapping[str, Any], usable_keys: list[str], argument_names: tuple[str, ...]

@@ -17,7 +17,7 @@ from fedsim.flower.components import Component
 from fedsim.flower.scratch_files import writing_to_copies
 from fedsim.system.generators import seeded
 
-FIRST = 1000  # number of the node that has partition 0
+FIRST_NODE_ID = 1000  # number of the node that has partition 0
 
 
 class Call(NamedTuple):
@@ -26,27 +26,27 @@ class Call(NamedTuple):
     Attributes:
         client: number of the client, which is also that of its partition.
         kind: type of the message, such as `train` or `evaluate`.
-        earlier: number of messages that this client has received before.
-        firsts: for each kind of message that the client has received, the value of `earlier` at the first of them.
+        n_earlier_messages: number of messages that this client has received before.
+        first_position_by_kind: `n_earlier_messages` at the client's first message of each kind that it has received.
         message: the encoded message.
         state: the encoded records that the client keeps between its messages.
-        repeated: whether the call only prepares a process; see `FirstCalls`.
+        is_warm_up: whether the call only prepares a process; see `FirstCalls`.
         rehearsal: whether such a call ends at its first step of an optimiser.
     """
 
     client: int
     kind: str
-    earlier: int
-    firsts: Mapping[str, int]
+    n_earlier_messages: int
+    first_position_by_kind: Mapping[str, int]
     message: bytes
     state: bytes
     rehearsal: bool = False
-    repeated: bool = False
+    is_warm_up: bool = False
 
     @property
     def identity(self) -> tuple[int, str, int]:
         """The client, the kind and the position among the client's messages, which identify a call within a run."""
-        return self.client, self.kind, self.earlier
+        return self.client, self.kind, self.n_earlier_messages
 
 
 class Reply(NamedTuple):
@@ -109,9 +109,11 @@ class FirstCalls:
     """
 
     def __init__(self) -> None:
-        self._made: set[tuple[int, str]] = set()
+        self._made_client_kinds: set[tuple[int, str]] = set()
 
-    def missing(self, call: Call, openers: Sequence[Call], silent: Container[tuple[int, str]] = ()) -> list[Call]:
+    def take_warm_up_calls(
+        self, call: Call, openers: Sequence[Call], silent: Container[tuple[int, str]] = ()
+    ) -> list[Call]:
         """Return the past calls that this process must repeat as a warm-up before `call`, and record them as made.
 
         Many apps load their data into global variables in their first call. After the warm-up, every process has the
@@ -126,7 +128,7 @@ class FirstCalls:
         first_of_run_by_kind = _first_answered_by_kind(openers, unanswered=silent)
         warm_up = self._take_first_calls_of_run(list(first_of_run_by_kind.values()), call)
         warm_up += self._take_rehearsals(call, first_of_run_by_kind, unanswered=silent)
-        return [past_call._replace(repeated=True) for past_call in warm_up]
+        return [past_call._replace(is_warm_up=True) for past_call in warm_up]
 
     def _take_first_calls_of_run(self, first_calls: Sequence[Call], next_call: Call) -> list[Call]:
         """Return those of the run's first calls that this process has not made yet, and record all as made.
@@ -134,8 +136,8 @@ class FirstCalls:
         The caller then makes them, so that the app loads the same data as in other processes. `next_call` is left out,
         because it is about to be made anyway.
         """
-        unmade = [call for call in first_calls if (call.client, call.kind) not in self._made]
-        self._made |= {(call.client, call.kind) for call in first_calls}
+        unmade = [call for call in first_calls if (call.client, call.kind) not in self._made_client_kinds]
+        self._made_client_kinds |= {(call.client, call.kind) for call in first_calls}
         return [call for call in unmade if call.identity != next_call.identity]
 
     def _take_rehearsals(
@@ -153,14 +155,14 @@ class FirstCalls:
         """
         rehearsals = []
         # A position counts the messages that this client had received before.
-        current_position = call.earlier
-        first_position_by_kind = call.firsts
+        current_position = call.n_earlier_messages
+        first_position_by_kind = call.first_position_by_kind
         for kind, first_position in first_position_by_kind.items():
             client_and_kind = call.client, kind
-            was_missed = first_position < current_position and client_and_kind not in self._made
+            was_missed = first_position < current_position and client_and_kind not in self._made_client_kinds
             if was_missed and client_and_kind not in unanswered and kind in template_by_kind:
                 rehearsals.append(_rehearsal(template_by_kind[kind], call, first_position))
-            self._made.add(client_and_kind)
+            self._made_client_kinds.add(client_and_kind)
         return rehearsals
 
 
@@ -176,12 +178,12 @@ def _first_answered_by_kind(calls: Sequence[Call], unanswered: Container[tuple[i
     return earliest
 
 
-def _rehearsal(opener: Call, call: Call, earlier: int) -> Call:
-    """Return the message of `opener` as a rehearsal for the client of `call`, after `earlier` other messages."""
+def _rehearsal(opener: Call, call: Call, n_earlier_messages: int) -> Call:
+    """Return the message of `opener` as a rehearsal for the client of `call`, after `n_earlier_messages` others."""
     # Before a client's very first message, its state is empty. Otherwise the current state stands in, because earlier
     # ones are not saved.
-    state = call.state if earlier else internals.packed(internals.RecordDict())
-    return opener._replace(client=call.client, earlier=earlier, state=state, rehearsal=True)
+    state = call.state if n_earlier_messages else internals.packed(internals.RecordDict())
+    return opener._replace(client=call.client, n_earlier_messages=n_earlier_messages, state=state, rehearsal=True)
 
 
 class _Rehearsed(BaseException):
@@ -224,7 +226,7 @@ class ClientCalls(Caller):
         """
         replies = []
         for call in calls:
-            warm_up_calls = self._first_calls.missing(call, openers)
+            warm_up_calls = self._first_calls.take_warm_up_calls(call, openers)
             for warm_up_call in warm_up_calls:
                 self.reply(warm_up_call)  # Only its effect on the app's global variables matters.
             replies.append(self.reply(call))
@@ -232,7 +234,7 @@ class ClientCalls(Caller):
 
     def reply(self, call: Call) -> tuple[Reply, str]:
         """Return the reply to a call, and the traceback of a client that has failed."""
-        file_protection = writing_to_copies() if call.repeated else nullcontext()
+        file_protection = writing_to_copies() if call.is_warm_up else nullcontext()
         with self._component.active(), file_protection:
             start_time = time.perf_counter()
             reply = self._reply(call)
@@ -241,18 +243,18 @@ class ClientCalls(Caller):
     def _reply(self, call: Call) -> Reply:
         """Run the ClientApp on one message. If it fails, the reply contains the error.
 
-        The random numbers depend on the client and on `call.earlier`, the number of messages that it has received
-        before.
+        The random numbers depend on the client and on `call.n_earlier_messages`, the number of messages that it has
+        received before.
         """
         message = internals.decoded(call.message)
         context = self._context_of(call)
         self._reset_for(call)
         state = call.state
         error = ""
-        # Flower must know which node creates the reply. Its node ids start at `FIRST`.
-        internals.act_as(FIRST + call.client)
+        # Flower must know which node creates the reply. Its node ids start at `FIRST_NODE_ID`.
+        internals.act_as(FIRST_NODE_ID + call.client)
         try:
-            with seeded(seed_of(self._seed, "client", call.client, call.earlier)):
+            with seeded(seed_of(self._seed, "client", call.client, call.n_earlier_messages)):
                 reply = self._component.app(message, context)
                 state = internals.packed(context.state)
         except _Rehearsed:
@@ -281,7 +283,7 @@ class ClientCalls(Caller):
         for key, value in self._app.node_config.items():
             node_config[key] = value.replace("{node}", str(call.client)) if isinstance(value, str) else value
         state = internals.unpacked(call.state)
-        return internals.Context(internals.RUN, FIRST + call.client, node_config, state, dict(self._app.config))
+        return internals.Context(internals.RUN, FIRST_NODE_ID + call.client, node_config, state, dict(self._app.config))
 
     def close(self) -> None:
         """Stop counting steps of optimisers."""

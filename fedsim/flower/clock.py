@@ -22,8 +22,8 @@ class AppClock:
     a call takes this time for each example that the client reports instead.
 
     Attributes:
-        late: number of replies that came after the app's timeout.
-        idle: whether clients have trained without taking any time.
+        n_late_replies: number of replies that came after the app's timeout.
+        has_trained_in_no_time: whether clients have trained without taking any time.
         has_waited: whether the app has polled for replies, and received all at once although some arrived earlier.
     """
 
@@ -31,10 +31,10 @@ class AppClock:
         self._clocks = NodeClocks(platform, seed)
         seconds_per_sample = platform.record  # `[n]`
         self._charges_per_sample = bool(seconds_per_sample.any())
-        self.late = 0  # number of replies that came after the app's timeout
-        self.idle = False  # whether clients have trained without taking any simulated time
+        self.n_late_replies = 0  # number of replies that came after the app's timeout
+        self.has_trained_in_no_time = False  # whether clients have trained without taking any simulated time
         self.has_waited = False  # whether an early reply was held back from an app that polls
-        self._begun = 0.0  # when the server has sent its last messages
+        self._sending_time = 0.0  # when the server has sent its last messages
 
     @property
     def seconds(self) -> float:
@@ -47,7 +47,7 @@ class AppClock:
         The app continues without the late replies.
         """
         server_time_before = self._clocks.server_time
-        self._set_server_to_sending_time(was_sent_with_previous=exchange.follows)
+        self._set_server_to_sending_time(was_sent_with_previous=exchange.is_sent_with_previous)
         arrivals = self._simulate(exchange, replies)
         is_late = self._apply_timeout(arrivals, exchange.timeout)
         self._clocks.server_time = max(self._clocks.server_time, server_time_before)
@@ -58,22 +58,22 @@ class AppClock:
         return is_late
 
     def _set_server_to_sending_time(self, was_sent_with_previous: bool) -> None:
-        """Store in `_begun` when the next exchange begins, and set the server's clock to that time.
+        """Store in `_sending_time` when the next exchange begins, and set the server's clock to that time.
 
         Messages that the app has sent together may form several exchanges. All of them begin at the same time, so the
         clock is rewound for all but the first.
         """
         if not was_sent_with_previous:
-            self._begun = self._clocks.server_time
-        self._clocks.server_time = self._begun
+            self._sending_time = self._clocks.server_time
+        self._clocks.server_time = self._sending_time
 
     def _apply_timeout(self, arrivals: NDArray[np.float64], timeout: float | None) -> NDArray[np.bool_]:
         """Count and return which replies arrive too late. If any does, the server stops waiting at the timeout."""
         seconds_allowed = math.inf if timeout is None else timeout
-        is_late = arrivals - self._begun > seconds_allowed
-        self.late += int(is_late.sum())
+        is_late = arrivals - self._sending_time > seconds_allowed
+        self.n_late_replies += int(is_late.sum())
         if is_late.any():
-            self._clocks.server_time = self._begun + seconds_allowed
+            self._clocks.server_time = self._sending_time + seconds_allowed
         return is_late
 
     def _simulate(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.float64]:
@@ -87,7 +87,7 @@ class AppClock:
         steps, samples, upload_bytes = costs[order].T.copy()
         has_work = samples > 0 if self._charges_per_sample else steps > 0
         if exchange.trains and not has_work.any():
-            self.idle = True  # A note tells the user that the training took no simulated time.
+            self.has_trained_in_no_time = True  # A note tells the user that the training took no simulated time.
 
         unused = np.zeros(0, np.int64)
         self._clocks.play(Step(ROUND, nodes=unused, count=unused, size=unused))

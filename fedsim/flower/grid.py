@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedsim.flower import internals
-from fedsim.flower.client_calls import FIRST, Call, Reply
+from fedsim.flower.client_calls import FIRST_NODE_ID, Call, Reply
 
 # An app that asks this often for its clients, with pauses and without sending a message, waits for more of them.
 MAX_NODE_QUERIES = 3
@@ -28,26 +28,27 @@ class Exchange:
 
     Attributes:
         round: number of the round, from 1. Before the first training, it is 0.
-        label: the app's own number of this round, for its metrics.
+        app_round: the app's own number of this round, for its metrics.
         calls: the messages.
         sizes: length of each message's content in bytes.
         trains: whether the messages ask for training.
         timeout: seconds that the app waits, or None.
-        asked: hash of these and all earlier messages.
-        strategies: number of times that the app has started a strategy so far.
-        follows: whether the messages were sent together with those of the exchange before, to the same clients.
+        request_hash: hash of these and all earlier messages.
+        n_started_strategies: number of times that the app has started a strategy so far.
+        is_sent_with_previous: whether the messages were sent together with those of the exchange before, to the same
+            clients.
         is_polled: whether the app asks for the replies later, and could use each one as soon as it arrives.
     """
 
     round: int
-    label: int
+    app_round: int
     calls: Sequence[Call]
     sizes: Sequence[int]
     trains: bool
     timeout: float | None
-    asked: str
-    strategies: int = 0
-    follows: bool = False
+    request_hash: str
+    n_started_strategies: int = 0
+    is_sent_with_previous: bool = False
     is_polled: bool = False
 
 
@@ -84,7 +85,7 @@ class SimulatedGrid(internals.Grid):
     Attributes:
         public: hash of all messages and replies, without the keys of secure aggregation.
         averages: the latest metrics of the clients, averaged, by column name.
-        answered: for each type of message that was sent, whether any client has returned a result.
+        has_result_by_kind: for each type of message that was sent, whether any client has returned a result.
     """
 
     def __init__(self, clients: int, answer: Callable[[Exchange], Sequence[Reply]], results: Sequence[Any]) -> None:
@@ -93,8 +94,8 @@ class SimulatedGrid(internals.Grid):
         self._strategy_results = results
         self._n_started_strategies = 0  # its length at the last message
 
-        # The clients. Flower's node ids start at `FIRST`.
-        self._nodes = {FIRST + client: client for client in range(clients)}
+        # The clients. Flower's node ids start at `FIRST_NODE_ID`.
+        self._nodes = {FIRST_NODE_ID + client: client for client in range(clients)}
         self._states = [internals.packed(internals.RecordDict())] * clients
         self._n_received = [0] * clients
         # For each client, such as {"train": 0, "evaluate": 1}: the index of its first message of each kind.
@@ -121,7 +122,7 @@ class SimulatedGrid(internals.Grid):
         self._full_hash = hashlib.sha256()
         self.public = hashlib.sha256()  # the hash that goes into the result
         self.averages: dict[str, float] = {}  # the latest metrics of the clients, by column name
-        self.answered: dict[str, bool] = {}  # by type of message: whether any client has returned a result
+        self.has_result_by_kind: dict[str, bool] = {}  # by type of message: whether any client has returned a result
 
     def set_run(self, run: Any) -> None:
         """Do nothing; there is a single run."""
@@ -216,15 +217,17 @@ class SimulatedGrid(internals.Grid):
         self._count_round(messages[0])
         replies = {}
         for number, wave in enumerate(_waves(messages)):
-            replies |= self._send_wave(wave, timeout, follows=number > 0, is_polled=is_polled)
+            replies |= self._send_wave(wave, timeout, is_sent_with_previous=number > 0, is_polled=is_polled)
         identifiers = [message.metadata.message_id for message in messages]
         return [replies[identifier] for identifier in identifiers if identifier in replies]
 
-    def _send_wave(self, messages: list[Any], timeout: float | None, follows: bool, is_polled: bool) -> dict[str, Any]:
+    def _send_wave(
+        self, messages: list[Any], timeout: float | None, is_sent_with_previous: bool, is_polled: bool
+    ) -> dict[str, Any]:
         """Send at most one message to each client, and return the replies that come in time, by the id of the message.
 
         Args:
-            follows: whether the app has sent these messages together with those of the previous call.
+            is_sent_with_previous: whether the app has sent these messages together with those of the previous call.
             is_polled: whether the app fetches the replies later instead of waiting for them.
         """
         calls, sizes = self._prepare_calls(messages)
@@ -232,14 +235,14 @@ class SimulatedGrid(internals.Grid):
         hash_of_all_messages = self._full_hash.hexdigest()  # A resumed run recognises the messages by this hash.
         exchange = Exchange(
             round=self._round,
-            label=self._round_as_the_app_counts(),
+            app_round=self._round_as_the_app_counts(),
             calls=calls,
             sizes=sizes,
             trains=message_type.startswith("train"),
             timeout=timeout,
-            asked=hash_of_all_messages,
-            strategies=self._n_started_strategies,
-            follows=follows,
+            request_hash=hash_of_all_messages,
+            n_started_strategies=self._n_started_strategies,
+            is_sent_with_previous=is_sent_with_previous,
             is_polled=is_polled,
         )
         self._n_exchanges += 1
@@ -269,8 +272,8 @@ class SimulatedGrid(internals.Grid):
             call = Call(
                 client=client,
                 kind=kind,
-                earlier=position,
-                firsts=first_position_by_kind,
+                n_earlier_messages=position,
+                first_position_by_kind=first_position_by_kind,
                 message=internals.encoded(message),  # the content with its metadata
                 state=self._states[client],
             )
@@ -292,9 +295,9 @@ class SimulatedGrid(internals.Grid):
         return punctual
 
     def _note_success(self, message_type: str, has_result: bool) -> None:
-        """Record in `answered` whether any client has returned a result for this kind of message."""
+        """Record in `has_result_by_kind` whether any client has returned a result for this kind of message."""
         kind = message_type.partition(".")[0]  # "train.finetune" counts as "train"
-        self.answered[kind] = self.answered.get(kind, False) or has_result
+        self.has_result_by_kind[kind] = self.has_result_by_kind.get(kind, False) or has_result
 
     def _hash_reply(self, request: Any, reply: Reply, decoded_reply: Any) -> None:
         """Add a reply's error text and content to the run's hashes. A late reply only adds the word "late"."""

@@ -21,7 +21,7 @@ os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 
 RUN = 1  # the number that messages give to the run
 SERVER = 1  # the number of the server; those of clients start above it
-PARTS = "train", "evaluate", "server"  # prefixes of the columns of metrics
+METRIC_PREFIXES = "train", "evaluate", "server"  # prefixes of the columns of metrics
 EXAMPLES = "num-examples", "num_examples"  # names of the number of examples in the metrics of a client
 # Records of secure aggregation, whose keys come from the system's randomness and differ between equal runs.
 SECRET = "secaggplus_configs"
@@ -223,7 +223,7 @@ def _metrics_in_result(result: Any, k: int) -> dict[str, Any]:
     """Return the metrics of round k in Flower's `Result`, which has them by round and then by name."""
     parts = result.train_metrics_clientapp, result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp
     row = {}
-    for prefix, by_round in zip(PARTS, parts, strict=True):
+    for prefix, by_round in zip(METRIC_PREFIXES, parts, strict=True):
         metrics = dict(by_round.get(k) or {})
         row |= {f"{prefix}.{name}": value for name, value in metrics.items()}
     return row
@@ -233,6 +233,6 @@ def _metrics_in_history(history: Any, k: int) -> dict[str, Any]:
     """Return the metrics of round k in Flower's `History`, which has lists of (round, value) by name."""
     curves = [("evaluate.loss", history.losses_distributed), ("server.loss", history.losses_centralized)]
     parts = history.metrics_distributed_fit, history.metrics_distributed, history.metrics_centralized
-    for prefix, by_name in zip(PARTS, parts, strict=True):
+    for prefix, by_name in zip(METRIC_PREFIXES, parts, strict=True):
         curves += [(f"{prefix}.{name}", curve) for name, curve in by_name.items()]
     return {column: value for column, curve in curves for number, value in curve if number == k}

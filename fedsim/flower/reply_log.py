@@ -14,7 +14,7 @@ from fedsim.errors import InputError
 from fedsim.files import REPLIES, unwritable
 from fedsim.flower.client_calls import Reply
 
-LENGTH = 8  # bytes of the length before each entry's head
+HEAD_SIZE_BYTES = 8  # bytes of the length before each entry's head
 
 
 class ReplyLog:
@@ -22,21 +22,21 @@ class ReplyLog:
 
     Args:
         folder: the folder of the run.
-        app: fingerprint of the app's code.
-        again: whether to keep the replies of an interrupted run.
+        app_fingerprint: fingerprint of the app's code.
+        is_resumed: whether to keep the replies of an interrupted run.
 
     Raises:
         InputError: the code of the app has changed since the run started.
     """
 
-    def __init__(self, folder: Path, app: str, again: bool) -> None:
-        """Open the log for appending. If the run is resumed (`again`), first read its complete entries.
+    def __init__(self, folder: Path, app_fingerprint: str, is_resumed: bool) -> None:
+        """Open the log for appending. If the run is resumed (`is_resumed`), first read its complete entries.
 
-        `app` is the fingerprint of the app's code, which must be the same as when the run started.
+        `app_fingerprint` is the fingerprint of the app's code, which must be the same as when the run started.
         """
         self._path = folder / REPLIES
         self._n_replayed = 0
-        if again and self._path.exists():
+        if is_resumed and self._path.exists():
             data = self._path.read_bytes()
         else:
             data = b""
@@ -44,7 +44,7 @@ class ReplyLog:
         # The first entry has the fingerprint of the app instead of a hash of messages.
         if self._logged_entries:
             fingerprint, _ = self._logged_entries.pop(0)
-            if fingerprint != app:
+            if fingerprint != app_fingerprint:
                 raise InputError(
                     f"{folder}: the code of the app has changed since this run started. Restore it, or start a new run"
                 )
@@ -54,13 +54,13 @@ class ReplyLog:
         self._file.seek(length)
         if not length:
             # A new log starts with the entry for the fingerprint, which has no replies.
-            self.append(asked=app, replies=[])
+            self.append(request_hash=app_fingerprint, replies=[])
 
-    def find(self, asked: str) -> list[Reply] | None:
+    def replay_next(self, request_hash: str) -> list[Reply] | None:
         """Return the replies to the next messages, or None if the run was interrupted before.
 
         Args:
-            asked: hash of these and all earlier messages.
+            request_hash: hash of these and all earlier messages.
 
         Raises:
             InputError: the app sends other messages than before the interruption.
@@ -68,7 +68,7 @@ class ReplyLog:
         if self._n_replayed == len(self._logged_entries):
             return None
         recorded_hash, replies = self._logged_entries[self._n_replayed]
-        if recorded_hash != asked:
+        if recorded_hash != request_hash:
             raise InputError(
                 f"{self._path.parent}: the app sends other messages than before the interruption, so this run cannot "
                 "continue. Start a new run. This happens if the app uses the time or random numbers without a seed"
@@ -76,16 +76,16 @@ class ReplyLog:
         self._n_replayed += 1
         return replies
 
-    def append(self, asked: str, replies: Sequence[Reply]) -> None:
-        """Write an entry with the replies of one exchange. `asked` is the hash of all messages up to this exchange.
+    def append(self, request_hash: str, replies: Sequence[Reply]) -> None:
+        """Write an entry with the replies of one exchange. `request_hash` covers all messages up to this exchange.
 
         An entry has the length of its head, the head as JSON, and then the message and the state of each reply.
         """
         # The head lists the fields of each `Reply` in their order, with lengths in place of the two byte strings.
         fields = [[len(r.message), len(r.state), r.size, r.steps, r.samples, r.error, r.silent] for r in replies]
-        head = json.dumps([asked, fields]).encode()
+        head = json.dumps([request_hash, fields]).encode()
         try:
-            self._file.write(len(head).to_bytes(LENGTH, "little") + head)
+            self._file.write(len(head).to_bytes(HEAD_SIZE_BYTES, "little") + head)
             for reply in replies:
                 self._file.writelines([reply.message, reply.state])
             self._file.flush()
@@ -115,9 +115,10 @@ def _entries(data: bytes) -> tuple[list[tuple[str, list[Reply]]], int]:
 def _read_entry(data: bytes, begin: int) -> tuple[str, list[Reply], int] | None:
     """Return the hash, the replies and the end of the entry at the offset `begin`, or None if it is incomplete.
 
-    An entry has the size of its head in `LENGTH` bytes, the head as JSON, and then each reply's message and state.
+    An entry has the size of its head in `HEAD_SIZE_BYTES` bytes, the head as JSON, and then each reply's message and
+    state.
     """
-    head_begin = begin + LENGTH
+    head_begin = begin + HEAD_SIZE_BYTES
     head_end = head_begin + int.from_bytes(data[begin:head_begin], "little")
     if head_end > len(data):
         return None

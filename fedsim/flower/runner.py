@@ -38,14 +38,14 @@ from fedsim.parallel.layout import Layout
 from fedsim.parallel.signals import interruptible
 from fedsim.system.generators import seeded
 
-ENDED = "the app has ended"
+APP_ENDED_REASON = "the app has ended"
 SERVER_EXIT_SECONDS = 10.0  # to wait for the end of a server whose run has ended
 
 
 def _clock_notes(clock: AppClock) -> list[str]:
     """Return notes on the ways in which the simulated time does not reflect what the app does."""
     notes = []
-    if clock.idle:
+    if clock.has_trained_in_no_time:
         notes.append(
             "the clients took no step of a torch optimiser, so their training takes no simulated time. To count the "
             "examples that they report, set cluster.compute.sample_seconds instead of gradient_seconds"
@@ -156,7 +156,7 @@ class AppRunner(Runner):
         import_seed = seed_of(self._data_seed, "import")
         setup = Setup(self._app, import_seed=import_seed, seed=self._seed, clients=self._layout.n, log=folder / LOG)
         # This is the log file, and the byte at which the messages of this start begin.
-        self._log_start = setup.log, setup.log.stat().st_size if setup.log.exists() else 0
+        self._log_file_and_offset = setup.log, setup.log.stat().st_size if setup.log.exists() else 0
         # All ranks learn of an error on rank 0. Otherwise, they would wait for a server that could not start.
         compute_on_root(lambda: self._prepare_server(setup, folder, again), self._layout.transport)
         self._prepare_clients(setup)
@@ -323,11 +323,11 @@ class AppRunner(Runner):
             if exchange.round > self._round:
                 self._postponed_exchange = exchange
                 return
-            # `round` is fedsim's count. `label` is the app's own number of the round, under which it files its metrics.
-            self._app_round = exchange.label
-            self._n_strategies_at_last_exchange = exchange.strategies
+            # `round` is fedsim's count. `app_round` is the app's own number, under which it files its metrics.
+            self._app_round = exchange.app_round
+            self._n_strategies_at_last_exchange = exchange.n_started_strategies
             self._replies.put(self._call(exchange))
-        self.reason = ENDED
+        self.reason = APP_ENDED_REASON
 
     def _next_exchange(self) -> Exchange | None:
         """Wait for the server's next messages. Return None if the app has returned, or raise its error."""
@@ -341,10 +341,10 @@ class AppRunner(Runner):
     def _call(self, exchange: Exchange) -> list[Reply]:
         """Return the replies of the clients, or those that they gave before an interruption."""
         assert self._log is not None
-        replies = self._log.find(exchange.asked)
+        replies = self._log.replay_next(exchange.request_hash)
         if replies is None:
             replies = self._call_clients(exchange.calls)
-            self._log.append(exchange.asked, replies)
+            self._log.append(exchange.request_hash, replies)
         # New and logged replies count alike, so that a resumed run has the same totals.
         self._note_replies(exchange, replies)
         self._charge_exchange(exchange, replies)
@@ -355,7 +355,7 @@ class AppRunner(Runner):
 
     def _call_clients(self, calls: Sequence[Call]) -> list[Reply]:
         """Return new replies of the clients, and write the tracebacks of those that fail to the app's log."""
-        answers = self._calls.replies(calls, self._possible_openers(calls))
+        answers = self._calls.replies(calls, self._warm_up_candidates(calls))
         replies = []
         for call, (reply, trace) in zip(calls, answers, strict=True):
             replies.append(reply)
@@ -395,7 +395,7 @@ class AppRunner(Runner):
         self.counts.gradients += sum(reply.steps for reply in replies)
         self.counts.failures += sum(bool(reply.error) for reply in replies)
 
-    def _possible_openers(self, calls: Sequence[Call]) -> list[Call]:
+    def _warm_up_candidates(self, calls: Sequence[Call]) -> list[Call]:
         """Return the candidates for the openers: the run's first answered call of each kind of message.
 
         Every process repeats the openers to load the app's data, and discards their replies. For a new kind, all its
@@ -425,7 +425,7 @@ class AppRunner(Runner):
         metrics = {name: finite.get(name) for name in self._metric_names}
         if self._clock is None:
             return metrics
-        return {**metrics, "cluster_seconds": self._clock.seconds, "late": self._clock.late}
+        return {**metrics, "cluster_seconds": self._clock.seconds, "late": self._clock.n_late_replies}
 
     def _take_numeric_metrics(self) -> dict[str, float]:
         """Return this round's numeric metrics: those of the app's strategy, or without one the clients' averages."""
@@ -474,7 +474,7 @@ class AppRunner(Runner):
         if not self._failures:
             return ""
         (client, error), _ = self._failures.most_common(1)[0]
-        log_file, _ = self._log_start
+        log_file, _ = self._log_file_and_offset
         lacks_key = error.startswith("KeyError") and b"node_config[" in log_file.read_bytes()
         if lacks_key:
             advice = ". If this is a key of context.node_config, set problem.node_config"
@@ -487,7 +487,7 @@ class AppRunner(Runner):
 
         Flower itself raises no error, even if every client fails.
         """
-        succeeded_by_kind = self._grid.answered  # has an entry for each kind of message that was sent
+        succeeded_by_kind = self._grid.has_result_by_kind  # has an entry for each kind of message that was sent
         was_any_client_called = bool(succeeded_by_kind)
         any_succeeded = any(succeeded_by_kind.values())
         # If the app trains, only its training counts. Otherwise, any call does.
@@ -498,15 +498,15 @@ class AppRunner(Runner):
             what_failed = "training" if any_succeeded else "call"
             details = self._commonest_failure() or f" (see {LOG})"
             return f"every {what_failed} of a client has failed{details}"
-        if self.reason == ENDED and self._round == 0:
+        if self.reason == APP_ENDED_REASON and self._round == 0:
             return self._why_no_round()
         return ""
 
     def _why_no_round(self) -> str:
         """Explain why the app has ended without a round. Return an empty text if it called clients without an error."""
-        if error := last_error(*self._log_start):
+        if error := last_error(*self._log_file_and_offset):
             cause = f"Flower reports: {error}"
-        elif not self._grid.answered:
+        elif not self._grid.has_result_by_kind:
             cause = "It has sent no message to a client"
         else:
             return ""

@@ -32,7 +32,7 @@ def writing_to_copies() -> Iterator[None]:
     with ExitStack() as contexts:
         folder = contexts.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         copies = _Copies(Path(folder))
-        contexts.callback(_reconnect, copies.written)
+        contexts.callback(_reconnect, copies.streams_and_originals)
         contexts.enter_context(patch.object(builtins, "open", copies.open))
         contexts.enter_context(patch.object(io, "open", copies.open))
         contexts.enter_context(patch.object(torch, "save", copies.save))
@@ -50,8 +50,8 @@ class _Copies:
         self._folder = folder
         self._real_open = builtins.open
         self._real_save = torch.save
-        self._copy_of: dict[Path, Path] = {}
-        self.written: list[tuple[IO[Any], Path]] = []
+        self._copy_by_original: dict[Path, Path] = {}
+        self.streams_and_originals: list[tuple[IO[Any], Path]] = []
 
     def open(self, file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
         """Open a file as the built-in `open` does, but send writes to a temporary copy, which later reads use too."""
@@ -63,7 +63,7 @@ class _Copies:
         is_redirected = target is not file
         if is_redirected and stream.writable():
             # If the stream is still open when the copies are deleted, it must be reconnected to the real file.
-            self.written.append((stream, Path(file).resolve()))
+            self.streams_and_originals.append((stream, Path(file).resolve()))
         return stream
 
     def save(self, obj: Any, f: Any, *arguments: Any, **options: Any) -> None:
@@ -75,17 +75,17 @@ class _Copies:
         if not isinstance(file, str | os.PathLike):
             return file
         path = Path(file).resolve()
-        if _needs_protection(path) and writes and path not in self._copy_of:
+        if _needs_protection(path) and writes and path not in self._copy_by_original:
             self._make_copy(path)
-        return self._copy_of.get(path, file)
+        return self._copy_by_original.get(path, file)
 
     def _make_copy(self, path: Path) -> None:
         """Choose the place of a file's copy, and fill it if the file exists."""
-        copy = self._folder / f"{len(self._copy_of)}{path.suffix}"
+        copy = self._folder / f"{len(self._copy_by_original)}{path.suffix}"
         if path.exists():
             with self._real_open(path, "rb") as source, self._real_open(copy, "wb") as target:
                 shutil.copyfileobj(source, target)
-        self._copy_of[path] = copy
+        self._copy_by_original[path] = copy
 
 
 def _needs_protection(path: Path) -> bool:

@@ -21,7 +21,7 @@ from fedsim.flower.log import log_to
 from fedsim.parallel.machine import prepare
 from fedsim.system.processes import Child, pipes_to_parent, send
 
-KILLED = -9  # exit code of a process that the system has killed
+KILLED_EXIT_CODE = -9  # exit code of a process that the system has killed
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,7 @@ class Setup:
 def _is_first_of_its_kind(call: Call) -> bool:
     """Return whether the client has never received a message of this kind before."""
     # Both numbers are positions among the messages to this client.
-    return call.firsts[call.kind] == call.earlier
+    return call.first_position_by_kind[call.kind] == call.n_earlier_messages
 
 
 class Workers(Caller):
@@ -119,7 +119,7 @@ class Workers(Caller):
         Many apps load their data into global variables in their first call, so each process repeats such past calls.
         Later attempts skip a call that has got no answer.
         """
-        warm_up_calls = worker.first_calls.missing(call, first_calls_of_run, self._unanswered)
+        warm_up_calls = worker.first_calls.take_warm_up_calls(call, first_calls_of_run, self._unanswered)
         for warm_up_call in warm_up_calls:
             reply, _ = worker.reply(warm_up_call, self._timeout)
             has_timed_out_or_crashed = reply.silent
@@ -181,7 +181,7 @@ class _Worker:
         self._child.end()
         if isinstance(failure, TimeoutError):
             return f"no reply within {timeout:g} s"
-        if exit_code == KILLED:
+        if exit_code == KILLED_EXIT_CODE:
             raise RunError(
                 f"problem.app: the process that called client {client} was killed, probably because the "
                 "memory is full. Use fewer processes"

@@ -19,7 +19,11 @@ from typing import IO, Any, BinaryIO
 
 from fedsim.errors import InputError, few
 
-PACKERS: dict[bytes, Callable[[BinaryIO], Any]] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ\x00": lzma.open}
+OPENER_BY_SIGNATURE: dict[bytes, Callable[[BinaryIO], Any]] = {
+    b"\x1f\x8b": gzip.open,
+    b"BZh": bz2.open,
+    b"\xfd7zXZ\x00": lzma.open,
+}
 """The first bytes of compressed files, and the function that opens them."""
 
 LARGEST = 1 << 30
@@ -28,12 +32,17 @@ LAYERS = 4
 PIECE = 1 << 24  # bytes that are unpacked at a time
 DAMAGED = (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error)
 
-ZIP = (b"PK\x03\x04", b"PK\x05\x06")
+ZIP_SIGNATURES = (b"PK\x03\x04", b"PK\x05\x06")
 FORMATS = {"[Content_Types].xml", "META-INF/manifest.xml"}
 """Parts of zip archives that are a single document, such as those of Excel and LibreOffice."""
 
-ENDINGS = (".gz", ".bz2", ".xz", ".zip")
-OTHERS = {b"(\xb5/\xfd": "zstd", b"7z\xbc\xaf\x27\x1c": "7-Zip", b"Rar!": "RAR", b"\x1f\x9d": "compress"}
+COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zip")
+UNSUPPORTED_BY_SIGNATURE = {
+    b"(\xb5/\xfd": "zstd",
+    b"7z\xbc\xaf\x27\x1c": "7-Zip",
+    b"Rar!": "RAR",
+    b"\x1f\x9d": "compress",
+}
 
 
 @contextmanager
@@ -47,7 +56,7 @@ def opened(source: Path | bytes, where: str) -> Iterator[BinaryIO]:
     with io.BytesIO(source) if isinstance(source, bytes) else source.open("rb") as file:
         start = file.read(6)
         file.seek(0)
-        if start.startswith((*PACKERS, *ZIP, *OTHERS)):
+        if start.startswith((*OPENER_BY_SIGNATURE, *ZIP_SIGNATURES, *UNSUPPORTED_BY_SIGNATURE)):
             _, content = decompressed("", file.read(), where)
             yield io.BytesIO(content)
         else:
@@ -91,11 +100,11 @@ def _one_layer(file: str, data: bytes, size: int, where: str) -> tuple[str, byte
     A file may be compressed several times, such as a gzip file in a zip archive. `size` is the size of the outermost
     file in bytes, from which the limit for the unpacked size follows.
     """
-    for signature, unpack in PACKERS.items():
+    for signature, unpack in OPENER_BY_SIGNATURE.items():
         if data.startswith(signature):
             return _without_ending(file), _unpacked(unpack, data, size, where)
     _refuse_unsupported_packers(data, where)
-    return _of_zip(data, size, where) if data.startswith(ZIP) else None
+    return _of_zip(data, size, where) if data.startswith(ZIP_SIGNATURES) else None
 
 
 def _unpacked(unpack: Callable[[BinaryIO], Any], data: bytes, size: int, where: str) -> bytes:
@@ -110,7 +119,7 @@ def _unpacked(unpack: Callable[[BinaryIO], Any], data: bytes, size: int, where: 
 
 def _refuse_unsupported_packers(data: bytes, where: str) -> None:
     """Raise an error if the data are a tar archive, or have a compression format that fedsim cannot unpack."""
-    for signature, packer in OTHERS.items():
+    for signature, packer in UNSUPPORTED_BY_SIGNATURE.items():
         if data.startswith(signature):
             raise InputError(f"{where}: {packer} has compressed this file. Unpack it, and name the file inside")
     is_tar_archive = data[257:262] == b"ustar"
@@ -142,7 +151,7 @@ def _read(open_file: Callable[[], IO[bytes]], size: int, where: str) -> bytes:
 
 def _without_ending(file: str) -> str:
     path = PurePath(file)
-    return path.stem if path.suffix.lower() in ENDINGS else file
+    return path.stem if path.suffix.lower() in COMPRESSION_SUFFIXES else file
 
 
 def _of_zip(data: bytes, size: int, where: str) -> tuple[str, bytes] | None:

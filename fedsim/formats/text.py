@@ -17,7 +17,7 @@ ERRORS = ("#N/A", "#DIV/0!", "#VALUE!", "#REF!", "#NUM!", "#NAME?")
 UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 SEPARATORS = ";\t,"  # In this order of preference, since a comma may be a decimal comma.
 SEPARATOR_LINE = re.compile(r'"?sep=.?"?')  # tells Excel the separator
-OUTSIDE = re.compile(r'"[^"]*"|\{.*\}|\([^()]*\)')  # Separators within these parts are ignored.
+ENCLOSED_TEXT = re.compile(r'"[^"]*"|\{.*\}|\([^()]*\)')  # Separators within these parts are ignored.
 # A name in quotes, a tuple or a dictionary in the format of networkx, or a word.
 FIELD = re.compile(r'"((?:[^"]|"")*)"|(\{.*\}|\([^()]*\))|([^\s,"{][^\s,]*)')
 # `#` starts a comment, but not in `Node#1`, `Node #1` and `#N/A`.
@@ -154,7 +154,7 @@ def separator(lines: Sequence[str], other: str = "") -> str | None:
     """
     if not lines or re.match(r"\d+ +\d+\s", lines[0]):
         return None
-    without_enclosed_text = [OUTSIDE.sub("", line) for line in lines]
+    without_enclosed_text = [ENCLOSED_TEXT.sub("", line) for line in lines]
     lines_with = {mark: sum(mark in line for line in without_enclosed_text) for mark in SEPARATORS + other}
     best = max(lines_with, key=lines_with.__getitem__)
     return best if 2 * lines_with[best] >= len(lines) else None

@@ -8,7 +8,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.components.factory import as_data, build, described_in, with_keys
+from fedsim.components.factory import as_data, build, build_described_fields, with_keys
 from fedsim.errors import InputError
 from fedsim.scenario.fingerprint import fingerprint
 
@@ -218,13 +218,13 @@ def _problem(given: Any) -> Problem | ProblemSpec:
 def _algorithm(given: Any) -> Algorithm:
     """Return a script's algorithm object, with its components built where it still holds them as plain data.
 
-    For example, a script may pass `compress={"kind": "top_k", ...}`. `described_in` builds such fields, and `derived`
-    returns a copy of the algorithm that has them.
+    For example, a script may pass `compress={"kind": "top_k", ...}`. `build_described_fields` builds such fields, and
+    `derived` returns a copy of the algorithm that has them.
     """
     from fedsim.api.algorithm import Algorithm
 
     if isinstance(given, Algorithm):
-        described = described_in(given, ("algorithm",))
+        described = build_described_fields(given, ("algorithm",))
         return given.derived(**described) if described else given
     raise InputError(f"algorithm: got {_named(given)}. Give a section (a dictionary) or an Algorithm object")
 

@@ -177,13 +177,13 @@ class Scenario:
         """Return the entry of `run.json` for the files that custom code has loaded without an import statement.
 
         Custom code comes from named files (`sources`), imported modules (`modules`) or a script's objects
-        (`needs_script`). A run without any has nothing to list. `unforeseen` finds the loaded files whose hashes are
-        not known yet.
+        (`needs_script`). A run without any has nothing to list. `dynamic_import_hashes` finds the loaded files whose
+        hashes are not known yet.
         """
         if not (self.sources or self.modules or self.needs_script):
             return {}
         known_hashes = {*self.sources.values(), *self.modules.values()}
-        loaded = user_code.unforeseen(self.base, known_hashes)
+        loaded = user_code.dynamic_import_hashes(self.base, known_hashes)
         return {"loaded": loaded} if loaded else {}
 
     def key(self) -> str:

@@ -196,13 +196,14 @@ def _overrides() -> dict[str, Any]:
 def _topology() -> dict[str, Any]:
     """Return the schema of a topology: a kind with its parameters, a file, or a generator of networkx.
 
-    fedsim's own kinds are the graphs that have a short form such as `ring:8` (`SHORT`), and `server`. Each is described
-    by the docstring of the function that builds it (`maker`). Nested definitions are discarded.
+    fedsim's own kinds are the graphs that have a short form such as `ring:8` (`BUILT_IN_GENERATORS`), and `server`.
+    Each is described by the docstring of the function that builds it (`generator_of_kind`). Nested definitions are
+    discarded.
     """
-    from fedsim.topology.generators import SHORT, keys_of_kind, maker
+    from fedsim.topology.generators import BUILT_IN_GENERATORS, generator_of_kind, keys_of_kind
 
-    names = [*SHORT, "server"]
-    choices = [_choice(kind, keys_of_kind(kind), _summary(maker(kind)), definitions={}) for kind in names]
+    names = [*BUILT_IN_GENERATORS, "server"]
+    choices = [_choice(kind, keys_of_kind(kind), _summary(generator_of_kind(kind)), definitions={}) for kind in names]
     other = {"properties": {"kind": {"type": "string", "not": {"enum": names}}}, "required": ["kind"]}
     return {"type": "object", "anyOf": [*choices, _schema_of_class(GraphFile, definitions={}), other]}
 

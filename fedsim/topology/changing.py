@@ -175,7 +175,7 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
     """
     parts = decomposed(topology)
     # A solver's result may differ between machines, so `agree` gives all processes the same one.
-    solution = agree(lambda: _chances(topology, parts, budget))
+    solution = agree(lambda: _matching_probabilities(topology, parts, budget))
     chances = np.array(solution["chances"])
     weight = float(solution["weight"])  # the step a
 
@@ -186,7 +186,7 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
     return WeightSequence(at, period=None)
 
 
-def _chances(topology: Topology, parts: list[NDArray[np.bool_]], budget: float) -> dict[str, Any]:
+def _matching_probabilities(topology: Topology, parts: list[NDArray[np.bool_]], budget: float) -> dict[str, Any]:
     """Return the probability of each matching, and the weight of an exchange."""
     from scipy.optimize import minimize_scalar
 

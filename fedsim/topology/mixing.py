@@ -202,8 +202,8 @@ def _read(file: str, topology: Topology, base: Path) -> list[csr_array]:
 
 def _of_text(file: str, table: Sequence[Row], topology: Topology) -> NDArray[np.float64]:
     """Return the matrix in a text table. If the table names the nodes, rows and columns are sorted by node number."""
-    # With `always`, even a 2 x 2 table of whole numbers is a matrix, and not a list of edges.
-    matrix = matrices.find(file, [cells for _, cells in table], always=True)
+    # With `accepts_2x2`, even a 2 x 2 table of whole numbers is a matrix, and not a list of edges.
+    matrix = matrices.find(file, [cells for _, cells in table], accepts_2x2=True)
     if matrix is None:
         raise InputError("a row and a column of numbers are needed for each node")
     values = np.nan_to_num(matrix.values, posinf=0.0)  # Empty cells and infinity mean "no edge".

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 Ints = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 TOLERANCE = 1e-10  # allowed error of row and column sums
-EXACT = 500  # number of nodes up to which the eigenvalues of products of matrices are computed
+MAX_DENSE_PRODUCT_NODES = 500  # number of nodes up to which the eigenvalues of products of matrices are computed
 Agree = Callable[[Callable[[], dict[str, Any]]], dict[str, Any]]
 NAMES = ("W", "row", "column")
 
@@ -205,7 +205,7 @@ class WeightSequence:
         estimated if the weights do not repeat or there are more than 500 nodes.
         """
         n = _matrix(self.at(0)).shape[0]
-        if self.period is not None and n <= EXACT:
+        if self.period is not None and n <= MAX_DENSE_PRODUCT_NODES:
             return self._exact_contraction(n, self.period)
         return self._estimated_contraction(n, self.period or 1)
 
@@ -256,10 +256,11 @@ class WeightSequence:
         """Number of rounds after which all nodes have the exact average, up to rounding errors.
 
         It is None if this does not happen within two periods, which is as far as the search goes. It is also None if
-        the weights do not repeat, or if there are more than `EXACT` nodes, which are too many for dense products.
+        the weights do not repeat, or if there are more than `MAX_DENSE_PRODUCT_NODES` nodes, which are too many for
+        dense products.
         """
         n = _matrix(self.at(0)).shape[0]
-        if self.period is None or n > EXACT:
+        if self.period is None or n > MAX_DENSE_PRODUCT_NODES:
             return None
         # `contraction` is the share of the disagreement that a round leaves in the long run. Exact averaging needs 0.
         if self.contraction > 0:

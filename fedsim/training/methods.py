@@ -208,7 +208,7 @@ def _section_for_processes(section: Mapping[str, Any], size: int) -> dict[str, A
     completed: dict[str, Any] = dict(section)
     if completed == {"kind": "ring"} and size == 2:
         completed = {"kind": "complete"}  # A ring needs three nodes.
-    if "kind" in completed and "n" in generators.parameter_names(generators.maker(completed["kind"])):
+    if "kind" in completed and "n" in generators.parameter_names(generators.generator_of_kind(completed["kind"])):
         completed.setdefault("n", size)
     return completed
 

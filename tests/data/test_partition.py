@@ -12,7 +12,7 @@ from cases import records as load
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedsim.data.apportionment import apportion, log_dirichlet, raise_to
+from fedsim.data.apportionment import apportion, log_dirichlet, with_min_row_sums
 from fedsim.data.partition import partition, report, shared_out
 from fedsim.data.table import Data, encode, split_off
 from fedsim.errors import InputError
@@ -309,6 +309,6 @@ def test_rounding_keeps_sums() -> None:
 def test_raising_keeps_classes() -> None:
     """Moving records to small nodes changes no class total and takes from the largest."""
     counts = np.array([[9, 1], [0, 0], [4, 2]])
-    raised = raise_to(counts, 3)
+    raised = with_min_row_sums(counts, 3)
     assert np.array_equal(raised.sum(axis=0), counts.sum(axis=0))
     assert raised.sum(axis=1).tolist() == [7, 3, 6]

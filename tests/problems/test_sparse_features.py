@@ -26,7 +26,7 @@ def records(dim=DIM, has_unused=True):
 
 @pytest.fixture(autouse=True)
 def always_sparse(monkeypatch):
-    monkeypatch.setattr(sparse_features, "SMALL", 0)
+    monkeypatch.setattr(sparse_features, "MAX_ENTRIES_KEPT_DENSE", 0)
     monkeypatch.setattr(sparse_features, "NARROW", 0)
     monkeypatch.setattr(sparse_features, "DENSITY", 1.0)
 

@@ -49,7 +49,7 @@ def test_local_rules_fill_their_set(set, kind):
     topology = Topology.from_edges("costly", base.n, base.edges, costs=costs)
     caps = 2.0 if set == "total" else np.linspace(0.5, 2, base.n)
     rates = gossip_rates(topology, kind, set, caps)
-    assert rate_set(topology, set, caps).gauge(rates.rates) == pytest.approx(1)
+    assert rate_set(topology, set, caps).largest_relative_load(rates.rates) == pytest.approx(1)
     if set == "total":
         assert costs @ rates.rates == pytest.approx(2)
     if set == "node_bandwidth":
@@ -76,7 +76,9 @@ def test_support_function_is_the_maximum_over_the_set(set):
     topology = Topology.from_edges("costly", topology.n, topology.edges, costs=costs)
     affordable = rate_set(topology, set, None if set == "total" else rng.uniform(0.5, 2, topology.n))
     values = rng.uniform(0, 1, topology.m)
-    best = linprog(-(affordable.merge.T @ values), A_ub=affordable.cover, b_ub=affordable.caps, method="highs")
+    best = linprog(
+        -(affordable.arcs_to_edges.T @ values), A_ub=affordable.arcs_to_loads, b_ub=affordable.caps, method="highs"
+    )
     assert affordable.support(values) == pytest.approx(-best.fun, rel=1e-9)
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from fedsim.topology.build import build
 from fedsim.topology.rates.affordable_sets import rate_set
 from fedsim.topology.rates.build import gossip_rates
-from fedsim.topology.rates.interior_point import required
+from fedsim.topology.rates.interior_point import required_communication
 from fedsim.topology.rates.optimise import optimise
 from fedsim.topology.spectral import chi
 from fedsim.topology.topology import Topology
@@ -109,7 +109,7 @@ def test_per_node_sets(text, set, value, solver):
     """sqrt(2 chi1 chi2) under per-node rates and bandwidths on figure 7's graphs, to 5 digits (the surrogate to 3)."""
     rates = gossip_rates(build(text), set=set, solver=solver)
     assert rates.chi.communications == pytest.approx(value, rel=1e-3 if solver == "surrogate" else 2e-5)
-    assert rate_set(build(text), set).gauge(rates.rates) <= 1 + 1e-9
+    assert rate_set(build(text), set).largest_relative_load(rates.rates) <= 1 + 1e-9
 
 
 @st.composite
@@ -131,13 +131,13 @@ def test_solvers_agree_and_certificates_hold(question):
     """With random graphs, costs and caps: three solvers agree, every bound lies below every value."""
     topology, affordable, rng = question
     answers = [optimise(topology, affordable, solver) for solver in SOLVERS]
-    values = [required(topology, affordable, answer.rates) for answer in answers]
+    values = [required_communication(topology, affordable, answer.rates) for answer in answers]
     bound = max(answer.bound for answer in answers)
     assert bound <= min(values) * (1 + 1e-9)
     assert values == pytest.approx([bound] * 3, rel=2e-3)
     for _ in range(20):
         other = affordable.normalise(rng.exponential(size=topology.m) + 1e-3)
-        assert required(topology, affordable, other) >= bound * (1 - 1e-9)
+        assert required_communication(topology, affordable, other) >= bound * (1 - 1e-9)
 
 
 def test_rates_are_inside_the_set_and_constants_are_their_own():

@@ -315,7 +315,7 @@ def _is_record(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | N
         elif not pattern and cell:
             recurs.append(cell in column)
     if not typed_cells:
-        return _are_words_values(recurs, n_rows_below=len(below))
+        return _is_word_row_a_record(recurs, n_rows_below=len(below))
     # A word above a column of numbers or dates is a name.
     if any(not pattern.fullmatch(cell) for cell, pattern in typed_cells):
         return False
@@ -328,7 +328,7 @@ def _is_record(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | N
     return _are_values([cell for cell, _ in typed_cells])
 
 
-def _are_words_values(recurs: Sequence[bool], n_rows_below: int) -> bool:
+def _is_word_row_a_record(recurs: Sequence[bool], n_rows_below: int) -> bool:
     """Return whether a first row of only words is a record. At least half of them must recur in their columns."""
     return any(recurs) and 2 * sum(recurs) >= len(recurs) and n_rows_below > 2
 

@@ -27,7 +27,7 @@ from fedsim.errors import InputError, quoted
 from fedsim.formats.compressed import opened
 from fedsim.formats.text import UTF16, utf8
 
-FIRST = 1 << 16
+LAYOUT_SAMPLE_BYTES = 1 << 16
 """Number of bytes that are read to detect the layout. More bytes are read if the lines are long."""
 
 BYTES_FOR_TYPES = 1 << 20
@@ -92,10 +92,10 @@ def _columns(
     file: BinaryIO, name: str, header: bool | None, label: str, drop: Collection[str], quote: str
 ) -> dict[str, NDArray[Any]]:
     """Return the columns of a text table, whose layout is found from the beginning of the file."""
-    start = file.read(FIRST)
+    start = file.read(LAYOUT_SAMPLE_BYTES)
     if start.startswith(UTF16):
         file = io.BytesIO(utf8(start + file.read()))
-        start = file.read(FIRST)
+        start = file.read(LAYOUT_SAMPLE_BYTES)
     start = _extended_to_twenty_lines(start, file)
     is_whole_file = not file.read(1)
     if b"\0" in start:

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from fedsim.data.readers.arrow import arrow_columns, frame_columns
 from fedsim.data.readers.csv_table import csv_columns
 from fedsim.errors import InputError
-from fedsim.formats.compressed import ENDINGS, opened
+from fedsim.formats.compressed import COMPRESSION_SUFFIXES, opened
 from fedsim.formats.spreadsheets import first_sheet
 
 Columns = dict[str, NDArray[Any]]
@@ -75,7 +75,7 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
         InputError: the table cannot be read. If a command can convert it, the message contains this command.
     """
     # The format is the last suffix that is not one of compression, as `.csv` in `table.csv.gz`.
-    ending = next((end.lower() for end in reversed(path.suffixes) if end.lower() not in ENDINGS), "")
+    ending = next((end.lower() for end in reversed(path.suffixes) if end.lower() not in COMPRESSION_SUFFIXES), "")
     where = f"data.file: {path}"
     _refuse_other_formats(path, ending, where)
     if ending in (".json", ".jsonl", ".ndjson"):
@@ -140,7 +140,7 @@ def read_by_arrow(path: Path, ending: str) -> Columns:
     """
     module = import_module(f"pyarrow.{ARROW[ending]}")
     try:
-        if path.suffix.lower() in ENDINGS:
+        if path.suffix.lower() in COMPRESSION_SUFFIXES:
             with opened(path, f"data.file: {path}") as file:
                 return arrow_columns(module.read_table(file))
         return arrow_columns(module.read_table(path))
@@ -173,7 +173,7 @@ def _read_by_pandas(path: Path, where: str, function: str, arguments: dict[str, 
         with opened(path, where) as file:
             return first_sheet(file.read(), where)
     read: Callable[..., Any] = getattr(pd, function)
-    if path.suffix.lower() in ENDINGS:
+    if path.suffix.lower() in COMPRESSION_SUFFIXES:
         with opened(path, where) as file:
             return read(io.BytesIO(file.read()), **arguments)
     return read(path, **arguments)

@@ -29,25 +29,25 @@ class RateSet:
             starts) or `node_bandwidth` (C3: a bound on the exchanges that each node takes part in).
         costs: float64 `[m]`, cost of one exchange on each edge.
         caps: float64 `[K]`, the total budget (K = 1), or one bound per node (K = n).
-        cover: sparse `[K, A]`, contribution of each arc to each constraint.
-        merge: sparse `[m, A]` of ones, the edge of each arc.
+        arcs_to_loads: sparse `[K, A]`, contribution of each arc to each constraint.
+        arcs_to_edges: sparse `[m, A]` of ones, the edge of each arc.
     """
 
     kind: SetKind
     costs: Vector
     caps: Vector
-    cover: Sparse
-    merge: Sparse
+    arcs_to_loads: Sparse
+    arcs_to_edges: Sparse
 
     @property
     def arcs(self) -> int:
         """Number of arcs A."""
-        return self.cover.shape[1]
+        return self.arcs_to_loads.shape[1]
 
-    def gauge(self, rates: Vector) -> float:
+    def largest_relative_load(self, rates: Vector) -> float:
         """Return the smallest `g` such that `rates` are in `g` times the set."""
         arcs = self.split(rates)
-        return float(((self.cover @ arcs) / self.caps).max())
+        return float(((self.arcs_to_loads @ arcs) / self.caps).max())
 
     def split(self, rates: Vector) -> Vector:
         """Split each edge's rate between its two ends, so that the most loaded node is loaded as little as possible.
@@ -67,7 +67,8 @@ class RateSet:
 
             minimise g   subject to   cover x <= g caps   and   merge x = edge_rates
 
-        `cover x` is the load of each node, `caps` are its limits, and `merge x` sums the two directions of each edge.
+        `arcs_to_loads x` is the load of each node, `caps` are its limits, and `arcs_to_edges x` sums the two directions
+        of each edge.
         """
         from scipy.optimize import linprog
         from scipy.sparse import csr_array, hstack
@@ -75,9 +76,9 @@ class RateSet:
         column_of_g = csr_array(-self.caps[:, None])  # g is the last unknown.
         solution = linprog(
             np.concatenate([np.zeros(self.arcs), [1.0]]),
-            A_ub=hstack([self.cover, column_of_g]),
+            A_ub=hstack([self.arcs_to_loads, column_of_g]),
             b_ub=np.zeros(len(self.caps)),
-            A_eq=hstack([self.merge, csr_array((len(edge_rates), 1))]),
+            A_eq=hstack([self.arcs_to_edges, csr_array((len(edge_rates), 1))]),
             b_eq=edge_rates,
             method="highs",
         )
@@ -85,7 +86,7 @@ class RateSet:
 
     def normalise(self, rates: Vector) -> Vector:
         """Return the largest multiple of `rates` that is in the set."""
-        return rates / self.gauge(rates)
+        return rates / self.largest_relative_load(rates)
 
     def support(self, values: Vector) -> float:
         """Return an upper bound of `values . w` over all edge rates w in the set. It is tight up to rounding errors."""
@@ -98,8 +99,8 @@ class RateSet:
 
     def _node_rate_support(self, per_cost: Vector) -> float:
         """Return the total gain if each node spends its whole cap on its edge with the largest gain `per_cost`."""
-        # Every edge has two arcs, one for each end. `cover` has one entry per arc, at (paying node, arc).
-        entries = self.cover.tocoo()
+        # Every edge has two arcs, one for each end. `arcs_to_loads` has one entry per arc, at (paying node, arc).
+        entries = self.arcs_to_loads.tocoo()
         paying_nodes, arcs = entries.row, entries.col
         gain_of_arc = np.concatenate([per_cost, per_cost])
         best_gain_of_node = np.zeros(len(self.caps))
@@ -114,7 +115,7 @@ class RateSet:
         """
         from scipy.optimize import linprog
 
-        incidence = (self.cover > 0).astype(float)  # `[nodes, edges]`: 1 where the node is an end of the edge
+        incidence = (self.arcs_to_loads > 0).astype(float)  # `[nodes, edges]`: 1 where the node is an end of the edge
         solution = linprog(self.caps, A_ub=-incidence.T.tocsr(), b_ub=-per_cost, method="highs")
         y = np.maximum(solution.x, 0)
         # Raising all entries by half the largest violation makes y feasible despite the solver's tolerance.
@@ -142,8 +143,8 @@ def rate_set(topology: Topology, kind: SetKind = "total", caps: float | Vector |
         costs = np.ones(topology.m)
     else:
         costs = topology.costs
-    cover, merge = _matrices(kind, topology, costs)
-    return RateSet(kind, costs, _caps(topology, cover.shape[0], caps), cover, merge)
+    arcs_to_loads, arcs_to_edges = _matrices(kind, topology, costs)
+    return RateSet(kind, costs, _caps(topology, arcs_to_loads.shape[0], caps), arcs_to_loads, arcs_to_edges)
 
 
 def _caps(topology: Topology, count: int, given: float | Vector | None) -> Vector:

@@ -17,7 +17,7 @@ from fedsim.topology import sections
 from fedsim.topology.rates import cache
 from fedsim.topology.rates.affordable_sets import RateSet, SetKind, rate_set
 from fedsim.topology.rates.files import read_rates
-from fedsim.topology.rates.interior_point import STOPPED
+from fedsim.topology.rates.interior_point import INTERRUPTED_SOLVER
 from fedsim.topology.rates.optimise import Solver, check_solver, optimise
 from fedsim.topology.rates.schemes import SCHEMES
 from fedsim.topology.spectral import Chi, chi
@@ -191,7 +191,7 @@ def _solved(topology: Topology, affordable: RateSet, solver: Solver, prune: bool
     was_cached = solution is not None
     if solution is None:
         solution = _timed_solution(topology, affordable, solver, prune)
-        was_interrupted = STOPPED in str(solution["solver"])
+        was_interrupted = INTERRUPTED_SOLVER in str(solution["solver"])
         if not was_interrupted:
             cache.save("rates", cache_key, solution)
     return Rates(

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.topology.rates.affordable_sets import RateSet
-from fedsim.topology.spectral import forms
+from fedsim.topology.spectral import edge_quadratic_forms
 from fedsim.topology.topology import Topology
 
 Vector = NDArray[np.float64]
@@ -73,18 +73,19 @@ def _connectivity_slopes(topology: Topology, matrix: Matrix) -> Vector:
     centred = _centre(_centre(symmetric).T)  # The columns and the rows now sum to 0.
     del symmetric
     centred = _positive_part(centred)
-    return forms(centred, topology) / np.trace(centred)
+    return edge_quadratic_forms(centred, topology) / np.trace(centred)
 
 
 def _mean_resistance_and_slopes(topology: Topology, edge_weights: Vector, inverse: Matrix) -> tuple[float, Vector]:
     """Return the weighted mean of the edges' effective resistances, and how fast it falls with each edge's rate.
 
-    `inverse` is the pseudo-inverse of the Laplacian. `forms(M)` is `M_uu + M_vv - 2 M_uv` for each edge (u, v).
+    `inverse` is the pseudo-inverse of the Laplacian. `edge_quadratic_forms(M)` is `M_uu + M_vv - 2 M_uv` for each edge
+    (u, v).
     """
     weights = np.maximum(edge_weights, 0)
     weights = weights / weights.sum()
-    slopes = forms(inverse @ weighted_laplacian(weights, topology) @ inverse, topology)
-    return float(weights @ forms(inverse, topology)), slopes
+    slopes = edge_quadratic_forms(inverse @ weighted_laplacian(weights, topology) @ inverse, topology)
+    return float(weights @ edge_quadratic_forms(inverse, topology)), slopes
 
 
 def _centre(matrix: Matrix) -> Matrix:

@@ -31,14 +31,14 @@ from numpy.typing import NDArray
 
 from fedsim.topology.rates.affordable_sets import RateSet
 from fedsim.topology.rates.certificate import Answer, lower_bound, weighted_laplacian
-from fedsim.topology.rates.surrogate import WARM, certified, minimise
-from fedsim.topology.spectral import forms, pseudo_inverse
+from fedsim.topology.rates.surrogate import WARM_START_POWERS, certified_lower_bound, minimise
+from fedsim.topology.spectral import edge_quadratic_forms, pseudo_inverse
 from fedsim.topology.topology import Topology
 
 Vector = NDArray[np.float64]
 Matrix = NDArray[np.float64]
 STEPS = 60
-STOPPED = "interior_point, stopped before its end"  # after Ctrl-C, the result is the best rates so far
+INTERRUPTED_SOLVER = "interior_point, stopped before its end"  # after Ctrl-C, the result is the best rates so far
 LOG = logging.getLogger(__name__)
 
 
@@ -60,16 +60,20 @@ def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
     try:
         _follow_central_path(point, best, tolerance, began)
     except KeyboardInterrupt:
-        solver_label = STOPPED  # The label tells the user and the cache that the result is unfinished.
+        solver_label = INTERRUPTED_SOLVER  # The label tells the user and the cache that the result is unfinished.
     return Answer(rates.normalise(best.edge_rates), max(best.bound, point.bound()), solver_label)
 
 
 def _equal_rates_answer(topology: Topology, constraints: RateSet) -> Answer:
     """Return equal rates, with a lower bound that shows their accuracy, for a solver that was stopped at its start."""
     equal_arc_rates = np.ones(constraints.arcs)
-    edge_rates = constraints.normalise(constraints.merge @ equal_arc_rates)  # `merge` sums the arcs of each edge.
+    edge_rates = constraints.normalise(
+        constraints.arcs_to_edges @ equal_arc_rates
+    )  # `arcs_to_edges` sums the arcs of each edge.
     # The bound replaces maxima by p-norms, and is only good for a moderate p.
-    return Answer(edge_rates, certified(topology, constraints, equal_arc_rates, power=16.0), solver=STOPPED)
+    return Answer(
+        edge_rates, certified_lower_bound(topology, constraints, equal_arc_rates, power=16.0), solver=INTERRUPTED_SOLVER
+    )
 
 
 @dataclass
@@ -84,7 +88,7 @@ def _follow_central_path(point: _Point, best: _BestSoFar, tolerance: float, bega
     """Take Newton steps and update `best`, until it is provably within `tolerance` of the optimum or the steps fail."""
     stalled_step_length = 1e-3
     max_stalled_steps = 2  # in a row
-    communication_cost = partial(required, point.topology, point.constraints)
+    communication_cost = partial(required_communication, point.topology, point.constraints)
     lowest_cost = communication_cost(best.edge_rates)
     n_stalled_steps = 0
     for step in range(1, STEPS + 1):
@@ -107,7 +111,7 @@ def _follow_central_path(point: _Point, best: _BestSoFar, tolerance: float, bega
             return
 
 
-def required(topology: Topology, rates: RateSet, edges: Vector) -> float:
+def required_communication(topology: Topology, rates: RateSet, edges: Vector) -> float:
     """Return the communication `sqrt(2 chi1 chi2)` that some edge rates require, once scaled to fit a constraint set.
 
     `chi1` is `1 / lambda_2` of the Laplacian. `chi2` is half the largest effective resistance, here over all edges of
@@ -122,9 +126,9 @@ def required(topology: Topology, rates: RateSet, edges: Vector) -> float:
     lambda_2 = np.linalg.eigvalsh(laplacian)[1]
     if lambda_2 <= 0:
         return np.inf
-    resistances = forms(pseudo_inverse(laplacian), topology)
+    resistances = edge_quadratic_forms(pseudo_inverse(laplacian), topology)
     # The rates must be divided by this factor to fit the set exactly, which multiplies chi1 and chi2 by it.
-    overload_factor = rates.gauge(edges)
+    overload_factor = rates.largest_relative_load(edges)
     return float(np.sqrt(resistances.max() / lambda_2)) * overload_factor
 
 
@@ -132,19 +136,20 @@ def _start(topology: Topology, constraints: RateSet) -> _Point:
     """Return a strictly feasible start: a rough minimum of a smoothed objective, mixed with equal rates.
 
     Strictly feasible means `resistances < threshold < lambda_2` and `loads < cap_multiple * caps`. The variables are
-    the rates of arcs, of which an edge has one or two. `merge` sums them for each edge, and `cover` gives the loads.
+    the rates of arcs, of which an edge has one or two. `arcs_to_edges` sums them for each edge, and `arcs_to_loads`
+    gives the loads.
     """
-    arc_rates, _ = minimise(topology, constraints, powers=WARM, steps=30, certify=False)
+    arc_rates, _ = minimise(topology, constraints, powers=WARM_START_POWERS, steps=30, certify=False)
     arc_rates = 0.9 * arc_rates + 0.1 * arc_rates.mean()
-    edge_rates = constraints.merge @ arc_rates
+    edge_rates = constraints.arcs_to_edges @ arc_rates
     laplacian = weighted_laplacian(edge_rates, topology)
     lambda_2 = np.linalg.eigvalsh(laplacian)[1]
-    resistances = forms(pseudo_inverse(laplacian), topology)
+    resistances = edge_quadratic_forms(pseudo_inverse(laplacian), topology)
     max_resistance = resistances.max()
     # Multiplying the rates by `scale` raises lambda_2 to 1.1 thresholds, and lowers the resistances to 1 / 1.1 at most.
     threshold = float(np.sqrt(lambda_2 * max_resistance))
     scale = 1.1 * np.sqrt(max_resistance / lambda_2)
-    load = ((constraints.cover @ arc_rates) / constraints.caps).max()
+    load = ((constraints.arcs_to_loads @ arc_rates) / constraints.caps).max()
     return _Point(
         topology, constraints, arc_rates=scale * arc_rates, threshold=threshold, cap_multiple=1.1 * scale * load
     )
@@ -178,7 +183,7 @@ class _Point:
 
     def edge_rates(self) -> Vector:
         """Return the rate of each edge, which is the sum of the rates of its one or two arcs."""
-        return self.constraints.merge @ self.arc_rates
+        return self.constraints.arcs_to_edges @ self.arc_rates
 
     def _update_slacks(self) -> None:
         """Compute the slack of each constraint, and two pseudo-inverses, from the primal variables."""
@@ -188,9 +193,9 @@ class _Point:
         # lambda_2 >= threshold holds if this matrix is positive semidefinite.
         self.spectral_slack = self.laplacian - self.threshold * (np.eye(n) - 1 / n)
         self.inverse_slack = pseudo_inverse(self.spectral_slack)
-        resistances = forms(self.laplacian_inverse, self.topology)
+        resistances = edge_quadratic_forms(self.laplacian_inverse, self.topology)
         self.resistance_slack = self.threshold - resistances
-        loads = self.constraints.cover @ self.arc_rates
+        loads = self.constraints.arcs_to_loads @ self.arc_rates
         self.cap_slack = self.cap_multiple * self.constraints.caps - loads
 
     @property
@@ -292,17 +297,20 @@ class _EdgeChange(NamedTuple):
 def _eliminate_arcs(point: _Point, mu: float) -> _EliminatedArcs:
     """Eliminate the arc rates from Newton's system, which is cheap because their block is diagonal.
 
-    An edge has one or two arcs. `merge` sums arcs to edges, and `cover` maps arcs to the loads that the caps limit.
+    An edge has one or two arcs. `arcs_to_edges` sums arcs to edges, and `arcs_to_loads` maps arcs to the loads that the
+    caps limit.
     """
-    cover, merge = point.constraints.cover, point.constraints.merge
+    arcs_to_loads, arcs_to_edges = point.constraints.arcs_to_loads, point.constraints.arcs_to_edges
     arc_scales = point.arc_rates / point.rate_dual
-    edge_scales = merge @ arc_scales
-    sparse_loads = ((cover * arc_scales) @ merge.T) / edge_scales
-    caps_block = ((cover * arc_scales) @ cover.T).toarray() - (sparse_loads * edge_scales) @ sparse_loads.T
+    edge_scales = arcs_to_edges @ arc_scales
+    sparse_loads = ((arcs_to_loads * arc_scales) @ arcs_to_edges.T) / edge_scales
+    caps_block = ((arcs_to_loads * arc_scales) @ arcs_to_loads.T).toarray() - (
+        sparse_loads * edge_scales
+    ) @ sparse_loads.T
     loads_per_edge = sparse_loads.toarray()
     # The barrier that keeps the arc rates positive adds these terms to the right side.
-    edge_pull = merge @ (arc_scales * (mu / point.arc_rates))
-    caps_pull = cover @ (arc_scales * mu / point.arc_rates) - loads_per_edge @ edge_pull
+    edge_pull = arcs_to_edges @ (arc_scales * (mu / point.arc_rates))
+    caps_pull = arcs_to_loads @ (arc_scales * mu / point.arc_rates) - loads_per_edge @ edge_pull
     return _EliminatedArcs(arc_scales, edge_scales, loads_per_edge, caps_block, edge_pull, caps_pull)
 
 
@@ -316,7 +324,8 @@ class _Direction:
 
             newton_matrix @ edge_rates = right_side + threshold * threshold_column.
 
-        `forms(M)` is `M_uu + M_vv - 2 M_uv` for each edge (u, v), and `_gram(M)` extends this to pairs of edges.
+        `edge_quadratic_forms(M)` is `M_uu + M_vv - 2 M_uv` for each edge (u, v), and `_gram(M)` extends this to pairs
+        of edges.
         """
         self.point = point
         self.mu = mu
@@ -325,10 +334,10 @@ class _Direction:
         # Each term below has one part from the constraint on lambda_2, and one from those on the resistances.
         spectral_ratio = point.inverse_slack @ point.spectral_dual
         resistance_ratios = point.resistance_dual / point.resistance_slack
-        spectral_column = forms(0.5 * (spectral_ratio + spectral_ratio.T), point.topology)
+        spectral_column = edge_quadratic_forms(0.5 * (spectral_ratio + spectral_ratio.T), point.topology)
         self.threshold_diagonal = float(np.trace(spectral_ratio) + resistance_ratios.sum())
         self.threshold_column = spectral_column - self.resistance_slopes @ resistance_ratios
-        spectral_pull = forms(point.inverse_slack, point.topology)
+        spectral_pull = edge_quadratic_forms(point.inverse_slack, point.topology)
         self.right_side = mu * (spectral_pull + self.resistance_slopes @ (1 / point.resistance_slack))
         self._solve(self._newton_matrix(transfer_resistances))
         self._recover_eliminated()
@@ -373,13 +382,13 @@ class _Direction:
         new_cap_dual = solution[:-2]
         self.threshold, self.cap_multiple = solution[-2:].tolist()
         self.edge_rates = edges.constant - edges.per_cap_dual @ new_cap_dual + self.threshold * edges.per_threshold
-        # `merge` sums arcs to edges, and `cover` maps arcs to the loads that the caps limit.
-        cover, merge = point.constraints.cover, point.constraints.merge
-        arc_prices = cover.T @ new_cap_dual
+        # `arcs_to_edges` sums arcs to edges, and `arcs_to_loads` maps arcs to the loads that the caps limit.
+        arcs_to_loads, arcs_to_edges = point.constraints.arcs_to_loads, point.constraints.arcs_to_edges
+        arc_prices = arcs_to_loads.T @ new_cap_dual
         edge_multipliers = (
-            self.edge_rates - arcs.edge_pull + merge @ (arcs.arc_scales * arc_prices)
+            self.edge_rates - arcs.edge_pull + arcs_to_edges @ (arcs.arc_scales * arc_prices)
         ) / arcs.edge_scales
-        self.arc_rates = arcs.arc_scales * (self.mu / point.arc_rates - arc_prices + merge.T @ edge_multipliers)
+        self.arc_rates = arcs.arc_scales * (self.mu / point.arc_rates - arc_prices + arcs_to_edges.T @ edge_multipliers)
         self.cap_dual = new_cap_dual - point.cap_dual
 
     def _eliminate_edges(self, newton_matrix: Matrix, arcs: _EliminatedArcs) -> _EdgeChange:
@@ -446,7 +455,7 @@ class _Direction:
         # arc_rates >= 0, so the rates are their own slack
         self.rate_dual = _dual_change(now.rate_dual, now.arc_rates, self.arc_rates, mu)
         # loads <= cap_multiple * caps
-        change_of_loads = now.constraints.cover @ self.arc_rates
+        change_of_loads = now.constraints.arcs_to_loads @ self.arc_rates
         self.cap_slack = self.cap_multiple * now.constraints.caps - change_of_loads
 
 

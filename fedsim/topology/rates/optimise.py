@@ -15,7 +15,7 @@ from fedsim.errors import InputError, did_you_mean
 from fedsim.topology.rates import interior_point, semidefinite, surrogate
 from fedsim.topology.rates.affordable_sets import RateSet, rate_set
 from fedsim.topology.rates.certificate import Answer
-from fedsim.topology.rates.interior_point import required
+from fedsim.topology.rates.interior_point import required_communication
 from fedsim.topology.rates.schemes import SCHEMES
 from fedsim.topology.topology import Topology
 
@@ -25,8 +25,10 @@ CVXPY_NODES = 20  # number of nodes up to which cvxpy needs less than a second
 MAX_QUICK_EDGES = 600  # number of edges up to which the interior-point method needs one or two seconds
 MAX_EDGES_IN_MEMORY = 4000  # number of edges up to which the matrices of the interior-point method fit into memory
 DENSE_EDGES_PER_NODE = 8  # number of edges per node above which the surrogate is faster
-SURE = 3e-4  # certified gap below which the result of cvxpy is accepted
-WORK = 2e11  # limit of surrogate steps times n^3: about 15 minutes on one core, instead of hours for 300 steps
+ACCEPTED_GAP = 3e-4  # certified gap below which the result of cvxpy is accepted
+SURROGATE_WORK_LIMIT = (
+    2e11  # limit of surrogate steps times n^3: about 15 minutes on one core, instead of hours for 300 steps
+)
 NODES = 2000  # largest number of nodes for the SDP
 
 
@@ -81,15 +83,15 @@ def _best(topology: Topology, affordable: RateSet, solver: str) -> Answer:
     """Return the solver's rates, or those of a simple rule if they are equally good (as on edge-transitive graphs).
 
     `affordable` is the constraint set, and `SCHEMES` has the simple rules. The cost of rates is the communication that
-    they need, which `required` computes.
+    they need, which `required_communication` computes.
     """
     answer = (
         _solve_by_graph_size(topology, affordable) if solver == "auto" else _solve_with(solver, topology, affordable)
     )
     rates_by_rule = {name: affordable.normalise(rule(topology)) for name, rule in SCHEMES.items()}
-    cost_by_rule = {name: required(topology, affordable, rates) for name, rates in rates_by_rule.items()}
+    cost_by_rule = {name: required_communication(topology, affordable, rates) for name, rates in rates_by_rule.items()}
     best_rule = min(cost_by_rule, key=cost_by_rule.__getitem__)
-    solver_cost = required(topology, affordable, answer.rates)
+    solver_cost = required_communication(topology, affordable, answer.rates)
     if cost_by_rule[best_rule] > solver_cost * (1 + 1e-9):
         return answer
     return Answer(rates_by_rule[best_rule], answer.bound, f"{answer.solver}, equal to {best_rule}")
@@ -120,19 +122,19 @@ def _solve_small_graph(topology: Topology, affordable: RateSet) -> Answer:
         answer = _solve_with("cvxpy", topology, affordable)
     except InputError:  # Clarabel failed
         return _solve_with("interior_point", topology, affordable)
-    if _gap(topology, affordable, answer) < SURE:
+    if _gap(topology, affordable, answer) < ACCEPTED_GAP:
         return answer
     return _improved_by_interior_point(topology, affordable, answer)
 
 
 def _gap(topology: Topology, affordable: RateSet, answer: Answer) -> float:
-    return 1 - answer.bound / required(topology, affordable, answer.rates)
+    return 1 - answer.bound / required_communication(topology, affordable, answer.rates)
 
 
 def _improved_by_interior_point(topology: Topology, affordable: RateSet, first: Answer) -> Answer:
     """Run the interior-point method after the first solver, and return the better rates and the better bound."""
     second = _solve_with("interior_point", topology, affordable)
-    better = min((first, second), key=lambda a: required(topology, affordable, a.rates))
+    better = min((first, second), key=lambda a: required_communication(topology, affordable, a.rates))
     return better._replace(bound=max(first.bound, second.bound), solver=f"{first.solver}, then interior_point")
 
 
@@ -142,10 +144,10 @@ def _solve_with(solver: str, topology: Topology, constraints: RateSet) -> Answer
         return semidefinite.solve(topology, constraints)
     if solver == "interior_point":
         return interior_point.solve(topology, constraints, _tolerance(topology))
-    # The surrogate minimises a smoothed objective. A step costs about n^3, and `WORK` limits the total.
-    steps = max(20, min(300, int(WORK / topology.n**3)))
+    # The surrogate minimises a smoothed objective. A step costs about n^3, and `SURROGATE_WORK_LIMIT` limits the total.
+    steps = max(20, min(300, int(SURROGATE_WORK_LIMIT / topology.n**3)))
     arc_rates, lower_bound_of_optimum = surrogate.minimise(topology, constraints, steps=steps)
-    edge_rates = constraints.merge @ arc_rates  # An edge's rate is the sum of those of its one or two arcs.
+    edge_rates = constraints.arcs_to_edges @ arc_rates  # An edge's rate is the sum of those of its one or two arcs.
     return Answer(constraints.normalise(edge_rates), lower_bound_of_optimum, solver)
 
 
@@ -170,7 +172,7 @@ def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, a
     kept_edges = np.arange(topology.m)
     rates = answer.rates
     share = 0.15
-    value = required(topology, affordable, rates)
+    value = required_communication(topology, affordable, rates)
     while share * len(kept_edges) >= 1:
         fewer_edges = _without_smallest_rates(topology, kept_edges, rates[kept_edges], share)
         if len(fewer_edges) == len(kept_edges):
@@ -179,7 +181,7 @@ def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, a
         subgraph = _restrict(topology, fewer_edges)
         subgraph_set = rate_set(subgraph, affordable.kind, affordable.caps)
         new_answer = _best(subgraph, subgraph_set, solver)
-        new_value = required(subgraph, subgraph_set, new_answer.rates)
+        new_value = required_communication(subgraph, subgraph_set, new_answer.rates)
         if new_value >= value * (1 - 1e-6):
             share /= 2
             continue

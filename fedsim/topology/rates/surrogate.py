@@ -18,11 +18,11 @@ from numpy.typing import NDArray
 
 from fedsim.topology.rates.affordable_sets import RateSet
 from fedsim.topology.rates.certificate import lower_bound, weighted_laplacian
-from fedsim.topology.spectral import forms
+from fedsim.topology.spectral import edge_quadratic_forms
 from fedsim.topology.topology import Topology
 
 Vector = NDArray[np.float64]
-WARM = (4.0, 16.0)
+WARM_START_POWERS = (4.0, 16.0)
 FLOOR = 1e-9  # lower bound of an arc's rate, relative to the mean rate
 FULL = (4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0)
 
@@ -59,8 +59,8 @@ def minimise(
         )
         arc_rates = np.maximum(solution.x / solution.x.mean(), FLOOR)
         if certify:
-            bound = max(bound, certified(topology, rates, arc_rates, power))
-    loads = rates.cover @ arc_rates  # one for each constraint
+            bound = max(bound, certified_lower_bound(topology, rates, arc_rates, power))
+    loads = rates.arcs_to_loads @ arc_rates  # one for each constraint
     largest_load = (loads / rates.caps).max()
     return arc_rates / largest_load, bound
 
@@ -69,24 +69,25 @@ def _value_and_slope(arc_rates: Vector, topology: Topology, constraints: RateSet
     """Return a smooth form of `log(sqrt(largest resistance / lambda_2) * largest load)`, and its gradient.
 
     Each maximum is replaced by a p-norm with p = `power`. Its logarithm has a weighted mean of the terms' logarithmic
-    derivatives as its gradient. chi1 is `1 / lambda_2`. `merge` sums the arc rates for each edge, and `cover` gives the
-    load on each constraint. `forms(M)` is `b' M b` for each edge, where b is +1 and -1 at the edge's ends.
+    derivatives as its gradient. chi1 is `1 / lambda_2`. `arcs_to_edges` sums the arc rates for each edge, and
+    `arcs_to_loads` gives the load on each constraint. `edge_quadratic_forms(M)` is `b' M b` for each edge, where b is
+    +1 and -1 at the edge's ends.
     """
-    eigenvalues, vectors, laplacian_inverse = decompose(topology, constraints.merge @ arc_rates)
+    eigenvalues, vectors, laplacian_inverse = decompose(topology, constraints.arcs_to_edges @ arc_rates)
     log_chi1, eigenvalue_weights = _soft_max(-np.log(eigenvalues), power)
-    resistances = forms(laplacian_inverse, topology)
+    resistances = edge_quadratic_forms(laplacian_inverse, topology)
     log_resistance, resistance_weights = _soft_max(np.log(resistances), power)
-    load = (constraints.cover @ arc_rates) / constraints.caps
+    load = (constraints.arcs_to_loads @ arc_rates) / constraints.caps
     log_load, load_weights = _soft_max(np.log(load), power)
 
     # The derivative of an eigenvalue by an edge's rate is `(b . eigenvector)^2`.
-    chi1_slope = -forms((vectors * (eigenvalue_weights / eigenvalues)) @ vectors.T, topology)
+    chi1_slope = -edge_quadratic_forms((vectors * (eigenvalue_weights / eigenvalues)) @ vectors.T, topology)
     # The derivative of the resistance of edge f by an edge's rate is `-(b' laplacian_inverse b_f)^2`.
     laplacian = weighted_laplacian(resistance_weights / resistances, topology)
-    resistance_slope = -forms(laplacian_inverse @ laplacian @ laplacian_inverse, topology)
-    # The loads are linear in the arc rates. `merge.T` gives each arc the two slopes of its edge.
-    load_slope = constraints.cover.T @ (load_weights / load / constraints.caps)
-    gradient = constraints.merge.T @ (0.5 * chi1_slope + 0.5 * resistance_slope) + load_slope
+    resistance_slope = -edge_quadratic_forms(laplacian_inverse @ laplacian @ laplacian_inverse, topology)
+    # The loads are linear in the arc rates. `arcs_to_edges.T` gives each arc the two slopes of its edge.
+    load_slope = constraints.arcs_to_loads.T @ (load_weights / load / constraints.caps)
+    gradient = constraints.arcs_to_edges.T @ (0.5 * chi1_slope + 0.5 * resistance_slope) + load_slope
     return 0.5 * log_chi1 + 0.5 * log_resistance + log_load, gradient
 
 
@@ -108,17 +109,17 @@ def _soft_max(logs: Vector, power: float) -> tuple[float, Vector]:
     return float(top + np.log(total) / power), weights / total
 
 
-def certified(topology: Topology, rates: RateSet, arcs: Vector, power: float) -> float:
+def certified_lower_bound(topology: Topology, rates: RateSet, arcs: Vector, power: float) -> float:
     """Return a proven lower bound of the communication `sqrt(2 chi1 chi2)` of all rates in the constraint set `rates`.
 
     At the arc rates `arcs`, soft maxima with this `power` give most weight to the smallest eigenvalues and the largest
     resistances. These weights serve as the dual candidate of `lower_bound`.
     """
     constraints = rates
-    edge_rates = constraints.merge @ arcs  # An edge's rate is the sum of those of its one or two arcs.
+    edge_rates = constraints.arcs_to_edges @ arcs  # An edge's rate is the sum of those of its one or two arcs.
     eigenvalues, eigenvectors, laplacian_inverse = decompose(topology, edge_rates)
     _, eigenvalue_weights = _soft_max(-np.log(eigenvalues), power)
-    resistances = forms(laplacian_inverse, topology)
+    resistances = edge_quadratic_forms(laplacian_inverse, topology)
     _, resistance_weights = _soft_max(np.log(resistances), power)
     dual_matrix = (eigenvectors * eigenvalue_weights) @ eigenvectors.T  # the weighted sum of the eigenprojectors
     return lower_bound(topology, constraints, q=dual_matrix, p=resistance_weights, inverse=laplacian_inverse)

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from fedsim.errors import InputError
 from fedsim.formats.text import ERRORS, Row, decoded, refuse_surplus, rows, whole_names
 from fedsim.topology.readers import matrices
-from fedsim.topology.readers.listed import ListedGraph, of_names, refuse_count
+from fedsim.topology.readers.listed import ListedGraph, graph_of_named_edges, refuse_count
 from fedsim.topology.readers.whole_numbers import NumberTable, distinct, places, read, with_others
 from fedsim.topology.topology import as_number, largest_part
 
@@ -46,9 +46,9 @@ INDEX = ("", "unnamed: 0", "id", "index", "no", "no.", "nr", "nr.", "#", "edge",
 class _Header:
     """The header of an edge list: the column names, or the number of nodes."""
 
-    rows: int = 0
+    n_rows: int = 0
     columns: Sequence[str] = ()
-    nodes: int | None = None
+    n_nodes: int | None = None
 
 
 def of_bytes(file: str, data: bytes, header: bool | None = None, matrix: bool | None = None) -> ListedGraph:
@@ -124,10 +124,10 @@ def _of_list(file: str, rows: list[Row], header_setting: bool | None, *, konect:
     """
     rows = _with_name_above_row_labels(rows)
     header = _header(file, rows, header_setting)
-    header_cells = [fields for _, fields in rows[: header.rows]]
+    header_cells = [fields for _, fields in rows[: header.n_rows]]
     # The user is told about a header that was only guessed.
     notes = () if header_setting else _header_note(file, header_cells)
-    data_rows = rows[header.rows :]
+    data_rows = rows[header.n_rows :]
     has_column_names = bool(header.columns)  # Lists of neighbours have none.
     graph = None if has_column_names else _neighbours(file, data_rows)
     if graph is None:
@@ -145,7 +145,7 @@ def _of_edge_rows(
     """
     columns = header.columns
     _refuse_other_tables(file, body, header, konect)
-    source, target = _ends(file, [name.lower() for name in columns], body, header_setting)
+    source, target = _node_columns(file, [name.lower() for name in columns], body, header_setting)
     if columns:
         _refuse_uneven_rows(file, body, columns, last_end=max(source, target))
     ends = _named_ends(file, body, source, target)
@@ -156,7 +156,9 @@ def _of_edge_rows(
     usual_cost = _default_cost_attribute(body, columns, attributes, konect)
     lines = [number for number, _ in body]
     form = _form(columns, source, target)
-    return of_names(file, ends, header.nodes, attributes=attributes, usual_cost=usual_cost, lines=lines, form=form)
+    return graph_of_named_edges(
+        file, ends, header.n_nodes, attributes=attributes, usual_cost=usual_cost, lines=lines, form=form
+    )
 
 
 def _default_cost_attribute(body: list[Row], columns: Sequence[str], attributes: Container[str], konect: bool) -> str:
@@ -231,7 +233,7 @@ def _matrix(
     """
     if matrix_setting:
         return _demanded_matrix(file, all_cells, trimmed_rows, header_setting)
-    candidate = matrices.find(file, all_cells, header_setting, always=False)
+    candidate = matrices.find(file, all_cells, header_setting, accepts_2x2=False)
     if candidate is None:
         return None
     if candidate.certain:  # Its rows and columns have the same names.
@@ -246,7 +248,7 @@ def _demanded_matrix(
     file: str, all_cells: matrices.Cells, trimmed_rows: list[Row], header_setting: bool | None
 ) -> matrices.TextMatrix:
     """Return the adjacency matrix in a table for which the user has set `matrix: true`, or raise an InputError."""
-    matrix = matrices.find(file, all_cells, header_setting, always=True)
+    matrix = matrices.find(file, all_cells, header_setting, accepts_2x2=True)
     if matrix is None:
         widths = " or ".join(map(str, sorted({len(fields) for _, fields in trimmed_rows})))
         raise InputError(
@@ -262,7 +264,7 @@ def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool
     The columns of a matrix can have similar names: V1, V2, V3 (as in R), or the letters from a to z.
     """
     looks_like_matrix = matrices.is_adjacency(square.values)
-    is_too_wide_for_edges = len(square.values) > matrices.SMALL
+    is_too_wide_for_edges = len(square.values) > matrices.MAX_EDGE_LIST_WIDTH
     if looks_like_matrix and is_too_wide_for_edges:
         return False
 
@@ -292,7 +294,7 @@ def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], 
     looks_like_list = is_narrow or _has_fractions_only_after_two_columns(values)
     if header is False or (looks_like_list and not matrices.is_typical(values)):
         return False
-    is_wider_than_any_list = n > matrices.SMALL
+    is_wider_than_any_list = n > matrices.MAX_EDGE_LIST_WIDTH
     if is_wider_than_any_list:
         return True
     raise InputError(
@@ -351,7 +353,7 @@ def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
         return None
     is_mutual = _list_each_other(neighbours)
     # Without colons, the rows may also be edges. Their lengths decide, and whether the neighbours list each other.
-    if not has_colons and _has_lengths_of_edges({len(names) for names in rows}, is_mutual):
+    if not has_colons and _row_lengths_suggest_edges({len(names) for names in rows}, is_mutual):
         return None
     return _graph_of_neighbours(file, rows, is_mutual)
 
@@ -370,7 +372,7 @@ def _graph_of_neighbours(file: str, rows: list[list[str]], is_mutual: bool) -> L
     # A loop keeps a node without neighbours in the graph.
     ends += [(node, node) for node, *others in rows if not others]
     directed = False if is_mutual else None  # None: the file does not say whether edges are directed.
-    return of_names(file, ends, directed=directed, form="lists of neighbours")
+    return graph_of_named_edges(file, ends, directed=directed, form="lists of neighbours")
 
 
 def _list_each_other(neighbours: dict[str, set[str]]) -> bool:
@@ -400,7 +402,7 @@ def _neighbours_by_node(lists: Sequence[Sequence[str]]) -> dict[str, set[str]] |
     return neighbours
 
 
-def _has_lengths_of_edges(lengths: set[int], mutual: bool) -> bool:
+def _row_lengths_suggest_edges(lengths: set[int], mutual: bool) -> bool:
     """Return whether rows of these lengths are rather edges, given whether their nodes would list each other."""
     uneven = len(lengths) > 1 and (min(lengths) == 1 or max(lengths) > 3)
     return not uneven and not (mutual and max(lengths) > 2)
@@ -523,7 +525,7 @@ def _is_node_table(columns: Sequence[str]) -> bool:
     return len(columns) > 1 and columns[1] in NODE_TABLE and (first in INDEX or not NODE_WORDS.sub("", first))
 
 
-def _ends(file: str, columns: Sequence[str], table: Sequence[Row], header: bool | None) -> tuple[int, int]:
+def _node_columns(file: str, columns: Sequence[str], table: Sequence[Row], header: bool | None) -> tuple[int, int]:
     """Return the indices of the two columns with the nodes of edges.
 
     Known names such as `source` and `target` decide. Otherwise, these are the first two columns, after a column of edge
@@ -638,7 +640,7 @@ def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
     lines = [cells for _, cells in table]
     count_lines = list(takewhile(_is_single_count, lines[:2]))
     if count_lines:
-        return _Header(rows=len(count_lines), nodes=int(count_lines[0][0]))
+        return _Header(n_rows=len(count_lines), n_nodes=int(count_lines[0][0]))
 
     n_title_rows = len(list(takewhile(_may_be_title, lines)))
     if n_title_rows == 0:
@@ -648,7 +650,7 @@ def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
     below_title = _header(file, table[n_title_rows:], wanted)
     if not below_title.columns:
         return _Header()
-    return replace(below_title, rows=n_title_rows + below_title.rows)
+    return replace(below_title, n_rows=n_title_rows + below_title.n_rows)
 
 
 def _is_single_count(cells: Sequence[str]) -> bool:
@@ -671,13 +673,13 @@ def _one_line_header(file: str, lines: list[list[str]], wanted: bool | None) -> 
     has_only_numbers = len(first_row) > 1 and all(field.isdecimal() for field in first_row)
     if has_only_numbers:
         is_counts = wanted or (len(first_row) == 2 and _is_row_of_counts(file, first_row, other_rows))
-        return _Header(rows=1, nodes=int(first_row[0])) if is_counts else _Header()
-    if wanted or _names_columns(first_row, other_rows):
-        return _Header(rows=1, columns=first_row)
+        return _Header(n_rows=1, n_nodes=int(first_row[0])) if is_counts else _Header()
+    if wanted or _is_header_row(first_row, other_rows):
+        return _Header(n_rows=1, columns=first_row)
     return _Header()
 
 
-def _names_columns(first: list[str], rest: list[list[str]]) -> bool:
+def _is_header_row(first: list[str], rest: list[list[str]]) -> bool:
     """Return whether the first row contains column names, given the other rows. Any of three signs is enough."""
     nodes_below = {end for fields in rest for end in fields[:2]}
     first_ends, first_attributes = first[:2], first[2:]
@@ -783,7 +785,7 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
     if found_header is None or _may_start_with_row_numbers(table, found_header.columns):
         return None
     column_names = found_header.columns
-    n_nodes = found_header.nodes
+    n_nodes = found_header.n_nodes
     if _begins_with_counts(file, table, header):
         # A first row such as `10 15` states the numbers of nodes and edges.
         n_nodes = int(table.columns[0][0])
@@ -853,14 +855,14 @@ def _header_of_numbers(table: NumberTable, header: bool | None) -> _Header | Non
     if header is False or len(lines) > 2:
         return None
     if all(map(_is_single_count, lines)):
-        return _Header(rows=len(lines), nodes=int(lines[0][0]))
+        return _Header(n_rows=len(lines), n_nodes=int(lines[0][0]))
     names = lines[0]
     if len(lines) > 1 or len(names) != len(table.columns):
         return None
     may_begin_with_edge_ids = names[0].lower() in INDEX  # a name such as "id"
     if may_begin_with_edge_ids or any(map(_is_number, names)):
         return None
-    return _Header(rows=1, columns=names)
+    return _Header(n_rows=1, columns=names)
 
 
 def _begins_with_counts(file: str, table: NumberTable, header: bool | None) -> bool:

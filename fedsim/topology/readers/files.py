@@ -11,7 +11,7 @@ import numpy as np
 
 from fedsim.components.parse import read_yaml
 from fedsim.errors import InputError, did_you_mean
-from fedsim.formats.compressed import ENDINGS, decompressed
+from fedsim.formats.compressed import COMPRESSION_SUFFIXES, decompressed
 from fedsim.formats.text import UTF16, Row, decoded, utf8
 from fedsim.topology.generators import generate
 from fedsim.topology.readers import edge_lists, formats, markup, text_formats
@@ -138,7 +138,7 @@ def _conversion_advice(ending: str) -> str:
 def load_yaml(place: Path) -> dict[str, Any]:
     """Read a YAML file that contains one mapping."""
     content, lines = read_yaml(place)
-    duplicate_keys = lines.again
+    duplicate_keys = lines.repeated_keys
     if duplicate_keys:
         nested_keys, line = duplicate_keys[0]
         raise InputError(f"{place}:{line}: {'.'.join(nested_keys)}: is given twice; keep one")
@@ -155,7 +155,7 @@ def quoted(name: Hashable) -> str:
 
 
 def _hint_on_similar_files(file: str, base: Path) -> str:
-    known = (*READERS, *ENDINGS, ".yaml", ".yml")
+    known = (*READERS, *COMPRESSION_SUFFIXES, ".yaml", ".yml")
     names = {p.name for folder in folders(base) if folder.is_dir() for p in folder.iterdir() if p.suffix in known}
     return did_you_mean(file, names)
 

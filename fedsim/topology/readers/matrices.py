@@ -24,7 +24,7 @@ WORDS = {
 """Meaning of cells that are not numbers, in lower case. Infinity means "no edge", as in csgraph of scipy."""
 
 TOTALS = ("total", "totals", "sum", "all", "summe", "gesamt", "somme")
-SMALL = 6  # a square table with more rows than this cannot be a list of edges
+MAX_EDGE_LIST_WIDTH = 6  # a square table with more rows than this cannot be a list of edges
 
 
 @dataclass(frozen=True)
@@ -42,14 +42,14 @@ class TextMatrix:
     certain: bool = False
 
 
-def find(file: str, cells: Cells, header: bool | None = None, always: bool = False) -> TextMatrix | None:
+def find(file: str, cells: Cells, header: bool | None = None, accepts_2x2: bool = False) -> TextMatrix | None:
     """Return the square matrix in a table, or None if the table cannot be a matrix.
 
     Args:
         file: name of the file in messages.
         cells: the rows of the table.
         header: whether the first row contains names (None: detect it).
-        always: whether to accept a 2 x 2 table of whole numbers, which could also be a list of edges.
+        accepts_2x2: whether to accept a 2 x 2 table of whole numbers, which could also be a list of edges.
 
     Raises:
         InputError: the names of the rows and columns differ.
@@ -60,7 +60,7 @@ def find(file: str, cells: Cells, header: bool | None = None, always: bool = Fal
     first_rows = (0, n_title_rows) if n_title_rows else (0,)
     for first_row in first_rows:
         table = _trimmed(cells[first_row:])
-        matrix = _of_shape(file, table, header, always) if len(table) > 1 else None
+        matrix = _of_shape(file, table, header, accepts_2x2) if len(table) > 1 else None
         if matrix is not None:
             return matrix
     return None
@@ -85,11 +85,11 @@ def _length_without_empty_end(row: Sequence[str]) -> int:
     return max((place + 1 for place, cell in enumerate(row) if cell), default=0)
 
 
-def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> TextMatrix | None:
+def _of_shape(file: str, cells: Cells, header: bool | None, accepts_2x2: bool) -> TextMatrix | None:
     """Return the matrix in a table, or None. Try names on both sides, then no names, and then names on one side.
 
     The table has no empty rows or columns at its end. `header` says whether its first row has names (None: unknown).
-    With `always`, even a 2 x 2 table of whole numbers is a matrix.
+    With `accepts_2x2`, even a 2 x 2 table of whole numbers is a matrix.
     """
     width = len(cells[-1])
     has_room_for_row_names = width > 2  # a column of names, and at least two nodes
@@ -107,7 +107,7 @@ def _of_shape(file: str, cells: Cells, header: bool | None, always: bool) -> Tex
     values = _values(cells) if may_have_no_names else None
     if values is None:
         return _named_on_one_side(cells, header)
-    return TextMatrix(values) if always or not _may_be_two_edges(values) else None
+    return TextMatrix(values) if accepts_2x2 or not _may_be_two_edges(values) else None
 
 
 def _may_be_two_edges(values: NDArray[np.float64]) -> bool:
@@ -211,7 +211,7 @@ def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:
         return None
     if _is_weight(corner):
         return None  # The first row belongs to the matrix.
-    columns = _in_case_of_rows(columns, rows)
+    columns = _spelt_like_rows(columns, rows)
     n_common = len({*columns} & {*rows})
     if n_common < 2 or 2 * n_common < len(rows):
         return None
@@ -223,7 +223,7 @@ def _is_weight(cell: str) -> bool:
     return _number(cell) is not None and cell.lower() not in NO_LINK
 
 
-def _in_case_of_rows(columns: list[str], rows: list[str]) -> list[str]:
+def _spelt_like_rows(columns: list[str], rows: list[str]) -> list[str]:
     """Return the column names, spelt like the row names if they differ from those only in upper and lower case."""
     spellings = {name.lower(): name for name in rows}
     if {*columns} != {*rows} and {name.lower() for name in columns} == spellings.keys():
@@ -260,7 +260,7 @@ def _may_be_weights(names: list[str], values: NDArray[np.float64]) -> bool:
     """Return whether the numeric names of a small matrix could be weights, because its diagonal is empty."""
     if _are_consecutive(names):
         return False
-    return len(names) < SMALL and _are_numbers(names) and bool(np.isnan(values.diagonal()).all())
+    return len(names) < MAX_EDGE_LIST_WIDTH and _are_numbers(names) and bool(np.isnan(values.diagonal()).all())
 
 
 def _refuse_totals(file: str, matrix: TextMatrix) -> None:

@@ -33,11 +33,11 @@ class Quantity(NamedTuple):
 
     Attributes:
         name: its name in messages.
-        units: the factor to bit/s or seconds, by the name of a column or key.
+        factor_by_key: the factor to bit/s or seconds, by the name of a column or key.
     """
 
     name: str
-    units: dict[str, float]
+    factor_by_key: dict[str, float]
 
     def checked(self, cell: Any, where: str) -> float:
         """Return the number in a cell. Raise an InputError if no link can have this value."""
@@ -94,9 +94,9 @@ class _Sources:
         self._section_key = section_key
         self.notes: list[str] = []
         self._graph: ListedGraph | None = None
-        self._ends: list[Pair] = []
+        self._file_links: list[Pair] = []
         self._matrices: dict[str, matrices.TextMatrix] = {}
-        self._default_numbers: dict[str, float] = {}
+        self._default_by_setting: dict[str, float] = {}
         if section.file is not None:
             self._read_graph(section.file, base)
         self._read_speed_and_latency_settings(base)
@@ -106,7 +106,7 @@ class _Sources:
         with _reading(f"{self._section_key}.file"):
             self._graph = files.listed(_existing(file, base))
         names = self.sites()
-        self._ends = [(names[first], names[second]) for first, second in self._graph.edges]
+        self._file_links = [(names[first], names[second]) for first, second in self._graph.edges]
         self._note_unknown_columns(self._graph)
 
     def _read_speed_and_latency_settings(self, base: Path) -> None:
@@ -117,7 +117,7 @@ class _Sources:
                 with _reading(f"{self._section_key}.{setting}"):
                     self._matrices[setting] = _matrix(_existing(value, base))
             elif value is not None:
-                self._default_numbers[setting] = value
+                self._default_by_setting[setting] = value
 
     def sites(self) -> list[str]:
         """Return the names of the sites, in order."""
@@ -127,7 +127,7 @@ class _Sources:
 
     def pairs(self) -> set[Pair]:
         """Return the links in both directions: those of the file, or else the pairs that a matrix has measured."""
-        listed = self._ends
+        listed = self._file_links
         if self._graph is None:
             listed = [pair for matrix in self._matrices.values() for pair, _ in _entries(matrix)]
         links = {(sender, receiver) for sender, receiver in listed if sender != receiver}
@@ -138,7 +138,7 @@ class _Sources:
 
         Columns of the file have priority over matrices, and these over the section's default.
         """
-        tables = [*self._columns(quantity), *self._measured(quantity)]
+        tables = [*self._columns(quantity), *self._values_from_matrices(quantity)]
         values = []
         needs_default = False
         for pair in pairs:
@@ -159,20 +159,20 @@ class _Sources:
     def _overridden_matrices(self, quantity: Quantity, pairs: list[Pair]) -> list[str]:
         """Return the settings whose matrices have no effect, because the file's columns give all links this quantity.
 
-        `quantity.units` has the names of the settings for the quantity, such as `latency_ms` and `rtt_ms`.
+        `quantity.factor_by_key` has the names of the settings for the quantity, such as `latency_ms` and `rtt_ms`.
         """
         covered_links = {link for table in self._columns(quantity) for link in table}
         covered_links |= {(receiver, sender) for sender, receiver in covered_links}
         if not covered_links.issuperset(pairs):
             return []
-        return [key for key in self._matrices if key in quantity.units]
+        return [key for key in self._matrices if key in quantity.factor_by_key]
 
     def _default_keys(self, quantity: Quantity) -> list[str]:
         """Return the settings that give a default speed or latency, for links that have no value in a file.
 
-        `quantity.units` has the names of the settings for the quantity, such as `latency_ms` and `rtt_ms`.
+        `quantity.factor_by_key` has the names of the settings for the quantity, such as `latency_ms` and `rtt_ms`.
         """
-        keys = [key for key in self._default_numbers if key in quantity.units]
+        keys = [key for key in self._default_by_setting if key in quantity.factor_by_key]
         if quantity is LATENCY and self._section.ms_per_km:
             keys.append("ms_per_km")
         return keys
@@ -181,7 +181,7 @@ class _Sources:
         """Yield the values of each column of the file that contains this quantity."""
         if self._graph is None:
             return
-        for name, unit in quantity.units.items():
+        for name, unit in quantity.factor_by_key.items():
             column = column_name(self._graph, name)
             if column is not None:
                 yield {pair: value * unit for pair, value in self._column(self._graph, column, quantity).items()}
@@ -194,7 +194,7 @@ class _Sources:
         """
         measurements = defaultdict[Pair, list[float]](list)
         parallel_links = defaultdict[Pair, list[float]](list)
-        for place, (pair, cell) in enumerate(zip(self._ends, graph.attributes[column], strict=True)):
+        for place, (pair, cell) in enumerate(zip(self._file_links, graph.attributes[column], strict=True)):
             if pair[0] == pair[1] or str(cell).lower() in NOT_MEASURED:
                 continue
             line = "" if graph.lines is None else f":{graph.lines[place]}"
@@ -207,10 +207,10 @@ class _Sources:
         of_parallel_links = _aggregated(parallel_links, np.sum if quantity is SPEED else np.median)
         return of_parallel_links | _aggregated(measurements, np.median)
 
-    def _measured(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
+    def _values_from_matrices(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
         """Yield the values of each matrix that contains this quantity."""
         for key, matrix in self._matrices.items():
-            if key not in quantity.units:
+            if key not in quantity.factor_by_key:
                 continue
             unknown = [name for name in matrix.names or () if name not in self.sites()]
             if unknown:
@@ -218,23 +218,24 @@ class _Sources:
             values = {}
             for pair, cell in _entries(matrix):
                 where = f"{self._section_key}.{key}: the value from {pair[0]} to {pair[1]}"
-                values[pair] = quantity.checked(cell, where) * quantity.units[key]
+                values[pair] = quantity.checked(cell, where) * quantity.factor_by_key[key]
             yield values
 
     def _default(self, quantity: Quantity, pair: Pair) -> float:
         """Return the speed or latency of a link that has no value in a file, in bit/s or seconds.
 
-        `quantity.units` maps each setting for the quantity, such as `rtt_ms`, to the factor that converts its unit.
+        `quantity.factor_by_key` maps each setting for the quantity, such as `rtt_ms`, to the factor that converts its
+        unit.
         """
-        for key, number in self._default_numbers.items():
-            if key in quantity.units:
-                return number * quantity.units[key]
+        for key, number in self._default_by_setting.items():
+            if key in quantity.factor_by_key:
+                return number * quantity.factor_by_key[key]
         if quantity is LATENCY and self._section.ms_per_km:
             return self._kilometres(pair) * self._section.ms_per_km / 1e3
-        key = next(iter(quantity.units))
+        key = next(iter(quantity.factor_by_key))
         raise InputError(
             f"{self._section_key}.{key}: the link from {pair[0]} to {pair[1]} has no {quantity.name}. Add it to the"
-            f" file ({' or '.join(quantity.units)}), or give a number for such links"
+            f" file ({' or '.join(quantity.factor_by_key)}), or give a number for such links"
         )
 
     def _kilometres(self, pair: Pair) -> float:
@@ -302,15 +303,15 @@ def _matrix(place: Path) -> matrices.TextMatrix:
     else:
         table = rows(file, decoded(data, file), keep_empty=True)
     cells = [row for _, row in table if any(row)]
-    # The first reading only finds the names. With `always`, even a tiny table is never taken for a list of edges.
-    matrix = matrices.find(file, cells, header=True, always=True)
+    # The first reading only finds the names. With `accepts_2x2`, even a tiny table is never taken for a list of edges.
+    matrix = matrices.find(file, cells, header=True, accepts_2x2=True)
     if matrix is not None and matrix.names is not None:
         # In an adjacency matrix, words such as "x" mean 1. Here, they mark pairs without a measurement.
         # So they are emptied, unless they name a site, and the table is read again.
         site_names = {name.lower() for name in matrix.names}
         marks = matrices.WORDS.keys() - site_names
         cells = [["" if cell.lower() in marks else cell for cell in row] for row in cells]
-        matrix = matrices.find(file, cells, header=True, always=True)
+        matrix = matrices.find(file, cells, header=True, accepts_2x2=True)
     if matrix is None or matrix.names is None:
         raise InputError(
             f"{file} is no square matrix of numbers with names. Name the sites in its first row and column, or give a"

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.errors import InputError
 from fedsim.formats.text import split_row
-from fedsim.topology.readers.listed import ListedGraph, of_names
+from fedsim.topology.readers.listed import ListedGraph, graph_of_named_edges
 from fedsim.topology.readers.matrices import NO_LINK, of_matrix
 
 Lines = Iterator[tuple[int, list[str]]]
@@ -38,7 +38,7 @@ def dimacs(file: str, text: str) -> ListedGraph:
             ends.append((fields[0], fields[1]))
             weights.append(fields[2] if len(fields) > 2 else None)
             lines.append(line_number)
-    return of_names(file, ends, n_nodes, attributes=_weighted(weights), lines=lines, form="DIMACS")
+    return graph_of_named_edges(file, ends, n_nodes, attributes=_weighted(weights), lines=lines, form="DIMACS")
 
 
 class _MetisHeader(NamedTuple):
@@ -84,7 +84,7 @@ def _metis_graph(file: str, n_nodes: int, pairs: list[tuple[int, int]], weights:
     """Return the undirected graph of pairs that list each edge in both directions."""
     ends = [(str(u), str(v)) for u, v in pairs if u <= v]
     edge_weights = [weight for (u, v), weight in zip(pairs, weights, strict=True) if u <= v]
-    return of_names(file, ends, n_nodes, attributes=_weighted(edge_weights), directed=False, form="METIS")
+    return graph_of_named_edges(file, ends, n_nodes, attributes=_weighted(edge_weights), directed=False, form="METIS")
 
 
 def _metis_lines(text: str) -> list[list[str]]:
@@ -144,11 +144,11 @@ class _Pajek:
     def __init__(self) -> None:
         self.section = ""
         self.n_networks = 0
-        self.nodes = 0
-        self.titles = dict[str, str]()
-        self.ends = list[tuple[str, str]]()
+        self.n_nodes = 0
+        self.title_by_node = dict[str, str]()
+        self.edges = list[tuple[str, str]]()
         self.weights = list[str | None]()
-        self.two_way = list[bool]()
+        self.is_two_way = list[bool]()
         self._is_network = True  # Partitions and vectors have a section of vertices, too.
         self._n_nodes_of_first_type = 0  # number of nodes of the first type in a two-mode network
         self._matrix_row = 0
@@ -164,7 +164,7 @@ class _Pajek:
             self.n_networks += 1
             sizes = [int(field) for field in fields[1:] if field.isdecimal()]
             # The header may give the number of nodes, and then the size of the first mode. Both are 0 by default.
-            self.nodes, self._n_nodes_of_first_type = [*sizes, 0, 0][:2]
+            self.n_nodes, self._n_nodes_of_first_type = [*sizes, 0, 0][:2]
         elif self.section == "*matrix":
             self._matrix_row = 0
 
@@ -173,7 +173,7 @@ class _Pajek:
         if not self._is_network:
             return
         if self.section == "*vertices":
-            self.titles[fields[0]] = fields[1] if len(fields) > 1 else fields[0]
+            self.title_by_node[fields[0]] = fields[1] if len(fields) > 1 else fields[0]
         elif self.section in ("*edges", "*arcs"):
             self._read_edge(fields, where, line)
         elif self.section in ("*edgeslist", "*arcslist"):
@@ -203,16 +203,16 @@ class _Pajek:
                 self._add(str(self._matrix_row), str(column), weight)
 
     def _add(self, source: str, target: str, weight: str | None = None) -> None:
-        self.ends.append((source, target))
+        self.edges.append((source, target))
         self.weights.append(weight)
-        self.two_way.append(self.section.startswith("*edges"))
+        self.is_two_way.append(self.section.startswith("*edges"))
 
     def directed(self) -> bool | None:
         """Return whether the edges are directed; None for a symmetric matrix, or for a mix of both kinds of edges."""
-        is_symmetric_matrix = self.section == "*matrix" and {(v, u) for u, v in self.ends} == {*self.ends}
+        is_symmetric_matrix = self.section == "*matrix" and {(v, u) for u, v in self.edges} == {*self.edges}
         if is_symmetric_matrix:
             return None
-        is_undirected = self.two_way  # one flag for each edge
+        is_undirected = self.is_two_way  # one flag for each edge
         if all(is_undirected):
             return False
         return None if any(is_undirected) else True
@@ -228,13 +228,13 @@ def pajek(file: str, text: str) -> ListedGraph:
         InputError: the file contains no network, or several ones.
     """
     network = _read_pajek_lines(file, text)  # raises the error for several networks
-    edges = network.ends
+    edges = network.edges
     if network.n_networks == 0 and not edges:
         raise InputError(f"{file}: no line *Vertices, so this is no network of Pajek")
-    stated_n_nodes = network.nodes or None  # None if the file states no count
-    listed = of_names(file, edges, stated_n_nodes, attributes=_weighted(network.weights), form="Pajek")
-    titles = [network.titles.get(str(name), name) for name in listed.ids]
-    return replace(listed, titles=titles, directed=network.directed(), two_way=np.array(network.two_way, dtype=bool))
+    stated_n_nodes = network.n_nodes or None  # None if the file states no count
+    listed = graph_of_named_edges(file, edges, stated_n_nodes, attributes=_weighted(network.weights), form="Pajek")
+    titles = [network.title_by_node.get(str(name), name) for name in listed.ids]
+    return replace(listed, titles=titles, directed=network.directed(), two_way=np.array(network.is_two_way, dtype=bool))
 
 
 def _read_pajek_lines(file: str, text: str) -> _Pajek:
@@ -267,7 +267,7 @@ def tgf(file: str, text: str) -> ListedGraph:
         raise InputError(f"{file}: two nodes are needed on each line below the line '#'")
     titles = {node[0]: " ".join(node[1:]) or node[0] for node in nodes}
     labels = {"label": [edge[2] if len(edge) > 2 else None for edge in edges]}
-    return of_names(
+    return graph_of_named_edges(
         file,
         [(edge[0], edge[1]) for edge in edges],
         titles=titles,
@@ -288,7 +288,7 @@ def sif(file: str, text: str) -> ListedGraph | None:
     ends = [(cells[0], other) for cells in lines for other in cells[2:] if other]
     kinds = [cells[1] for cells in lines for other in cells[2:] if other]
     isolated_nodes = {cells[0]: cells[0] for cells in lines if len(cells) == 1}
-    return of_names(file, ends, titles=isolated_nodes, attributes={"interaction": kinds}, form="SIF")
+    return graph_of_named_edges(file, ends, titles=isolated_nodes, attributes={"interaction": kinds}, form="SIF")
 
 
 def gdf(file: str, text: str) -> ListedGraph:
@@ -299,7 +299,7 @@ def gdf(file: str, text: str) -> ListedGraph:
     ends = [(edge["node1"], edge["node2"]) for edge in edges]
     attribute_names = [name for name in edges[0] if name not in ("node1", "node2")]
     attributes = {name: [edge.get(name) or None for edge in edges] for name in attribute_names}
-    return of_names(file, ends, titles=titles, attributes=attributes, form="GDF")
+    return graph_of_named_edges(file, ends, titles=titles, attributes=attributes, form="GDF")
 
 
 def _gdf_tables(text: str) -> tuple[dict[str, str], list[dict[str, str]]]:
@@ -337,7 +337,9 @@ def vna(file: str, text: str) -> ListedGraph:
     attributes = dict(list(columns.items())[2:])  # The first two columns are the nodes.
     # A node with a title stays in the graph even without a tie. So each listed node gets its own name as its title.
     titles = {row[0]: row[0] for row in sections.get("*node data", [])[1:]}
-    return of_names(file, [(tie[0], tie[1]) for tie in ties], titles=titles, attributes=attributes, form="VNA")
+    return graph_of_named_edges(
+        file, [(tie[0], tie[1]) for tie in ties], titles=titles, attributes=attributes, form="VNA"
+    )
 
 
 def _vna_sections(file: str, text: str) -> dict[str, list[list[str]]]:
@@ -411,7 +413,9 @@ def _dl_list(file: str, lines: list[list[str]], n: int, labels: list[str], is_ed
     ends = [(cells[0], other) for cells in lines for other in cells[1:]]
     titles = _labels_by_reference(labels, ends) if labels else None
     stated_n_nodes = n or None
-    return of_names(file, ends, stated_n_nodes, titles=titles, attributes=_weighted(weights), form="UCINET DL")
+    return graph_of_named_edges(
+        file, ends, stated_n_nodes, titles=titles, attributes=_weighted(weights), form="UCINET DL"
+    )
 
 
 def _labels_by_reference(labels: list[str], ends: list[tuple[str, str]]) -> dict[str, str]:
@@ -435,7 +439,7 @@ def lgl(file: str, text: str) -> ListedGraph:
             weights.append(fields[1] if len(fields) > 1 else None)
         elif fields:
             raise InputError(f"{file}:{number}: a line '# node', or a neighbour and its weight, is needed: {line!r}")
-    return of_names(file, ends, attributes=_weighted(weights), form="LGL")
+    return graph_of_named_edges(file, ends, attributes=_weighted(weights), form="LGL")
 
 
 def tntp(file: str, text: str) -> ListedGraph:
@@ -460,7 +464,7 @@ def tntp(file: str, text: str) -> ListedGraph:
     else:
         column_names = names[:2]
     attributes = {name: [link[place] for link in links] for place, name in enumerate(column_names) if place > 1}
-    return of_names(file, [(link[0], link[1]) for link in links], attributes=attributes, form="TNTP")
+    return graph_of_named_edges(file, [(link[0], link[1]) for link in links], attributes=attributes, form="TNTP")
 
 
 def sndlib(file: str, text: str) -> ListedGraph:
@@ -477,7 +481,7 @@ def sndlib(file: str, text: str) -> ListedGraph:
     coordinates: Mapping[str, Sequence[str]] = {name: [x, y] for name, x, y in nodes}
     ends = [(source, target) for _link_name, source, target in links]
     # A node with a title stays in the graph even without a link. So each node gets its own name as its title.
-    graph = of_names(file, ends, titles={name: name for name in coordinates}, form="SNDlib")
+    graph = graph_of_named_edges(file, ends, titles={name: name for name in coordinates}, form="SNDlib")
     if not all(str(name) in coordinates for name in graph.ids):
         return graph
     return replace(graph, layout=np.array([coordinates[str(name)] for name in graph.ids], dtype=np.float64))
