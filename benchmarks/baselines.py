@@ -21,7 +21,7 @@ import fedsim
 from fedsim.runtime.build import prepare
 from fedsim.runtime.play import observer_of
 from fedsim.scenario.load import Study, load_study
-from fedsim.study.plan import surveyed
+from fedsim.study.plan import fitted_to_problem
 
 REFERENCES = Path(__file__).with_suffix(".json")
 CELLS = 500
@@ -166,7 +166,7 @@ def references(task: str, judge: Judge) -> dict[str, Any]:
 def main(tasks: list[str]) -> None:
     ratios = []
     for task in tasks:
-        judge = Judge(surveyed(load_study(TASKS[task])))
+        judge = Judge(fitted_to_problem(load_study(TASKS[task])))
         best = references(task, judge)
         with tempfile.TemporaryDirectory() as folder:
             choices = fedsim.sweep(TASKS[task], folder=folder).facts["select"]["choices"]

@@ -15,7 +15,7 @@ from fedsim.columns import COUNTS, TABLE, Counts
 from fedsim.components import registry
 from fedsim.components.factory import keys_of
 from fedsim.problems.parameters import PERCEPTRONS
-from fedsim.scenario.sections import PLAIN
+from fedsim.scenario.sections import CLASS_BY_SECTION
 from fedsim.scenario.selection import Select
 from fedsim.topology.generators import BUILT_IN_GENERATORS, generator_of_kind, keys_of_kind
 from fedsim.topology.sections import GraphFile, Mixing, Rates
@@ -83,7 +83,13 @@ LEAST = 6
 
 def keys_page() -> str:
     """Return the reference of all sections whose keys do not depend on a registered kind."""
-    sections = {**PLAIN, "rates": Rates, "mixing": Mixing, "select": Select, "topology from a file": GraphFile}
+    sections = {
+        **CLASS_BY_SECTION,
+        "rates": Rates,
+        "mixing": Mixing,
+        "select": Select,
+        "topology from a file": GraphFile,
+    }
     lines = ["# Scenario keys", "", KEYS, ""]
     places: dict[type, list[str]] = {}
     for name, cls in sections.items():

@@ -127,8 +127,8 @@ def _class_of(section: str, kind: str) -> type:
     """Return the class that declares the keys of a kind, or raise an InputError if the section lacks this kind."""
     from fedsim.scenario import apps
 
-    if (section, kind) == ("problem", apps.KIND):
-        return registry.find(section, apps.KEYS, Path.cwd())
+    if (section, kind) == ("problem", apps.APP_KIND):
+        return registry.find(section, apps.KEYS_CLASS, Path.cwd())
     if section not in SHARED_CLASS_BY_SECTION:
         return registry.find(section, kind, Path.cwd())
     kinds = names_of()[section]

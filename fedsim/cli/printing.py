@@ -169,19 +169,19 @@ def _print_cells(result: Any) -> None:
 
 def _choice_line(choice: dict[str, Any], metric: str) -> str:
     """Return a line with the point of a sweep's grid that was selected for a variant, its value, and caveats."""
-    from fedsim.scenario.grid import UNSETTLED, written
+    from fedsim.scenario.grid import UNSETTLED_CAVEAT, written
 
     parameters = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())
     deciding_metric = choice.get("judged", metric)
     was_step_size_reduced_later = "tuned" in choice
     keys_at_edge = choice["edges"]
-    is_search_unsettled = keys_at_edge == [UNSETTLED]  # This text stands in the place of the keys.
+    is_search_unsettled = keys_at_edge == [UNSETTLED_CAVEAT]  # This text stands in the place of the keys.
 
     remarks = f"{deciding_metric}: {choice['value']:.6g}"
     if was_step_size_reduced_later:
         remarks += ", before the step size was reduced"
     if is_search_unsettled:
-        remarks += f"; {UNSETTLED}"
+        remarks += f"; {UNSETTLED_CAVEAT}"
     elif keys_at_edge:
         remarks += f"; at the edge of its grid: {', '.join(keys_at_edge)}"
     return f"picked for {choice['variant']}: {parameters or 'no keys'} ({remarks})"

@@ -67,7 +67,7 @@ class RunFolder:
             file.write(scenario.to_yaml().encode())
             file.flush()
             os.fsync(file.fileno())
-            self.write_run({"status": "waiting", **scenario.identity(), **scenario.marks(), **facts})
+            self.write_run({"status": "waiting", **scenario.identity(), **scenario.resume_fingerprints(), **facts})
 
     def finish_pending(self) -> None:
         """Complete the files of `write_pending` if its process was killed before it finished."""

@@ -20,7 +20,14 @@ from typing import Any
 from fedsim.components import user_code
 
 # Python derives these attributes of a class from the others, or fills them while the program runs.
-DERIVED = ("_abc_impl", "__dict__", "__weakref__", "__slotnames__", "__dataclass_fields__", "__dataclass_params__")
+DERIVED_ATTRIBUTES = (
+    "_abc_impl",
+    "__dict__",
+    "__weakref__",
+    "__slotnames__",
+    "__dataclass_fields__",
+    "__dataclass_params__",
+)
 
 
 def fingerprint(value: Any) -> str:
@@ -51,14 +58,14 @@ class _Content(pickle.Pickler):
         return sorted(map(fingerprint, obj))
 
     def reducer_override(self, obj: Any) -> Any:
-        content = _content(obj)
+        content = _values_to_hash(obj)
         if content is None:
             return NotImplemented
         # The content is pickled as the state of an empty list, which allows it to refer to this object again.
         return (list, (), content)
 
 
-def _of_function(function: FunctionType) -> Any:
+def _function_content(function: FunctionType) -> Any:
     """Return the name of an installed function, or the code of any other one with the values that it uses."""
     closure = [cell.cell_contents for cell in function.__closure__ or ()]
     if _is_installed(function.__module__):
@@ -67,7 +74,7 @@ def _of_function(function: FunctionType) -> Any:
     return function.__code__, function.__defaults__, function.__kwdefaults__, closure, used
 
 
-def _content(obj: Any) -> Any:
+def _values_to_hash(obj: Any) -> Any:
     """Return the values to hash in place of an object, or None to hash its ordinary pickle.
 
     A module stands for its name and, if it is the user's, the hashes of its files. A wrapper, such as a property,
@@ -83,7 +90,7 @@ def _content(obj: Any) -> Any:
     if isinstance(obj, CodeType):
         return _of_code(obj)
     if isinstance(obj, FunctionType):
-        return _of_function(obj)
+        return _function_content(obj)
     if isinstance(obj, type):
         return _of_class(obj)
     return _of_wrapper(obj) or _without_caches(obj)
@@ -100,7 +107,7 @@ def _of_class(cls: type) -> tuple[Any, ...] | None:
     """Return the name, the bases and the attributes of a user's class, or None for an installed one."""
     if _is_installed(cls.__module__):
         return None
-    attributes = {name: value for name, value in vars(cls).items() if name not in DERIVED}
+    attributes = {name: value for name, value in vars(cls).items() if name not in DERIVED_ATTRIBUTES}
     return cls.__qualname__, cls.__bases__, attributes
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.flower.app_folder import flat, read, read_toml
-from fedsim.scenario.apps import KIND
+from fedsim.scenario.apps import APP_KIND
 from fedsim.scenario.overrides import parsed
 
 CLIENTS = 10  # if neither the user nor the app gives a number
@@ -53,7 +53,7 @@ def scenario_of(
         "seed": seed,
         "topology": {"kind": "server", "n": clients or app_folder.clients or CLIENTS},
         "problem": {
-            "kind": KIND,
+            "kind": APP_KIND,
             "app": str(app.resolve()),
             "config": changes,
             **options,

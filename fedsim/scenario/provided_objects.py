@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from fedsim.api.problem import Problem, ProblemSpec
     from fedsim.topology.topology import Topology
 
-PLAIN = Mapping, str, int, float, list, tuple, type(None)  # types that values from a file can have
+YAML_TYPES = Mapping, str, int, float, list, tuple, type(None)  # types that values from a file can have
 
 OF_SCRIPT = "function of a script"  # stands for a Python function in a saved scenario
 
@@ -96,7 +96,7 @@ def objects_in(sections: Mapping[str, Any], base: Path) -> ProvidedObjects:
     return ProvidedObjects(**objects)
 
 
-def score_functions(sections: dict[str, Any]) -> dict[str, Any]:
+def extract_score_functions(sections: dict[str, Any]) -> dict[str, Any]:
     """Return the Python functions in `record.scores`, and replace them in `sections` by texts with their hashes."""
     scores = sections.get("record", {}).get("scores")
     if not isinstance(scores, Mapping):
@@ -176,7 +176,7 @@ def provided(name: str, given: Any) -> Provided | None:
     if is_group_of_arrays:
         return Provided(given)  # Otherwise, the arrays would be turned into lists.
     accepts_object = name in _CONVERTER_BY_SECTION
-    could_be_from_file = isinstance(given, PLAIN)
+    could_be_from_file = isinstance(given, YAML_TYPES)
     if accepts_object and not could_be_from_file:
         return Provided(_CONVERTER_BY_SECTION[name](given))
     return None

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.algorithms.spaces import step_key
-from fedsim.scenario.learning_rate import class_of, has_key, own_name
+from fedsim.scenario.learning_rate import class_of, has_key, resolve_lr_key
 from fedsim.scenario.validate import Origin
 
 
@@ -20,7 +20,7 @@ def section_at(merged: Mapping[str, Any], path: tuple[str, ...]) -> Mapping[str,
     return section if isinstance(section, Mapping) else {}
 
 
-def still_meaningful(old_section: Mapping[str, Any], new_section: Any, base: Path) -> dict[str, Any]:
+def settings_worth_warning(old_section: Mapping[str, Any], new_section: Any, base: Path) -> dict[str, Any]:
     """Return the settings of a replaced algorithm whose loss deserves a warning, together with its kind.
 
     These are the keys that the new method also has, but with a different default.
@@ -37,7 +37,7 @@ def still_meaningful(old_section: Mapping[str, Any], new_section: Any, base: Pat
     return lost
 
 
-def dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Path) -> Iterator[str]:
+def warnings_on_dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Path) -> Iterator[str]:
     """Yield a warning for each section in which a new kind has removed keys that the run does not set again."""
     for path, before in origin.dropped.items():
         now = section_at(merged, path)
@@ -45,7 +45,7 @@ def dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Path) -> Itera
         lost = had_values - {*now, "kind", "file"}
         # A step size is not lost if the new method has got one under another name.
         if lost and path == ("algorithm",):
-            lost -= _renamed_step(before, now, base)
+            lost -= _obsolete_step_keys(before, now, base)
         if lost and now:  # A section that is gone altogether has no new kind to warn about.
             yield (
                 f"{now.get('kind') or now.get('file')}: a new {'.'.join(path)}.kind removes the other keys:"
@@ -53,7 +53,7 @@ def dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Path) -> Itera
             )
 
 
-def _renamed_step(old_section: Mapping[str, Any], new_section: Mapping[str, Any], base: Path) -> set[str]:
+def _obsolete_step_keys(old_section: Mapping[str, Any], new_section: Mapping[str, Any], base: Path) -> set[str]:
     """Return the keys that may have held the old method's step size, if the new method's section sets one, too."""
     old_class = class_of(old_section, base)
     new_class = class_of(new_section, base)
@@ -94,7 +94,7 @@ def _replaced_in_short(merged: Mapping[str, Any], path: tuple[str, ...], swept_v
         yield f"short: the sweep replaces its value of {key}. To keep it, write sweep.{key}: [VALUE] in short"
 
 
-def lost_in_sweep(
+def warnings_on_sweep_losses(
     variant: str, changes: Mapping[str, Any], common: Any, merged: Mapping[str, Any], base: Path
 ) -> Iterator[str]:
     """Yield warnings if a variant's sweep replaces common axes, or a common axis replaces a variant's value.
@@ -124,8 +124,8 @@ def _is_swept_by_key(keys: Iterable[str], axes: Iterable[str], algorithm: Any, b
 
     If the algorithm has no step size, `lr` resolves to None, and is left out.
     """
-    resolved_keys = {key: own_name(key, algorithm, base) for key in keys}
-    resolved_axes = {own_name(axis, algorithm, base) for axis in axes}
+    resolved_keys = {key: resolve_lr_key(key, algorithm, base) for key in keys}
+    resolved_axes = {resolve_lr_key(axis, algorithm, base) for axis in axes}
     return {key: resolved in resolved_axes for key, resolved in resolved_keys.items() if resolved}
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from fedsim.errors import InputError, printable, quoted
 from fedsim.scenario.grid import RANGES, axes_of, written
-from fedsim.scenario.learning_rate import LR, own_name
+from fedsim.scenario.learning_rate import LR, resolve_lr_key
 from fedsim.scenario.overrides import apply
 from fedsim.scenario.provided_objects import Provided
 from fedsim.scenario.selection import MOST_RUNS
@@ -39,7 +39,7 @@ class Part:
         reported: the reported keys with their values.
         baseline: its name in `baselines`, if it is one.
         warnings: sentences about settings that it has lost.
-        shared: the keys of its algorithm that all methods of a study with baselines have in common.
+        common_key_names: the keys of its algorithm that all methods of a study with baselines have in common.
     """
 
     variant: str | None
@@ -50,7 +50,7 @@ class Part:
     reported: Mapping[str, Any] = field(default_factory=dict)
     baseline: str = ""
     warnings: tuple[str, ...] = ()
-    shared: tuple[str, ...] = ()
+    common_key_names: tuple[str, ...] = ()
 
 
 def reported_keys(parts: Sequence[Part]) -> str:
@@ -100,7 +100,7 @@ def _axes(section: Any, parts: Sequence[Part], base: Path) -> dict[str, dict[str
     for key, given in section.items():
         # Titles omit swept keys: if `topology.n` is swept, the title of {kind: ring, n: 8} does not mention n.
         remove_swept_keys = partial(_without_swept_keys, str(key), parts, base)
-        axes[str(key)] = _labelled(str(key), given, remove_swept_keys)
+        axes[str(key)] = _values_by_title(str(key), given, remove_swept_keys)
     count = math.prod(map(len, axes.values())) * len(parts)
     if count > MOST_RUNS:
         raise InputError(f"got {count:,} variants times values. Use at most {MOST_RUNS:,}")
@@ -183,7 +183,7 @@ def _check_not_swept(reported_key: str, variant: Part, errors: ValidationErrors,
 
 def _own_path(key: str, part: Part, base: Path) -> tuple[str, ...]:
     """Return the parts of a dotted key, with the name that the variant's method has for `lr`."""
-    name = own_name(key, part.merged.get("algorithm"), base) or key
+    name = resolve_lr_key(key, part.merged.get("algorithm"), base) or key
     return tuple(name.split("."))
 
 
@@ -214,7 +214,7 @@ def _swept_keys(part: Part, algorithm: Any, base: Path) -> list[str]:
     if not isinstance(axes, Mapping):
         return []
     keys = [str(key) for key in axes]
-    step = own_name(LR, algorithm, base) or LR
+    step = resolve_lr_key(LR, algorithm, base) or LR
     if LR in keys or step in keys:
         keys += [LR, step]
     return keys
@@ -230,7 +230,7 @@ def _without(section: Any, key: str) -> Any:
     return {name: value for name, value in section.items() if name != outer}
 
 
-def _labelled(key: str, given: Any, without_swept_keys: Callable[[Any], Any]) -> dict[str, Any]:
+def _values_by_title(key: str, given: Any, without_swept_keys: Callable[[Any], Any]) -> dict[str, Any]:
     """Return the values that the section `report` gives for `key`, by their titles in figures and tables.
 
     Raises:

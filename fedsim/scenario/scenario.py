@@ -34,8 +34,8 @@ SECTIONS = (
 NOT_IN_DIGEST = ("name", "claim", "record", "keep", "checkpoint", "engine")
 NOT_IN_KEY = ("transport", "block", "player", "timeout", "frames")  # keys of `engine`
 CODE = re.compile(r"(?P<module>.+\.py|\w+(\.\w+)*):[\w.]+")  # the name of a class or function
-OF_GRAPH_FILES = ("file", "network", "mbit", "latency_ms", "rtt_ms")  # keys whose files have a search path
-OF_FOLDERS = {"huggingface": "**/*", "text": "*.txt"}  # the files that each kind of data reads from a folder
+GRAPH_FILE_KEYS = ("file", "network", "mbit", "latency_ms", "rtt_ms")  # keys whose files have a search path
+FILE_PATTERN_BY_KIND = {"huggingface": "**/*", "text": "*.txt"}  # the files that each kind of data reads from a folder
 
 
 @dataclass(frozen=True, eq=False)
@@ -55,7 +55,7 @@ class Scenario:
         claim: the sentence that the study shall show.
         variant: name of the variant in the study.
         folder: name of the run's folder in the study.
-        of: in a sweep, the variant to which this cell belongs.
+        parent_variant: in a sweep, the variant to which this cell belongs.
         tuned_on: the metric of `select`, if the run belongs to a study that has one.
         score_functions: the Python functions in `record.scores`.
         cell: in a sweep, the values of the swept keys.
@@ -69,7 +69,7 @@ class Scenario:
         weights: default weights of the nodes in the objective.
         warnings: sentences about settings that the run has lost, or that other variants have changed.
         reported_as: if the study has a reported axis, the method and the title of its value.
-        started_as: the digest with which an earlier version started this run. Later versions may add defaults.
+        original_digest: the digest with which an earlier version started this run. Later versions may add defaults.
     """
 
     name: str
@@ -81,7 +81,7 @@ class Scenario:
     claim: str = ""
     variant: str | None = None
     folder: str = "run"
-    of: str | None = None
+    parent_variant: str | None = None
     cell: Mapping[str, Any] = field(default_factory=dict)
     is_tuning: bool = False
     provided: ProvidedObjects = field(default_factory=ProvidedObjects)
@@ -95,7 +95,7 @@ class Scenario:
     reported_as: Mapping[str, str] = field(default_factory=dict)
     tuned_on: str = ""
     score_functions: Mapping[str, Any] = field(default_factory=dict)
-    started_as: str | None = None
+    original_digest: str | None = None
 
     def __getattr__(self, name: str) -> Any:
         if name in SECTIONS:
@@ -125,8 +125,8 @@ class Scenario:
 
     def digest(self) -> str:
         """Return the SHA-256 of everything that affects the results, including the hashes of custom code."""
-        if self.started_as:  # A resumed run keeps its first digest, although later versions may add defaults.
-            return self.started_as
+        if self.original_digest:  # A resumed run keeps its first digest, although later versions may add defaults.
+            return self.original_digest
         excluded = NOT_IN_DIGEST if self.depends_on_cluster else (*NOT_IN_DIGEST, "cluster")
         relevant = {key: value for key, value in self._content().items() if key not in excluded}
         objects = self.objects
@@ -155,7 +155,7 @@ class Scenario:
             entries["tuned_on"] = self.tuned_on  # the metric by which the study selects its best run
         if self.cell:
             # In a sweep, `cell` has this run's values of the swept keys, and `of` names the variant that is swept.
-            entries |= {"of": self.of, "cell": dict(self.cell)}
+            entries |= {"of": self.parent_variant, "cell": dict(self.cell)}
         if self.is_tuning:
             entries["is_tuning"] = True
         if self.objects:
@@ -167,7 +167,7 @@ class Scenario:
             entries["reported_as"] = dict(self.reported_as)  # such as {"method": "fedavg", "value": "n = 8"}
         return entries
 
-    def marks(self) -> dict[str, Any]:
+    def resume_fingerprints(self) -> dict[str, Any]:
         """Return the marks that a resumed run must keep: hashes of files, the digest, and recorded metrics."""
         marks = {"files": self._hashes(), "scenario_digest": self.digest(), "record": dict(self.record or {})}
         optional = {"cluster": self.cluster, "modules": self.modules}
@@ -238,13 +238,13 @@ class Scenario:
         return copy.deepcopy(self.components["algorithm"])
 
 
-def own_code(section: Any, base: Path) -> dict[str, str]:
+def hashes_of_named_code(section: Any, base: Path) -> dict[str, str]:
     """Return the hashes of the files behind all names `file.py:Class` in a section."""
     files = {name: base / module for name, module in _names_of_code(section) if module.endswith(".py")}
     return {name: user_code.hash_of(file) for name, file in files.items() if user_code.exists(file)}
 
 
-def own_modules(section: Any, base: Path) -> dict[str, str]:
+def hashes_of_user_modules(section: Any, base: Path) -> dict[str, str]:
     """Return the hashes of the user's modules that a section names, or that its code imports."""
     return user_code.hashes_of({module for _, module in _names_of_code(section)}, base)
 
@@ -278,7 +278,7 @@ def _graph_files(values: Any, base: Path) -> Iterator[str]:
     if not isinstance(values, Mapping):
         return
     for key, value in values.items():
-        if key in OF_GRAPH_FILES and isinstance(value, str):
+        if key in GRAPH_FILE_KEYS and isinstance(value, str):
             yield from _relative_graph_file(value, base)
         else:
             yield from _graph_files(value, base)
@@ -296,12 +296,12 @@ def _relative_graph_file(name: str, base: Path) -> Iterator[str]:
 def named_files(value: Any, base: Path) -> Iterator[str]:
     """Yield the files that the values of a section refer to.
 
-    Some kinds of data read a whole folder; `OF_FOLDERS` has the pattern of their files. A list of 100 or more entries
-    is taken for inline data rather than file names, and is not searched.
+    Some kinds of data read a whole folder; `FILE_PATTERN_BY_KIND` has the pattern of their files. A list of 100 or more
+    entries is taken for inline data rather than file names, and is not searched.
     """
     if isinstance(value, Mapping):
-        if str(value.get("kind")) in OF_FOLDERS:
-            yield from _files_in_folder(str(value.get("file")), OF_FOLDERS[value["kind"]], base)
+        if str(value.get("kind")) in FILE_PATTERN_BY_KIND:
+            yield from _files_in_folder(str(value.get("file")), FILE_PATTERN_BY_KIND[value["kind"]], base)
         for inner in value.values():
             yield from named_files(inner, base)
     elif isinstance(value, list):

@@ -17,10 +17,10 @@ from fedsim.components import registry
 from fedsim.components.factory import adapter, keys_of
 from fedsim.problems.parameters import PERCEPTRONS
 from fedsim.scenario import apps
-from fedsim.scenario.baselines import COMMON, known_baselines
+from fedsim.scenario.baselines import COMMON_KEYS, known_baselines
 from fedsim.scenario.grid import RANGES
-from fedsim.scenario.overrides import KEYS, OF_STUDY
-from fedsim.scenario.sections import PLAIN
+from fedsim.scenario.overrides import STUDY_ONLY_KEYS, TOP_LEVEL_KEYS
+from fedsim.scenario.sections import CLASS_BY_SECTION
 from fedsim.scenario.selection import MOST_RUNS, Select
 from fedsim.topology.sections import GraphFile, Mixing, Rates
 
@@ -32,15 +32,15 @@ def schema() -> dict[str, Any]:
     definitions: dict[str, Any] = {}
     properties = {**_names_and_seeds(), "topology": _topology(), "stop": _stop(), **_keys_of_study()}
     properties |= _sections_of_components(definitions)
-    assert set(properties) == set(KEYS), set(properties) ^ set(KEYS)
+    assert set(properties) == set(TOP_LEVEL_KEYS), set(properties) ^ set(TOP_LEVEL_KEYS)
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": "fedsim scenario",
         "type": "object",
-        "properties": {name: properties[name] for name in KEYS},
+        "properties": {name: properties[name] for name in TOP_LEVEL_KEYS},
         "required": ["topology", "problem"],
         # A Flower app is also the algorithm.
-        "if": {"properties": {"problem": {"properties": {"kind": {"const": apps.KIND}}}}},
+        "if": {"properties": {"problem": {"properties": {"kind": {"const": apps.APP_KIND}}}}},
         "else": {"required": ["schedule"], "anyOf": [{"required": ["algorithm"]}, {"required": ["baselines"]}]},
         "additionalProperties": False,
         "$defs": definitions,
@@ -92,7 +92,7 @@ def _keys_of_study() -> dict[str, Any]:
             "type": "object",
             "description": "dotted keys and their values: every variant is run for every point of the grid",
             "additionalProperties": {
-                "anyOf": [{"type": "array", "minItems": 1}, _log_range(), _search_range(), _around()]
+                "anyOf": [{"type": "array", "minItems": 1}, _log_range(), _search_range(), _around_schema()]
             },
         },
         "report": {
@@ -106,7 +106,7 @@ def _keys_of_study() -> dict[str, Any]:
 
 def _sections_of_components(definitions: dict[str, Any]) -> dict[str, Any]:
     """Return the schemas of the sections that classes describe, and add those of nested classes to `definitions`."""
-    classes = {**PLAIN, "rates": Rates, "mixing": Mixing, "select": Select}
+    classes = {**CLASS_BY_SECTION, "rates": Rates, "mixing": Mixing, "select": Select}
     properties = {name: _schema_of_class(cls, definitions) for name, cls in classes.items()}
     for section in registry.MODULES:
         definitions[section] = _component(section, definitions)
@@ -119,15 +119,15 @@ def _sections_of_components(definitions: dict[str, Any]) -> dict[str, Any]:
 def _problem(definitions: dict[str, Any]) -> dict[str, Any]:
     """Return the schema of the section `problem`, with the arguments of each model, and with Flower apps.
 
-    `_component` gives one alternative for each registered kind, and `_choice` builds a further one. For Flower apps,
-    `apps.KIND` is the kind that users write, and `apps.KEYS` names the class that declares its keys.
+    `_component` gives one alternative for each registered kind, and `_kind_schema` builds a further one. For Flower
+    apps, `apps.APP_KIND` is the kind that users write, and `apps.KEYS_CLASS` names the class that declares its keys.
     """
     definitions["model"], arguments_of_models = _models()
     problem = _component("problem", definitions)
     (module,) = (choice for choice in problem["anyOf"] if choice.get("title") == "module")
     module["allOf"] = arguments_of_models
-    app = registry.find("problem", apps.KEYS, Path())
-    problem["anyOf"].append(_choice(apps.KIND, app, _summary(app), definitions))
+    app = registry.find("problem", apps.KEYS_CLASS, Path())
+    problem["anyOf"].append(_kind_schema(apps.APP_KIND, app, _summary(app), definitions))
     return problem
 
 
@@ -140,7 +140,7 @@ def _for_all_methods() -> list[dict[str, Any]]:
     only_shared_keys = {
         "type": "object",
         "description": "keys for all baselines",
-        "propertyNames": {"enum": list(COMMON)},
+        "propertyNames": {"enum": list(COMMON_KEYS)},
     }
     return [any_method_with_lr, only_shared_keys]
 
@@ -168,7 +168,7 @@ def _search_range() -> dict[str, Any]:
     }
 
 
-def _around() -> dict[str, Any]:
+def _around_schema() -> dict[str, Any]:
     """Return the schema of an axis such as `{around: 0.1}`: a start value that a search scales up and down.
 
     This search is called open, because it needs no range; `low` and `high` are optional limits. It tunes the step size
@@ -189,7 +189,7 @@ def _named_values() -> dict[str, Any]:
 
 
 def _overrides() -> dict[str, Any]:
-    tops = "|".join(key for key in KEYS if key not in OF_STUDY)
+    tops = "|".join(key for key in TOP_LEVEL_KEYS if key not in STUDY_ONLY_KEYS)
     return {"type": "object", "propertyNames": {"pattern": rf"^({tops})(\..+)?$"}}
 
 
@@ -203,7 +203,9 @@ def _topology() -> dict[str, Any]:
     from fedsim.topology.generators import BUILT_IN_GENERATORS, generator_of_kind, keys_of_kind
 
     names = [*BUILT_IN_GENERATORS, "server"]
-    choices = [_choice(kind, keys_of_kind(kind), _summary(generator_of_kind(kind)), definitions={}) for kind in names]
+    choices = [
+        _kind_schema(kind, keys_of_kind(kind), _summary(generator_of_kind(kind)), definitions={}) for kind in names
+    ]
     other = {"properties": {"kind": {"type": "string", "not": {"enum": names}}}, "required": ["kind"]}
     return {"type": "object", "anyOf": [*choices, _schema_of_class(GraphFile, definitions={}), other]}
 
@@ -212,7 +214,7 @@ def _summary(documented: Any) -> str:
     return str(inspect.getdoc(documented)).partition("\n")[0].rstrip(".")
 
 
-def _choice(kind: str, cls: type, summary: str, definitions: dict[str, Any], **more: Any) -> dict[str, Any]:
+def _kind_schema(kind: str, cls: type, summary: str, definitions: dict[str, Any], **more: Any) -> dict[str, Any]:
     """Return the schema of one kind."""
     of_class = _schema_of_class(cls, definitions)
     keys = {
@@ -241,7 +243,7 @@ def _registered_choice(section: str, kind: str, definitions: dict[str, Any]) -> 
     cls = registry.find(section, kind, Path())
     traits = getattr(cls, "traits", None)
     trait_keys = {"x-traits": traits.columns()} if traits else {}
-    return _choice(kind, cls, _summary(cls), definitions, **trait_keys)
+    return _kind_schema(kind, cls, _summary(cls), definitions, **trait_keys)
 
 
 def _alias_choice(section: str, name: str, choices: list[dict[str, Any]]) -> dict[str, Any]:

@@ -21,8 +21,8 @@ MOST_RUNS = 100_000
 _TOTALS = tuple(dict.fromkeys((*CLOCKS, *(name for name, c in CONDITIONS.items() if c.kind != "metric"))))
 COSTS_OF_SELECTION = (*_TOTALS, *(f"{count}_per_node" for count in COUNTS))
 KNOWN_COSTS = f"{', '.join(_TOTALS)}, or a count per node, such as communications_per_node"
-TRIALS = 64  # cells of each variant in an open search, by default
-OF_SEARCH = ("trials", "generation", "sampler", "halving", "search_seed")
+DEFAULT_TRIALS = 64  # cells of each variant in an open search, by default
+SEARCH_ONLY_KEYS = ("trials", "generation", "sampler", "halving", "search_seed")
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,7 @@ class Select:
     def _check_search(self) -> None:
         """Raise an error if the keys of a search do not fit each other."""
         if self.trials is None:
-            for key in OF_SEARCH:
+            for key in SEARCH_ONLY_KEYS:
                 # The attributes of the class are the defaults.
                 if vars(self)[key] != vars(Select)[key]:
                     raise refusal([((key,), "is for a search. Add the number of its cells, such as trials: 36")])
@@ -144,7 +144,7 @@ class Select:
             return facts
         return facts | {"to": "{}={:.12g}".format(*self.goal), "cost": self.cost}
 
-    def cells_of(self, axes: Axes) -> int:
+    def n_cells_tried(self, axes: Axes) -> int:
         """Return the number of cells that are tried on these axes. A search tries no cell twice."""
         return int(min(count_cells(axes), self.trials or math.inf))
 

@@ -21,10 +21,10 @@ from fedsim.scenario.learning_rate import class_of
 from fedsim.topology.build import check as check_topology
 from fedsim.topology.sections import Mixing, Rates
 
-Path_ = tuple[str, ...]
+KeyPath = tuple[str, ...]
 GRAPH_SECTIONS: dict[str, type] = {"rates": Rates, "mixing": Mixing}
-LONG, MOST = 2000, 50  # largest number of characters of a message, and of messages in a report
-TOO_LARGE = (  # parts of the messages of NumPy and torch about impossible sizes and insufficient memory
+MOST_CHARACTERS, MOST_MESSAGES = 2000, 50  # largest number of characters of a message, and of messages in a report
+TOO_LARGE_PHRASES = (  # parts of the messages of NumPy and torch about impossible sizes and insufficient memory
     *("Maximum allowed", "array is too big", "allocate memory", "Storage size calculation", "out of memory"),
     *("negative dimension", "invalid shape dimension", "numel"),
 )
@@ -40,8 +40,8 @@ class Origin:
 
     file: str = "scenario"
     lines: Lines = field(default_factory=Lines)
-    changed: Mapping[Path_, tuple[Path_, Path_]] = field(default_factory=dict)
-    dropped: Mapping[Path_, Mapping[str, Any]] = field(default_factory=dict)
+    changed: Mapping[KeyPath, tuple[KeyPath, KeyPath]] = field(default_factory=dict)
+    dropped: Mapping[KeyPath, Mapping[str, Any]] = field(default_factory=dict)
 
     def of(self, path: Sequence[str]) -> tuple[str, str]:
         """Return where a key was set, and its full name there, for an error message.
@@ -67,7 +67,7 @@ class Origin:
         """Return whether an override replaced the whole section."""
         return self.changed.get(tuple(section), ((), ("",)))[1][-1] == ".".join(section)
 
-    def _layer_and_file_path(self, parts: Path_) -> tuple[Path_, Path_]:
+    def _layer_and_file_path(self, parts: KeyPath) -> tuple[KeyPath, KeyPath]:
         """Return which layer has set a key, and the key's path in the file. `parts` is the key, split at its dots.
 
         A layer is, for example, `("variants", "fast")` or `("override",)`; it is empty for an unchanged key. The
@@ -103,7 +103,7 @@ class Origin:
 
 def is_too_large(error: Exception) -> bool:
     """Return whether an error means that the memory of this machine is too small."""
-    return isinstance(error, MemoryError | OverflowError) or any(words in str(error) for words in TOO_LARGE)
+    return isinstance(error, MemoryError | OverflowError) or any(words in str(error) for words in TOO_LARGE_PHRASES)
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ class ValidationErrors:
 
     origin: Origin = field(default_factory=Origin)
     found: dict[str, str] = field(default_factory=dict)  # messages, each with an addition
-    enormous: list[Path_] = field(default_factory=list)
+    enormous_paths: list[KeyPath] = field(default_factory=list)
 
     def add(self, path: Sequence[str], message: str, line: int | None = None) -> None:
         """Add an error of the key at `path`, with its position. A `line` of the file replaces that position."""
@@ -136,7 +136,12 @@ class ValidationErrors:
     def add_text(self, text: str) -> None:
         """Add an error. Very long messages are shortened in the middle."""
         text = printable(text)
-        self.found.setdefault(text if len(text) < LONG else f"{text[: LONG // 2]} ... {text[-LONG // 4 :]}", "")
+        self.found.setdefault(
+            text
+            if len(text) < MOST_CHARACTERS
+            else f"{text[: MOST_CHARACTERS // 2]} ... {text[-MOST_CHARACTERS // 4 :]}",
+            "",
+        )
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
@@ -175,14 +180,14 @@ class ValidationErrors:
                 hint_by_error[text] = f". Overrides apply to all variants, and {variant!r} lacks this key"
 
     def raise_if_any(self) -> None:
-        """Raise one `InputError` that lists the first `MOST` errors, if there are any."""
+        """Raise one `InputError` that lists the first `MOST_MESSAGES` errors, if there are any."""
         count = len(self.found)
         if count == 0:
             return
         heading = "1 error" if count == 1 else f"{count} errors"
-        lines = [f"  {text}{hint}" for text, hint in list(self.found.items())[:MOST]]
-        if count > MOST:
-            lines.append(f"  ... and {count - MOST:,} more")
+        lines = [f"  {text}{hint}" for text, hint in list(self.found.items())[:MOST_MESSAGES]]
+        if count > MOST_MESSAGES:
+            lines.append(f"  ... and {count - MOST_MESSAGES:,} more")
         error = InputError(f"{heading}, nothing was run:\n" + "\n".join(lines))
         error.placed = True  # The lines have their positions already, so no caller may put another one in front.
         raise error
@@ -230,7 +235,7 @@ def _without_none(value: Any) -> Any:
     return {k: _without_none(v) for k, v in value.items() if v is not None}
 
 
-def check_named(section: str, values: Mapping[str, Any], base: Path, errors: ValidationErrors) -> Any | None:
+def checked_component(section: str, values: Mapping[str, Any], base: Path, errors: ValidationErrors) -> Any | None:
     """Return the object of a section for a component, graph, rates or weights, or None if the section has errors."""
     with errors.collecting():
         if section == "algorithm":
@@ -260,7 +265,7 @@ def _algorithm(values: Mapping[str, Any], base: Path) -> Any:
         raise refusal(mistakes) from None
 
 
-def _suggestion(cls: type, path: Path_) -> str:
+def _suggestion(cls: type, path: KeyPath) -> str:
     """Return a sentence with a value to try for a missing key of a method, or an empty text."""
     key = ".".join(path)
     advice_to_tune = "or let fedsim tune it with `baselines: []` and `select`"
@@ -274,7 +279,7 @@ def _suggestion(cls: type, path: Path_) -> str:
     return f". Try {key}: {axis.start if isinstance(axis, Around) else axis[0]}, {advice_to_tune}"
 
 
-def is_section(path: Path_, value: Any, errors: ValidationErrors) -> bool:
+def is_section(path: KeyPath, value: Any, errors: ValidationErrors) -> bool:
     """Return whether a value is a section with keys, and add an error if it is not."""
     if isinstance(value, Mapping):
         return True

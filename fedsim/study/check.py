@@ -20,7 +20,7 @@ from fedsim.runtime.run_json import guarantee_of, provenance
 from fedsim.runtime.runners import node_rates_of
 from fedsim.scenario.load import Study
 from fedsim.study.loading import Source, study_of
-from fedsim.study.plan import announce, surveyed
+from fedsim.study.plan import announce, fitted_to_problem
 from fedsim.study.variants import map_variants, notes
 from fedsim.system.debuggers import unseen
 from fedsim.topology.weights import WeightSequence
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 
-ENDLESS = 1e12  # rounds that take days even at a microsecond each
+ENDLESS_ROUNDS = 1e12  # rounds that take days even at a microsecond each
 
 
 def check(
@@ -58,8 +58,10 @@ def check(
         raise InputError(f"check: got the precision {precision:g}. Use a number between 0 and 1")
     prepare_machine()
     study = scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short)
-    study = surveyed(study)  # This fits the search spaces to the problem, and drops baselines that do not apply.
-    is_tuned_automatically = study.is_open  # fedsim's own search then chooses which values to try.
+    study = fitted_to_problem(
+        study
+    )  # This fits the search spaces to the problem, and drops baselines that do not apply.
+    is_tuned_automatically = study.uses_builtin_search  # fedsim's own search then chooses which values to try.
     if is_tuned_automatically:
         announce(study, has_plan=True)
     # The privacy settings of the runs must be comparable.
@@ -172,7 +174,7 @@ def _warnings(p: Prepared) -> list[str]:
     """Return the notes of a run, and those that only `check` shows."""
     warnings = notes(p)
     horizon = p.scenario.schedule["horizon"]
-    if horizon > ENDLESS and not p.scenario.stop:
+    if horizon > ENDLESS_ROUNDS and not p.scenario.stop:
         warnings.append(f"schedule.horizon: a run of {horizon:g} does not end in days. Set a lower horizon, or stop")
     warnings += _warnings_on_problem(p)
     if p.scenario.start.get("kind", "zeros") == "zeros" and p.problem.kind == "module":

@@ -29,21 +29,21 @@ from fedsim.parallel.machine import prepare
 from fedsim.parallel.signals import stopped_on_sigterm
 from fedsim.results.folder import RUN, RunFolder
 from fedsim.runtime.user_hooks import HOOKS_ENV_VARIABLE
-from fedsim.study.pending import PAUSE, State, Until, claim, is_settled, simulate_folder
+from fedsim.study.pending import PAUSE_SECONDS, State, Until, claim, is_settled, simulate_folder
 from fedsim.study.shipment import Shipment, shipped
-from fedsim.study.worker_pool import KEPT
+from fedsim.study.worker_pool import MOST_CACHED_OBJECTS
 from fedsim.system.locks import can_lock, is_abandoned
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 # Default number of jobs on submitit. Each of them spends some seconds on imports, and waits in the queue.
-JOBS = 100
+DEFAULT_JOBS = 100
 MOST_AT_ONCE = 100_000
 # Runs share global random generators, so the threads of one worker take turns.
 _ONE_AT_A_TIME = threading.Lock()
 # The problems, topologies and rates that a worker keeps for the next tasks of a sweep, by the sweep's token.
-_shared: dict[str, dict[str, Any]] = {}
+_cache_by_sweep: dict[str, dict[str, Any]] = {}
 
 
 class Executor(Protocol):
@@ -124,7 +124,7 @@ class Workers:
         while waiting:
             free = [folder for folder in waiting if _is_free(folder)]
             if not free:
-                time.sleep(PAUSE)
+                time.sleep(PAUSE_SECONDS)
                 remove_ended_from_waiting()
                 continue
             work_before = _saved_work(waiting)
@@ -145,7 +145,7 @@ class Workers:
         submitit = sys.modules.get("submitit")
         executor: Any = self.executor
         has_job_arrays = submitit is not None and isinstance(executor, submitit.Executor)
-        default_jobs = JOBS if has_job_arrays else len(folders)
+        default_jobs = DEFAULT_JOBS if has_job_arrays else len(folders)
         jobs = min(self.jobs or default_jobs, len(folders))
         environment = {name: os.environ[name] for name in (HOOKS_ENV_VARIABLE, UNTRUSTED) if name in os.environ}
         tasks = [
@@ -208,7 +208,7 @@ def _wait_for(futures: Sequence[Any], collect: Callable[[], bool]) -> list[str]:
         _collect_while_alive(waiter, collect)
     finally:
         # Tasks that have just finished their last run need a moment to return.
-        waiter.join(PAUSE)
+        waiter.join(PAUSE_SECONDS)
         if waiter.is_alive():
             for future in futures:
                 with suppress(Exception):
@@ -232,7 +232,7 @@ def _collect_while_alive(waiter: threading.Thread, collect: Callable[[], bool]) 
     collect_seconds = 0.0
     while waiter.is_alive():
         # The disk may be shared with a whole cluster, so at most about a tenth of the time is spent on reading it.
-        waiter.join(max(PAUSE, 10 * collect_seconds))
+        waiter.join(max(PAUSE_SECONDS, 10 * collect_seconds))
         start_time = time.perf_counter()
         if collect():
             return
@@ -297,11 +297,11 @@ def advance(task: Task) -> str:
     if not Path(task.folders[0], RUN).exists():
         return f"a worker on {platform.node()} cannot read {task.folders[0]}. Choose a folder on a shared disk"
     with _ONE_AT_A_TIME, suppress(Stopped), stopped_on_sigterm("stopped"):
-        _set_up(task)
+        _set_up_worker(task)
         prepare()
-        if task.sweep not in _shared:
-            _shared.clear()
-        shared = _shared.setdefault(task.sweep, {})
+        if task.sweep not in _cache_by_sweep:
+            _cache_by_sweep.clear()
+        shared = _cache_by_sweep.setdefault(task.sweep, {})
         with task.shipment.opened() as objects:
             for name in task.folders:
                 _simulate_in_worker(Path(name), objects.get(name, {}), shared, task.until)
@@ -310,7 +310,7 @@ def advance(task: Task) -> str:
 
 def _simulate_in_worker(folder: Path, objects: Mapping[str, Any], shared: dict[str, Any], until: Until | None) -> None:
     """Simulate one run of a task with its Python objects, unless another task has tried it and failed."""
-    if len(shared) > KEPT:
+    if len(shared) > MOST_CACHED_OBJECTS:
         shared.clear()
     facts = RunFolder(folder).read_run()
     # Every task may have this run in its list, so only the submitting process may repeat a failed one.
@@ -320,7 +320,7 @@ def _simulate_in_worker(folder: Path, objects: Mapping[str, Any], shared: dict[s
     simulate_folder(folder, shared={} if objects else shared, until=until, objects=objects)
 
 
-def _set_up(task: Task) -> None:
+def _set_up_worker(task: Task) -> None:
     """Prepare this worker for a task: set its environment variables, and handle the time limit of submitit."""
     if "SUBMITIT_EXECUTOR" in os.environ and threading.current_thread() is threading.main_thread():
         # submitit announces the time limit with SIGUSR2. As SIGTERM, it makes the run save a checkpoint and stop.

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 HORIZON = "schedule.horizon"
 LONGER, SHORTER = ".longer", ".shorter"  # endings of the copy, and of the original while it is replaced
-ANEW = "Start a new run with this horizon"
+NEW_RUN_ADVICE = "Start a new run with this horizon"
 
 
 def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[str, Any]) -> Scenario | None:
@@ -58,22 +58,22 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
         raise InputError(
             f"{HORIZON}: got {new_horizon:g}, but the run has the horizon {old_horizon:g}. Give a larger one"
         )
-    if reason := _obstacle(run, short):
+    if reason := _reason_not_to_extend(run, short):
         raise InputError(f"{run.folder}: {reason}")
     _refuse_other_parameters(run, short, long)
     return long
 
 
-def _obstacle(run: Result, scenario: Scenario) -> str:
+def _reason_not_to_extend(run: Result, scenario: Scenario) -> str:
     """Return the reason why a run cannot be extended, or an empty text."""
     if scenario.cell:
         return "the folders of a sweep are named by their content, with the horizon. Repeat the sweep with the new one"
     if run.status != "finished":
         return f"this run is {run.outcome}, and only finished runs can be extended. Resume it first, or start a new run"
     if scenario.privacy is not None:
-        return f"the noise of a private run depends on its horizon. {ANEW}"
+        return f"the noise of a private run depends on its horizon. {NEW_RUN_ADVICE}"
     if scenario.schedule.get("kind") == "live":
-        return f"a run on real clocks cannot be repeated. {ANEW}"
+        return f"a run on real clocks cannot be repeated. {NEW_RUN_ADVICE}"
     if "app" in (scenario.problem or {}):
         return "a Flower app decides itself how many rounds it runs. Start it again with another configuration"
     if run.facts["stopped_by"] != "horizon":
@@ -102,7 +102,7 @@ def _check_same_schedules(old: Algorithm, new: Algorithm, steps: int) -> None:
             old_value = old_schedule(min(k, last_old_round))  # After its last planned round, the value is held.
             new_value = new._changing[name](k)
             if old_value != new_value:
-                raise InputError(f"algorithm.{name}: this schedule depends on the horizon. {ANEW}")
+                raise InputError(f"algorithm.{name}: this schedule depends on the horizon. {NEW_RUN_ADVICE}")
 
 
 def _check_same_derived_values(old: Algorithm, new: Algorithm) -> None:
@@ -112,7 +112,9 @@ def _check_same_derived_values(old: Algorithm, new: Algorithm) -> None:
             continue
         new_value = vars(new).get(name)
         if old_value is not new_value and fingerprint(old_value) != fingerprint(new_value):
-            raise InputError(f"algorithm.{name.lstrip('_')}: {old.called} derives it from the horizon. {ANEW}")
+            raise InputError(
+                f"algorithm.{name.lstrip('_')}: {old.called} derives it from the horizon. {NEW_RUN_ADVICE}"
+            )
 
 
 def _check_recorded_parameters(run: Result, algorithm: Algorithm) -> None:
@@ -121,7 +123,7 @@ def _check_recorded_parameters(run: Result, algorithm: Algorithm) -> None:
     difference = next(_differences(run.facts.get("parameters", {}), parameters), None)
     if difference is not None:
         name, recorded, value = difference
-        raise InputError(f"algorithm.{name}: it is now {value}, but the run had {recorded}. {ANEW}")
+        raise InputError(f"algorithm.{name}: it is now {value}, but the run had {recorded}. {NEW_RUN_ADVICE}")
 
 
 def _differences(recorded: Mapping[str, Any], now: Mapping[str, Any]) -> Iterator[tuple[str, Any, Any]]:

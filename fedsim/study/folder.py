@@ -113,10 +113,10 @@ def _new_folder(name: str, root: Path) -> Path:
 
 
 @contextmanager
-def attach_folder_to_errors(root: Path, own: bool) -> Iterator[None]:
+def attach_folder_to_errors(root: Path, removes_if_rejected: bool) -> Iterator[None]:
     """Attach the folder of the run or study to every exception. After an invalid input, remove the empty folder.
 
-    Only a folder that fedsim has chosen itself (`own`) is removed.
+    It is only removed with `removes_if_rejected`, which is for folders that fedsim has chosen itself.
 
     Raises:
         RunError: replaces an `OSError` if the disk is full or has become read-only.
@@ -131,7 +131,7 @@ def attach_folder_to_errors(root: Path, own: bool) -> Iterator[None]:
             raise unwritable(Path(error.filename or root), error) from error
     except BaseException as error:
         _attach_results(error, root)
-        if own and isinstance(error, InputError) and connected().rank == 0:
+        if removes_if_rejected and isinstance(error, InputError) and connected().rank == 0:
             with suppress(OSError):  # It fails unless the folder is empty.
                 root.rmdir()
         raise

@@ -18,9 +18,9 @@ from fedsim.results.comparison.curves import broke_off
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tuning import Choice, choose, score_of
 from fedsim.results.result import Result
-from fedsim.scenario.grid import UNSETTLED, Axes, Cell, count_values, written
+from fedsim.scenario.grid import UNSETTLED_CAVEAT, Axes, Cell, count_values, written
 from fedsim.scenario.load import Study, load_study
-from fedsim.study.plan import SAFETY, reduced_steps, say
+from fedsim.study.plan import STEP_SAFETY_FACTOR, reduced_steps, say
 from fedsim.study.rank_agreement import on_root
 from fedsim.study.walk import next_cell
 
@@ -28,8 +28,10 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
     from fedsim.scenario.selection import Select
 
-GAIN = 0.05  # If the last quarter of an unfinished search has gained this much, more trials may find a better cell.
-INVALID = [math.inf] * 3  # score of a cell with a value that the method rejects
+NOTABLE_GAIN = (
+    0.05  # If the last quarter of an unfinished search has gained this much, more trials may find a better cell.
+)
+INVALID_SCORE = [math.inf] * 3  # score of a cell with a value that the method rejects
 
 
 @dataclass
@@ -44,9 +46,9 @@ class _Tuning:
 def open_search(
     study: Study,
     folder: Path,
-    begin: Callable[[Study], None],
-    advance: Callable[[Sequence[Scenario]], None],
-    saved: Callable[[int], None],
+    create_folders: Callable[[Study], None],
+    simulate_runs: Callable[[Sequence[Scenario]], None],
+    on_trials_saved: Callable[[int], None],
 ) -> tuple[Study, list[Choice]]:
     """Search until every variant has converged, or has tried `select.trials` cells (combinations of values).
 
@@ -56,19 +58,19 @@ def open_search(
     Args:
         study: the study.
         folder: folder of the tuning runs.
-        begin: creates the folders of a study's tuning runs, on rank 0.
-        advance: simulates runs to their end.
-        saved: told how many trials a variant has saved by converging early, for the display of progress.
+        create_folders: creates the folders of a study's tuning runs, on rank 0.
+        simulate_runs: simulates runs to their end.
+        on_trials_saved: told how many trials a variant has saved by converging early, for the display of progress.
 
     Returns:
         The study with all tuning runs and the runs of the selected cells, and the reasons for this selection.
     """
     tunings = {variant: _Tuning(axes) for variant, axes in study.axes.items()}
-    search = _Search(study, folder, tunings, reduced_steps(study), saved)
+    search = _Search(study, folder, tunings, reduced_steps(study), on_trials_saved)
     while cells := search.propose_cells():
         new_runs = search.add_runs(cells)
-        on_root(partial(begin, search.study))
-        advance(new_runs)
+        on_root(partial(create_folders, search.study))
+        simulate_runs(new_runs)
         search.record_scores(cells, new_runs)
     chosen_cells = {variant: [choice.cell] for variant, choice in search.choices.items()}
     reported = load_study(**study.source, cells=chosen_cells)
@@ -83,7 +85,7 @@ class _Search:
         study: the study with the tuning runs so far.
         folder: folder of these runs.
         reduced_steps: for some variants, the key of the step size that is reduced after the tuning.
-        saved: called with the number of cells that a converged search does not need.
+        on_trials_saved: called with the number of cells that a converged search does not need.
         choices: the selected cells of the variants whose search has ended.
     """
 
@@ -91,7 +93,7 @@ class _Search:
     folder: Path
     tunings: dict[str | None, _Tuning]
     reduced_steps: dict[str | None, str]
-    saved: Callable[[int], None]
+    on_trials_saved: Callable[[int], None]
     choices: dict[str | None, Choice] = field(default_factory=dict)
 
     @property
@@ -118,7 +120,7 @@ class _Search:
         tuning = self.tunings[variant]
         name = variant or self.study.name
         # Only rank 0 reads the results. It sends the choice to the others as plain data.
-        choice_fields = on_root(partial(_choice, self.select, name, tuning, self.folder, has_converged))
+        choice_fields = on_root(partial(_choice_fields, self.select, name, tuning, self.folder, has_converged))
         choice = Choice(**choice_fields)
         # If the data depend on the seed, the tuned step size is reduced, since it may diverge on other data.
         self.choices[variant] = _with_smaller_step(choice, self.reduced_steps.get(variant))
@@ -126,8 +128,8 @@ class _Search:
 
     def _report_end(self, name: str, tuning: _Tuning, choice: Choice) -> None:
         """Take a variant's unused trials off the total of the progress display, and print its best values."""
-        n_allowed_trials = self.select.cells_of(tuning.axes)
-        lower_progress_total = self.saved
+        n_allowed_trials = self.select.n_cells_tried(tuning.axes)
+        lower_progress_total = self.on_trials_saved
         lower_progress_total(n_allowed_trials - len(tuning.history))
         best_values = ", ".join(
             f"{key.removeprefix('algorithm.')}={written(value)}" for key, value in choice.cell.items()
@@ -140,7 +142,7 @@ class _Search:
         """Add the tuning runs of each variant's new cell to the study, and return them."""
         new_runs = list(_tuning_runs(self.study, cells))
         for run in new_runs:
-            self.tunings[run.of].runs.append(run)
+            self.tunings[run.parent_variant].runs.append(run)
         all_runs = tuple(run for tuning in self.tunings.values() for run in tuning.runs)
         self.study = replace(self.study, tuning=all_runs)
         return new_runs
@@ -166,19 +168,19 @@ def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Sce
 def _scores(
     select: Select, folder: Path, cells: Mapping[str | None, Cell], runs: Sequence[Scenario]
 ) -> list[list[float]]:
-    """Return a score for each variant that is a key of `cells`, from its finished runs (`run.of` names it).
+    """Return a score for each variant that is a key of `cells`, from its finished runs.
 
     A score is a list that compares entry by entry, and lower is better. A variant without runs had a cell that its
     method rejected, and gets the worst score.
     """
     scores = []
     for variant in cells:
-        results = [Result(folder / run.folder) for run in runs if run.of == variant]
-        scores.append(score_of(Question.of(select), results) if results else INVALID)
+        results = [Result(folder / run.folder) for run in runs if run.parent_variant == variant]
+        scores.append(score_of(Question.of(select), results) if results else INVALID_SCORE)
     return scores
 
 
-def _choice(select: Select, name: str, tuning: _Tuning, folder: Path, has_converged: bool) -> dict[str, Any]:
+def _choice_fields(select: Select, name: str, tuning: _Tuning, folder: Path, has_converged: bool) -> dict[str, Any]:
     """Return the fields of a variant's `Choice`: its best values, or the first ones if all trials have failed."""
     runs = [(dict(run.cell), Result(folder / run.folder)) for run in tuning.runs]
     try:
@@ -186,7 +188,7 @@ def _choice(select: Select, name: str, tuning: _Tuning, folder: Path, has_conver
     except RunError:
         choice = _first_cell_as_choice(select, name, runs, n_cells=len(tuning.history))
     if not has_converged and _needs_more_trials(tuning):
-        caveats = [*choice.edges, UNSETTLED]  # the reasons why better values may exist
+        caveats = [*choice.edges, UNSETTLED_CAVEAT]  # the reasons why better values may exist
         choice = replace(choice, edges=caveats)
     # Near the optimum, many trials have the same cost, so neither the ties nor their tie-breaker are reported.
     without_ties = replace(choice, ties=[], decided="")
@@ -231,13 +233,15 @@ def _still_gains(scores: Sequence[list[float]]) -> bool:
 
 
 def _is_clear_gain(before: float, now: float) -> bool:
-    """Return whether a value has fallen by at least the share `GAIN` of its earlier magnitude."""
+    """Return whether a value has fallen by at least the share `NOTABLE_GAIN` of its earlier magnitude."""
     gain = before - now
-    return gain > 0 and gain >= GAIN * abs(before)
+    return gain > 0 and gain >= NOTABLE_GAIN * abs(before)
 
 
 def _with_smaller_step(choice: Choice, key: str | None) -> Choice:
-    """Return the choice with the step size under `key` multiplied by `SAFETY`, or unchanged if there is no key."""
+    """Return the choice with the step size under `key` multiplied by `STEP_SAFETY_FACTOR`, if there is a key."""
     if key is None:
         return choice
-    return replace(choice, cell={**choice.cell, key: float(f"{SAFETY * choice.cell[key]:.3g}")}, tuned=choice.cell)
+    return replace(
+        choice, cell={**choice.cell, key: float(f"{STEP_SAFETY_FACTOR * choice.cell[key]:.3g}")}, tuned=choice.cell
+    )

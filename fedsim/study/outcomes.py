@@ -12,26 +12,26 @@ from pathlib import Path
 
 from fedsim.errors import Diverged, FedsimError, InputError, Unavailable
 from fedsim.results.folder import RunFolder
-from fedsim.scenario.validate import TOO_LARGE
+from fedsim.scenario.validate import TOO_LARGE_PHRASES
 
-OF_MACHINE = (OSError, MemoryError, ImportError, Unavailable)
+MACHINE_ERRORS = (OSError, MemoryError, ImportError, Unavailable)
 # torch reports these failures as plain runtime errors.
-OF_DEVICE = ("CUDA error", "CUDA driver", "CUBLAS_STATUS", "CUDNN_STATUS", "NCCL", "DataLoader worker")
+GPU_ERROR_PHRASES = ("CUDA error", "CUDA driver", "CUBLAS_STATUS", "CUDNN_STATUS", "NCCL", "DataLoader worker")
 
 
 def is_of_machine(error: BaseException) -> bool:
     """Return whether the machine is to blame for an error, so that the run might succeed elsewhere or later.
 
-    Some causes are known by their type (`OF_MACHINE`, such as `OSError`). NumPy and torch raise general errors, which
-    are known by words about memory (`TOO_LARGE`) or the GPU (`OF_DEVICE`) in their messages.
+    Some causes are known by their type (`MACHINE_ERRORS`, such as `OSError`). NumPy and torch raise general errors,
+    which are known by words about memory (`TOO_LARGE_PHRASES`) or the GPU (`GPU_ERROR_PHRASES`) in their messages.
     """
     if isinstance(error, Diverged):
         return False
     for cause in _causes(error):
-        if isinstance(cause, OF_MACHINE) or type(cause).__name__ == "OutOfMemoryError":
+        if isinstance(cause, MACHINE_ERRORS) or type(cause).__name__ == "OutOfMemoryError":
             return True
         is_of_library = isinstance(cause, RuntimeError | ValueError) and not isinstance(cause, FedsimError)
-        if is_of_library and any(words in str(cause) for words in (*TOO_LARGE, *OF_DEVICE)):
+        if is_of_library and any(words in str(cause) for words in (*TOO_LARGE_PHRASES, *GPU_ERROR_PHRASES)):
             return True
     return False
 

@@ -59,7 +59,7 @@ def _changed_since(facts: Mapping[str, Any], run: Scenario) -> list[str]:
     """Return the files and modules whose hash differs from that in the facts of an earlier run."""
     if not facts:
         return []
-    marks = run.marks()
+    marks = run.resume_fingerprints()
     changed = []
     for kind in ("files", "modules"):
         new_hashes = marks.get(kind, {})

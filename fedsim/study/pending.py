@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 # Seconds between two attempts if other commands have locked all remaining runs.
-PAUSE = 0.5
+PAUSE_SECONDS = 0.5
 
 Until = tuple[str, float]
 """A cost and its amount. A run pauses at the first observation that has reached it."""
@@ -85,7 +85,7 @@ class Waiting(Generic[T]):
     def _pause_if_all_are_locked(self) -> None:
         """Sleep briefly if every waiting run has just been tried, and was locked by another command."""
         if self._n_locked_in_a_row >= len(self._runs):
-            time.sleep(PAUSE)
+            time.sleep(PAUSE_SECONDS)
             self._n_locked_in_a_row = 0
 
     def note(self, run: T, state: State) -> None:
@@ -166,14 +166,16 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     if changed := user_code.changed(files_loaded_by_custom_code, scenario.base):
         raise _error_on_change(folder, ", ".join(changed))
     if _matches_recorded_facts(scenario, facts):
-        return replace(scenario, started_as=facts["scenario_digest"])  # The run keeps its original digest.
+        return replace(scenario, original_digest=facts["scenario_digest"])  # The run keeps its original digest.
     # The difference may be harmless, if an earlier version of fedsim has started the run.
     return _as_of_earlier_version(scenario, folder, facts)
 
 
 def _matches_recorded_facts(scenario: Scenario, facts: Mapping[str, Any]) -> bool:
     """Return whether a scenario has the digest, the file hashes and the metrics that `run.json` has recorded."""
-    current_facts = from_json(to_json(scenario.marks()))  # The round trip gives them the types of recorded values.
+    current_facts = from_json(
+        to_json(scenario.resume_fingerprints())
+    )  # The round trip gives them the types of recorded values.
     return all(facts.get(name) == value for name, value in current_facts.items())
 
 
@@ -182,7 +184,7 @@ def _with_facts_of_study(scenario: Scenario, facts: Mapping[str, Any]) -> Scenar
     return replace(
         scenario,
         variant=facts["variant"],
-        of=facts.get("of"),  # in a sweep, the name of the variant that is swept
+        parent_variant=facts.get("of"),
         cell=facts.get("cell", {}),  # this run's values of the swept keys
         warnings=tuple(facts.get("warnings", ())),
         reported_as=facts.get("reported_as", {}),  # its titles in tables, such as {"method": ..., "value": "n = 8"}
@@ -209,7 +211,7 @@ def _as_of_earlier_version(scenario: Scenario, folder: Path, facts: Mapping[str,
     compared = without_new_defaults if matches_old_digest else scenario
     # This raises the error if the digest, the files or the metrics differ from the recorded ones.
     _check_recorded_marks(compared, _files_to_compare(scenario, facts), folder, facts)
-    return replace(scenario, started_as=old_style_digest) if matches_old_digest else scenario
+    return replace(scenario, original_digest=old_style_digest) if matches_old_digest else scenario
 
 
 def _check_recorded_marks(scenario: Scenario, files: set[str], folder: Path, facts: Mapping[str, Any]) -> None:
@@ -217,7 +219,7 @@ def _check_recorded_marks(scenario: Scenario, files: set[str], folder: Path, fac
 
     Only these `files` count. The marks pass through JSON, so that they have the same types as the recorded ones.
     """
-    marks = from_json(to_json(scenario.marks()))
+    marks = from_json(to_json(scenario.resume_fingerprints()))
     marks["files"] = {name: hashed for name, hashed in marks["files"].items() if name in files}
     for name, current_value in marks.items():
         if name in facts and facts[name] != current_value:
@@ -397,7 +399,7 @@ def _has_unchanged_files(scenario: Scenario, folder: Path) -> bool:
     try:
         if connected().rank > 0:
             return True  # Only rank 0 is sure to see the folder, and it alone records failures.
-        current_hashes = scenario.marks()["files"]
+        current_hashes = scenario.resume_fingerprints()["files"]
         return current_hashes == RunFolder(folder).read_run()["files"]
     except Unavailable:
         return False

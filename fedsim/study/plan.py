@@ -17,13 +17,13 @@ from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare, prepare_problem
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.setting import RunSetting
-from fedsim.scenario.baselines import as_facts, by_reason, refuse_left_out, without_place
+from fedsim.scenario.baselines import as_facts, by_reason, reason_without_location, refuse_left_out
 from fedsim.scenario.combinations import needs_server
 from fedsim.scenario.grid import Axis, Range, written
 from fedsim.scenario.learning_rate import LR
 from fedsim.scenario.load import Study, load_study
 from fedsim.study.variants import refuse_unrecorded
-from fedsim.study.worker_pool import KEPT
+from fedsim.study.worker_pool import MOST_CACHED_OBJECTS
 from fedsim.system.wrapping import labelled
 
 if TYPE_CHECKING:
@@ -31,13 +31,13 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 # The best step size is next to one that diverges. Other data may move this border, so they get a smaller step size.
-SAFETY = 0.9
+STEP_SAFETY_FACTOR = 0.9
 COMPUTATION_COSTS = ("gradients", "samples", "dual_gradients", "hessian_products", "queries")
 TRAFFIC = ("communications", "messages", "bytes", "bytes_up", "bytes_down", "exchanges")
-LISTED = 40  # variants that the plan shows
+MOST_LISTED_VARIANTS = 40  # variants that the plan shows
 
 
-def surveyed(study: Study) -> Study:
+def fitted_to_problem(study: Study) -> Study:
     """Return the study with search spaces that fit its problem, and without the baselines that do not apply.
 
     Raises:
@@ -47,7 +47,7 @@ def surveyed(study: Study) -> Study:
     if not study.baselines or is_surveyed_already:
         return study
     object_cache: dict[str, Any] = {}
-    constants = {variant: as_facts(_scales(run, object_cache)) for variant, run in _first_runs(study).items()}
+    constants = {variant: as_facts(_problem_scales(run, object_cache)) for variant, run in _first_runs(study).items()}
     left_out = dict(study.baselines["left_out"])
     # Baselines can only be tried with their search spaces, which depend on the constants of the problems.
     with_spaces = _reloaded(study, constants, left_out)
@@ -68,7 +68,7 @@ def _unsuitable_baselines(study: Study, object_cache: dict[str, Any]) -> dict[st
     reasons = {}
     for variant, run in _first_runs(study).items():
         is_baseline = variant in study.baselines["kinds"]
-        if is_baseline and (reason := _obstacle(study, run, object_cache)):
+        if is_baseline and (reason := _reason_not_applicable(study, run, object_cache)):
             reasons[variant] = reason
     return reasons
 
@@ -77,16 +77,16 @@ def _first_runs(study: Study) -> dict[str | None, Scenario]:
     """Return the first run of each variant."""
     firsts: dict[str | None, Scenario] = {}
     for run in study.tuning or study.runs:
-        firsts.setdefault(run.of, run)
+        firsts.setdefault(run.parent_variant, run)
     return firsts
 
 
-def _scales(run: Scenario, object_cache: dict[str, Any]) -> Scales:
+def _problem_scales(run: Scenario, object_cache: dict[str, Any]) -> Scales:
     """Return the constants of a run's problem and graph, around which the search spaces are placed.
 
     An unknown L gets a default. Without a positive mu, a condition number of 10,000 is assumed.
     """
-    if len(object_cache) > KEPT:  # This limits its memory.
+    if len(object_cache) > MOST_CACHED_OBJECTS:  # This limits its memory.
         object_cache.clear()
     topology, _, problem = prepare_problem(run, object_cache)
     setting = RunSetting(problem, topology)
@@ -114,7 +114,7 @@ def _rounded(value: float) -> float:
     return float(f"{value:.6g}")
 
 
-def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
+def _reason_not_applicable(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
     """Return the reason why the baseline of this run does not apply, or an empty text.
 
     A baseline must fit the topology, be meant for such scenarios, and start without an error. The cost by which the
@@ -122,7 +122,7 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
     """
     assert study.select
     question = Question.of(study.select)
-    variant_name = run.of
+    variant_name = run.parent_variant
     kind = study.baselines["kinds"][variant_name]
     topology, _, problem = prepare_problem(run, shared)
     algorithm = run.provided.algorithm or run.make_algorithm()
@@ -133,12 +133,12 @@ def _obstacle(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
     if reason and study.baselines["asked"] == "all":
         return reason
     try:
-        prepared = _rehearsed(study, run, shared)
+        prepared = _prepare_and_try_start(study, run, shared)
     except (InputError, Unsupported) as error:
         # An error's text begins with its key. One about `select` is the scenario's fault, and not the method's.
         if str(error).startswith("select"):
             raise
-        return without_place(str(error), run.origin.file)
+        return reason_without_location(str(error), run.origin.file)
     total_of_cost_per_node = count_of(question.cost)  # "gradients" for "gradients_per_node", or None
     cost_column = total_of_cost_per_node or recorded_as(question.cost)
     return _uncounted_cost(prepared, kind, cost_column)
@@ -154,7 +154,7 @@ def _topology_mismatch(algorithm: Any, has_server: bool) -> str:
     return ""
 
 
-def _rehearsed(study: Study, run: Scenario, shared: dict[str, Any]) -> Prepared:
+def _prepare_and_try_start(study: Study, run: Scenario, shared: dict[str, Any]) -> Prepared:
     """Prepare a run and try its start, so that the errors with which it would fail are raised now."""
     prepared = prepare(run, shared)
     refuse_unrecorded(study, prepared)
@@ -207,7 +207,7 @@ def reduced_steps(study: Study) -> dict[str | None, str]:
     """
     keys = {}
     for variant, run in _first_runs(study).items():
-        runs_of_variant = [other for other in (*study.tuning, *study.runs) if other.of == variant]
+        runs_of_variant = [other for other in (*study.tuning, *study.runs) if other.parent_variant == variant]
         has_varying_data = len({other.data_seed for other in runs_of_variant}) > 1
         algorithm = run.provided.algorithm or run.components["algorithm"]  # a script's object, or one from a section
         spellings_of_step = (LR, f"algorithm.{step_key(type(algorithm))}")  # such as algorithm.lr, algorithm.gamma
@@ -223,10 +223,12 @@ def reduced_steps(study: Study) -> dict[str | None, str]:
 def study_notes(study: Study) -> list[str]:
     """Return the warnings of a study, and a note if its tuned step sizes are reduced for seed-dependent data."""
     notes = list(study.warnings)
-    # fedsim's own search (`is_open`) multiplies such step sizes by `SAFETY`, since they may diverge on other data.
-    has_reduced_steps = study.is_open and reduced_steps(study)
+    # fedsim's own search multiplies such step sizes by `STEP_SAFETY_FACTOR`, since they may diverge on other data.
+    has_reduced_steps = study.uses_builtin_search and reduced_steps(study)
     if has_reduced_steps:
-        notes.append(f"the data depend on the seed, so the reported runs have {SAFETY} times the tuned step sizes")
+        notes.append(
+            f"the data depend on the seed, so the reported runs have {STEP_SAFETY_FACTOR} times the tuned step sizes"
+        )
     return notes
 
 
@@ -234,11 +236,11 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
     """Yield labels and lines that say what a study will run."""
     yield from _effort_lines(study)
     swept = [(variant or study.name, axes) for variant, axes in study.axes.items() if axes or study.select]
-    for name, axes in swept[:LISTED]:
+    for name, axes in swept[:MOST_LISTED_VARIANTS]:
         keys = ", ".join(f"{key.removeprefix('algorithm.')} {_axis_as_text(axis)}" for key, axis in axes.items())
         yield "", f"{name}: {keys or 'nothing to tune'}"
-    if len(swept) > LISTED:
-        yield "", f"and {len(swept) - LISTED} more"
+    if len(swept) > MOST_LISTED_VARIANTS:
+        yield "", f"and {len(swept) - MOST_LISTED_VARIANTS} more"
     for reason, names in by_reason(study.baselines.get("left_out", {})).items():
         yield "left out", f"{', '.join(names)}: {reason}"
 
@@ -246,15 +248,15 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
 def _effort_lines(study: Study) -> Iterator[tuple[str, str]]:
     """Yield labels and lines with the numbers of runs and seeds, and what a study that tunes compares.
 
-    A cell is a combination of swept values. `study.axes` has the axes of each variant, and `cells_of` counts the cells
-    that are tried on them.
+    A cell is a combination of swept values. `study.axes` has the axes of each variant, and `n_cells_tried` counts the
+    cells that are tried on them.
     """
     n_seeds = len({run.seed for run in study.runs})
     select = study.select
     if select is None:
         yield "plan", f"{len(study.runs)} runs, with {n_seeds} {_seed_word(n_seeds)}"
         return
-    n_cells = max(map(select.cells_of, study.axes.values()))
+    n_cells = max(map(select.n_cells_tried, study.axes.values()))
     n_tuning_seeds = len({run.seed for run in study.tuning})
     yield "question", str(Question.of(select))
     effort = f"at most {n_cells} cells each on {n_tuning_seeds} {_seed_word(n_tuning_seeds)}"

@@ -42,7 +42,7 @@ from fedsim.study.loading import study_of
 from fedsim.study.pending import has_ended, read_pending_run
 from fedsim.study.plan import announce
 from fedsim.study.rank_agreement import on_root, refuse_disagreement
-from fedsim.study.retime import retimed
+from fedsim.study.retime import try_retime
 from fedsim.study.single_run import run_one
 from fedsim.study.sweep import continue_sweep, run_sweep
 from fedsim.system.threads import using_threads
@@ -129,7 +129,7 @@ def _run(
         return run_sweep(study, folder, progress)
     root = _folder_for_results(study, folder)
     is_chosen_by_fedsim = not folder
-    with attach_folder_to_errors(root, own=is_chosen_by_fedsim), using_threads(_idle_cores()):
+    with attach_folder_to_errors(root, removes_if_rejected=is_chosen_by_fedsim), using_threads(_n_usable_threads()):
         if len(study.runs) > 1:
             return run_study(study, root, progress, earlier=earlier)
         return _run_single(study, root, progress, earlier)
@@ -145,12 +145,12 @@ def _run_single(study: Study, root: Path, progress: Progress | None, earlier: Ma
     """Simulate a study's only run. If an earlier run differs only in its cluster, just compute the new times."""
     announce(study, has_plan=False)  # prints only the warnings
     scenario = next(iter(study.runs))
-    if scenario.folder in earlier and (result := retimed(scenario, earlier[scenario.folder], root)):
+    if scenario.folder in earlier and (result := try_retime(scenario, earlier[scenario.folder], root)):
         return result
     return run_one(scenario, root, progress=progress)
 
 
-def _idle_cores() -> int:
+def _n_usable_threads() -> int:
     """Return the number of threads for runs outside of a sweep. It is 1 if the cores may be in use."""
     is_child_process = multiprocessing.parent_process() is not None
     is_side_thread = threading.current_thread() is not threading.main_thread()
@@ -277,8 +277,8 @@ def _resume(
     progress: Progress | None,
 ) -> Result | StudyResult:
     """Resume a folder: extend its runs if there are `changes`, or else continue its sweep or its unfinished runs."""
-    # A rank that cannot see the folder reads a temporary copy. `own=False` keeps the folder even after an error.
-    with attach_folder_to_errors(root, own=False), readable_everywhere(root, connected()) as readable:
+    # A rank that cannot see the folder reads a temporary copy.
+    with attach_folder_to_errors(root, removes_if_rejected=False), readable_everywhere(root, connected()) as readable:
         saved = _load_saved_runs(root, readable, changes, common_objects, variant_objects)
         if changes:
             return saved.extend(changes, progress)
@@ -316,7 +316,7 @@ def _continue_runs(
 ) -> Result | StudyResult:
     """Continue a single run, or the waiting runs of a study, from their last checkpoints."""
     refuse_disagreement([scenario for scenario, _ in waiting], connected())
-    with attach_folder_to_errors(root, own=False), using_threads(_idle_cores()):
+    with attach_folder_to_errors(root, removes_if_rejected=False), using_threads(_n_usable_threads()):
         if is_single_run:
             scenario, folder = waiting[0]
             return run_one(scenario, folder, progress=progress, again=True)

@@ -16,7 +16,7 @@ from fedsim.study.pending import State, Until, read_run_of_study, simulate_folde
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
-MOST = 12  # cells of a stack, beyond which a further one saves little
+MOST_STACKED_CELLS = 12  # cells of a stack, beyond which a further one saves little
 
 
 def families(cells: Iterable[tuple[Scenario, Path]], workers: int) -> dict[Path, list[Path]]:
@@ -32,7 +32,7 @@ def families(cells: Iterable[tuple[Scenario, Path]], workers: int) -> dict[Path,
         sections = {**run.sections, "algorithm": _without_reals(run.algorithm)}
         similar[json.dumps([run.seed, run.data_seed, sections], sort_keys=True, default=str)].append(folder)
     n_cells = sum(map(len, similar.values()))
-    largest_size = min(MOST, math.ceil(n_cells / workers))
+    largest_size = min(MOST_STACKED_CELLS, math.ceil(n_cells / workers))
     family_of = {}
     for folders in similar.values():
         # Similar cells are split into as few families as possible, of about equal size.

@@ -102,11 +102,11 @@ def run_sweep(
         raise InputError(f"--cell {cell}: a single cell runs in this process. Remove --cell, or the executor")
     root = Path(folder or Path("runs") / study.name)
     on_root(lambda: _refuse_unusable(root))
-    with _guarded(study, root), attach_folder_to_errors(root, own=not folder):
+    with _restricting_copied_code(study, root), attach_folder_to_errors(root, removes_if_rejected=not folder):
         return run_study(study, root, progress, cell=cell, workers=workers)
 
 
-def _guarded(study: Study, root: Path) -> AbstractContextManager[None]:
+def _restricting_copied_code(study: Study, root: Path) -> AbstractContextManager[None]:
     """Return a context in which results that were copied into `root` can only run the code that the study names.
 
     A folder from elsewhere could name any code in its files, so it is not trusted.

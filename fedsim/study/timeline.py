@@ -74,7 +74,7 @@ def timeline(
 def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
     """Return the activities of a run in rounds, and the end of the plot in simulated seconds."""
     if run.status == "finished" and scenario.make_algorithm().pools_records:
-        return _of_pooled_records(run, prepare(scenario), end)
+        return _spans_of_pooled_records(run, prepare(scenario), end)
     if not (run.folder / ACTIVITY).exists():
         raise InputError(
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
@@ -93,7 +93,7 @@ def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tupl
     return spans, latest if end is None else end
 
 
-def _of_pooled_records(run: Result, prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
+def _spans_of_pooled_records(run: Result, prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
     """Return a single activity, because the fastest node computes without a pause."""
     assert prepared.platform is not None
     node = prepared.platform.fastest_node(prepared.problem.records)
@@ -109,13 +109,13 @@ def _spans_of_events(scenario: Scenario, end: float | None) -> tuple[list[Span],
     prepared = prepare(scenario)
     timing = prepared.gossip
     if timing is None:  # An asynchronous run without gossip has a server.
-        return _of_server(prepared, end)
+        return _spans_of_server(prepared, end)
     seconds_per_unit = timing.unit
     last = DEFAULT_UNITS * seconds_per_unit if end is None else end
     return list(_spans(timing.gossip(), until=last / seconds_per_unit, unit=seconds_per_unit)), last
 
 
-def _of_server(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
+def _spans_of_server(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
     """Return the activities and the plot's end of an asynchronous run with a server, by simulating it again."""
     runner = replace(prepared, problem=without_gradients(prepared.problem)).runner()
     assert isinstance(runner, ServerEvents)

@@ -54,7 +54,7 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
     return results
 
 
-def refuse_hopeless(study: Study, shared: dict[str, Any], with_notes: bool = False) -> list[str]:
+def check_variants_can_run(study: Study, shared: dict[str, Any], with_notes: bool = False) -> list[str]:
     """Check that every variant has at least one run that can be simulated. Single cells of a grid may fail.
 
     Args:
@@ -77,11 +77,11 @@ def refuse_hopeless(study: Study, shared: dict[str, Any], with_notes: bool = Fal
 def _one_run_per_cell(study: Study) -> list[list[Scenario]]:
     """Return for each variant the first run of each of its cells. A cell is one combination of the swept values.
 
-    If the study tunes, its cells are among the tuning runs. `run.of` names the variant from which a cell was derived.
+    If the study tunes, its cells are among the tuning runs.
     """
     variants: dict[str | None, dict[str, Scenario]] = {}
     for run in study.tuning or study.runs:
-        cells = variants.setdefault(run.of or run.variant, {})
+        cells = variants.setdefault(run.parent_variant or run.variant, {})
         cells.setdefault(repr(run.cell), run)
     return [list(cells.values()) for cells in variants.values()]
 

@@ -27,10 +27,10 @@ from fedsim.study.shipment import Shipment, shipped
 from fedsim.study.siblings import Family
 from fedsim.system.processes import GROUP, pipes_to_parent
 
-LONG = 20.0
+LONG_WAIT_SECONDS = 20.0
 """Seconds of remaining work from which new processes are worth their start, which takes a few seconds each."""
 # Number of problems, topologies and rates that a worker keeps for its next runs.
-KEPT = 8
+MOST_CACHED_OBJECTS = 8
 
 Worker = subprocess.Popen[bytes] | Fork
 Ended = Callable[[Path], None]
@@ -40,7 +40,7 @@ Answer = tuple[Worker, State, bool]  # The last value says whether the worker ha
 
 def should_parallelise(seconds: float, done: int, waiting: int) -> bool:
     """Return whether several processes would save time, judging by the duration of the finished runs."""
-    return done > 0 and waiting > 1 and free_cores() > 1 and seconds / done * waiting > LONG
+    return done > 0 and waiting > 1 and free_cores() > 1 and seconds / done * waiting > LONG_WAIT_SECONDS
 
 
 class Pool(ExitStack):
@@ -271,7 +271,7 @@ def main() -> None:
     family = Family([], cached_objects)
     prepare()
     for line in _lines_of_parent(requests):
-        if len(cached_objects) > KEPT:
+        if len(cached_objects) > MOST_CACHED_OBJECTS:
             cached_objects.clear()  # The worker keeps only a few problems, topologies and rates for its next runs.
         request = _Request(*json.loads(line))
         if request.similar_folders != family.folders:

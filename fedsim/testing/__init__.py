@@ -208,6 +208,6 @@ def _first_index_of_each_variant(runs: Sequence[Scenario]) -> list[int]:
     """Return the index of each variant's first run, in ascending order."""
     first_indices = {}
     for index, run in enumerate(runs):
-        # The runs of a sweep count as the variant from which they were derived, which `run.of` names.
-        first_indices.setdefault(run.of or run.variant, index)
+        # The runs of a sweep count as the variant from which they were derived.
+        first_indices.setdefault(run.parent_variant or run.variant, index)
     return sorted(first_indices.values())

@@ -166,7 +166,7 @@ def test_a_run_goes_on_although_a_later_version_fills_in_more_defaults(tmp_path,
 
     whole = fedsim.run(PRIVATE, folder=tmp_path / "whole")
     interrupted(PRIVATE, tmp_path / "run", at=5)
-    monkeypatch.setitem(load.PLAIN, "schedule", Later)
+    monkeypatch.setitem(load.CLASS_BY_SECTION, "schedule", Later)
     assert load_study(PRIVATE).runs[0].digest() != whole.facts["scenario_digest"]
     assert fedsim.resume(tmp_path / "run").digest == whole.digest
 

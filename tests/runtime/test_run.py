@@ -368,7 +368,7 @@ def test_a_long_study_runs_side_by_side_to_the_same_digest(tmp_path, monkeypatch
 
     study = EVENTS | {"seeds": 3}
     alone = fedsim.run(study, folder=tmp_path / "alone")
-    monkeypatch.setattr(fedsim.study.worker_pool, "LONG", 0.0)
+    monkeypatch.setattr(fedsim.study.worker_pool, "LONG_WAIT_SECONDS", 0.0)
     monkeypatch.setenv("FEDSIM_CORES", "2")
     together = fedsim.run(study, folder=tmp_path / "together")
     assert (together.status, together.digest) == ("finished", alone.digest)

@@ -22,7 +22,7 @@ from fedsim.results.comparison.tables import latex
 from fedsim.results.result import with_runs
 from fedsim.scenario.load import load_study
 from fedsim.study.pending import simulate_folder
-from fedsim.study.plan import surveyed
+from fedsim.study.plan import fitted_to_problem
 
 STIFF = {"kind": "quadratic", "dim": 1, "curvatures": [100, 200, 300, 400], "centres": [[0], [1], [5], [2]]}
 TABLE = {"kind": "logistic", "l2": 0.1, "data": {"kind": "breast_cancer", "normalise": "columns"}}
@@ -87,7 +87,7 @@ def tuned(tmp_path_factory, in_this_process):
 
 
 def planned(scenario, **sections):
-    return surveyed(load_study(scenario | sections))
+    return fitted_to_problem(load_study(scenario | sections))
 
 
 def outcome(study):

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from fedsim.columns import column_of
 from fedsim.errors import InputError, did_you_mean
-from fedsim.scenario.grid import UNSETTLED
+from fedsim.scenario.grid import UNSETTLED_CAVEAT
 from fedsim.scenario.selection import higher_is_better
 
 if TYPE_CHECKING:
@@ -250,7 +250,9 @@ def edge_notes(result: Result | StudyResult) -> list[str]:
         if doubt.edges:
             notes.append(f"{EDGE_MARK} {label}: {', '.join(doubt.edges)} of its {space}; the best may lie beyond")
     if unsettled:
-        notes.append(f"{EDGE_MARK} {', '.join(unsettled)}: {UNSETTLED}; more select.trials may find a better cell")
+        notes.append(
+            f"{EDGE_MARK} {', '.join(unsettled)}: {UNSETTLED_CAVEAT}; more select.trials may find a better cell"
+        )
     return notes
 
 
@@ -278,8 +280,8 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
     panel_titles: dict[_TuningDoubt, list[str]] = {}
     for variant, reasons in grid_edges_by_variant(result).items():
         method_and_panel = reported_as.get(variant) or {"method": variant, "value": ""}
-        edges = tuple(reason for reason in reasons if reason != UNSETTLED)
-        doubt = _TuningDoubt(method_and_panel["method"], edges, is_unsettled=UNSETTLED in reasons)
+        edges = tuple(reason for reason in reasons if reason != UNSETTLED_CAVEAT)
+        doubt = _TuningDoubt(method_and_panel["method"], edges, is_unsettled=UNSETTLED_CAVEAT in reasons)
         panel_titles.setdefault(doubt, []).append(method_and_panel["value"])
     return panel_titles
 
