@@ -111,17 +111,17 @@ def steps(step: float, setting: Setting) -> tuple[Constant, ...]:
 
 
 def with_momentum(table: Dynamics, step: float, momentum: float) -> Dynamics:
-    """Add a heavy-ball buffer `b = momentum b + grad` to the dynamics. The variables then move by `-step b`.
+    """Add a heavy-ball buffer b to the dynamics `table`, as their last variable.
 
-    `table` has the coefficients of the dynamics without the buffer. A gradient event first multiplies the variables by
-    the matrix `gradient_map`, and then adds `gradient_jump` times the gradient.
+    A gradient event sets `b = momentum b + grad`, and moves every other variable by `-step b`. The new `gradient_map`
+    applies the part `-step momentum b`. The part `-step grad` is already in `table.gradient_jump`.
     """
     if momentum == 0:
         return table
     n_variables = table.k
     gradient_map = np.eye(n_variables + 1)
-    # The buffer is the last variable. Its column moves the others by `-step momentum b`, and scales b itself.
-    gradient_map[:, n_variables] = [-step * momentum] * n_variables + [momentum]
+    gradient_map[:-1, -1] = -step * momentum  # the old b moves the other variables
+    gradient_map[-1, -1] = momentum  # and decays
 
     def padded(row: np.ndarray) -> np.ndarray:
         return np.append(row, 0.0)

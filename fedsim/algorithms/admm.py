@@ -95,15 +95,19 @@ class ADMM(SyncAlgorithm):
         return MultiplierState(x0, torch.zeros_like(x0))
 
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
-        """Run one round: one exchange, one solve."""
+        """Exchange the models, update the multipliers `s.a`, and solve each node's local problem.
+
+        The disagreement with the neighbours enters twice: it updates the multiplier, and it is the gradient of the
+        local problem's penalty term at the old model.
+        """
         disagreement = await Mix(s.x, "laplacian")
         penalty = float(self.penalty)
         proximal_weight = 2 * penalty * self._degrees[f.nodes].to(s.x)
-        a = s.a + penalty * disagreement
-        # The new model minimises `f_i(x) + (a + penalty disagreement) . x + proximal_weight ||x - s.x||^2 / 2`.
-        centre = s.x - (penalty * disagreement + a) / proximal_weight
+        multiplier = s.a + penalty * disagreement
+        # The new model minimises `f_i(x) + (multiplier + penalty disagreement) . x + proximal_weight |x - s.x|^2 / 2`.
+        centre = s.x - (penalty * disagreement + multiplier) / proximal_weight
         x = f.local_prox(centre, 1 / proximal_weight)
-        return MultiplierState(x, a)
+        return MultiplierState(x=x, a=multiplier)
 
 
 @dataclass(frozen=True)
@@ -153,7 +157,11 @@ class DLM(BoundedStep):
         return 2 / (setting.L + 2 * float(self.penalty) * largest_eigenvalue)
 
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
-        """Run one round: one gradient, one exchange."""
+        """Update the multipliers `s.a`, and take one gradient step on the augmented Lagrangian.
+
+        The disagreement `penalty Laplacian x` enters twice: it updates the multiplier, and it is the gradient of the
+        penalty term. So the step is `x -= step (gradient + disagreement + multiplier)`.
+        """
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         disagreement = self.penalty * await Mix(s.x, "laplacian")
         multiplier = s.a + disagreement
@@ -227,24 +235,28 @@ class LTADMM(GradientMethod):
         return EdgeState(x0, zero, zero, self.estimator.start(f, x0))
 
     async def round(self, s: EdgeState, k: int, f: Oracle, rng: Draws) -> EdgeState:
-        """Run one round: `local_steps` gradients, one exchange."""
+        """Take `local_steps` gradient steps, exchange the models, and update the variables of the edges.
+
+        For its edge to j, node i has the variable `z_ij = (1 - relaxation) z_ij - relaxation z_ji + 2 relaxation
+        penalty x_j`. The state only keeps sums over the neighbours j: `s.s` of `z_ij`, and `s.t` of `z_ji`.
+        """
         x = s.x
         memory = s.memory
-        # Both ends of an edge have an auxiliary variable. These are their sums over the edges of a node.
+
         own_sum = s.s
         opposite_sum = s.t
 
-        own_weight = self.penalty * self._degrees[f.nodes].to(s.x)
-        pull = own_weight * s.x - own_sum
+        total_penalty = self.penalty * self._degrees[f.nodes].to(s.x)
+        penalty_gradient = total_penalty * s.x - own_sum
         for local_step in range(self.local_steps):
             g, memory = self.estimator(f, x, memory, k * self.local_steps + local_step, self.batch, rng)
             # A training loop's scheduler may set the step size while the gradient is computed, so read it afterwards.
             dual_step = self.step if self.dual_step is None else self.dual_step
-            x = x - self.step * g - dual_step * pull
+            x = x - self.step * g - dual_step * penalty_gradient
 
         # The Laplacian gives `degree x_i - sum_j x_j`, so this is the penalty times the sum of the neighbours' models.
-        weighted_neighbours = own_weight * x - self.penalty * await Mix(x, "laplacian")
+        weighted_neighbours = total_penalty * x - self.penalty * await Mix(x, "laplacian")
         relaxation = self.relaxation
         new_own = (1 - relaxation) * own_sum - relaxation * opposite_sum + 2 * relaxation * weighted_neighbours
-        new_opposite = (1 - relaxation) * opposite_sum - relaxation * own_sum + 2 * relaxation * own_weight * x
+        new_opposite = (1 - relaxation) * opposite_sum - relaxation * own_sum + 2 * relaxation * total_penalty * x
         return EdgeState(x=x, s=new_own, t=new_opposite, memory=memory)

@@ -153,14 +153,14 @@ class ADOMPlus(SyncAlgorithm):
         return resolved.derived(_T=1)
 
     def _with_gossip_matrix(self, setting: Setting) -> Self:
-        """Choose the gossip matrix, and store its condition number chi.
+        """Store which gossip matrix the rounds use, and its condition number chi.
 
-        It is `I - W` if the user has chosen a mixing matrix W, or if W changes between rounds. Otherwise, it is the
-        Laplacian divided by its norm, which is its largest eigenvalue.
+        - `_laplacian_norm=None` selects `I - W`. It applies if the user has chosen a mixing matrix W, or if W changes.
+        - Otherwise, the matrix is the Laplacian divided by `_laplacian_norm`, its largest eigenvalue.
         """
         if setting.mixing_changes or setting.has_mixing_section:
             setting.require(self.called, "mixing")
-            return self.derived(_chi=1 / setting.mixing_gap, _laplacian_norm=None)  # no Laplacian, so no eigenvalue
+            return self.derived(_chi=1 / setting.mixing_gap, _laplacian_norm=None)
         smallest, largest = setting.laplacian_eigenvalues
         return self.derived(_chi=max(1.0, largest / smallest), _laplacian_norm=largest)
 
@@ -174,7 +174,8 @@ class ADOMPlus(SyncAlgorithm):
             InputError: the mixing matrix changes between rounds.
         """
         if setting.mixing_changes:
-            # This always raises the standard error. Mixing several times with the same matching has no further effect.
+            # A round's matrix may only average pairs of nodes, and repeating that has no further effect.
+            # The requirement is unmet here, so `require` raises the error in its standard wording.
             setting.require(f"{self.called} with multi_consensus", "fixed mixing")
         n_mixings = math.ceil(self._chi * math.log(2) - 1e-12)  # a rounding error must not add a mixing
         combined_chi = 2.0 if n_mixings > 1 else self._chi
@@ -206,28 +207,29 @@ class ADOMPlus(SyncAlgorithm):
         return ADOMState(x0, x0, zero, zero, zero, zero, zero)
 
     async def round(self, s: ADOMState, k: int, f: Oracle, rng: Draws) -> ADOMState:
-        """Run one iteration of ADOM+: one gradient per node, and one gossip of a message of 2 dim numbers.
+        """Run one iteration of Algorithm 1 of Kovalev et al. (NeurIPS 2021): one gradient and one gossip.
 
-        x is the model, and y and z are dual variables. Each has a momentum sequence, such as `x_f`. `s.m` is the part
-        of the last step of z that gossip has not applied (error feedback).
+        x is the model, and y and z are dual variables. `x_f`, `y_f` and `z_f` are their momentum sequences. `s.m` is
+        the part of the last step of z that gossip has not applied (error feedback). A message has `2 * dim` numbers.
         """
-        c = _steps_of_paper(self._L, self._mu, self._chi)
+        steps = _steps_of_paper(self._L, self._mu, self._chi)
         # The step is computed at points between each variable and its momentum sequence.
-        xg = c.tau1 * s.x + (1 - c.tau1) * s.x_f
-        yg = c.sigma1 * s.y + (1 - c.sigma1) * s.y_f
-        zg = c.sigma1 * s.z + (1 - c.sigma1) * s.z_f
-        shifted_gradient = f.gradient(xg) - c.nu * xg
-        x, y = _implicit_step(s, xg, yg, zg, shifted_gradient, c)
-        z_step = c.gamma / c.nu * (yg + zg) + s.m
-        gossiped = await self._gossip(torch.cat([z_step, yg + zg], dim=1))
+        x_between = steps.tau1 * s.x + (1 - steps.tau1) * s.x_f
+        y_between = steps.sigma1 * s.y + (1 - steps.sigma1) * s.y_f
+        z_between = steps.sigma1 * s.z + (1 - steps.sigma1) * s.z_f
+        shifted_gradient = f.gradient(x_between) - steps.nu * x_between
+        x, y = _implicit_step(s, x_between, y_between, z_between, shifted_gradient, steps)
+        z_step = steps.gamma / steps.nu * (y_between + z_between) + s.m
+        gossiped = await self._gossip(torch.cat([z_step, y_between + z_between], dim=1))
         gossiped_z_step, gossiped_yz = gossiped.split(z_step.shape[1], dim=1)
+
         return ADOMState(
             x=x,
-            x_f=xg + c.tau2 * (x - s.x),
+            x_f=x_between + steps.tau2 * (x - s.x),
             y=y,
-            y_f=yg + c.sigma2 * (y - s.y),
-            z=s.z + c.gamma * c.delta * (zg - s.z) - gossiped_z_step,
-            z_f=zg - c.zeta * gossiped_yz,
+            y_f=y_between + steps.sigma2 * (y - s.y),
+            z=s.z + steps.gamma * steps.delta * (z_between - s.z) - gossiped_z_step,
+            z_f=z_between - steps.zeta * gossiped_yz,
             m=z_step - gossiped_z_step,
         )
 

@@ -61,7 +61,10 @@ class Asynchronous(ServerAlgorithm):
         return self.derived(optimiser=fitted(self.optimiser, setting.problem))
 
     def scheduled(self, rounds: int, setting: Setting) -> Self:
-        """Raise an error for step-size schedules."""
+        """Return the resolved method, or raise an error if its step size is a schedule.
+
+        An asynchronous method has no rounds for a schedule, so `rounds` is unused.
+        """
         if not isinstance(self.optimiser.step, float | int):
             raise InputError(
                 "algorithm.optimiser.step: schedules need rounds, which this method does not have. Give a number"

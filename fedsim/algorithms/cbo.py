@@ -70,7 +70,10 @@ class CBO(SyncAlgorithm):
     _problem: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        """Store the problem, the bounds of its coordinates, and whether `start` must scatter the particles."""
+        """Check the graph if one is used, and return a copy that knows the problem and its bounds (`box`).
+
+        Particles that start at the same point would never move, so `start` must then scatter them.
+        """
         needs = ("edges", "row") if self.graph else ()  # "row" is a row-stochastic mixing matrix
         setting.require(self.called, *needs)
         problem = setting.problem
@@ -82,8 +85,9 @@ class CBO(SyncAlgorithm):
 
     async def _output(self, s: State, f: Oracle) -> torch.Tensor:
         """Return the consensus point of all particles, repeated for each node."""
+        # This only observes the run. Asking the problem instead of the oracle `f` keeps it out of the costs.
         values = self._problem.values(s.x[:, None].cpu(), f.nodes).to(s.x)
-        particles = torch.cat([s.x, values], dim=1)
+        particles = torch.cat([s.x, values], dim=1)  # `consensus` expects the objective values in the last column
         centre = await Collect(particles, self.consensus)
         return centre.expand_as(s.x)
 

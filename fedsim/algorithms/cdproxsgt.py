@@ -53,9 +53,12 @@ class Compressed(WithUpdateRule):
     gammas: ClassVar[Mapping[str, str]] = {"gamma": "compress"}  # the compressor that limits each gossip step size
 
     def _messages(self) -> list[_Message]:
-        """Return the gossip step size (gamma) and the compressor of each message that a round sends."""
+        """Return the gossip step size (gamma) and the compressor of each message that a round sends.
+
+        A message without a compressor of its own uses the option `compress`.
+        """
         options = field_values(self)
-        option_names = self.gammas.items()  # pairs such as ("gamma_y", "compress_y")
+        compressor_key_by_gamma_key = self.gammas  # such as {"gamma_y": "compress_y"}
         return [
             _Message(
                 gamma_key=gamma_key,
@@ -63,29 +66,30 @@ class Compressed(WithUpdateRule):
                 gamma=options[gamma_key],
                 compressor=options[compressor_key] or self.compress,
             )
-            for gamma_key, compressor_key in option_names
+            for gamma_key, compressor_key in compressor_key_by_gamma_key.items()
         ]
 
     def resolve(self, setting: Setting) -> Any:
         """Replace each gossip step size `gamma: auto` by the value that its compressor allows.
 
-        A round has one or two messages, each with a gamma and a compressor. If an unbiased compressor is too coarse for
-        any gamma, fedsim scales it to a contraction, and stores a note for the user.
+        A round has one or two messages, each with a gamma and a compressor. An unbiased compressor may be too noisy for
+        any gamma. fedsim then scales its values down, and keeps a note for the user in `_scaled`.
         """
         resolved = super().resolve(setting)
         sizes = tuple(setting.tensor_sizes)
         automatic = [message for message in self._messages() if message.gamma == "auto"]
         too_coarse = [message for message in automatic if _needs_scaling(message.compressor, sizes)]
-        compressors = self._options_with_scaling(too_coarse)
-        gammas = _automatic_gammas(automatic, compressors, sizes)
-        unique_notes = tuple(dict.fromkeys(self._scaling_note(message.compressor, sizes) for message in too_coarse))
-        return resolved.derived(**compressors, **gammas, _sizes=sizes, _scaled=unique_notes)
+        compressor_options = self._options_with_scaling(too_coarse)
+        gamma_options = _automatic_gammas(automatic, compressor_options, sizes)
+        scaling_notes = tuple(dict.fromkeys(self._scaling_note(message.compressor, sizes) for message in too_coarse))
+        return resolved.derived(**compressor_options, **gamma_options, _sizes=sizes, _scaled=scaling_notes)
 
     def _options_with_scaling(self, too_coarse: list[_Message]) -> dict[str, Compressor]:
-        """Return the compressors, by option name, that scale the messages `too_coarse` to contractions.
+        """Return the new compressor options, in which the messages `too_coarse` are scaled down.
 
-        Messages may share the option `compress`. One whose gamma the user has set must stay unscaled, so its present
-        compressor is stored under its own option name.
+        Messages with a gamma from the user stay unscaled. For example, x and y may share the compressor Q, and only x
+        needs scaling. The result is then `{"compress": scaled Q, "compress_y": Q}`, so that y does not inherit the
+        scaling.
         """
         scaled = {message.compressor_key: message.compressor.contraction() for message in too_coarse}
         if not scaled:
@@ -97,7 +101,10 @@ class Compressed(WithUpdateRule):
         return {message.compressor_key: message.compressor for message in self._messages() if message.gamma != "auto"}
 
     def _scaling_note(self, compressor: Compressor, sizes: Sequence[int]) -> str:
-        """Return the note that tells the user why fedsim scales this compressor."""
+        """Return the note that tells the user why fedsim scales this compressor down.
+
+        omega is the compressor's relative variance, `E |Q(v) - v|^2 / |v|^2`, for tensors of the given sizes.
+        """
         return (
             f"{self.kind}: with omega = {compressor.quality(sizes).omega:.3g} of {compressor.kind}, the nodes'"
             " models would drift apart, so fedsim divides its values by 1 + omega"
@@ -193,7 +200,7 @@ def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
     measurements used rings, tori, stars and complete graphs, with and without gradients. With the compressor's
     contraction factor delta:
 
-    - Top-k is stable at 4 delta, and diverges at 5 to 8 delta.
+    - Top-k is stable at 4 delta, and diverges at 5 to 8 delta. It gets 2.5 delta, which leaves a margin.
     - Random-k is stable at delta, and diverges at 2 delta.
     - Unbiased compressors with a relative squared error below 0.65 are stable at 0.5. They get 1, which means no
       limit, since `gamma: auto` never exceeds 0.5. With a relative error of 1, no step is small enough.
@@ -202,7 +209,7 @@ def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
     compressor = who
     delta = compressor.quality(sizes).delta
     if delta is None or isinstance(compressor, Sign):  # an unbiased compressor has no delta
-        typical_relative_error = compressor.usual_omega(sizes) or 0.0
+        typical_relative_error = compressor.usual_omega(sizes) or 0.0  # an unknown error counts as none
         return 1.0 if typical_relative_error < 0.65 else 0.0
     multiple = 2.5 if isinstance(compressor, TopK) else 1.0
     return min(1.0, delta * multiple)
@@ -308,21 +315,23 @@ class CDProxSGT(Compressed):
         return CDProxSGTState(x=x0, y=zero, g=zero, x_hat=public_x, y_hat=zero, half=x0, moments=moments)
 
     async def round(self, s: CDProxSGTState, k: int, f: Oracle, rng: Draws) -> CDProxSGTState:
-        """Run one round: one gradient, two compressed exchanges.
+        """Update and gossip the tracker y of the mean gradient, then do the same for the model x.
 
-        y tracks the mean gradient. h and `half` are y and x before their gossip steps. `y_hat` and `x_hat` are their
-        public copies, which neighbours build from the compressed messages.
+        `y_hat` and `x_hat` are the public copies of y and x, which neighbours build from the compressed messages.
         """
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
-        h = s.y + g - s.g
+        y_before_gossip = s.y + g - s.g
         compress_y = self.compress if self.compress_y is None else self.compress_y
-        y_hat, mixed_y_hat = await self._update_and_mix_copies(compress_y, h, s.y_hat, rng, "compress y")
-        y = _gossip_step(h, self.gamma_y, mixed_y_hat, y_hat)
+        y_hat, mixed_y_hat = await self._update_and_mix_copies(compress_y, y_before_gossip, s.y_hat, rng, "compress y")
+        y = _gossip_step(y_before_gossip, self.gamma_y, mixed_y_hat, y_hat)
+
         before_prox, moments = self.optimiser(s.x, y, s.moments, k, self.eta)
-        half = f.prox(before_prox, self.eta)
-        x_hat, mixed_x_hat = await self._update_and_mix_copies(self.compress, half, s.x_hat, rng, "compress x")
-        x = _gossip_step(half, self.gamma_x, mixed_x_hat, x_hat)
-        return CDProxSGTState(x=x, y=y, g=g, x_hat=x_hat, y_hat=y_hat, half=half, moments=moments)
+        x_before_gossip = f.prox(before_prox, self.eta)
+        x_hat, mixed_x_hat = await self._update_and_mix_copies(
+            self.compress, x_before_gossip, s.x_hat, rng, "compress x"
+        )
+        x = _gossip_step(x_before_gossip, self.gamma_x, mixed_x_hat, x_hat)
+        return CDProxSGTState(x=x, y=y, g=g, x_hat=x_hat, y_hat=y_hat, half=x_before_gossip, moments=moments)
 
 
 @dataclass
@@ -385,6 +394,8 @@ class ChocoSGD(Compressed):
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         before_prox, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
         before_gossip = f.prox(before_prox, self.eta)
+
+        # The call takes `s.x_hat` before the old state is freed.
         pending_exchange = self._update_and_mix_copies(self.compress, before_gossip, s.x_hat, rng, "compress x")
         # Large models need this memory for the exchange, which only starts when it is awaited.
         del g, before_prox
@@ -467,12 +478,15 @@ class BEER(Compressed):
         return BEERState(x=x0, v=g, g=g, x_hat=zero, v_hat=zero, x_sum=zero, v_sum=zero, moments=moments)
 
     async def round(self, s: BEERState, k: int, f: Oracle, rng: Draws) -> BEERState:
-        """Run one round: one gradient, two compressed exchanges."""
-        # `x_hat` and `v_hat` are the public copies of x and v, and `x_sum` and `v_sum` are their mixes.
-        mixed = s.x + float(self.gamma) * (s.x_sum - s.x_hat)
-        x, moments = self.optimiser(mixed, s.v, s.moments, k, self.eta)
-        x_hat, x_sum = await self._update_and_mix_copies(self.compress, x, s.x_hat, rng, "compress x")
+        """Update the model x and the tracker v of the mean gradient, with one compressed exchange for each.
+
+        `x_hat` and `v_hat` are public copies, which neighbours build from the messages. `s.x_sum` and `s.v_sum` are the
+        weighted means of these copies over a node's neighbourhood.
+        """
+        x_after_gossip = s.x + float(self.gamma) * (s.x_sum - s.x_hat)
+        x, moments = self.optimiser(x_after_gossip, s.v, s.moments, k, self.eta)
+        x_hat, mixed_x_hat = await self._update_and_mix_copies(self.compress, x, s.x_hat, rng, "compress x")
         g = clipped(f.gradient(x, self.batch, rng), self.clip)
         v = s.v + float(self.gamma) * (s.v_sum - s.v_hat) + g - s.g
-        v_hat, v_sum = await self._update_and_mix_copies(self.compress, v, s.v_hat, rng, "compress v")
-        return BEERState(x, v, g, x_hat, v_hat, x_sum, v_sum, moments)
+        v_hat, mixed_v_hat = await self._update_and_mix_copies(self.compress, v, s.v_hat, rng, "compress v")
+        return BEERState(x, v, g, x_hat, v_hat, mixed_x_hat, mixed_v_hat, moments)

@@ -109,17 +109,17 @@ class EF21(CompressedGradients):
         return KnownState(x, g, await self.mean(g, f))
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
-        """Take the server's step, then receive the compressed changes.
+        """Take the server's step, then correct its estimates of the clients' gradients by compressed changes."""
+        estimates = s.known
+        mean_estimate = s.mean
+        after_step = KnownState(x=s.x - self.eta * mean_estimate, known=estimates, mean=mean_estimate)
 
-        `s.known` has the server's estimate of each client's gradient, and `s.mean` is the mean of these estimates.
-        """
-        s = KnownState(x=s.x - self.eta * s.mean, known=s.known, mean=s.mean)
-
-        compressed_changes = self.news(s, f, rng)  # the gradients at the new point, minus `s.known`
-        mean_change = await self.mean(compressed_changes, f)  # the server averages the messages
-
+        compressed_changes = self.news(after_step, f, rng)  # the gradients at the new point, minus their estimates
+        mean_change = await self.mean(compressed_changes, f)
+        new_estimates = estimates + compressed_changes.dense
         # The mean only covers the participants, so it counts with their share of all clients.
-        return KnownState(x=s.x, known=s.known + compressed_changes.dense, mean=s.mean + self.share(f) * mean_change)
+        new_mean_estimate = mean_estimate + self.share(f) * mean_change
+        return KnownState(x=after_step.x, known=new_estimates, mean=new_mean_estimate)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -171,15 +171,14 @@ class DIANA(CompressedGradients):
         return KnownState(await self.begin(x0, f), nothing.expand_as(x0), nothing)
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
-        """Receive the compressed differences, take the server's step, and update the estimates.
-
-        `s.known` has the server's estimate of each client's gradient, and `s.mean` is the mean of these estimates.
-        """
-        differences = self.news(s, f, rng)  # the gradients minus `s.known`, compressed
+        """Take the server's step, and correct its estimates of the clients' gradients by compressed differences."""
+        estimates = s.known
+        mean_estimate = s.mean
+        compressed_differences = self.news(s, f, rng)  # the gradients minus their estimates
         alpha = float(self.alpha)
-        mean_difference = await self.mean(differences, f)  # the server averages the messages
+        correction = await self.mean(compressed_differences, f)
 
-        # The mean only covers the participants, so it counts with their share of all clients.
-        new_mean_estimate = s.mean + alpha * self.share(f) * mean_difference
-        x = s.x - self.eta * (s.mean + mean_difference)
-        return KnownState(x=x, known=s.known + alpha * differences.dense, mean=new_mean_estimate)
+        # The correction only covers the participants, so it counts with their share of all clients.
+        new_mean_estimate = mean_estimate + alpha * self.share(f) * correction
+        x = s.x - self.eta * (mean_estimate + correction)
+        return KnownState(x=x, known=estimates + alpha * compressed_differences.dense, mean=new_mean_estimate)

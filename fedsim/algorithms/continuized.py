@@ -52,7 +52,7 @@ class Continuized(DynamicsAlgorithm):
           y, and R is the effective resistance of their edge.
         """
         eta, gamma, gamma_z, total_rate = _constants(setting)
-        eta *= total_rate
+        eta *= total_rate  # the constants assume one event per unit of time, but there are `total_rate` events
         # Each vector has one coefficient for y and one for z.
         only_y = np.array([1.0, 0.0])
         only_z = np.array([0.0, 1.0])
@@ -64,8 +64,8 @@ class Continuized(DynamicsAlgorithm):
             message=np.zeros(2),  # and none of the variables themselves
             gossip_jump=np.array([0.0, -gamma_z]),
             edge_jump=np.array([-gamma, 0.0]),
-            edge_scale=setting.resistances * total_rate,
-            start=np.zeros((2, 3)),
+            edge_scale=setting.resistances * total_rate,  # R for rates that add up to 1
+            start=np.zeros((2, 3)),  # the coefficients of x0, its gradient and the mean gradient in y and z
             output=only_z,  # the model is the dual gradient at z
             # There are no gradient events.
             node_clocks=False,
@@ -74,7 +74,11 @@ class Continuized(DynamicsAlgorithm):
         )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return chi1 and chi2 of the normalised rates, and the three constants."""
+        """Return two measures of the network, the rate `eta` at which y and z attract, and their step sizes.
+
+        chi1 is 1 over the network's spectral gap `mu_g`. chi2 is half of `Rmax`, the largest effective resistance of an
+        edge.
+        """
         eta, gamma, gamma_z, total_rate = _constants(setting)
         return (
             Constant("chi1", setting.chi1 * total_rate, "chi1 of rates normalised to one event per unit of time"),
@@ -104,6 +108,8 @@ def _constants(setting: Setting) -> _Constants:
     assert setting.L is not None
     assert setting.mu is not None
     total_rate = float(setting.rates.sum())
+    # The Laplacian has the edges' rates as weights. Dividing all rates by their sum divides its eigenvalues by
+    # that sum, and multiplies the resistances by it.
     spectral_gap = 1 / (setting.chi1 * total_rate)
     largest_resistance = 2 * setting.chi2 * total_rate
     eta = math.sqrt(spectral_gap / largest_resistance * setting.mu / setting.L)

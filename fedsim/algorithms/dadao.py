@@ -183,21 +183,22 @@ class DADAO(DynamicsAlgorithm):
         """
         if setting.L is None:
             return False
-        if name != "nu":
-            return field_values(self)[name] == theory(setting, self.nu)[name]
-        if not setting.mu:
-            return False
-        return field_values(self)["nu"] == theory(setting)["nu"]
+        if name == "nu":
+            if not setting.mu:
+                return False
+            theoretical = theory(setting)
+        else:
+            theoretical = theory(setting, self.nu)
+        return field_values(self)[name] == theoretical[name]
 
     def guarantee(self, setting: Setting) -> Guarantee | None:
-        """Return the bound of the paper's Theorem 4: `E sum_i ||x_i - x*||^2` falls by `exp(-rate t)`.
+        """Return the bound of the paper's Theorem 4 on `E sum_i ||x_i - x*||^2`: `factor exp(-rate t)` of its start.
 
-        The rate is that of the proof, because the printed one is too large by `sqrt 2`. `slowdown` is the factor by
-        which slow communication reduces it.
+        The rate comes from the proof, because the theorem states one that is too large by `sqrt 2`. Slow communication
+        divides it by `slowdown`.
 
-        The theorem assumes the start `init: theorem4`, exact gradients and its own constants. The result lists the
-        unmet assumptions. If only the start differs, the rate is still a guide. Otherwise, the bound is void: it says
-        nothing.
+        The theorem assumes `init: theorem4`, exact gradients and its own constants. The result lists the unmet
+        assumptions. If only the start differs, the rate is still a guide. Otherwise, the bound is void.
         """
         if setting.L is None or not setting.mu:
             return None
@@ -207,7 +208,8 @@ class DADAO(DynamicsAlgorithm):
         source = "JMLR 26(207), Theorem 4, with the rate its proof gives"
         changed_constants = [name for name in FORMULAS if not self._is_derived(name, setting)]
         is_void = self.batch is not None or bool(changed_constants)
-        return Guarantee("distance", rate, factor, source, self._unmet_assumptions(changed_constants), is_void)
+        unmet_assumptions = self._unmet_assumptions(changed_constants)
+        return Guarantee("distance", rate, factor, source, unmet_assumptions, is_void)
 
     def _unmet_assumptions(self, changed_constants: list[str]) -> tuple[str, ...]:
         """Describe each assumption of Theorem 4 that this run does not meet."""
@@ -245,28 +247,31 @@ def slowdown(setting: Setting) -> float:
 def theory(setting: Setting, nu: float | Auto = "auto") -> dict[str, float]:
     """Return the step sizes and rates for which Theorem 4 of Nabli & Oyallon (JMLR 2025) holds.
 
-    The keys are the paper's symbols, and `_t` stands for a tilde. c >= 1 is the factor by which slow communication
-    reduces the convergence rate. The smoothness L must be known. If nu is `auto`, the strong convexity mu > 0 must be
-    known, too.
+    The keys are the paper's symbols, and `_t` stands for a tilde. nu is the curvature that the method subtracts from
+    each function. `auto` is half of the strong convexity mu, which must then be positive. The smoothness L must be
+    known. c >= 1 is the factor by which slow communication reduces the convergence rate.
     """
     assert setting.L is not None
     L = setting.L
     nu = (setting.mu or 0.0) / 2 if nu == "auto" else float(nu)
     c = slowdown(setting)
-    root = math.sqrt(nu / L)
+    sqrt_nu_over_L = math.sqrt(nu / L)
     return {
         "nu": nu,
-        "eta": root / (8 * c),
-        "eta_t": root / (8 * c),
-        "alpha": root / (4 * c),
-        "alpha_t": root / (8 * c),
-        "theta": 1 / (2 * c * root),
+        # Rates at which the variables flow between events.
+        "eta": sqrt_nu_over_L / (8 * c),
+        "eta_t": sqrt_nu_over_L / (8 * c),
+        "alpha": sqrt_nu_over_L / (4 * c),
+        "alpha_t": sqrt_nu_over_L / (8 * c),
+        "theta": 1 / (2 * c * sqrt_nu_over_L),
+        # Step sizes of a gradient event.
         "gamma": 1 / (4 * L),
         "gamma_t": 1 / (4 * c * math.sqrt(nu * L)),
-        "delta": root / (4 * c),
+        "delta": sqrt_nu_over_L / (4 * c),
         "delta_t": 1.0,
+        # Step sizes of an exchange. chi1 is 1 over the network's spectral gap.
         "beta": 0.5,
-        "beta_t": 2 * setting.chi1 / (root * c),
+        "beta_t": 2 * setting.chi1 / (sqrt_nu_over_L * c),
     }
 
 

@@ -16,6 +16,14 @@ from fedsim.api.ranges import Count, Positive
 from fedsim.compression import Packed
 
 
+def _placeholder_messages(lengths: torch.Tensor, dtype: torch.dtype) -> Packed:
+    """Return messages with arbitrary content that count as traffic of `lengths [clients, 1]` numbers."""
+    is_sent = torch.arange(int(lengths.max())) < lengths
+    arbitrary_values = is_sent.to(dtype)
+    # In a pair (values, mask), only the values inside the mask count as traffic. They need no decoding.
+    return Packed(lambda values: values, (arbitrary_values, is_sent))
+
+
 @dataclass
 class State:
     """The model that every client can rebuild, and how many rounds each client has missed, `[1, n]`."""
@@ -113,7 +121,7 @@ class DeComFL(SyncAlgorithm):
         return State(x, missed_rounds)
 
     async def _download_missed_slopes(self, s: State, clients: NDArray[np.int64]) -> None:
-        """Count the traffic of clients that fetch the slopes of the rounds that they have missed.
+        """Count the traffic of clients that fetch the slopes (directional derivatives) of their missed rounds.
 
         The state already has the model that these slopes lead to, so the server sends placeholders of the same size.
         """
@@ -123,10 +131,7 @@ class DeComFL(SyncAlgorithm):
         if not n_missed_slopes.any():
             return
 
-        # In a pair (values, mask), only the values inside the mask count as traffic. They need no decoding.
-        is_sent = torch.arange(int(n_missed_slopes.max())) < n_missed_slopes
-        dummy_slopes = is_sent.to(s.x.dtype)
-        placeholders = Packed(lambda slopes: slopes, (dummy_slopes, is_sent))
+        placeholders = _placeholder_messages(n_missed_slopes, s.x.dtype)
 
         def reply(_uploads: object, _nodes: object) -> tuple[Packed, None]:
             """Return the server's messages, and None because it has nothing to remember."""

@@ -56,12 +56,12 @@ class DFedAvg(SyncAlgorithm):
         return ModelState(x0)
 
     async def round(self, s: ModelState, k: int, f: Oracle, rng: Draws) -> ModelState:
-        """Run one round: K gradients, one mixing."""
+        """Take `local_steps` gradient steps with momentum, then average the models with the neighbours."""
         local_model = s.x
         velocity = 0.0
         for _ in range(self.local_steps):
             velocity = self.momentum * velocity + f.gradient(local_model, self.batch, rng)
             # A neural network may change its own parameters while it computes a gradient.
-            # `take_pass` returns this side effect, which is applied before the step.
-            local_model = f.take_pass().applied(local_model) - self.eta * velocity
+            side_effects = f.take_pass()
+            local_model = side_effects.applied(local_model) - self.eta * velocity
         return ModelState(await Mix(local_model))

@@ -148,7 +148,8 @@ class DIFF2GD(PrivateAlgorithm):
         if self.clip_grad is None or self.clip_diff is None:
             return None
         refresh_share = None if self.refresh_share == "auto" else float(self.refresh_share)
-        budget_left_by_local_steps = 1 - self.local_part
+        # A subclass spends some of the budget on local steps. Full gradients and their differences divide the rest.
+        budget_for_gradients_and_differences = 1 - self.local_part
         return advise(
             privacy,
             rounds=setting.rounds,
@@ -158,7 +159,7 @@ class DIFF2GD(PrivateAlgorithm):
             clip_diff=self.clip_diff,
             eta=float(self.eta),
             refresh_share=refresh_share,
-            part=budget_left_by_local_steps,
+            part=budget_for_gradients_and_differences,
         )
 
     @property
@@ -187,7 +188,8 @@ class DIFF2GD(PrivateAlgorithm):
         # `routine` takes the step. Its second result is x, or a random local iterate in a subclass with local steps.
         x, model_of_round = await self.routine(s.x, v, k, f, rng)
         output_round = s.chosen
-        output_model = model_of_round if k + 1 == output_round else s.candidate
+        is_output_round = k + 1 == output_round  # k counts from 0, and `output_round` from 1
+        output_model = model_of_round if is_output_round else s.candidate
         return DIFF2State(x=x, x_before=s.x, v=v, candidate=output_model, chosen=output_round)
 
     async def estimate(self, s: DIFF2State, k: int, f: Oracle) -> torch.Tensor:
@@ -237,10 +239,10 @@ class DIFF2GD(PrivateAlgorithm):
         return Clip(at_most, self.clipping == "per_layer", inner)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return the base's constants, the period T, the step, the budget share, and two measures of stability.
+        """Return the constants of every private method, the period T, the step, and measures of the noise.
 
-        A refresh (or restart) is the full gradient of every T-th round. kappa is the squared noise that a gradient
-        difference adds to a step, divided by the squared previous step. The noise amplifies itself if `kappa T > 1`.
+        A refresh is the full gradient of every T-th round. The rounds in between use gradient differences, with `kappa
+        = E |their noise in a step|^2 / |previous step|^2`. The noise amplifies itself if `kappa T > 1`.
         """
         period = float(self.restart_period)
         constants = [Constant("T", period, "rounds from refresh to refresh"), Constant("eta", float(self.eta), "step")]
@@ -248,7 +250,7 @@ class DIFF2GD(PrivateAlgorithm):
             constants.append(Constant("refresh_share", float(self.refresh_share), "of the budget"))
             kappa = self._noise_amplification(setting)
             constants.append(Constant("kappa T", kappa * period, "below 1: noise stays bounded"))
-        if self._recommendation is not None:  # it needs an epsilon and both clipping radii
+        if self._recommendation is not None:  # fedsim could compute a suitable period
             constants.append(Constant("stable period", self._recommendation.stable_period, _STABLE_PERIOD_FORMULA))
         return (*super().constants(setting), *constants)
 
@@ -267,21 +269,29 @@ class DIFF2GD(PrivateAlgorithm):
         return setting.dim * noise_per_coordinate**2
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        """Return the advice on the period T, and notes on a step size that depends on records and on growing noise.
-
-        Noise makes a step longer, and a longer step needs more noise in the next gradient difference. The constant
-        "kappa T" measures this feedback over a period. Above 1, the noise grows.
-        """
-        notes = list(super().notes(setting))
-        if self._recommendation is not None:
-            is_advised = self._recommendation.period == int(self.restart_period)
-            contrast = "" if is_advised else f"restart_period is {self.restart_period}, but "
-            notes.append(contrast + self._recommendation.why)
+        """Return notes for the user on `restart_period`, on the privacy of the step size, and on growing noise."""
+        notes = [*super().notes(setting), *self._period_notes()]
         if setting.privacy is not None and self._step_from_L:
             notes.append("eta = 1/L: where L is computed from records, as in regressions, it is not covered by epsilon")
+        return (*notes, *self._growing_noise_notes(setting))
+
+    def _period_notes(self) -> tuple[str, ...]:
+        """Return the reason for the recommended `restart_period`, if there is a recommendation."""
+        if self._recommendation is None:
+            return ()
+        is_advised = self._recommendation.period == int(self.restart_period)
+        contrast = "" if is_advised else f"restart_period is {self.restart_period}, but "
+        return (contrast + self._recommendation.why,)
+
+    def _growing_noise_notes(self, setting: Setting) -> tuple[str, ...]:
+        """Return a warning if the noise grows between two full gradients.
+
+        Noise makes a step longer, and a longer step needs more noise in the next gradient difference. The constant
+        "kappa T" measures this feedback over `restart_period` rounds. Above 1, the noise grows.
+        """
         kappa_T = next((c.value for c in self.constants(setting) if c.name == "kappa T"), 0.0)
         if kappa_T > 1 and int(self.restart_period) > 1:
-            notes.append(
-                f"kappa T = {kappa_T:.3g} > 1: the noise of differences amplifies itself. Use a shorter restart_period"
+            return (
+                f"kappa T = {kappa_T:.3g} > 1: the noise of differences amplifies itself. Use a shorter restart_period",
             )
-        return tuple(notes)
+        return ()

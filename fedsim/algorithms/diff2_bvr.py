@@ -117,7 +117,7 @@ class DIFF2BVRLSGD(DIFF2GD):
         y_before = x.expand(len(f.nodes), -1)
         y = y_before - eta * (estimate + l2_gradient(y_before))
         random_iterate = y
-        # Each later step corrects the gradient estimate with the records, which costs privacy.
+        # Steps 2 to `local_steps` correct the gradient estimate with the records. Each has one privacy cost.
         for step, privacy_cost in enumerate(self.local_charges(k, f), start=2):
             estimate = estimate + await self._private_difference(y, y_before, privacy_cost, k, f)
             y_before = y
@@ -125,7 +125,8 @@ class DIFF2BVRLSGD(DIFF2GD):
             if step == random_step:
                 random_iterate = y
         last = await _broadcast_from_worker_in_turn(y, k, f)
-        if self.returned == "last" or random_step == self.local_steps:
+        needs_second_broadcast = self.returned != "last" and random_step != self.local_steps
+        if not needs_second_broadcast:  # the random iterate is unused, or is the last one
             return last, last
         return last, await _broadcast_from_worker_in_turn(random_iterate, k, f)
 
@@ -139,11 +140,13 @@ class DIFF2BVRLSGD(DIFF2GD):
         """
         record_weights = await Subsample(k, charge)
         distance = torch.linalg.vector_norm(y - y_before, dim=1, keepdim=True)
+        # Gradients at close points differ little, so the clipping radius (and the noise) can shrink with the distance.
         if self.clip_local is None:
             radius = torch.full_like(distance, torch.inf)
         else:
             radius = self.clip_local * distance
         clipping_rule = self._clip(radius)
+        # With `before`, `clipped` clips each record's gradient at y minus its gradient at `y_before`.
         difference = f.clipped(y, clipping_rule, before=y_before, weights=record_weights, rows=_has_turn(k, f.n))
         return await Perturb(k, difference, charge, radius)
 

@@ -89,10 +89,11 @@ class DPFedAvg(PrivateAlgorithm):
         return WithEta(**{name: getattr(self, name) for name in options}).in_round(0)
 
     def resolve(self, setting: Setting) -> Any:
-        """Raise an error for settings that cannot be private.
+        """Check the sampling of clients and records, and return a copy whose optimiser is fitted to the model.
 
         Raises:
-            InputError: clients are sampled under a trust model that does not keep the sample secret.
+            InputError: the trust model does not keep the sample of clients secret, or `epochs` is set with batches that
+                have no epochs.
         """
         self._check_sample_stays_secret(setting)
         if self.epochs is not None and self.batch is not None and self.batch.kind not in ("epoch", "full_batches"):
@@ -148,7 +149,7 @@ class DPFedAvg(PrivateAlgorithm):
         if self.clip_model is not None:
             change = _clipped(change, max_norm)
         # `Release` returns the weighted sum with noise. Dividing by the sampling rate makes this sum unbiased.
-        # The radius stays undivided: `Release` itself divides the sensitivity by the rate, which `_charge` contains.
+        # The noise must fit changes of the norm `max_norm / client_rate`. `Release` does that division itself.
         mean = await Release(k, change / self.client_rate, charge=self._charge, radius=max_norm)
         x, moments = await fedavg.advance(s, k, s.x + self.server_eta * mean, f)
         return ServerState(x, moments)

@@ -139,7 +139,7 @@ class DProxSGT(WithUpdateRule):
         return resolved.derived(gossip=n_mixings, estimator=self.estimator.resolve(setting, self.batch))
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrackedState:
-        """Start the models, before mixing (`half`) and after it, at x0. Trackers y and gradients g start at 0.
+        """Set the model x and the unmixed model `half` to x0, and the tracker y and the last gradient g to 0.
 
         Nothing is sent. Gradients are only computed if the estimator stores some, as SAGA and SVRG do.
         """
@@ -191,7 +191,8 @@ class DProxSGT(WithUpdateRule):
         return [part.contiguous() for part in both.tensor_split(2, dim=1)]
 
     async def _mix(self, v: torch.Tensor) -> torch.Tensor:
-        assert self.gossip != "auto"
+        """Average v with the neighbours, `self.gossip` times in a row."""
+        assert self.gossip != "auto"  # `resolve` has replaced it by a number
         for _ in range(self.gossip):
             v = await Mix(v)
         return v

@@ -65,8 +65,9 @@ class FiniteDifferences:
         is 0.
         """
         dim = x.shape[1]
-        if self.directions is None:
-            return self.resolve(dim)(f, x, rng, purpose, batch)
+        if self.directions is None:  # the number of directions is not set
+            with_default_number = self.resolve(dim)
+            return with_default_number(f, x, rng, purpose, batch)
         u = self.along(rng, purpose, dim)
         values = f.query(f.inside(self._query_points(x, u)), batch=batch)
         at_x, ahead = values[:, :1], values[:, 1:]
@@ -82,9 +83,10 @@ class FiniteDifferences:
         return torch.cat([centre, centre + self.smoothing * u], dim=1)
 
     def along(self, rng: Draws, purpose: str, dim: int) -> torch.Tensor:
-        """Return the directions `[rows, Q, dim]`."""
-        if self.directions is None:
-            return self.resolve(dim).along(rng, purpose, dim)
+        """Draw random directions for each node, `[nodes, self.directions, dim]`."""
+        if self.directions is None:  # the number of directions is not set
+            with_default_number = self.resolve(dim)
+            return with_default_number.along(rng, purpose, dim)
         if self.kind == "coordinate":
             return self._coordinates(rng.uniform(purpose, dim, dtype=torch.float64))
         u = rng.normal(purpose, self.directions * dim, dtype=torch.float64).view(-1, self.directions, dim)

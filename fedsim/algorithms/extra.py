@@ -137,7 +137,10 @@ class ExactDiffusion(BoundedStep):
         return super().resolve(setting)
 
     def _check_plain_mixing_converges(self, setting: Setting) -> None:
-        """Raise an error unless the mixing matrix is symmetric, with all eigenvalues above -1/3."""
+        """Raise an error if `lazy: false`, which averages with the mixing matrix itself, could diverge.
+
+        The matrix must be symmetric, with all eigenvalues above -1/3. Unknown eigenvalues count as the worst case, -1.
+        """
         setting.require(f"{self.kind} with lazy: false", "symmetric mixing")
         if setting.mixing_eigenvalues is None:
             smallest_eigenvalue = -1.0  # the worst case
