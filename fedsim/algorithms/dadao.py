@@ -209,7 +209,7 @@ class DADAO(DynamicsAlgorithm):
         changed_constants = [name for name in FORMULAS if not self._is_derived(name, setting)]
         is_void = self.batch is not None or bool(changed_constants)
         unmet_assumptions = self._unmet_assumptions(changed_constants)
-        return Guarantee("distance", rate, factor, source, unmet_assumptions, is_void)
+        return Guarantee("distance", rate=rate, prefactor=factor, source=source, broken=unmet_assumptions, void=is_void)
 
     def _unmet_assumptions(self, changed_constants: list[str]) -> tuple[str, ...]:
         """Describe each assumption of Theorem 4 that this run does not meet."""

@@ -124,7 +124,8 @@ class FedNest(SyncAlgorithm):
     ) -> torch.Tensor:
         """Approximate `H^-1 g` by the Neumann series `sum_j (I - H / l)^j g / l`, where l is the smoothness.
 
-        H is the Hessian of the inner function at `point`, and g the clients' mean gradient, both in `inner_columns`.
+        H is the Hessian of the inner function at `point`, and g is the clients' mean gradient. Both are restricted to
+        the inner problem's variables, the columns `inner_columns`.
         """
         n_terms = self.terms
         summand = torch.zeros_like(point)
@@ -132,6 +133,7 @@ class FedNest(SyncAlgorithm):
         total = summand.clone()
         for _ in range(n_terms - 1):
             products = inner.hessian_product(point, summand, self.batch, rng)
-            summand[:, inner_columns] -= await Mean(products[:, inner_columns]) / self.smoothness
+            hessian_times_summand = await Mean(products[:, inner_columns])
+            summand[:, inner_columns] -= hessian_times_summand / self.smoothness  # multiplies it by I - H / l
             total += summand
         return total

@@ -27,6 +27,12 @@ def hessians(f: Oracle, x: torch.Tensor) -> torch.Tensor:
     return torch.stack([f.hessian_product(x, unit[None]) for unit in torch.eye(x.shape[1]).to(x)], dim=1)
 
 
+def _upper_triangles(matrices: torch.Tensor) -> Packed:
+    """Return a message that sends the upper triangles of symmetric matrices, and decodes to the flat matrices."""
+    is_upper = torch.ones_like(matrices).triu() > 0
+    return Packed(_flat_symmetric, (matrices, is_upper))  # of a pair `(values, mask)`, only masked values are sent
+
+
 def decoded(g: torch.Tensor, error: torch.Tensor, values: torch.Tensor, vectors: torch.Tensor) -> torch.Tensor:
     """Return each client's gradient, error norm and flattened Hessian correction, side by side.
 
@@ -36,11 +42,12 @@ def decoded(g: torch.Tensor, error: torch.Tensor, values: torch.Tensor, vectors:
         values: eigenvalues of the correction, `[rows, rank]`.
         vectors: eigenvectors of the correction, as columns, `[rows, dim, rank]`.
     """
-    corrections = g.new_zeros(())
+    # A client's correction is the sum of `eigenvalue u u^T` over its eigenvectors u.
+    corrections = g.new_zeros(())  # the first term broadcasts it to [rows, dim, dim]
     for eigenvalue, u in zip(values.unbind(1), vectors.unbind(2), strict=True):
-        corrections = (
-            corrections + eigenvalue[:, None, None] * u[:, :, None] * u[:, None]
-        )  # value u u^T, for each client
+        u_as_column = u[:, :, None]
+        u_as_row = u[:, None, :]
+        corrections = corrections + eigenvalue[:, None, None] * u_as_column * u_as_row
     return torch.cat([g, error, corrections.flatten(1)], dim=1)
 
 
@@ -92,6 +99,11 @@ class FedNL(SyncAlgorithm):
     _mu: float = field(default=0.0, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
+        """Check the options, and store the strong convexity mu if `option` is 1.
+
+        `option` says how the server makes its estimate of the Hessian positive definite. Option 1 raises the
+        eigenvalues to mu. Option 2 adds the mean norm of the clients' errors l_i, and `spectral` selects that norm.
+        """
         if self.rank > setting.dim:
             raise InputError(f"algorithm.rank: got {self.rank} for {setting.dim} parameters. Use at most {setting.dim}")
         if self.option == 2:
@@ -111,12 +123,10 @@ class FedNL(SyncAlgorithm):
             return None, uploads.mean(dim=0, keepdim=True)
 
         first_hessians = hessians(f, x0)
-        is_upper = torch.ones_like(first_hessians).triu() > 0
-        upper_triangles = (first_hessians, is_upper)  # of a pair `(values, mask)`, only the masked values are sent
-        message = Packed(_flat_symmetric, upper_triangles)  # the receiver decodes it with `_flat_symmetric`
+        message = _upper_triangles(first_hessians)
         _, mean = await Serve(message, keep_mean)
-        decoded_hessians = message.dense
-        return State(x0, learned=decoded_hessians, mean=mean)
+        hessian_estimates = message.dense
+        return State(x0, learned=hessian_estimates, mean=mean)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Send gradients and low-rank corrections of the learned Hessians, and take a Newton step on the server.
@@ -128,6 +138,7 @@ class FedNL(SyncAlgorithm):
         residual = hessians(f, s.x) - s.learned.view(-1, d, d)
         values, vectors = torch.linalg.eigh(residual.nan_to_num())
         error_norm = self._sent_error(values)
+        # The server calls the function `decoded` on the other arguments, to rebuild the correction from its eigenpairs.
         message = Packed(decoded, f.gradient(s.x), error_norm, *self._largest_eigenpairs(values, vectors))
 
         def server(uploads: torch.Tensor, _: Any) -> tuple[torch.Tensor, torch.Tensor]:
@@ -136,7 +147,8 @@ class FedNL(SyncAlgorithm):
             return step[None], s.mean + mean_correction
 
         step, mean_hessian = await Serve(message, server)
-        own_corrections = message.dense[:, -d * d :]
+        correction_columns = slice(-d * d, None)
+        own_corrections = message.dense[:, correction_columns]
         return State(s.x - step, s.learned + own_corrections, mean_hessian)
 
     def _sent_error(self, eigenvalues: torch.Tensor) -> torch.Tensor:
@@ -158,10 +170,13 @@ class FedNL(SyncAlgorithm):
     def _newton_step(self, hessian: torch.Tensor, g: torch.Tensor, error: torch.Tensor) -> torch.Tensor:
         """Return `H^-1 g`, where H is the learned Hessian, made positive definite.
 
-        Option 1 raises its eigenvalues to mu, and option 2 adds `error I`.
+        Option 1 raises its eigenvalues to mu. Option 2 adds `error I`, the mean norm of the errors in the clients'
+        Hessians.
         """
         if self.option == 1:
-            curvatures, axes = torch.linalg.eigh(hessian.nan_to_num())
-            return axes @ (g @ axes / curvatures.clamp(min=self._mu))
+            eigenvalues, eigenvectors = torch.linalg.eigh(hessian.nan_to_num())  # eigh may fail on NaN
+            g_in_eigenbasis = g @ eigenvectors
+            step_in_eigenbasis = g_in_eigenbasis / eigenvalues.clamp(min=self._mu)
+            return eigenvectors @ step_in_eigenbasis
         # A singular matrix gives numbers that are not finite, which end the run with a message.
         return torch.linalg.solve_ex(hessian + error * torch.eye(len(g)).to(g), g).result

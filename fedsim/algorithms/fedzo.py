@@ -35,13 +35,15 @@ class OnValues(Averaging):
     batch: Sampling | None = None
 
     def resolve(self, setting: Setting) -> Self:
-        """Apply the preset. Raise an error if the problem lacks what the estimator or the minibatches need."""
-        if not (self.estimator.queries or setting.problem.has_gradient):
+        """Check that the problem offers what the estimator and the minibatches need, then resolve as the base does."""
+        uses_finite_differences = self.estimator.queries > 0
+        if not (uses_finite_differences or setting.problem.has_gradient):
             raise InputError(
                 f"algorithm.estimator: exact needs gradients, but problem {setting.problem.kind} is a black box. Use"
                 " gaussian or another kind of finite differences"
             )
-        if self.batch is not None and self.estimator.queries and not setting.problem.samples_loss:
+        needs_loss_of_minibatch = self.batch is not None and uses_finite_differences
+        if needs_loss_of_minibatch and not setting.problem.samples_loss:
             raise InputError(
                 f"algorithm.batch: problem {setting.problem.kind} cannot evaluate a part of the records, which "
                 "only networks can (problem.kind: module). Remove batch"

@@ -113,7 +113,10 @@ class FLTrust(WithEta):
         return await super().start(x0, f, rng) if self.plays_in_cohorts else State(x0)
 
     def packed(self, change: torch.Tensor, f: Oracle, purpose: str = "change") -> WrappedPacket:
-        """Compress the clients' changes. Node 0 belongs to the server, so its change stays exact and is free."""
+        """Compress the clients' changes. Node 0 belongs to the server, so its change stays exact.
+
+        Node 0 also has a compressed length, which costs nothing because its message crosses no link.
+        """
         all_compressed = super().packed(change, f, purpose)
         is_server = torch.from_numpy(f.nodes == 0).to(change.device)
         decoded_changes = torch.where(is_server[:, None], change, all_compressed.dense)
@@ -130,11 +133,12 @@ class FLTrust(WithEta):
             mean, _ = trusted_mean(changes, nodes)
             return mean, mean
 
-        changes = await self.sent(message[0], f)
+        honest_changes = message[0]
+        changes = await self.sent(honest_changes, f)  # after attacks and compression
         server_node = 0
-        row_per_client, single_row = await Serve(changes, server, at=server_node)
+        mean_at_each_client, mean_at_server = await Serve(changes, server, at=server_node)
         # The mean must fit the state: one model at the server if the engine selects clients, otherwise one per node.
-        mean = single_row if self.plays_in_cohorts else row_per_client
+        mean = mean_at_server if self.plays_in_cohorts else mean_at_each_client
         received_parts = (self.alpha * mean,)
         changed_fields: dict[str, torch.Tensor] = {}
         return received_parts, changed_fields

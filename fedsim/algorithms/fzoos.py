@@ -73,6 +73,13 @@ async def _count_download(x: torch.Tensor, f: Oracle, receivers: np.ndarray) -> 
     await Sum(x.expand(len(f.nodes), -1), weight=zero_weights, rows=receivers)
 
 
+def _move_towards_server_gradients(g: torch.Tensor, corrections: torch.Tensor, server_gradients: torch.Tensor) -> None:
+    """Add to each row of g the multiple in [0, 1] of its correction that brings it nearest to the server's gradient."""
+    for row, correction in enumerate(corrections):
+        gamma = best_gamma(server_gradients[row] - g[row], correction)
+        g[row] += gamma * correction
+
+
 def _participation_mask(f: Oracle) -> torch.Tensor:
     """Return whether each client takes part in this round, `[1, n]`."""
     if f.cohort is None:
@@ -233,10 +240,14 @@ class FZooS(Federated):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the function queries and the sent numbers of a client in a round.
 
-        The printed formulas only name the main terms. T is the number of local steps, and M that of the features.
+        The printed formulas only name the main terms:
+
+        - T is the number of local steps, and M that of the random features.
+        - `active` and `server_active` count the further queries after a local step, and around the server's point.
+        - "Repeats" are second queries of a round's start.
+        - "Likelihoods" say how well each candidate length scale fits a client's data.
         """
-        n_candidate_scales = N_LENGTH_SCALES  # 16
-        n_likelihoods = n_candidate_scales if self.length_scale == "fit" else 0
+        n_likelihoods = N_LENGTH_SCALES if self.length_scale == "fit" else 0
         n_safeguard_values = 2 if self.safeguard else 0  # the values at the old and the new point are queried and sent
         n_queries = self.per_round + n_safeguard_values
         n_sent = setting.dim + self.features + n_likelihoods + n_safeguard_values
@@ -261,10 +272,11 @@ class FZooS(Federated):
         client_weights = torch.zeros_like(server_minus_client_weights) if self.gamma == "learned" else None
         took_part_in_last_round = torch.ones((1, f.n), dtype=torch.bool)
         n_noise_increases = torch.zeros(rows, dtype=torch.int64)
+        n_stored_queries = torch.from_numpy(clients.counts)[None]
         return FZooSState(
             x=x,
             seed=torch.tensor([int(rng.shared("features").integers(2**62))]),
-            counts=torch.from_numpy(clients.counts)[None],
+            counts=n_stored_queries,
             here=took_part_in_last_round,
             points=clients.points,
             values=clients.values,
@@ -292,7 +304,7 @@ class FZooS(Federated):
         rows, dim = centre.shape
         no_points = centre.new_zeros((rows, 0, dim))
         no_values = centre.new_zeros((rows, 0))
-        no_counts = np.zeros(f.n, np.int64)
+        no_counts = np.zeros(f.n, np.int64)  # the stored queries of all clients, also of those without a row here
         return Clients(
             f, no_points, no_values, no_counts, n_new_queries=capacity, memory=None, make_history=self._history
         )
@@ -311,7 +323,16 @@ class FZooS(Federated):
 
     def _clients_of_round(self, s: FZooSState, f: Oracle) -> Clients:
         """Return the clients with their stored queries and their kernels, and with room for a round's queries."""
-        clients = Clients(f, s.points, s.values, s.counts[0].numpy(), self.per_round, self.memory, self._history)
+        n_stored_queries = s.counts[0].numpy()
+        clients = Clients(
+            f,
+            s.points,
+            s.values,
+            n_stored_queries,
+            n_new_queries=self.per_round,
+            memory=self.memory,
+            make_history=self._history,
+        )
         for row, history in enumerate(clients.histories):
             history.kernel = Kernel(self.kernel, float(s.scale[row]))
         return clients
@@ -322,6 +343,7 @@ class FZooS(Federated):
         clients = self._clients_of_round(s, f)
         x = self._local_steps(s, k, clients, f, rng)
         averages, weights, feature_scales = await self._exchange_points_and_weights(x, s, clients, f, rng)
+        # A client raises the noise level of its surrogate if the kernel matrix is numerically singular.
         new_noise_increases = clients.per_row(
             lambda _, history: torch.tensor(history.n_noise_increases), torch.zeros_like(s.raised)
         )
@@ -346,19 +368,20 @@ class FZooS(Federated):
     ) -> tuple[_Averages, torch.Tensor, torch.Tensor]:
         """Return the server's averages, the clients' feature weights, and the length scales of the features.
 
-        Without queries around the mean point, the points x and the weights travel in one message. With such queries,
-        the weights depend on the mean point, so they follow in a second message.
+        A client approximates its function by a weighted sum of random features, and sends these feature weights.
+        Without queries around the mean point, they travel with the points x. With such queries, they depend on the mean
+        point, so they follow in a second message.
         """
         n_queries_around_mean = self.server_active
         if n_queries_around_mean == 0:
-            weights, feature_scales = self._weights(x, s, s.scale, clients)
-            return await self._average(x, weights, s, clients, f), weights, feature_scales
-        no_weights = x[:, :0]
+            feature_weights, feature_scales = self._weights(x, s, s.scale, clients)
+            return await self._average(x, feature_weights, s, clients, f), feature_weights, feature_scales
+        no_weights = x[:, :0]  # without columns, so that nothing is sent for them
         averages = await self._average(x, no_weights, s, clients, f)
-        self._ask_around(averages.point, x, clients, f, rng)
+        self._evaluate_around_server(averages.point, x, clients, f, rng)
         centre = averages.point.double().expand(len(x), -1)
-        weights, feature_scales = self._weights(centre, s, averages.surrogate_scales, clients)
-        return averages._replace(mean_weights=await self.mean(weights, f)), weights, feature_scales
+        feature_weights, feature_scales = self._weights(centre, s, averages.surrogate_scales, clients)
+        return averages._replace(mean_weights=await self.mean(feature_weights, f)), feature_weights, feature_scales
 
     async def _count_download_of_returning_clients(self, s: FZooSState, f: Oracle) -> None:
         """Count the download of x for participating clients that missed the last round and therefore do not know x."""
@@ -368,11 +391,9 @@ class FZooS(Federated):
             await _count_download(s.x, f, receivers=missed_last_round)
 
     def _local_steps(self, s: FZooSState, k: int, clients: Clients, f: Oracle, rng: Draws) -> torch.Tensor:
-        """Return the clients' points after the local steps, `[rows, dim]` float64.
+        """Return the clients' points after the local steps along their surrogates' gradients, `[rows, dim]` float64.
 
-        `clients.evaluate` evaluates points and stores their values, which improves the surrogates. Clients query each
-        new point, and `active` further ones around it. With `repeat_query`, they also query the start again. `clip`
-        projects the points onto the problem's box.
+        Every point that the clients evaluate is stored, and improves their surrogates (models of their functions).
         """
         x = s.x.double().expand(len(f.nodes), -1)
         moments = self.optimiser.start(x)
@@ -380,16 +401,17 @@ class FZooS(Federated):
             clients.evaluate(x[:, None])
         is_corrected = k > 0 and self.gamma != 0.0  # the correction needs the weights of an earlier round
         random_features = self._features(s, x.shape[1]) if is_corrected else None
+        n_nearby_queries = self.active
         for t in range(self.local_steps):
             g = self._surrogate_gradients(x, clients)
             if random_features is not None:
                 self._add_corrections(g, s, t, x, clients, random_features)
             x, moments = self.optimiser(x, g, moments, t)
             if self.clip:
-                x = f.inside(x)
+                x = f.inside(x)  # the projection onto the problem's box
             clients.evaluate(x[:, None])
             is_last_step = t + 1 == self.local_steps
-            if self.active and not is_last_step:
+            if n_nearby_queries and not is_last_step:
                 clients.evaluate(self._points_to_query(x, self.radius, f"candidates {t}", clients, f, rng))
         return x
 
@@ -408,7 +430,8 @@ class FZooS(Federated):
     ) -> None:
         """Add gamma times the server's surrogate gradient minus the client's to each gradient g, in place.
 
-        Both surrogates are weighted sums of the random features. t is the local step, and x has the clients' points.
+        Both surrogates are weighted sums of the random features. gamma is either learned from the gradients, or
+        prescribed for the local step t. x has the clients' points.
         """
         feature_scales = s.wide
         server_minus_client_weights = s.delta
@@ -417,10 +440,7 @@ class FZooS(Federated):
             client_weights = s.own
             assert client_weights is not None
             server_gradients = corrections + random_features.gradients(x, feature_scales, client_weights)
-            for row, correction in enumerate(corrections):
-                # This factor in [0, 1] brings g nearest to the server's gradient.
-                gamma = best_gamma(server_gradients[row] - g[row], correction)
-                g[row] += gamma * correction
+            _move_towards_server_gradients(g, corrections, server_gradients)
             return
         n_clients = s.counts.shape[1]  # `counts` has a column for every client, also for those of other blocks
         for row, history in enumerate(clients.histories):
@@ -439,12 +459,16 @@ class FZooS(Federated):
     async def _average(
         self, x: torch.Tensor, feature_weights: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle
     ) -> _Averages:
-        """Average the clients' points, feature weights and likelihoods of length scales, all in one exchange."""
+        """Return the server's new point, the surrogates' next length scales, and the mean feature weights.
+
+        One exchange averages the clients' points, feature weights, and likelihoods of candidate length scales. The mean
+        likelihoods select the next scales.
+        """
         likelihoods = self._likelihoods(clients, x)
         parts = tuple(part.to(s.x.dtype) for part in (x, feature_weights, likelihoods))
         only_x_is_model = (True, False, False)
-        mean_point, mean_weights, joint_likelihoods = await Mean(parts, self.weight(f), models=only_x_is_model)
-        surrogate_scales = self._next_scales(s.scale, joint_likelihoods, dim=x.shape[1])
+        mean_point, mean_weights, mean_likelihoods = await Mean(parts, self.weight(f), models=only_x_is_model)
+        surrogate_scales = self._next_scales(s.scale, mean_likelihoods, dim=x.shape[1])
         # With the option `safeguard`, the old point stays unless the clients' values are lower at the new one.
         point = await self.guarded(mean_point.clone(), s.x, f)
         return _Averages(point, surrogate_scales, mean_weights)
@@ -464,13 +488,16 @@ class FZooS(Federated):
         """
         if self.length_scale != "fit":
             return torch.zeros((len(x), 0), dtype=torch.float64)
-        shape_of_result = torch.zeros((len(x), N_LENGTH_SCALES), dtype=torch.float64)
-        return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), shape_of_result)
+        result_template = torch.zeros((len(x), N_LENGTH_SCALES), dtype=torch.float64)
+        return clients.per_row(lambda row, history: history.likelihoods(self.kernel, x[row]), result_template)
 
-    def _ask_around(self, server_point: torch.Tensor, x: torch.Tensor, clients: Clients, f: Oracle, rng: Draws) -> None:
-        """Let every client evaluate and store the server's point, and `server_active` points around it.
+    def _evaluate_around_server(
+        self, server_point: torch.Tensor, x: torch.Tensor, clients: Clients, f: Oracle, rng: Draws
+    ) -> None:
+        """Let every client evaluate its function at the server's point and at some points nearby.
 
-        These lie within half of the client's drift, the mean distance of its coordinates x from the server's.
+        A client's drift is the mean of `|x - server_point|` over the coordinates. It samples within half of that
+        distance.
         """
         centre = server_point.double().expand(len(x), -1)
         half_drift = 0.5 * (centre - x).abs().mean(dim=1)[:, None]
@@ -491,8 +518,8 @@ class FZooS(Federated):
     ) -> torch.Tensor:
         """Return the points `[rows, count, dim]` that the clients should query within `radius` of their centres.
 
-        The count is the option `server_active` around the server's point, and `active` after a local step. `purpose`
-        names the random numbers.
+        The points are random, or those random candidates at which a client's surrogate is most uncertain. The counts
+        differ around the server's point and after a local step. `purpose` names the random numbers.
         """
 
         def random_points(count: int) -> torch.Tensor:

@@ -40,7 +40,8 @@ def weights_in_order(problem: Problem) -> list[str]:
 def _needed_weights(problem: Problem) -> dict[str, frozenset[str]]:
     """Return, by the name of each layer's weight, the names of all weights that this layer's output depends on.
 
-    These include its own. `problem.statistic` only serves to call `trace` with the network, which fills the result.
+    These include its own. The problem only gives access to its network inside a callback of `statistic`. So the
+    callback `trace` stores its findings in `needed`.
     """
     needed: dict[str, frozenset[str]] = {}
 
@@ -76,8 +77,8 @@ class _BackwardGraph:
     def visit(self, operation: Any) -> frozenset[str]:
         """Return the names of the weights on which the result of an operation depends.
 
-        Weights "meet" in an operation with several inputs, such as a layer's product, even if some inputs depend on no
-        weight. The set of weights of each such operation is recorded.
+        A layer applies its weight in an operation with several inputs, such as a product. The weights behind each such
+        operation are recorded, because they show which layers come before which.
         """
         if operation is None:  # an input without a gradient
             return frozenset()
@@ -113,22 +114,23 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
         InputError: the shapes of the layers do not chain, or a tensor is no weight or bias of one of them.
     """
     _check_shapes_chain(shapes, order)
-    parts = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
-    kept_before = units_before = 1  # outputs of the previous layer: those in the submodel, and all
+    factors_by_tensor = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()}
+    previous_kept_units = previous_units = 1  # outputs of the previous layer: those in the submodel, and all
     for weight_name in order:
         units, inputs, *_ = shapes[weight_name]
         if weight_name == order[-1]:
             kept_units, factor = units, 1.0
         else:
+            # The factor is HeteroFL's scaler, which makes up for the missing units.
             # Without rounding, 0.55 * 100 would be above 55.
             kept_units, factor = math.ceil(round(rate * units, 9)), 1 / rate
         # The layer keeps the same share of its inputs. After a flattened convolution, each unit gives several.
-        kept_inputs = kept_before * inputs // units_before
-        parts[weight_name][:kept_units, :kept_inputs] = factor
-        if _bias_of(weight_name) in parts:
-            parts[_bias_of(weight_name)][:kept_units] = factor
-        kept_before, units_before = kept_units, units
-    return torch.cat([part.flatten() for part in parts.values()])
+        kept_inputs = previous_kept_units * inputs // previous_units
+        factors_by_tensor[weight_name][:kept_units, :kept_inputs] = factor
+        if _bias_of(weight_name) in factors_by_tensor:
+            factors_by_tensor[_bias_of(weight_name)][:kept_units] = factor
+        previous_kept_units, previous_units = kept_units, units
+    return torch.cat([part.flatten() for part in factors_by_tensor.values()])
 
 
 def _bias_of(weight: str) -> str:
@@ -216,7 +218,10 @@ class HeteroFL(WithEta):
         return rng.shared("clients").permutation(n)[:n_participants]
 
     def factors_of(self, nodes: NDArray[np.int64], like: torch.Tensor) -> torch.Tensor:
-        """Return the factors of the submodels of these nodes, `[nodes, dim]`."""
+        """Return the factors `[nodes, dim]` that turn the full model's parameters into each node's submodel.
+
+        A factor is 0 for a parameter outside the submodel. The nodes cycle through the submodel widths `rates`.
+        """
         rows = [self._factors[node % len(self.rates)] for node in nodes]
         if not rows:
             return like.new_empty(0, len(self._factors[0]))
@@ -248,8 +253,9 @@ class HeteroFL(WithEta):
         A factor is 0 for a parameter outside the client's submodel. The others compensate for its smaller width.
         """
         penalty_gradient = f.regular_gradient
-        without_client_weights = f.own
-        g = without_client_weights(f.gradient(factors * x, self.batch, rng, **self._loss))
+        custom_loss_keywords = self._loss
+        # `f.gradient` includes each client's weight in the objective. `f.own` removes that weight.
+        g = f.own(f.gradient(factors * x, self.batch, rng, **custom_loss_keywords))
         # g includes the penalty at the scaled point. Remove it, apply the chain rule, and add the penalty at x.
         g = factors * (g - penalty_gradient(factors * x))
         g = g + penalty_gradient(x)
@@ -267,13 +273,13 @@ class HeteroFL(WithEta):
         lengths = np.zeros(len(change), np.int64)
         # Each pass compresses all rows for one width, and keeps the rows of the clients that have this width.
         for width_number, factors in enumerate(self._factors):
-            column_mask = (factors > 0).to(change.device)  # parameters outside the submodel have the factor 0
-            row_mask = f.nodes % len(self.rates) == width_number
-            tensor_sizes = [int(part.sum()) for part in column_mask.split(self._sizes)]
-            packet = compressed(self.compress, change[:, column_mask], f.rng, stream_name, tensor_sizes)
-            entry_mask = torch.from_numpy(row_mask).to(change.device)[:, None] & column_mask
-            values[entry_mask] = packet.dense[row_mask].flatten()
-            lengths[row_mask] = packet.lengths()[row_mask]
+            is_in_submodel = (factors > 0).to(change.device)  # parameters outside the submodel have the factor 0
+            has_this_width = f.nodes % len(self.rates) == width_number
+            tensor_sizes = [int(part.sum()) for part in is_in_submodel.split(self._sizes)]
+            packet = compressed(self.compress, change[:, is_in_submodel], f.rng, stream_name, tensor_sizes)
+            is_sent = torch.from_numpy(has_this_width).to(change.device)[:, None] & is_in_submodel
+            values[is_sent] = packet.dense[has_this_width].flatten()
+            lengths[has_this_width] = packet.lengths()[has_this_width]
         return Decoded(values, lengths)
 
     async def exchange(self, s: ServerState, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
@@ -292,7 +298,8 @@ class HeteroFL(WithEta):
             return None, self._weighted_mean(uploads, weights, s)
 
         models_or_changes = message[0]
-        _, mean = await Serve(await self._uploads(models_or_changes, f), combine)
+        uploads = await self._uploads(models_or_changes, f)
+        _no_reply, mean = await Serve(uploads, combine)
         changed_fields = {} if self.robust is None else {"change": mean}
         return (mean,), changed_fields
 

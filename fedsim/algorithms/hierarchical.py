@@ -124,13 +124,18 @@ class HierarchicalFedAvg(WithEta):
         )
 
     def _check_edges_to_servers(self, setting: Setting) -> None:
-        """Raise an error unless each node has an edge to its edge server, and each edge server one to node 0."""
+        """Raise an error unless the graph links each node to its group's server, and each such server to node 0.
+
+        A group has `self.group` consecutive nodes, and the first one is its server.
+        """
         nodes = np.arange(1, setting.n)
         group_starts = nodes - nodes % self.group
-        is_edge_server = nodes == group_starts
-        servers = np.where(is_edge_server, 0, group_starts)
+        is_group_server = nodes == group_starts
+        servers = np.where(is_group_server, 0, group_starts)
         # An edge (u, v) is encoded as the number u n + v.
-        has_edge = np.isin(servers * setting.n + nodes, setting.edges @ [setting.n, 1])
+        needed_edges = servers * setting.n + nodes
+        existing_edges = setting.edges[:, 0] * setting.n + setting.edges[:, 1]
+        has_edge = np.isin(needed_edges, existing_edges)
         if not has_edge.all():
             node = nodes[~has_edge][0]
             raise InputError(f"topology: node {node} has no edge to its server. Use a graph such as complete")
@@ -179,12 +184,14 @@ class HierarchicalFedAvg(WithEta):
         models_or_changes = await self.sent(message[0], f)  # after the attack and the compression
         group_size = self.group
         edge_servers = f.nodes - f.nodes % group_size  # the first node of each group
-        at_edge = await Route(_weighted(models_or_changes, f, rows), edge_servers[rows], rows)
+        receivers = edge_servers[rows]
+        at_edge = await Route(_weighted(models_or_changes, f, rows), receivers, rows)
         total_weights = self._weights_of_senders(at_edge, s, f)
         if self.robust is not None:
             mean_changes = self._robust_changes(at_edge, s, f)
             model_sums = total_weights * (s.x + mean_changes.now)
-            return (model_sums, total_weights), {"change": mean_changes.latest}
+            remembered_for_robust_rule = {"change": mean_changes.latest}
+            return (model_sums, total_weights), remembered_for_robust_rule
         model_sums = totals(at_edge)
         if self._sends_changes:
             model_sums = model_sums + total_weights * s.x  # turns the sum of the changes into that of the models
@@ -221,17 +228,20 @@ class HierarchicalFedAvg(WithEta):
 
         The cloud adds up the weighted models. The second result is empty, because no field of the state changes.
         """
-        model_sums, participant_weights = received
-        models = torch.where(participant_weights > 0, model_sums / participant_weights, s.x)
+        weighted_sums, total_weights = received
+        models = torch.where(total_weights > 0, weighted_sums / total_weights, s.x)
         all_take_part = self._takes_part is None
         # In the cloud, a group counts with the weight of all its nodes, even if only some took part.
-        weighted_models = model_sums if all_take_part else self._weights_of_whole_groups(f).to(s.x) * models
+        # If all took part, the weighted sum is already the model times that weight.
+        weighted_models = weighted_sums if all_take_part else self._weights_of_whole_groups(f).to(s.x) * models
         return torch.stack([models, weighted_models], dim=1), {}
 
     async def server_fields(self, s: State, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
-        """Send the models of the edge servers to their groups, and return the changed fields of the state by name.
+        """Send the models of the edge servers to their groups, and return the new state fields by name.
 
-        In every `every`-th round, the cloud first averages these models. `to` is the result of `target`.
+        `to` has each group's model and its weighted model, `[rows, 2, dim]`. Once in `self.every` rounds, the cloud
+        first averages these models. If the cloud has an optimiser, its step is applied to the mean after that has been
+        sent.
         """
         group_models, weighted_models = to.unbind(dim=1)
         group_size = self.group
@@ -263,7 +273,11 @@ class HierarchicalFedAvg(WithEta):
         return await answered(at_cloud, mean)
 
     async def _sent_to_groups(self, models: torch.Tensor, server_rows: NDArray[np.int64], f: Oracle) -> torch.Tensor:
-        """Return the model of each node's edge server. As in FedAvg, only the participants' downloads count."""
+        """Return the model of each node's edge server. As in FedAvg, only the participants' downloads count.
+
+        A server is the first node of its group. `server_rows` index `models`, and `f.nodes` turns them into node
+        numbers.
+        """
         group_size = self.group
         # `members` has the nodes of each group, `[servers, group_size]`. The last group may be smaller.
         members = f.nodes[server_rows, None] + np.arange(group_size)
@@ -273,7 +287,7 @@ class HierarchicalFedAvg(WithEta):
 
         items: Any = models[sender_rows]
         if self._takes_part is not None:
-            # Messages to nodes that do not take part have a length of 0 bytes.
+            # `Decoded` sets the bytes that are counted for each message: 0 for nodes that do not take part.
             model_bytes = f.dim * models.element_size()
             lengths = self._takes_part[receivers] * model_bytes
             items = Decoded(items, lengths)

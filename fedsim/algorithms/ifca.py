@@ -145,11 +145,12 @@ class IFCA(Personalised):
             return (self._cluster_means(parts, models, previous_changes, f),)
 
         (new_models,) = await Collect(uploads, server)
-        changed_fields = {}
-        if self.aggregates_robustly:
-            parameter_changes = (new_models - s.models)[..., : f.dim]
-            changed_fields["change"] = _latest_changes(parameter_changes, previous_changes)
-        return (new_models,), changed_fields
+        if not self.aggregates_robustly:
+            return (new_models,), {}
+
+        parameter_changes = (new_models - s.models)[..., : f.dim]
+        remembered_for_robust_rule = {"change": _latest_changes(parameter_changes, previous_changes)}
+        return (new_models,), remembered_for_robust_rule
 
     def _cluster_means(
         self, uploads: Parts, models: torch.Tensor, previous_changes: torch.Tensor, f: Oracle
@@ -175,7 +176,8 @@ class IFCA(Personalised):
     async def server_fields(self, s: ClusterState, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
         """Apply the server's optimiser to each cluster that has changed, and return the new fields of the state.
 
-        `to` has the mean model of each cluster. Like the fields of the state, it has a leading axis of length 1.
+        `to` has the mean model of each cluster. Like `s.models`, it is `[1, clusters, dim + running statistics]`. The
+        optimiser's `s.moments` are `[1, clusters, moments, dim]`.
         """
         if self.server is None:
             return {"models": to}

@@ -87,32 +87,35 @@ class LEAD(GradientMethod):
     _common: bool = field(default=False, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        """Compute gamma and alpha. Store the sizes of the model's tensors, and whether the start is common."""
+        """Replace `auto` in gamma and alpha, the step sizes of the dual variable and of the compression's reference.
+
+        Both depend on the compressor's relative variance. A biased compressor has none, and gets the paper's values.
+        The copy also stores the sizes of the model's tensors, and whether all nodes start from one point.
+        """
         resolved = super().resolve(setting).derived(_sizes=tuple(setting.tensor_sizes), _common=setting.common_start)
-        omega = self.compress.usual_omega(resolved._sizes)
-        is_biased = omega is None
+        variance = self.compress.usual_omega(resolved._sizes)
+        is_biased = variance is None
         if self.gamma == "auto":
-            gamma = PAPER["gamma"] if is_biased else stable_gamma(omega, self.step, setting)
+            gamma = PAPER["gamma"] if is_biased else stable_gamma(variance, self.step, setting)
             resolved = resolved.derived(gamma=gamma)
         if self.alpha == "auto":
-            alpha = PAPER["alpha"] if is_biased else min(0.5, 1 / (1 + omega))
+            alpha = PAPER["alpha"] if is_biased else min(0.5, 1 / (1 + variance))
             resolved = resolved.derived(alpha=alpha)
         return resolved
 
     def scheduled(self, rounds: int, setting: Setting) -> Self:
-        """Resolve the method for a run. If the step size eta varies, compute `gamma: auto` from its smallest value.
+        """Resolve the method for a run. If the step size varies, compute `gamma: auto` from its smallest value.
 
-        Larger steps allow a larger gamma, so the smallest one is the limit. omega is the compressor's relative squared
-        error for a typical vector. It is None for a biased compressor, whose gamma does not depend on the step.
+        Larger steps allow a larger gamma, the step size of the dual variable. So the smallest step is the limit.
         """
         resolved = super().scheduled(rounds, setting)
         if self.gamma != "auto" or "eta" not in resolved.varying:
             return resolved
         smallest_step = min(resolved.in_round(k).step for k in range(rounds))  # `step` is eta in that round
-        omega = self.compress.usual_omega(resolved._sizes)
-        if omega is None:
+        compression_variance = self.compress.usual_omega(resolved._sizes)
+        if compression_variance is None:  # the gamma of a biased compressor does not depend on the step
             return resolved
-        return resolved.derived(gamma=stable_gamma(omega, smallest_step, setting))
+        return resolved.derived(gamma=stable_gamma(compression_variance, smallest_step, setting))
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the step sizes and the quality of the compressor."""
@@ -154,13 +157,19 @@ class LEAD(GradientMethod):
         return LeadState(x=x0 - self.step * g, d=torch.zeros_like(x0), h=x0, hw=mixed_start, memory=memory)
 
     async def round(self, s: LeadState, k: int, f: Oracle, rng: Draws) -> LeadState:
-        """Run one round: one gradient, one compressed mixing."""
+        """Take a gradient step that the dual variable d corrects, with one compressed exchange.
+
+        Nodes send the difference of a tentative model from their reference h, which the neighbours know. `hw` is the
+        neighbourhood's weighted mean of h. gamma and alpha are the step sizes of d and h.
+        """
         gamma = float(self.gamma)
         alpha = float(self.alpha)
         g, memory = self.estimator(f, s.x, s.memory, k + 1, self.batch, rng)
-        # Nodes compress their difference from the reference h. `hw` is the mix of h, and d the dual variable.
-        packet = compressed(self.compress, s.x - self.step * (g + s.d) - s.h, rng, "lead", self._sizes)
+        tentative_minus_reference = s.x - self.step * (g + s.d) - s.h
+        packet = compressed(self.compress, tentative_minus_reference, rng, "lead", self._sizes)
+        del tentative_minus_reference  # before the exchange needs memory
         mixed = await Mix(packet)
+        # The decoded tentative model is `h + packet`, and its mean over the neighbourhood is `hw + mixed`.
         disagreement = s.h - s.hw + packet.dense - mixed
         d = s.d + gamma / (2 * self.step) * disagreement
         h = s.h + alpha * packet.dense

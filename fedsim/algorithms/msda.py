@@ -74,27 +74,34 @@ class MSDA(SyncAlgorithm):
     _m: float = field(default=0.0, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> MSDA:
-        """Compute eta, m, K and the Chebyshev coefficients. Raise an error for problems without dual gradients."""
+        """Compute the step size, the momentum and the Chebyshev coefficients of Scaman et al. (ICML 2017).
+
+        q is the factor that measures how much disagreement the Chebyshev-accelerated gossip of one round leaves. A
+        problem without dual gradients raises an error.
+        """
         super().resolve(setting)
         assert setting.L is not None
         assert setting.mu is not None
         chebyshev = _coefficients(*setting.laplacian_eigenvalues, len(setting.edges))
         q = chebyshev.q
-        root = math.sqrt(setting.L / setting.mu)
+        sqrt_condition_number = math.sqrt(setting.L / setting.mu)
         eta = setting.mu * (1 + q**2) / (1 + q) ** 2
-        m = ((1 + q) * root - 1 + q) / ((1 + q) * root + 1 - q)
-        return self.derived(_chebyshev=chebyshev, _eta=eta, _m=m)
+        momentum = ((1 + q) * sqrt_condition_number - 1 + q) / ((1 + q) * sqrt_condition_number + 1 - q)
+        return self.derived(_chebyshev=chebyshev, _eta=eta, _m=momentum)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return K, eta, momentum, c2, c3."""
-        c = self._chebyshev
-        assert c is not None
+        """Return the step size, the momentum, and the constants of the accelerated gossip (Scaman et al., 2017).
+
+        A round has K gossip steps. c2 and c3 shift and scale the gossip matrix for their Chebyshev recursion.
+        """
+        chebyshev = self._chebyshev
+        assert chebyshev is not None
         return (
-            Constant("K", c.K, "floor(1/sqrt(g)), g = lambda_2 / lambda_max of the Laplacian"),
+            Constant("K", chebyshev.K, "floor(1/sqrt(g)), g = lambda_2 / lambda_max of the Laplacian"),
             Constant("eta", self._eta, "mu (1 + q^2) / (1 + q)^2, q = c1^K, c1 = (1 - sqrt g)/(1 + sqrt g)"),
             Constant("momentum", self._m, "((1+q) sqrt(kappa) - 1 + q) / ((1+q) sqrt(kappa) + 1 - q)"),
-            Constant("c2", c.c2, "(1 + g)/(1 - g)"),
-            Constant("c3", c.c3, "2 / ((1 + g) lambda_max(W)), W = Laplacian / |E|"),
+            Constant("c2", chebyshev.c2, "(1 + g)/(1 - g)"),
+            Constant("c3", chebyshev.c3, "2 / ((1 + g) lambda_max(W)), W = Laplacian / |E|"),
         )
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> MSDAState:

@@ -93,16 +93,16 @@ class _Rule(ABC):
             step: step size. By default, it is the optimiser's own.
             reuse: write the results to x and `moments`, which saves memory.
             missing: `{(first column, end column): rows}` for a network's tensors that got no gradient in these rows.
-                By default, fedsim assumes this for all tensors without a gradient in its test before the run.
+                The default is `_skipped`: the tensors that got none when fedsim tested the model before the run.
         """
         if not (missing or self._skipped):
             return self._step(x, g, moments, k, step, reuse)
 
         # As in torch, a tensor without a gradient keeps its values and its moments. Save them, and put them back.
         n_rows = max(len(x), len(g))
-        idle = self._idle_tensors(g.expand(n_rows, -1), missing)
-        value_indices = [(tensor.rows, slice(tensor.begin, tensor.end)) for tensor in idle]
-        moment_indices = self._moment_indices(idle, x.shape[1])
+        without_gradient = self._idle_tensors(g.expand(n_rows, -1), missing)
+        value_indices = [(tensor.rows, slice(tensor.begin, tensor.end)) for tensor in without_gradient]
+        moment_indices = self._moment_indices(without_gradient, x.shape[1])
         saved_values = _saved(x, value_indices, n_rows)
         saved_moments = None if moments is None else _saved(moments, moment_indices, n_rows)
         new_x, new_moments = self._step(x, g, moments, k, step, reuse)
@@ -112,10 +112,10 @@ class _Rule(ABC):
         return new_x, new_moments
 
     def _idle_tensors(self, g: torch.Tensor, missing: Missing | None) -> list[_Idle]:
-        """Return the tensors of a neural network that must not be updated, each with the affected rows.
+        """Return the network's tensors that got no gradient, as column ranges of g with the affected rows.
 
-        A tensor is idle in a row if `missing` lists that row under the tensor's columns `(begin, end)`, and g is 0
-        there.
+        `missing` maps a range `(begin, end)` to the rows that may have no gradient there. None stands for a default. A
+        row only counts if g is indeed 0 in that range.
         """
         if missing is None:
             # Check all rows of the tensors that had no gradient when fedsim tested the model before the run.
@@ -129,9 +129,10 @@ class _Rule(ABC):
         return idle
 
     def _moment_indices(self, tensors: Sequence[_Idle], dim: int) -> list[tuple[list[int], slice, slice]]:
-        """Return the indices that select the moments of idle tensors from the array `[rows, moments, columns]`.
+        """Return indices into the moments `[rows, moments, columns]` for tensors that got no gradient.
 
-        Each index is `(the idle rows, all moments, a range of columns)`. A tensor may have several such ranges.
+        Each of the `tensors` names the affected rows, and its columns `begin:end` in a model. Its moments may occupy
+        several ranges of columns, and each range gets one index.
         """
         indices = []
         for rows, begin, end in tensors:
@@ -242,9 +243,9 @@ class Adam(_Rule):
     ) -> tuple[torch.Tensor, Moments]:
         """Update x by Adam, with the step size `step`. With `reuse`, the results overwrite x and the moments.
 
-        The moments are the mean gradient and the mean squared gradient. A tensor skips steps in which it has no
-        gradient. If that can happen, k does not count its steps, so two more moments hold each parameter's bias
-        corrections.
+        `moments` is `[rows, 2, dim]`: the mean gradient and the mean squared gradient. If some tensors can miss steps
+        for lack of a gradient, it is `[rows, 4, dim]`. The last two then hold each parameter's own bias corrections,
+        since the common step number k does not fit them.
         """
         step = self.step if step is None else step
         assert step is not None
@@ -328,8 +329,7 @@ class Muon(_Rule):
     def constants(self) -> tuple[Constant, ...]:
         """Return the number of parameters in matrices, and the names of their tensors."""
         count = sum(rows * columns for _, rows, columns in self._matrices)
-        # The blocks of a deep network repeat the same names, so their numbers become `*`, as in `blocks.*.mlp.weight`.
-        names = dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.\w+\.)", "*", name) for name in self._names)
+        names = dict.fromkeys(_without_block_numbers(name) for name in self._names)  # each name once
         tensors = f" in {', '.join(names)}" if names else ""
         remark = f"{len(self._matrices)} matrices{tensors}; adamw for the others"
         return (Constant("parameters trained by muon", count, remark),)
@@ -345,17 +345,18 @@ class Muon(_Rule):
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
     ) -> tuple[torch.Tensor, Moments]:
-        """Take a step of Muon in the matrices, and one of AdamW in all other parameters.
+        """Take a step of the size `step`: Muon in the matrices, and AdamW in all other parameters.
 
-        A row of the moments has the mean gradients of all `dim` parameters, and then the mean squares for AdamW. With
-        `reuse`, the results overwrite x and the moments.
+        `moments` is `[rows, 1, columns]`. Its columns have the mean gradients of all `dim` parameters, and then the
+        mean squares for AdamW. With `reuse`, the results overwrite x and the moments.
         """
         step = self.step if step is None else step
         assert step is not None
         assert moments is not None
         step = warmed_up(step, self.warm_up_steps, k, x)
         dim = x.shape[1]
-        new_x = _output_for(x, moments[:, 0, :dim], reuse)
+        mean_gradients = moments[:, 0, :dim]  # they have the shape of the result
+        new_x = _output_for(x, mean_gradients, reuse)
         new_moments = moments if reuse else moments.new_empty(moments.shape)
         old = _Buffers(x, moments[:, 0])
         new = _Buffers(new_x, new_moments[:, 0])
@@ -363,37 +364,43 @@ class Muon(_Rule):
         self._step_other_parameters(old, new, g, step, k)
         return new_x, new_moments
 
-    def _step_matrices(self, old: _Buffers, new: _Buffers, g: torch.Tensor, step: Any) -> None:
-        """Write the matrices after a step of Muon, and their mean gradients, to `new`."""
+    def _step_matrices(self, old: _Buffers, new: _Buffers, g: torch.Tensor, step_size: Any) -> None:
+        """Write the matrices after a step of Muon to `new.x`, and their momentum to `new.moments`."""
         for begin, rows, columns in self._matrices:
             part = slice(begin, begin + rows * columns)
             direction = self._orthogonal_momentum(
-                g[:, part], old.moments[:, part], new.moments[:, part], (rows, columns)
+                g[:, part], old_mean=old.moments[:, part], new_mean=new.moments[:, part], shape=(rows, columns)
             )
             point = old.x[:, part]
             if self.weight_decay:
-                point = point - step * self.weight_decay * point
+                point = point - step_size * self.weight_decay * point
             to_adamw_length = 0.2 * max(rows, columns) ** 0.5  # makes the step about as long as one of AdamW
-            torch.sub(point, to_adamw_length * step * direction, out=new.x[:, part])
+            torch.sub(point, to_adamw_length * step_size * direction, out=new.x[:, part])
 
-    def _step_other_parameters(self, old: _Buffers, new: _Buffers, g: torch.Tensor, step: Any, k: Number) -> None:
-        """Write the parameters outside of matrices after step k of AdamW, and their moments, to `new`."""
+    def _step_other_parameters(self, old: _Buffers, new: _Buffers, g: torch.Tensor, step_size: Any, k: Number) -> None:
+        """Write the parameters outside of matrices after step number k of AdamW, and their moments, to `new`.
+
+        The moments have a parameter's mean gradient in its own `columns`, and its mean squared gradient in
+        `square_columns`.
+        """
         corrections = _bias_corrections(self, k, old.x)
         for columns, square_columns in self._adamw_parts(old.x):
             point = old.x[:, columns]
             if self.weight_decay:
-                point = point - step * self.weight_decay * _with_zeros_in(point, self._biases, columns.start)
+                without_biases = _with_zeros_in(point, self._biases, first=columns.start)  # biases do not decay
+                point = point - step_size * self.weight_decay * without_biases
             old_mean, old_square = old.moments[:, columns], old.moments[:, square_columns]
             new_mean, new_square = new.moments[:, columns], new.moments[:, square_columns]
             outputs = (new.x[:, columns], new_mean, new_square)
-            _adam(self, point, g[:, columns], (old_mean, old_square), step, corrections, into=outputs)
+            _adam(self, point, g[:, columns], (old_mean, old_square), step_size, corrections, into=outputs)
 
     def _orthogonal_momentum(
         self, g: torch.Tensor, old_mean: torch.Tensor, new_mean: torch.Tensor, shape: tuple[int, int]
     ) -> torch.Tensor:
-        """Write the new mean gradients to `new_mean`, and return the orthogonalised Nesterov momenta.
+        """Write the gradient's new moving average to `new_mean`, and return the orthogonalised Nesterov direction.
 
-        All tensors have one row per client. A row is that client's flattened matrix of the given `shape`.
+        `self.momentum` is the weight of the old average. Each row of a tensor is one client's flattened matrix of this
+        `shape`.
         """
         weighted_gradient = (1.0 - self.momentum) * g
         torch.add(self.momentum * old_mean, weighted_gradient, out=new_mean)
@@ -401,7 +408,8 @@ class Muon(_Rule):
         # The rounding of a matrix product depends on the size of its batch and on its place in memory. So each
         # client's matrix is copied and multiplied separately.
         for flat_matrix in direction:
-            flat_matrix.copy_(_orthogonal(flat_matrix.clone().view(shape)).reshape(-1))
+            orthogonal = _orthogonal(flat_matrix.clone().view(shape))
+            flat_matrix.copy_(orthogonal.reshape(-1))
         return direction
 
     def _adamw_parts(self, x: torch.Tensor) -> list[_AdamWChunk]:
@@ -413,24 +421,26 @@ class Muon(_Rule):
         squares_start = dim
         chunks = []
         for non_matrix in self._non_matrix_columns(dim):
-            for offsets in parts(x[:, non_matrix]):  # they count from the start of this range
-                columns = slice(non_matrix.start + offsets.start, non_matrix.start + offsets.stop)
-                square_columns = slice(squares_start + offsets.start, squares_start + offsets.stop)
+            for chunk_in_range in parts(x[:, non_matrix]):
+                columns = _shifted_slice(chunk_in_range, by=non_matrix.start)
+                square_columns = _shifted_slice(chunk_in_range, by=squares_start)
                 chunks.append(_AdamWChunk(columns, square_columns))
             squares_start += non_matrix.stop - non_matrix.start
         return chunks
 
     def _moment_columns(self, begin: int, end: int, dim: int) -> list[slice]:
-        """Return the columns of the moments that belong to the tensor in the columns `begin:end` of x."""
+        """Return the positions in the moments that belong to the tensor at `begin:end` of the flat model.
+
+        The layout is `[mean gradients of all dim parameters | mean squares of the parameters outside of matrices]`.
+        """
         mean_gradients = slice(begin, end)
         is_matrix = any(start == begin for start, _rows, _columns in self._matrices)
         if is_matrix:
             return [mean_gradients]
 
-        # Other tensors also have mean squares. These follow the `dim` mean gradients, without gaps for the matrices.
-        size_of_earlier_matrices = sum(rows * columns for start, rows, columns in self._matrices if start < begin)
-        shift = dim - size_of_earlier_matrices
-        return [mean_gradients, slice(begin + shift, end + shift)]
+        size_of_earlier_matrices = sum(height * width for start, height, width in self._matrices if start < begin)
+        mean_squares = _shifted_slice(mean_gradients, by=dim - size_of_earlier_matrices)
+        return [mean_gradients, mean_squares]
 
     def _non_matrix_columns(self, dim: int) -> list[slice]:
         """Return the parts of x that belong to no matrix."""
@@ -558,10 +568,23 @@ def _hidden_matrices(problem: Problem) -> tuple[tuple[int, int, int], ...]:
     return matrices
 
 
+def _without_block_numbers(name: str) -> str:
+    """Turn `blocks.3.mlp.weight` into `blocks.*.mlp.weight`, since the blocks of a deep network repeat their names.
+
+    The number of a single layer, as in `layers.3.weight`, stays. Only one further name follows it.
+    """
+    return re.sub(r"(?<=\.)\d+(?=\.\w+\.)", "*", name)
+
+
+def _shifted_slice(columns: slice, by: int) -> slice:
+    """Return the range of columns, moved to the right."""
+    return slice(columns.start + by, columns.stop + by)
+
+
 def _names_of_matrices(problem: Problem, matrices: Sequence[tuple[int, int, int]]) -> tuple[str, ...]:
-    """Return the names of the tensors that begin where one of the matrices `(begin, rows, columns)` does."""
+    """Return the tensor names of the matrices, each given as `(offset in the flat model, rows, columns)`."""
     matrix_begins = {begin for begin, _, _ in matrices}
-    tensor_begins = accumulate(problem.tensor_sizes, initial=0)
+    tensor_begins = accumulate(problem.tensor_sizes, initial=0)  # ends with the total size, which `zip` drops
     tensors = zip(problem.tensor_names, tensor_begins, strict=False)
     return tuple(name for name, begin in tensors if begin in matrix_begins)
 

@@ -78,11 +78,16 @@ class PrivateAlgorithm(SyncAlgorithm):
                 raise InputError(f"algorithm.{name}: missing. Set a clipping radius, because the noise depends on it")
 
     def secret_counts(self, setting: Setting) -> tuple[str, ...]:
-        """Return the counts that reveal how many records or workers were sampled (call it on a resolved instance)."""
-        if all(kind.rate == 1 for kind in self.plan(setting)):
+        """Return the names of the counters that would reveal how many records or workers were sampled.
+
+        Call it on a resolved instance.
+        """
+        samples_nothing = all(release.rate == 1 for release in self.plan(setting))
+        if samples_nothing:
             return ()
-        if self.unit == "record":
+        if self.unit == "record":  # all workers still compute and send
             return ("samples",)
+        # Only the sampled workers compute and send.
         return ("gradients", "samples", *TRAFFIC)
 
     async def begin(self, x0: torch.Tensor) -> torch.Tensor:
@@ -90,7 +95,7 @@ class PrivateAlgorithm(SyncAlgorithm):
         return x0[:1].clone() if self._common else await Mean(x0)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
-        """Return the weight of one unit, and the noise of every kind of release."""
+        """Return the largest weight of one protected record or user, and the noise of each kind of private output."""
         weight = Constant("unit weight", setting.unit_weight, f"largest weight of one {self.unit} in the objective")
         if setting.privacy is None:
             return (weight,)
@@ -121,11 +126,10 @@ class PrivateAlgorithm(SyncAlgorithm):
 
 
 def _noise_constants(privacy: Privacy, plan: tuple[Planned, ...]) -> list[Constant]:
-    """Return the noise multiplier z of each kind of release, for `check` to print.
+    """Return the noise multiplier z of each kind of private output (release), for `check` to print.
 
     If the scenario sets epsilon, the multipliers are calibrated to it. If it sets the multipliers instead, the result
-    ends with the epsilon that they spend. Each description continues the printed name and value, as in "epsilon 2, that
-    these spend at delta = 1e-05".
+    ends with the epsilon that they spend.
     """
     noise_multipliers = multipliers(privacy, plan)
     counts = {kind.name: kind.count for kind in plan}
@@ -139,6 +143,7 @@ def _noise_constants(privacy: Privacy, plan: tuple[Planned, ...]) -> list[Consta
     ]
     if privacy.epsilon is None and any(counts.values()):
         epsilon = spent(privacy, noise_multipliers, plan)
+        # This is printed below the multipliers, as in "epsilon 2, that these spend at delta = 1e-05".
         constants.append(Constant("epsilon", epsilon, f"that these spend at delta = {privacy.delta:g}"))
     return constants
 

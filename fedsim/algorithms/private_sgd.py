@@ -175,18 +175,22 @@ class DPSRM(PrivateAlgorithm):
         radius, times a distance if one is given, or infinity if the option is not set.
         """
         charge = Charge("gradient", rate=self.batch_rate)
-        a = 1.0 if k == 0 else self.momentum  # the weight of the new gradient in the estimate
+        new_weight = 1.0 if k == 0 else self.momentum
         await Spend(k, (charge,))
         record_weights = await Subsample(k, charge)
         per_layer = self.clipping == "per_layer"
-        # The release is `a gradient + (1 - a) difference`. `max_norm` bounds one record's part of it.
-        max_norm = a * radius(self.clip_grad)
-        g = a * f.clipped(s.x, Clip(radius(self.clip_grad), per_layer), weights=record_weights)
-        if a < 1:
+
+        # The update mixes a gradient with a gradient difference. `max_norm` bounds one record's part of it.
+        gradient_radius = radius(self.clip_grad)
+        max_norm = new_weight * gradient_radius
+        update = new_weight * f.clipped(s.x, Clip(gradient_radius, per_layer), weights=record_weights)
+        if new_weight < 1:
             difference_radius = radius(self.clip_diff, float(torch.linalg.vector_norm(s.x - s.x_before)))
-            max_norm += (1 - a) * difference_radius
-            g = g + (1 - a) * f.clipped(
-                s.x, Clip(difference_radius, per_layer), before=s.x_before, weights=record_weights
+            max_norm += (1 - new_weight) * difference_radius
+            difference_clip = Clip(difference_radius, per_layer)
+            # With `before`, `clipped` clips each record's gradient at x minus its gradient at the previous point.
+            update = update + (1 - new_weight) * f.clipped(
+                s.x, difference_clip, before=s.x_before, weights=record_weights
             )
-        v = (1 - a) * s.v + await Release(k, g, charge, max_norm)
+        v = (1 - new_weight) * s.v + await Release(k, update, charge, max_norm)
         return MomentumState(s.x - self.eta * (v + f.regular_gradient(s.x)), s.x, v)

@@ -106,10 +106,24 @@ class MOON(OnFeatures):
         return s.x
 
 
+def _nearest_centre_layer(centres: torch.Tensor, is_known: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the flat weights and the biases of a linear layer whose largest output marks the nearest centre.
+
+    The score of features z for a centre c is `-mean((z - c)^2)`. Apart from a term that all classes share, it is linear
+    in z: `2 mean(c z) - mean(c^2)`. A class without a known centre gets the huge distance `FAR`.
+    """
+    mean_squares = torch.where(is_known, centres.square().mean(1), FAR)
+    return 2 * centres.flatten() / centres.shape[1], -mean_squares
+
+
 def _linear_layer(problem: Problem, head: str) -> str:
-    """Return the name of the linear layer that gets the features: the head, or the layer after its dropout."""
+    """Return the name of the linear layer that gets the features: the head, or the layer after its dropout.
+
+    `predict: nearest` overwrites its weight and bias, so an error is raised unless both are trained parameters.
+    """
     assert problem.module is not None
     name = _first_active_layer(problem.module, head)
+    # The name is empty if the whole model is this one layer.
     needed = {f"{name}.{tensor}".lstrip(".") for tensor in ("weight", "bias")}
     if not needed.issubset(problem.tensor_names):
         raise InputError("algorithm.predict: nearest needs a trained linear head with a bias. Name it as head")
@@ -117,7 +131,11 @@ def _linear_layer(problem: Problem, head: str) -> str:
 
 
 def _first_active_layer(module: torch.nn.Module, head: str) -> str:
-    """Return the name of the first layer from the head onwards that changes its input in an evaluation, or "?"."""
+    """Return the name of the first layer from the head onwards that is not dropout, identity or flattening.
+
+    Those three leave the values as they are in evaluation mode. An empty `head` means the whole model. If there is no
+    such layer, the result is "?", which matches no parameter.
+    """
     passive_types = torch.nn.Dropout | torch.nn.Identity | torch.nn.Flatten
     prefix = f"{head}." if head else ""
     has_reached_head = False
@@ -208,20 +226,23 @@ class FedProto(OnFeatures):
         return [f"{self._linear}.{name}".lstrip(".") for name in names]
 
     def loss(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor, prototypes: torch.Tensor) -> torch.Tensor:
-        """Return the losses of the records. A class without a prototype has no distance."""
-        outputs, z = model(inputs, layer=self.head)
+        """Return each record's loss plus gamma times the mean squared distance of its features from a prototype.
+
+        `prototypes` has a row for each class: its mean features, and then 1, or 0 if the class has no prototype yet.
+        """
+        outputs, features = model(inputs, layer=self.head)
         centres, has_prototype = prototypes[labels, :-1], prototypes[labels, -1]
-        distance = (z.flatten(1) - centres).square().mean(1) * has_prototype
+        distance = (features.flatten(1) - centres).square().mean(1) * has_prototype
         return model.loss(outputs, labels) + self.gamma * distance
 
     def sums(self, model: Any, inputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-        """Return the sum of the features of each class, followed by its number of records."""
+        """Return `[classes, features + 1]`: for each class, the sum of its features and the number of its records."""
         if labels.is_floating_point() or labels.dim() > 1:
             raise InputError("algorithm: fedproto needs one class for each record. Use another method")
-        outputs, z = model(inputs, layer=self.head)
-        n_classes = max(2, outputs[0].numel())
-        membership = one_hot(labels, n_classes).to(z)
-        features_and_one = pad(z.flatten(1), (0, 1), value=1.0)  # the 1 counts the records
+        outputs, features = model(inputs, layer=self.head)
+        n_classes = max(2, outputs[0].numel())  # a binary classifier may have a single output
+        membership = one_hot(labels, n_classes).to(features)
+        features_and_one = pad(features.flatten(1), (0, 1), value=1.0)  # the 1 counts the records
         return membership.T @ features_and_one
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> PrototypeState:
@@ -245,16 +266,16 @@ class FedProto(OnFeatures):
         return (sums / sums[..., -1:].clamp(min=1),)
 
     async def exchange(self, s: PrototypeState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
-        """Add up the clients' mean features of each class.
+        """Return the sum of the clients' prototypes (their mean features of each class), and no state changes.
 
-        Their tensor is `[rows, classes, features + 1]`. The last number is 1 if the client has the class, and an attack
-        does not forge it.
+        The message is `[clients, classes, features + 1]`. Its last column is a flag, which is 1 if the client has the
+        class. An attack does not forge the flag.
         """
-        (means,) = message
+        (prototypes_and_flags,) = message
         if self._attacked:
-            means = await self._with_forged_features(means, s)
-        flat_sum = await Sum(means.flatten(1))
-        received_parts = (flat_sum.reshape(1, *means.shape[1:]),)
+            prototypes_and_flags = await self._with_forged_features(prototypes_and_flags, s)
+        flat_sum = await Sum(prototypes_and_flags.flatten(1))
+        received_parts = (flat_sum.reshape(1, *prototypes_and_flags.shape[1:]),)
         changed_state_fields: dict[str, torch.Tensor] = {}
         return received_parts, changed_state_fields
 
@@ -277,17 +298,13 @@ class FedProto(OnFeatures):
         return {"prototypes": to if s.prototypes is None else to.where(to[..., -1:] > 0, s.prototypes)}
 
     def local_model(self, s: PrototypeState, f: Oracle) -> torch.Tensor:
-        """Return the clients' models. With `predict: nearest`, their head is replaced to pick the nearest prototype.
-
-        The score of features z for a prototype c is `-mean((z - c)^2)`. Apart from a term that all classes share, it is
-        linear in z: `2 mean(c z) - mean(c^2)`. The last column of a prototype says whether any client has sent it. A
-        class without one gets the huge distance `FAR`.
-        """
+        """Return the clients' models. With `predict: nearest`, their head is replaced to pick the nearest prototype."""
+        client_models = s.own
         if self.predict == "head" or s.prototypes is None:
-            return s.own
-        x = s.own.clone()
-        centres = s.prototypes[0, :, :-1]
-        is_known = s.prototypes[0, :, -1] > 0
+            return client_models
+
+        centres = s.prototypes[0, :, :-1]  # the mean features of each class
+        is_known = s.prototypes[0, :, -1] > 0  # whether any client has sent the class
         weight_name, bias_name = self.of_head("weight", "bias")
         weight_columns = f.part(weight_name)
         bias_columns = f.part(bias_name)
@@ -295,9 +312,9 @@ class FedProto(OnFeatures):
         n_biases = bias_columns.stop - bias_columns.start
         if n_biases != len(centres) or n_weights != centres.numel():
             raise InputError("algorithm.predict: nearest needs a linear head with one output for each class")
-        mean_squares = torch.where(is_known, centres.square().mean(1), FAR)
-        x[:, weight_columns] = 2 * centres.flatten() / centres.shape[1]
-        x[:, bias_columns] = -mean_squares
+
+        x = client_models.clone()
+        x[:, weight_columns], x[:, bias_columns] = _nearest_centre_layer(centres, is_known)
         return x
 
     def models(self) -> Mapping[str, Model]:

@@ -82,22 +82,23 @@ class AllReduceSGD(Aggregating):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ModelState:
         """Start all nodes at the mean of their starting points.
 
-        Under attack, nodes with a common start (`_common`) keep it, because Byzantine nodes cannot forge a start that
-        all know. The mean is still exchanged then, and counts as cost.
+        Attackers could corrupt this mean. So under attack, nodes that already have the same point keep it. The mean is
+        still exchanged then, and counts as cost.
         """
         mean = await Mean(x0)
-        ignores_mean = self._attacked and self._common
+        has_common_start = self._common
+        ignores_mean = self._attacked and has_common_start
         x = (x0 if ignores_mean else mean).expand_as(x0).clone()
         return ModelState(x, self.optimiser.start(x))
 
     async def round(self, s: ModelState, k: int, f: Oracle, rng: Draws) -> ModelState:
-        """Run one round: one gradient, one all-reduce."""
+        """Average the gradients, then take a proximal step. `order: prox_first` steps first, and then averages."""
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         if self.order == "prox_first":
             return await self._average_proximal_steps(s, g, k, f)
-        mean, change = await self._mean_gradient(g, s, f)
-        x, moments = self._common_step(s, mean, k)
-        return ModelState(f.prox(x, self.eta), moments, change)
+        mean_gradient, memory_of_robust_rule = await self._mean_gradient(g, s, f)
+        x, moments = self._common_step(s, mean_gradient, k)
+        return ModelState(f.prox(x, self.eta), moments, memory_of_robust_rule)
 
     async def _average_proximal_steps(self, s: ModelState, g: torch.Tensor, k: int, f: Oracle) -> ModelState:
         """Let every node take a proximal step along its own gradient, and average the results."""
@@ -112,10 +113,14 @@ class AllReduceSGD(Aggregating):
     async def _mean_gradient(
         self, g: torch.Tensor, s: ModelState, f: Oracle
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Return the aggregate of the gradients, and the result that a robust rule remembers."""
+        """Return the aggregate of the gradients, and the result that a robust rule remembers.
+
+        Attacks, compressors and robust rules work on changes of the model. If there are any, the gradients are turned
+        into changes, and the aggregate is turned back into a gradient.
+        """
         if not self._sends_changes:
             return await Mean(g), None
-        # Rules and compressors depend on the length of a change, so they get the step `-eta g`. Attacks only need `-g`.
+        # Robust rules and compressors depend on the norm, so they get the real step `-eta g`. Attacks only need `-g`.
         length_matters = self.robust is not None or self.compress is not None
         factor = -self.eta if length_matters and self.eta != 0 else -1.0
         mean_change, remembered = await self._mean_change(factor * g, s, f)
@@ -134,8 +139,8 @@ class AllReduceSGD(Aggregating):
             return self.optimiser(s.x, mean_gradient, s.moments, k, self.eta)
 
         # All rows are equal, so the optimiser computes only the first one.
-        first_moments = None if s.moments is None else s.moments[:1]
-        x, moments = self.optimiser(s.x[:1], mean_gradient, first_moments, k, self.eta)
+        moments_of_first_row = None if s.moments is None else s.moments[:1]
+        x, moments = self.optimiser(s.x[:1], mean_gradient, moments_of_first_row, k, self.eta)
         n_rows = len(s.x)
         if n_rows == 1:
             return x, moments
@@ -146,9 +151,10 @@ class AllReduceSGD(Aggregating):
     async def _mean_change(
         self, changes: torch.Tensor, s: ModelState, f: Oracle
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Return the aggregate of the nodes' changes, and the copy of it that a robust rule gets in the next round.
+        """Return the aggregate of the nodes' changes, and a copy for the next round (None without a robust rule).
 
-        The copy lacks the personal layers, and is None without such a rule. The state keeps it as `s.change`.
+        A robust rule such as clipping uses the previous aggregate as its centre. The state keeps the copy as
+        `s.change`, without the personal layers, which are not aggregated.
         """
         previous_aggregate = changes.new_zeros(1, f.dim) if s.change is None else s.change
         aggregate = await self.mean(changes, f, previous_aggregate)
@@ -216,7 +222,7 @@ class DecentralizedSGD(WithUpdateRule):
         del x
         self._free_old_state(s)
         x = await Mix(after_prox) if self.order == "step_first" else after_prox
-        return HalfState(x=x, half=after_prox, moments=moments)
+        return HalfState(x=x, half=after_prox, moments=moments)  # metrics count the exact zeros of `half`
 
     def _free_old_state(self, s: HalfState) -> None:
         """Free the memory of the old models, unless a subclass overrides `round` and may still read them."""

@@ -41,17 +41,18 @@ ROBUST = ("clipped_gossip", "fltrust", "median_sgd")
 def _further_keys(s: Scales) -> dict[str, Space]:
     """Return the options that a search tunes for each built-in method, apart from step sizes that start at 1/L.
 
-    A list has the choices of an option, such as the paper's variants 2 and 1. `Around(start)` is a number that the
-    search scales from `start`, between `low` and `high`. It has the value `neutral` while the step size is searched.
-    `momentum=True` marks a momentum factor.
+    - A list has all the values to try.
+    - `Around(start, low=..., high=...)` tries multiples of `start` within the bounds.
+    - `neutral` is the value that the option has earlier, while the search only varies the step size.
+    - `momentum=True` marks a momentum factor.
     """
     around_one = Around(1.0)
-    up_to_one = Around(0.5, high=1.0)
+    half_up_to_one = Around(0.5, high=1.0)
     momentum = Around(0.0, high=0.99, momentum=True)
     small_count = Around(1, low=1, high=16)
     orders = ["atc", "semi_atc", "diging"]
     penalty = Around(s.penalty)
-    curvature = Around(math.sqrt(s.L * s.mu))
+    around_sqrt_L_mu = Around(math.sqrt(s.L * s.mu))
     proximal_strength = Around(s.L / 100, neutral=0.0)
     smoothness = Around(s.L, low=min(s.mu, s.L))
     probe_distance = Around(0.01)
@@ -72,8 +73,8 @@ def _further_keys(s: Scales) -> dict[str, Space]:
         "sign_sgd": {"momentum": momentum},
         "admm": {"penalty": penalty},
         "dlm": {"penalty": penalty},
-        "choco_sgd": {"gamma": up_to_one},
-        "beer": {"gamma": up_to_one},
+        "choco_sgd": {"gamma": half_up_to_one},
+        "beer": {"gamma": half_up_to_one},
         "moon": {"gamma": Around(1.0, neutral=0.0)},
         "fedproto": {"gamma": Around(1.0, neutral=0.0)},
         "dp_gd": {"clip_grad": around_one},
@@ -83,11 +84,11 @@ def _further_keys(s: Scales) -> dict[str, Space]:
         "deepstorm": {"beta": Around(0.8, high=1.0)},
         "proxskip": {"probability": Around(1.0, low=1 / 16, high=1.0)},
         "lt_admm": {"penalty": penalty, "local_steps": small_count},
-        "lead": {"gamma": Around(1.0, high=1.0), "alpha": up_to_one},
-        "cdproxsgt": {"gamma_x": up_to_one, "gamma_y": up_to_one},
+        "lead": {"gamma": Around(1.0, high=1.0), "alpha": half_up_to_one},
+        "cdproxsgt": {"gamma_x": half_up_to_one, "gamma_y": half_up_to_one},
         "dfedavg": {"local_steps": small_count, "momentum": momentum},
         "clipped_gossip": {"radius": around_one},
-        "dual_diffusion": {"dual": curvature},
+        "dual_diffusion": {"dual": around_sqrt_L_mu},
         "adom_plus": {"problem.L": smoothness, "multi_consensus": [False, True]},
         "dadao": {"problem.L": smoothness},
         "fedavgm": {"server.step": around_one, "server.momentum": Around(0.5, high=0.99, neutral=0.0, momentum=True)},
@@ -99,9 +100,9 @@ def _further_keys(s: Scales) -> dict[str, Space]:
         "fedadam": {"server.step": Around(0.03)},
         "fedprox": {"gamma": proximal_strength},
         "scaffold": {"option": [2, 1]},
-        "feddyn": {"alpha": curvature},
+        "feddyn": {"alpha": around_sqrt_L_mu},
         "fednl": {"option": [2, 1]},
-        "dane": {"mu": curvature, "eta": around_one},
+        "dane": {"mu": around_sqrt_L_mu, "eta": around_one},
         "fltrust": {"alpha": around_one},
         "median_sgd": {"tau": around_one},
         "fednest": {"beta": Around(1 / s.L), "smoothness": Around(s.L)},
@@ -110,7 +111,7 @@ def _further_keys(s: Scales) -> dict[str, Space]:
         "fedavg_ft": {"tune_steps": Around(10, low=1, high=100)},
         "fedrep": {"personal": Around(10, low=1, high=100)},
         "ifca": {"clusters": Around(2, low=1, high=16)},
-        "fedasync": {"mixing": up_to_one, "staleness": Around(0.5)},
+        "fedasync": {"mixing": half_up_to_one, "staleness": Around(0.5)},
         "fedbuff": {"server_step": around_one, "buffer": Around(4, low=1), "staleness": Around(0.5)},
         "dp_srm": clipping_radii | {"momentum": Around(0.1, high=1.0)},
         "diff2_gd": clipping_radii,
@@ -133,7 +134,7 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
 
     - all step sizes, which start at 1/L;
     - the options that `_further_keys` lists for this built-in method, or for the one that the class inherits from;
-    - all other real numbers that have no default.
+    - all other real numbers that have no default. If the space is still empty, the first counts as a step size.
 
     Args:
         cls: the class of the method.
@@ -216,7 +217,7 @@ def is_real(cls: type, key: str) -> bool:
 
 
 def _builtin_kind(cls: type) -> str:
-    """Return the kind of the nearest class of fedsim among the bases, or an empty text."""
+    """Return the `kind` of the built-in method that `cls` is or inherits from, or "" if there is none."""
     for base in cls.__mro__:
         if base.__module__.startswith("fedsim.") and "kind" in vars(base):
             return vars(base)["kind"]

@@ -98,19 +98,22 @@ class SAGA(_Estimator):
         assert memory is not None
         minibatch = f.sample(batch or ONE, rng)
         assert minibatch is not None
-        # Each node has the last gradient of every record, followed by their mean.
-        table = memory.clone()
-        estimate = memory[:, -1].clone()
+        # A node's table has the last gradient of every record, followed by their mean.
+        old_table = memory
+        new_table = old_table.clone()
+        mean_slot = -1
+        estimate = old_table[:, mean_slot].clone()
+        batch_size = minibatch.indices.shape[1]
         rows = torch.arange(len(x), device=x.device)
-        for place in range(minibatch.indices.shape[1]):
+        for place in range(batch_size):
             indices = minibatch.indices[:, place : place + 1]
             g = f.gradient(x, Minibatch(indices, np.ones(indices.shape)))
             record = torch.from_numpy(indices[:, 0]).to(x.device)
             # The estimate uses the old table. The mean uses the new one, since a record may be drawn twice.
-            estimate += (g - memory[rows, record]) / minibatch.indices.shape[1]
-            table[:, -1] += (g - table[rows, record]) / _column(f.records, x)
-            table[rows, record] = g
-        return estimate, table
+            estimate += (g - old_table[rows, record]) / batch_size
+            new_table[:, mean_slot] += (g - new_table[rows, record]) / _column(f.records, x)
+            new_table[rows, record] = g
+        return estimate, new_table
 
 
 @dataclass(frozen=True)

@@ -80,7 +80,7 @@ class ZORankSGD(SyncAlgorithm):
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Rank random points near the model, and step towards the better ones."""
         n_points = self.m
-        n_best = self.k  # only the order of so many best points is known
+        n_best = self.k  # the paper's k, not the round: the oracle only ranks the k best points
         distance = self.mu
         project_onto_box = f.inside
         rows, dim = s.x.shape

@@ -56,13 +56,15 @@ PART_ON_GPU = 1 << 25
 
 
 def parts(rows: torch.Tensor) -> Iterator[slice]:
-    """Yield ranges of the columns of `rows [rows, dim]`, to compute new rows from old ones part by part.
+    """Yield slices that split the columns of a tensor `[rows, dim]` into chunks.
 
-    Intermediate results then need little memory. The results of elementwise operations do not depend on the ranges.
+    An elementwise computation can work through them one by one. It then gives the same result, with little memory for
+    intermediate values.
     """
     numbers_per_part = PART if rows.device.type == "cpu" else PART_ON_GPU
     n_rows = max(len(rows), 1)
-    width = max(numbers_per_part // n_rows, 1 << 10)
+    min_width = 1024
+    width = max(numbers_per_part // n_rows, min_width)
     dim = rows.shape[1]
     return (slice(begin, min(begin + width, dim)) for begin in range(0, dim, width))
 
@@ -221,12 +223,13 @@ def _fits_kernel(x: torch.Tensor, g: torch.Tensor, step: float) -> bool:
     return all(tensor.is_contiguous() and not tensor.requires_grad for tensor in (x, g))
 
 
-def _descended_by_kernel(x: torch.Tensor, g: torch.Tensor, step: float, reuse: bool) -> torch.Tensor:
-    """Return `x - step * g` from a single compiled pass. With `reuse`, it overwrites x."""
-    # NumPy asks the system for huge pages, which are much faster to obtain.
-    out = x if reuse else torch.from_numpy(empty_array(tuple(x.shape), x.numpy().dtype))
+def _descended_by_kernel(x: torch.Tensor, g: torch.Tensor, step: float, in_place: bool) -> torch.Tensor:
+    """Return `x - step * g` from a single compiled pass. With `in_place`, it overwrites x."""
+    # Unlike `torch.empty`, a NumPy array asks the system for huge memory pages, which are much faster to obtain.
+    out = x if in_place else torch.from_numpy(empty_array(tuple(x.shape), x.numpy().dtype))
     x_values, g_values, out_values = (tensor.view(-1).numpy() for tensor in (x, g, out))
-    _descend(x_values, g_values, x_values.dtype.type(step), out_values)
+    step_in_precision_of_x = x_values.dtype.type(step)
+    _descend(x_values, g_values, step_in_precision_of_x, out_values)
     return out
 
 

@@ -169,18 +169,22 @@ else:
 
 
 def by_round(part: Any, rounds: int) -> dict[str, Callable[[int], Any]]:
-    """Return the scheduled fields of a component, by name, as functions of the round."""
+    """Return a function of the round for each field of the dataclass `part` that has a schedule, by name.
+
+    For a schedule or a list of values, the function gives that round's number. For a nested dataclass with schedules,
+    such as an optimiser, it gives a copy of that dataclass with the round's numbers.
+    """
     if not is_dataclass(part):
         return {}
     functions: dict[str, Callable[[int], Any]] = {}
-    for declared in fields(part):
-        value = getattr(part, declared.name, None)
+    for option in fields(part):
+        value = getattr(part, option.name, None)
         if isinstance(value, Schedule | Listed):
-            functions[declared.name] = partial(value.value, rounds=rounds)
+            functions[option.name] = partial(value.value, rounds=rounds)
             continue
         inner_schedules = by_round(value, rounds)  # of a component such as an optimiser
         if inner_schedules:
-            functions[declared.name] = partial(_in_round, value, inner_schedules)
+            functions[option.name] = partial(_in_round, value, inner_schedules)
     return functions
 
 
@@ -189,9 +193,9 @@ def _in_round(part: Any, changing: dict[str, Callable[[int], Any]], k: int) -> A
 
 
 def largest(part: Any, rounds: int) -> dict[str, Any]:
-    """Return the largest value of each scheduled field of a component, by name.
+    """Return the largest value of each field of the dataclass `part` that has a schedule, by name.
 
-    A field may be a component with schedules itself, such as an optimiser. It gives a copy with its largest values.
+    For a nested dataclass with schedules, such as an optimiser, the entry is a copy of it with its largest values.
     """
     maxima = {}
     scheduled_names = by_round(part, rounds).keys()

@@ -120,8 +120,12 @@ class Answer:
 
 
 def certify(case: Case) -> Answer:
-    """Search for a proof of convergence, and for the problem and network on which the method is slowest."""
-    proved_speed = case.speed()
+    """Search for a proof of convergence, and for the problem and network on which the method is slowest.
+
+    The speed is the best rate of convergence that can be proved. The growth is the factor by which a round changes the
+    distance on the slowest problem found. Without a proof, the advice lists changes that have one.
+    """
+    proved_speed = case.speed()  # searches for the proof
     worst_growth, worst_scenario = _slowest_instance(case)
     if proved_speed is None:
         advice = tuple(_certified_instead(case))
@@ -155,6 +159,7 @@ def try_quick_proof(p: Prepared) -> Answer | None:
         return None
     if _takes_too_long(case):
         return None
+
     digits = DIGITS if isinstance(case, RoundCase) else 2  # proofs for asynchronous methods take ten times as long
     try:
         inequalities = case.proof_inequalities()
@@ -170,8 +175,8 @@ def _takes_too_long(case: Case) -> bool:
     """Return whether a synchronous method's recursion is so large that a proof may take more than two seconds."""
     if not isinstance(case, RoundCase):
         return False
-    disagreement_matrix = case.disagreement.transition
-    n_states_and_inputs = disagreement_matrix.shape[1]
+    # The transition matrix of the nodes' disagreement has a column for each state and each input of a round.
+    n_states_and_inputs = case.disagreement.transition.shape[1]
     return n_states_and_inputs > MAX_QUICK_SIZE
 
 
@@ -224,8 +229,12 @@ def _short(rate: float) -> str:
 
 
 def _scenario(case: RoundCase, rate: float, curvatures: Any, mixing: Any) -> dict[str, Any]:
-    """Return an instance as a scenario with enough rounds to show its rate."""
-    sections = quadratics(case.method, curvatures, mixing if "W" in case.assumptions.spectrum else None)
+    """Return a scenario with this quadratic problem and mixing matrix, and enough rounds to show `rate`.
+
+    `rate` is the factor by which a round changes the distance to the minimiser.
+    """
+    uses_mixing = "W" in case.assumptions.spectrum
+    sections = quadratics(case.method, curvatures, mixing if uses_mixing else None)
     # The bounds keep the horizon finite for rates near 0 and near 1.
     change_per_round = max(abs(math.log(max(rate, 1e-9))), 1e-3)
     rounds = math.ceil(TARGET_LOG_CHANGE / change_per_round)

@@ -102,7 +102,7 @@ class Case(ABC):
     def with_parameter(self, key: str, value: float) -> Self:
         """Return a copy of this case in which the method's parameter `key` has another value.
 
-        The copy keeps the problems and networks, which `with_run` carries over to the changed run.
+        The assumptions about the problems and the networks stay the same.
 
         Raises:
             InputError: the value is outside the range of the parameter.
@@ -152,6 +152,7 @@ class RoundCase(Case):
         if changing:
             disagreement = replace(disagreement, tied_pairs=())
         stays_at_optimum = rests_at_optimum(mean, disagreement, eigenvalue_ranges, changing)
+
         compresses = any(operator.kind == "error" for operator in later_round.operators)
         if compresses and not stays_at_optimum:
             raise Unsupported(
@@ -159,14 +160,10 @@ class RoundCase(Case):
                 "compressor is unbounded. Use compress: identity"
             )
         L, mu = _curvature(p)
-        return cls(
-            p,
-            Assumptions(
-                L, mu, spectrum=eigenvalue_ranges, changing=changing, minimiser_is_fixed_point=stays_at_optimum
-            ),
-            mean,
-            disagreement,
+        assumptions = Assumptions(
+            L, mu, spectrum=eigenvalue_ranges, changing=changing, minimiser_is_fixed_point=stays_at_optimum
         )
+        return cls(p, assumptions, mean, disagreement)
 
     def proof_inequalities(self) -> RoundInequalities:
         """Return the inequalities of the fastest proof."""
@@ -341,19 +338,19 @@ def read(p: Prepared, changing: bool = False) -> Case:
 
 def _recursions_and_intervals(p: Prepared) -> tuple[Recursion, Recursion, dict[str, tuple[Fraction, Fraction]]]:
     """Return the recursions of a run's first and later rounds, and the eigenvalue interval of each of its matrices."""
-    spectrum = {}
+    eigenvalue_ranges = {}
     if p.setting.mixing is not None:
         p.setting.require("certify", "symmetric mixing")
-        spectrum["W"] = p.setting.mixing_eigenvalues
+        eigenvalue_ranges["W"] = p.setting.mixing_eigenvalues
     assert isinstance(p.algorithm, SyncAlgorithm)
     # Nodes with the same number of neighbours behave alike, so one of them is enough.
     _, representatives = np.unique(_degrees(p), return_index=True)
-    first, later = extract(p.algorithm, p.problem, representatives.tolist(), p.setting.common_start)
-    if any(operator.kind == "laplacian" for operator in later.operators):
-        spectrum["laplacian"] = p.setting.laplacian_eigenvalues
+    first_rounds, later_round = extract(p.algorithm, p.problem, representatives.tolist(), p.setting.common_start)
+    if any(operator.kind == "laplacian" for operator in later_round.operators):
+        eigenvalue_ranges["laplacian"] = p.setting.laplacian_eigenvalues
     # `_bound` rounds outwards to fractions, so that the intervals contain the computed eigenvalues.
-    intervals = {kind: (_bound(low, side=-1), _bound(high, side=1)) for kind, (low, high) in spectrum.items()}
-    return first, later, intervals
+    intervals = {kind: (_bound(low, side=-1), _bound(high, side=1)) for kind, (low, high) in eigenvalue_ranges.items()}
+    return first_rounds, later_round, intervals
 
 
 def _event_network(p: Prepared, L: Fraction, mu: Fraction) -> events.Network:

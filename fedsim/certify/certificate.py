@@ -53,41 +53,41 @@ def fastest(inequalities: Inequalities, above: Fraction = SLOWEST, digits: int =
 
 
 def _solutions_by_bisection(
-    inequalities: Inequalities, above: Fraction, digits: int
+    inequalities: Inequalities, min_speed: Fraction, digits: int
 ) -> list[tuple[Fraction, NDArray[np.float64]]]:
     """Search for the largest speed of convergence at which the inequalities have a solution in floats.
 
-    The search bisects the logarithm of the speed, from the lower end `above` to `inequalities.limit`. Return each speed
-    that had a solution, with that solution `theta`, slowest first.
+    The search bisects the logarithm of the speed, between `min_speed` and `inequalities.limit`. Return each speed that
+    had a solution, with the multipliers that solve the inequalities, slowest first.
     """
-    rounded = inequalities.rounded()
+    float_inequalities = inequalities.rounded()
     solver = Solver()
-    theta = _multipliers_for(above, rounded, solver)
-    if theta is None:
+    multipliers = _multipliers_for(min_speed, float_inequalities, solver)
+    if multipliers is None:
         return []
-    solutions = [(above, theta)]
-    low = math.log(above)  # a provable speed
-    high = math.log(inequalities.limit)  # an unprovable speed
-    while high - low > 10.0**-digits:
-        middle = (low + high) / 2
+    solutions = [(min_speed, multipliers)]
+    log_provable = math.log(min_speed)
+    log_unprovable = math.log(inequalities.limit)
+    while log_unprovable - log_provable > 10.0**-digits:
+        middle = (log_provable + log_unprovable) / 2
         speed = _rounded_down(math.exp(middle), digits)
-        theta = _multipliers_for(speed, rounded, solver)
-        if theta is None:
-            high = middle
+        multipliers = _multipliers_for(speed, float_inequalities, solver)
+        if multipliers is None:
+            log_unprovable = middle
         else:
-            low = middle
-            solutions.append((speed, theta))
+            log_provable = middle
+            solutions.append((speed, multipliers))
     return solutions
 
 
-def _multipliers_for(speed: Fraction, rounded: Inequalities, solver: Solver) -> NDArray[np.float64] | None:
-    """Return multipliers that satisfy the inequalities at this speed in floating point, or None if none are found."""
+def _multipliers_for(speed: Fraction, float_inequalities: Inequalities, solver: Solver) -> NDArray[np.float64] | None:
+    """Return multipliers that prove this rate of convergence (`speed`) in floats, or None if none are found."""
     try:
         with np.errstate(over="raise"):
-            blocks = _blocks(rounded, float(speed))
+            matrix_blocks = _blocks(float_inequalities, float(speed))
     except FloatingPointError:  # for example, if a step size is 1e300
         return None
-    return solver.solve(blocks)
+    return solver.solve(matrix_blocks)
 
 
 def _rounded_down(speed: float, digits: int) -> Fraction:
@@ -97,23 +97,23 @@ def _rounded_down(speed: float, digits: int) -> Fraction:
 
 
 def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64]]:
-    """Return the input of the solver: one array `[k, m, m]` for each matrix that must be positive definite.
+    """Return the input of the solver: an array `[unknowns, m, m]` for each matrix that must be positive definite.
 
-    Such a matrix is `sum_k theta_k block[k]`, with k unknown numbers theta. Each multiplier is an unknown matrix, and
-    owns one theta for each element of its basis. `multiplier.forms` gives its term in each inequality for this speed of
-    convergence. Further blocks constrain the multipliers themselves.
+    Such a matrix is `sum_k theta[k] block[k]`, with unknown numbers theta. A multiplier is an unknown matrix, with one
+    theta for each element of its basis. Its `forms` give its term in each inequality, for this speed of convergence.
+    Its `cone` may constrain it, for example to be positive, which gives further blocks.
     """
     multipliers = list(inequalities.multipliers(speed))
-    ends = np.cumsum([0, *(len(multiplier.basis) for multiplier in multipliers)])
-    n_coefficients = ends[-1]
-    inequality_blocks = [np.zeros((n_coefficients, size, size)) for size in inequalities.sizes]
+    offsets = np.cumsum([0, *(len(multiplier.basis) for multiplier in multipliers)])
+    n_unknowns = offsets[-1]
+    inequality_blocks = [np.zeros((n_unknowns, size, size)) for size in inequalities.sizes]
     cone_blocks = []
-    for multiplier, begin, end in zip(multipliers, ends, ends[1:], strict=False):
+    for multiplier, begin, end in zip(multipliers, offsets, offsets[1:], strict=False):
         basis = multiplier.basis.astype(float)
         for inequality, form in multiplier.forms.items():
             inequality_blocks[inequality][begin:end] = form(basis)
         for constraint in _cone_constraints(multiplier.cone, basis):
-            block = np.zeros((n_coefficients, *constraint.shape[1:]))
+            block = np.zeros((n_unknowns, *constraint.shape[1:]))
             block[begin:end] = constraint
             cone_blocks.append(block)
     return [*inequality_blocks, *cone_blocks]

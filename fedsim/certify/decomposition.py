@@ -79,18 +79,23 @@ def _recursion_of_mean(first: Recursion, later: Recursion) -> ExactRecursion:
     """Return the minimal recursion of the nodes' mean, from those of the first and of the later rounds."""
     factors = {"W": 1, "mean": 1, "laplacian": 0}  # by which each kind of communication multiplies the mean
     # These masks mark the states that are known to be 0 before and after the rounds. In the mean, there are none.
-    no_states = np.zeros_like(later.is_shared)
-    not_x0 = no_states[:1]  # x0 is the only state before the first rounds
+    none_is_zero = np.zeros_like(later.is_shared)
+    x0_is_zero = none_is_zero[:1]  # False, for the only state before the first rounds
     return _minimal_recursion(
-        _substituted(first, factors, zero_before=not_x0, zero_after=no_states),
-        _substituted(later, factors, zero_before=no_states, zero_after=no_states),
+        _substituted(first, factors, zero_before=x0_is_zero, zero_after=none_is_zero),
+        _substituted(later, factors, zero_before=none_is_zero, zero_after=none_is_zero),
     )
 
 
 def _recursion_of_disagreement(first: Recursion, later: Recursion, spectrum: dict[str, Interval]) -> ExactRecursion:
-    """Return the minimal recursion of the nodes' deviations from their mean, for the eigenvalues in `spectrum`."""
-    # An average removes all disagreement, and a matrix with a single eigenvalue multiplies it by that number.
-    factors = {"mean": 0} | {kind: low for kind, (low, high) in spectrum.items() if low == high}
+    """Return the recursion of the nodes' deviations from their mean, with as few states as possible.
+
+    `first` describes the first rounds together, and `later` each round after them. `spectrum` has the interval of the
+    eigenvalues of each mixing matrix, by its name.
+    """
+    # A matrix with a single eigenvalue multiplies the disagreement by that number.
+    single_eigenvalues = {matrix_name: low for matrix_name, (low, high) in spectrum.items() if low == high}
+    factors = {"mean": 0} | single_eigenvalues  # an average removes all disagreement
     # A state that is equal on all nodes has the disagreement 0.
     equal_at_start = first.is_shared
     equal_between_rounds = later.is_shared
@@ -116,7 +121,9 @@ def _substituted(
     unknown_operators = tuple(operator for operator in exact.operators if operator.kind not in known)
     # The new coordinates are the states and the results of the unknown operators.
     old_from_new = _substitution(recursion, arguments, known, zero_before)
-    return replace(exact, operators=unknown_operators).in_coordinates(old_from_new, exact.transition @ old_from_new)
+    new_transition = exact.transition @ old_from_new  # [states, states + unknown operators]
+    without_known_operators = replace(exact, operators=unknown_operators)
+    return without_known_operators.in_coordinates(old_from_new, new_transition)
 
 
 def _in_fractions(recursion: Recursion) -> ExactRecursion:
@@ -127,12 +134,10 @@ def _in_fractions(recursion: Recursion) -> ExactRecursion:
     n_states = len(recursion.transition)
     argument_value_pairs = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
     rows, tolerance = fractions(np.vstack([recursion.transition, recursion.output, *argument_value_pairs]))
-    exact_pairs = rows[n_states + 1 :]
+    exact_pairs = rows[n_states + 1 :]  # they follow the transition's rows and the one row of the output
     arguments, values = exact_pairs[0::2], exact_pairs[1::2]
     operators = tuple(
-        Operator(
-            operator.kind, argument, value, delta=intended_fraction(operator.delta)
-        )  # `intended_fraction` turns a float into a fraction
+        Operator(operator.kind, argument, value, delta=intended_fraction(operator.delta))
         for operator, argument, value in zip(recursion.operators, arguments, values, strict=True)
     )
     return ExactRecursion(transition=rows[:n_states], output=rows[n_states], operators=operators, tolerance=tolerance)
@@ -149,6 +154,7 @@ def _substitution(
         is_absent: one flag for each state, which marks it as 0.
     """
     n_states = len(recursion.is_shared)  # `is_shared` has one flag for each state
+    # Rows: [states | results of all operators]. Columns: [states | results of the operators that are not `known`].
     unknown = [place for place, operator in enumerate(recursion.operators) if operator.kind not in known]
     matrix = zeros(n_states + len(recursion.operators), n_states + len(unknown))
     state_rows, result_rows = matrix[:n_states], matrix[n_states:]  # views
@@ -166,7 +172,8 @@ def _substitution(
 def _minimal_recursion(first: ExactRecursion, later: ExactRecursion) -> ExactRecursion:
     """Return the recursion of the `later` rounds with as few states and inputs as possible.
 
-    `first` leads from x0 to the state where `later` begins. Numbers below `tolerance` count as 0.
+    `first` leads from x0 to the state where `later` begins. The result also lists its `tied_pairs`: pairs of states u
+    and v that always satisfy `v = W u` for a mixing matrix W.
     """
     tolerance = max(first.tolerance, later.tolerance)
     x0_and_nonzero_inputs = np.concatenate([[True], _nonzero_inputs(first, identity(1))])  # a mask of columns
@@ -190,6 +197,7 @@ def _reachable_part(recursion: ExactRecursion, starts: Exact, tolerance: Fractio
     basis, is_nonzero_input = _reachable(recursion, starts, tolerance)
     input_selection = identity(len(is_nonzero_input))[:, is_nonzero_input]
     old_from_new = _block_diagonal(basis, input_selection)
+    # The new transition solves `basis @ next_in_basis = transition @ old_from_new`.
     next_in_basis = _solved(basis, recursion.transition @ old_from_new, tolerance)
     return recursion.in_coordinates(old_from_new, next_in_basis), basis
 
@@ -204,37 +212,39 @@ def _observable_part(recursion: ExactRecursion, tolerance: Fraction) -> tuple[Ex
     right_inverse = _solved(projection, identity(len(projection)), tolerance)
     n_inputs = recursion.transition.shape[1] - recursion.n_states
     old_from_new = _block_diagonal(right_inverse, identity(n_inputs))
-    return recursion.in_coordinates(old_from_new, projection @ recursion.transition @ old_from_new), projection
+    reduced_transition = projection @ recursion.transition @ old_from_new
+    return recursion.in_coordinates(old_from_new, reduced_transition), projection
 
 
-def _reachable(direction: ExactRecursion, starts: Exact, tolerance: Fraction) -> tuple[Exact, NDArray[np.bool_]]:
+def _reachable(recursion: ExactRecursion, starts: Exact, tolerance: Fraction) -> tuple[Exact, NDArray[np.bool_]]:
     """Return a basis of the states that rounds reach from the columns `starts`, and which inputs can be nonzero.
 
-    `direction.transition` maps the states and the inputs of a round to the next states. Numbers below `tolerance` count
+    `recursion.transition` maps the states and the inputs of a round to the next states. Numbers below `tolerance` count
     as 0.
     """
-    from_states, from_inputs = np.hsplit(direction.transition, [direction.n_states])
+    from_states, from_inputs = np.hsplit(recursion.transition, [recursion.n_states])
     space = invariant_space(from_states, starts, tolerance)
-    is_nonzero = np.zeros(0, bool)
+    is_nonzero = np.zeros(0, bool)  # equals no real mask, so the first pass cannot end the loop if there are inputs
     # Nonzero inputs enlarge the space, and a larger space can make further inputs nonzero.
     while True:
-        now_nonzero = _nonzero_inputs(direction, space)
+        now_nonzero = _nonzero_inputs(recursion, space)
         if np.array_equal(is_nonzero, now_nonzero):
             return space, is_nonzero
         is_nonzero = now_nonzero
         space = invariant_space(from_states, np.hstack([space, from_inputs[:, is_nonzero]]), tolerance)
 
 
-def _observable(direction: ExactRecursion, tolerance: Fraction) -> Exact:
+def _observable(recursion: ExactRecursion, tolerance: Fraction) -> Exact:
     """Return rows that span the states that an operator or the output can see, now or in a later round.
 
-    Numbers below `tolerance` are rounding errors, and count as 0.
+    With the rows C that they read and the transition A, this is the span of `C, C A, C A^2, ...`. Numbers below
+    `tolerance` are rounding errors, and count as 0.
     """
-    operator_rows = [row for operator in direction.operators for row in (operator.argument, operator.value)]
-    seen = np.stack([direction.output, *operator_rows])
+    operator_rows = [row for operator in recursion.operators for row in (operator.argument, operator.value)]
+    seen = np.stack([recursion.output, *operator_rows])
     # The columns of the states come before those of the inputs.
-    transition = direction.transition[:, : direction.n_states]
-    seen_states = seen[:, : direction.n_states]
+    transition = recursion.transition[:, : recursion.n_states]
+    seen_states = seen[:, : recursion.n_states]
     # `invariant_space` works with columns, so the rows are transposed and back.
     columns = invariant_space(transition.T, seen_states.T, tolerance)
     return columns.T
@@ -248,7 +258,8 @@ def _pairs_tied_by_mixing(first: ExactRecursion, later: ExactRecursion) -> Itera
     """
     n_states, n_states_and_inputs = later.transition.shape
     states = identity(n_states_and_inputs)[:n_states]
-    # The change of each state in a later round, next to its value after the first rounds.
+    # Row i has the change of state i in a later round, next to its value after the first rounds. Two combinations of
+    # the states are tied if one of them collects arguments of the matrix, and the other the corresponding results.
     changes = np.hstack([later.transition - states, first.transition])
     for kind in ("W", "laplacian"):
         later_arguments, later_values = _rows_of_operators(later, kind)
@@ -264,11 +275,14 @@ def _pairs_tied_by_mixing(first: ExactRecursion, later: ExactRecursion) -> Itera
 def _matching_combinations(
     changes: Exact, arguments: Exact, values: Exact, tolerance: Fraction
 ) -> Iterator[tuple[Exact, Exact]]:
-    """Yield a basis of the pairs (a, b) with `a @ changes = c @ arguments` and `b @ changes = c @ values` for some c.
+    """Yield a basis of the pairs (a, b) with `a @ changes = c @ arguments` and `b @ changes = c @ values`.
 
-    Numbers below `tolerance` count as 0.
+    `changes` has a row for each state. `arguments` and `values` have a row for each product with a mixing matrix: its
+    input and its result. So the combination a of the states collects inputs, and b their results, with the same weights
+    c. Numbers below `tolerance` count as 0.
     """
     size = len(changes)
+    # Both conditions together are `[a, b, c] @ equations = 0`.
     equations = np.vstack([_block_diagonal(changes, changes), -np.hstack([arguments, values])])
     for a_b_c in null_space(equations.T, tolerance).T:
         yield a_b_c[:size], a_b_c[size : 2 * size]
@@ -283,8 +297,8 @@ def _rows_of_operators(direction: ExactRecursion, kind: str) -> tuple[Exact, Exa
 def _nonzero_inputs(recursion: ExactRecursion, state_basis: Exact) -> NDArray[np.bool_]:
     """Return for each operator whether its result can be nonzero, if the state is in the span of `state_basis`.
 
-    These results are the inputs of the recursion. Gradients and compression errors can always be nonzero. Mixing maps
-    0 to 0. So does a subgradient, since nodes that apply the prox to the same point get the same one.
+    The results of gradients and compression errors can always be nonzero. Mixing needs a nonzero argument for that. So
+    does a subgradient: if the nodes do not disagree on the point of a prox, they do not disagree on its result.
     """
     count = len(recursion.operators)
     state_columns = np.ones(state_basis.shape[1], bool)
@@ -329,8 +343,8 @@ def rests_at_optimum(
 def _mean_stays_at_optimum(mean: ExactRecursion) -> bool:
     """Return whether every optimum is a fixed point of the recursion of the nodes' mean.
 
-    An optimum is a linear combination of two cases: any point with a zero gradient, and (with a composite term) a
-    gradient that cancels the subgradient. The recursion is linear, so 1 stands for any vector.
+    At an optimum, `gradient + subgradient = 0`. The recursion is linear and treats all coordinates alike, so two tests
+    with numbers suffice: the point 1 with both terms 0, and the point 0 with the terms -1 and 1.
     """
     if not _has_fixed_point(mean, point=1, gradient=0, subgradient=0, eigenvalues={}):
         return False
@@ -339,12 +353,16 @@ def _mean_stays_at_optimum(mean: ExactRecursion) -> bool:
 
 
 def _nodes_can_agree(disagreement: ExactRecursion, spectrum: dict[str, Interval], changing: bool) -> bool:
-    """Return whether there is a fixed point with equal models (disagreement 0), although the gradients differ.
+    """Return whether there is a fixed point with equal models, although the nodes' gradients differ.
 
-    For a constant matrix, the fixed point may depend on the eigenvalues. It is a quotient of polynomials in them, so a
-    few samples suffice. For `changing` matrices, one fixed point must fit all, so no eigenvalue may be assumed.
+    The recursion describes deviations from the nodes' mean. So equal models are `point=0`, and different gradients are
+    `gradient=1`.
     """
-    samples = _sample_eigenvalues(disagreement, {} if changing else spectrum)  # `{}` gives one empty sample
+    if changing:  # one fixed point must fit all matrices, so no eigenvalue may be assumed
+        return _has_fixed_point(disagreement, point=0, gradient=1, subgradient=0, eigenvalues={})
+
+    # The fixed point may depend on the eigenvalues. It is a rational function of them, so a few samples suffice.
+    samples = _sample_eigenvalues(disagreement, spectrum)
     return all(
         _has_fixed_point(disagreement, point=0, gradient=1, subgradient=0, eigenvalues=sample) for sample in samples
     )
@@ -353,8 +371,8 @@ def _nodes_can_agree(disagreement: ExactRecursion, spectrum: dict[str, Interval]
 def _sample_eigenvalues(recursion: ExactRecursion, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
     """Yield a grid of eigenvalues within `spectrum`, each point as `{name of the matrix: eigenvalue}`.
 
-    The recursion has a fixed point if a certain polynomial in the eigenvalues is 0. If that holds at `degree + 1`
-    values, it holds in the whole interval.
+    The linear equations of a fixed point are solvable if some of their determinants are 0. These are polynomials in the
+    eigenvalues. A polynomial that is 0 at `degree + 1` values is 0 in the whole interval.
     """
     applied = {operator.kind for operator in recursion.operators}
     matrix_names = [name for name in spectrum if name in applied]
@@ -372,10 +390,10 @@ def _sample_eigenvalues(recursion: ExactRecursion, spectrum: dict[str, Interval]
 def _has_fixed_point(
     recursion: ExactRecursion, point: int, gradient: int, subgradient: int, eigenvalues: dict[str, Fraction]
 ) -> bool:
-    """Return whether a recursion has a fixed point with the model `point`, and with this gradient and subgradient.
+    """Return whether a recursion has a fixed point with the model `point`, and this gradient and subgradient.
 
-    The recursion is linear, so the numbers 0, 1 and -1 can stand for vectors. `eigenvalues` has the number by which a
-    matrix multiplies its argument, by the name of the matrix.
+    The recursion treats all coordinates alike, so one number stands for each vector. `eigenvalues` has the number by
+    which a matrix multiplies its argument. Its keys are operator kinds, such as "W".
     """
     # An equation `(row, value)` means `row @ (states, results of operators) = value`.
     state_changes = recursion.transition - identity(recursion.transition.shape[1])[: recursion.n_states]

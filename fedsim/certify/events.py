@@ -84,7 +84,8 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
     exact, start_columns, tolerance = _in_fractions(table)  # numbers below `tolerance` count as 0
     x0, own_gradient, mean_gradient = start_columns  # a node's start combines these three vectors
     differing_starts = [own_gradient] if common_start else [x0, own_gradient]
-    # `columns` are the vectors that can enter the state, and `rows` read from the state.
+    # `columns` are the vectors that can enter the state, and `rows` read from the state. The mean gets what the
+    # nodes' starts have in common, and the disagreement what differs. Exchanges only affect the disagreement.
     read_by_node = [exact.point, exact.residual, exact.output]
     mean = _minimal_table(
         exact, columns=[exact.gradient, x0, own_gradient + mean_gradient], rows=read_by_node, tolerance=tolerance
@@ -101,17 +102,24 @@ def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
 
 def _refuse_unsupported_features(table: Dynamics) -> None:
     """Raise `Unsupported` unless the method has gradient events, and all its events make constant jumps."""
-    if table.gradient_jump.ndim > 1 or table.gradient_map is not None or table.edge_jump is not None:
+    has_schedule = table.gradient_jump.ndim > 1
+    has_momentum = table.gradient_map is not None
+    depends_on_edge = table.edge_jump is not None
+    if has_schedule or has_momentum or depends_on_edge:
         raise Unsupported("its jumps change from event to event or have a momentum. Certificates need constant jumps")
-    if table.dual or not table.node_clocks:
+    has_gradient_events = table.node_clocks and not table.dual  # dual methods compute gradients during exchanges
+    if not has_gradient_events:
         raise Unsupported("its nodes have no gradient clocks, which certificates need")
 
 
 def _check_minimiser_is_fixed_point(mean: Table, disagreement: Table, tolerance: Fraction) -> None:
     """Raise `Unsupported` unless the nodes can stay at the minimiser. Numbers below `tolerance` count as 0.
 
-    There, the mean has any point and the gradient 0. The disagreement has the point 0, any gradient, and the message 0
-    (`silent`). The tables are linear, so 1 stands for any value.
+    The two tables describe the nodes' mean, and their deviations from it. They are linear, so a test with 1 covers
+    every nonzero value. At the minimiser:
+
+    - The mean model may be nonzero, and the mean gradient is 0.
+    - The gradients deviate from their mean, but the models and the messages do not. `silent` lists what must be 0.
     """
     mean_stays = _has_fixed_point(mean, point=1, gradient=0, silent=[], tolerance=tolerance)
     disagreement_stays = _has_fixed_point(
@@ -309,14 +317,14 @@ class EventInequalities:
             )
 
         def decrease(P: Array) -> Array:
-            """Return `-(speed T + expected rate of change of T)` for the term `T = v' P v`, as a quadratic form."""
+            """Return `-(speed * T + expected rate of change of T)` for the term `T = v' P v`, as a quadratic form."""
             disagreement = sides.disagreement_decrease
             message = disagreement.message
             laplacian_times_message = disagreement.laplacian_message
-            without_exchanges = disagreement.drift(P, disagreement.state, speed) + squared_gradient_jumps(
-                P, disagreement
-            )
+            drift = disagreement.drift(P, disagreement.state, speed)  # includes `speed * T`
+            without_exchanges = drift + squared_gradient_jumps(P, disagreement)
             first_order_exchanges = disagreement.exchange(P, laplacian_times_message)
+            # An exchange moves both of its nodes, which gives the factor 2.
             squared_exchanges = 2 * _scaled_product(_squared_jump(P, gossip_jump), laplacian_times_message, message)
             return -(without_exchanges + first_order_exchanges + squared_exchanges)
 
@@ -340,6 +348,10 @@ class EventInequalities:
         gossip_jump = self.disagreement.gossip
 
         def decrease(P: Array) -> Array:
+            """Return `-(speed * T + rate of change of T)` for `T = v' P Lam^+ v`, without the squares of the jumps.
+
+            v is the nodes' disagreement, and `Lam^+` the pseudo-inverse of the Laplacian Lam.
+            """
             disagreement = sides.disagreement_decrease
             inverse_laplacian_v = disagreement.state_over_laplacian
             message = disagreement.message  # an exchange applies Lam to it, which cancels `Lam^+`
@@ -370,11 +382,14 @@ class EventInequalities:
         mean = sides.mean_decrease
         disagreement = sides.disagreement_decrease
         chi1, chi2 = self.network.chi1, self.network.chi2
+
+        def cost_of_gradient_events(s: Array, side: _Side) -> Array:
+            e = side.gradient_plus_residual
+            return -chi1 * s * np.outer(e, e)
+
         gradient_forms = {
-            _MEAN_DECREASE: lambda s: -chi1 * s * np.outer(mean.gradient_plus_residual, mean.gradient_plus_residual),
-            _DISAGREEMENT_DECREASE: lambda s: (
-                -chi1 * s * np.outer(disagreement.gradient_plus_residual, disagreement.gradient_plus_residual)
-            ),
+            _MEAN_DECREASE: lambda s: cost_of_gradient_events(s, mean),
+            _DISAGREEMENT_DECREASE: lambda s: cost_of_gradient_events(s, disagreement),
             _GRADIENT_JUMP: lambda s: s,
         }
         yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=gradient_forms)
@@ -391,7 +406,8 @@ class EventInequalities:
         The proof treats a vector x and `Lam x` as separate variables, and `eigenvalue_form` states the fact for such
         pairs.
         """
-        low, high = 1 / self.network.chi1, self.network.eigenvalue_bound
+        low = 1 / self.network.chi1  # the smallest positive eigenvalue: deviations from the mean avoid the eigenvalue 0
+        high = self.network.eigenvalue_bound
 
         def multiplier(inequality: int, x: Array, laplacian_x: Array) -> Multiplier:
             return Multiplier(symmetric(len(x)), "definite", {inequality: eigenvalue_form(x, laplacian_x, low, high)})
@@ -501,6 +517,7 @@ class _Side:
         # An exchange moves it by `gossip_step` times the difference of two messages.
         gossip_step = table.point @ table.gossip
         message, laplacian_times_message = self.message, self.laplacian_message
+        # Summed over the edges, its two terms are `step <Lam m, gradient>` and `L step^2 <Lam m, m>`, for messages m.
         exchanges = gossip_step * symmetrised(np.outer(laplacian_times_message, gradient + L * gossip_step * message))
         return first_order + second_order + exchanges
 
@@ -512,11 +529,16 @@ _OF_VALUES = slice(4, 5)
 
 
 def _basis_of_function_weights(speed: Any, value_factor: Any) -> Array:
-    """Return a basis `[3, 5, 5]` of the weights of convexity inequalities, and of function values f.
+    """Return three `[5, 5]` matrices that span the weights of convexity inequalities and of function values f.
 
-    The first block is for the decrease of the Lyapunov function V, and the second for its lower bound. In each, entry
-    (0, 1) weights the inequality from the current point to the optimum, and (1, 0) the opposite one. They contain f
-    times `value_factor`, with opposite signs. The last block is the weight a of the term `a f` of V.
+    Each matrix has three diagonal blocks:
+
+    - 2 x 2 for the decrease of the Lyapunov function V at the rate `speed`;
+    - 2 x 2 for the lower bound of V;
+    - 1 x 1 for the weight a of the term `a f` of V.
+
+    In a 2 x 2 block, entry (0, 1) weights the inequality from the current point to the optimum, and (1, 0) the opposite
+    one. These inequalities contain f with the coefficient `value_factor`, and with opposite signs.
     """
     basis = np.zeros((3, 5, 5), object)
     for_decrease, for_bound, for_values = basis  # views

@@ -27,8 +27,9 @@ def as_simple_fraction(value: float) -> Fraction | None:
     short_decimal = Fraction(f"{value:.{DIGITS}g}")
     for candidate in (short_fraction, short_decimal):
         # A small value may be a difference such as 1 - 0.999, with the rounding error of a number near 1.
-        # So the tolerance for a simple fraction is at least 1e-15. Otherwise it is relative.
-        scale = max(1.0, abs(value)) if candidate.denominator <= MAX_DENOMINATOR else abs(value)
+        # So the tolerance for a simple fraction is at least 1e-15. For other candidates, it is relative to the value.
+        is_simple = candidate.denominator <= MAX_DENOMINATOR
+        scale = max(1.0, abs(value)) if is_simple else abs(value)
         if abs(float(candidate) - value) <= 1e-15 * scale:
             return candidate
     return None
@@ -80,7 +81,10 @@ def identity(size: int) -> Exact:
 
 
 def solve(matrix: Exact, right: Exact, tolerance: Fraction) -> Exact | None:
-    """Return a solution `x` of `matrix x = right`, with free unknowns set to 0, or None if there is no solution."""
+    """Return a solution `x` of `matrix x = right`, with free unknowns set to 0, or None if there is no solution.
+
+    The entries may come from rounded floats, so numbers below `tolerance` count as 0.
+    """
     unknowns = matrix.shape[1]
     reduced, pivots = _eliminate(np.hstack([matrix, right]), unknowns, tolerance)
     residuals = reduced[len(pivots) :, unknowns:]
@@ -92,7 +96,10 @@ def solve(matrix: Exact, right: Exact, tolerance: Fraction) -> Exact | None:
 
 
 def invariant_space(matrix: Exact, columns: Exact, tolerance: Fraction) -> Exact:
-    """Return a basis `[size, k]` of the smallest invariant subspace of a matrix that contains the given columns."""
+    """Return a basis `[size, k]` of the smallest invariant subspace of a matrix that contains the given columns.
+
+    The entries may come from rounded floats. So the test for independent vectors counts numbers below `tolerance` as 0.
+    """
     basis = _independent(columns, tolerance)
     while True:
         larger = _independent(np.hstack([basis, matrix @ basis]), tolerance)

@@ -51,20 +51,25 @@ SCALAR_BASIS = np.ones((1, 1, 1), object)  # the basis of a number
 def convexity_form(points: Array, gradients: Array, constants: tuple[Any, ...]) -> Form:
     """Return a function that adds up the convexity inequalities between pairs of points, with given weights.
 
-    For points a and b, let dy and du be the differences of the points and of their gradients. Without the function
-    values, the inequality is `slope <gradient_b, dy> + square_u |du|^2 + square_y |dy|^2 - 2 product <du, dy>`.
-    `constants` has these four factors, as `smooth` returns them.
+    For points a and b, let dy and du be the differences of the points and of their gradients. `constants` has the four
+    factors of this inequality, as `smooth` returns them. The sum only contains its right side:
+
+        linear_factor (f_a - f_b) >= linear_factor <gradient_b, dy> + gradient_factor |du|^2
+                                     + point_factor |dy|^2 - 2 cross_factor <du, dy>
     """
-    slope, square_u, square_y, product = constants
+    linear_factor, gradient_factor, point_factor, cross_factor = constants
 
     def form(weights: Array) -> Array:
-        """Return the symmetric matrix of the sum over all pairs (a, b), with the weights `weights[a, b]`."""
-        differences, slopes = _sums_over_pairs(weights)
+        """Return the sum of `weights[a, b]` times the scaled lower bound on `f_a - f_b`, as a symmetric matrix.
+
+        dy and du are the differences of the points a and b, and of their gradients.
+        """
+        differences, linear_terms = _sums_over_pairs(weights)
         gradient_squares = gradients.T @ differences @ gradients  # the sum of |du|^2
         point_squares = points.T @ differences @ points  # the sum of |dy|^2
-        # The sum of `slope <gradient_b, dy> - 2 product <du, dy>`.
-        cross_terms = gradients.T @ (slope * slopes - 2 * product * differences) @ points
-        return square_u * gradient_squares + square_y * point_squares + symmetrised(cross_terms)
+        # The sum of `linear_factor <gradient_b, dy> - 2 cross_factor <du, dy>`.
+        cross_terms = gradients.T @ (linear_factor * linear_terms - 2 * cross_factor * differences) @ points
+        return gradient_factor * gradient_squares + point_factor * point_squares + symmetrised(cross_terms)
 
     return form
 

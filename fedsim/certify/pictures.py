@@ -63,7 +63,7 @@ def _rounds_to_a_tenth(case: Case) -> float:
     speed = case.speed()
     if speed is None:
         return math.nan
-    if isinstance(case, RoundCase):
+    if isinstance(case, RoundCase):  # each round multiplies the distance by `1 - speed`
         return math.log(10) / -math.log(1 - speed)
-    # The speed of events is that of the squared distance.
+    # In an asynchronous method, the squared distance decays as `exp(-speed t)`.
     return math.log(10) / (float(speed) / 2)

@@ -79,10 +79,10 @@ class Recursion:
 def extract(
     algorithm: SyncAlgorithm, problem: Problem, others: Sequence[int] = (), common_start: bool = False
 ) -> tuple[Recursion, Recursion]:
-    """Return the recursion from x0 to the end of the first rounds, and the recursion of every later round.
+    """Return an algorithm as two linear recursions: its start and first rounds together, and each later round.
 
     One node is simulated with a separate unit vector for each unknown: a part of the state, a gradient or a message.
-    The entries of every computed vector are then its coefficients. `width` is the length of these vectors.
+    The entries of every computed vector are then its coefficients.
 
     Args:
         algorithm: the algorithm, with all parameters resolved.
@@ -96,7 +96,7 @@ def extract(
             names it.
     """
     algorithm = _with_probes(algorithm)  # Its compressors now only record their errors.
-    # The width doubles until there is a coordinate for each unknown.
+    # The length of the unit vectors doubles until there is a coordinate for each unknown.
     width = 32
     while True:
         try:
@@ -121,10 +121,10 @@ def extract(
 def _extract(
     algorithm: SyncAlgorithm, problem: Problem, others: Sequence[int], common_start: bool, width: int
 ) -> tuple[Recursion, Recursion]:
-    """Return the recursion of the first rounds together, and that of each later round.
+    """Return two recursions: one for the start and the first `N_FIRST_ROUNDS` rounds, and one for a later round.
 
-    A tape stands in for the oracle and the network, and records their use on vectors of length `width`. Only the first
-    `N_FIRST_ROUNDS` rounds may differ from the later ones.
+    A tape stands in for both the oracle and the network of node 0, and records their use on vectors of length `width`.
+    The later round is then checked with random vectors, also on the nodes `others`, which might compute differently.
     """
     tape: Any = _Tape(width, problem)
     state = tape.play(algorithm.start(tape.new_unknowns(1), tape, tape.draws))  # `play` runs the coroutine
@@ -160,9 +160,10 @@ def _check_on_random_vectors(
 
 
 def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recursion:
-    """Simulate round k from a state of fresh unknowns, and return the recursion that the tape has recorded.
+    """Run round k symbolically, and return the linear recursion that the tape has recorded.
 
-    The tape stands in for the oracle and the network. It also makes the unknowns (`new_unknowns`), and runs coroutines.
+    Every vector of the state is replaced by a new symbol (an unknown). The tape creates these symbols, and stands in
+    for the oracle and the network.
     """
     _check_all_nodes_take_part(algorithm, k, tape)
     unknowns_by_field = {}
@@ -172,13 +173,17 @@ def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recur
             n_vectors = value.numel() // tape.width
             unknowns_by_field[name] = tape.new_unknowns(n_vectors).reshape(value.shape)
             is_shared_by_all_nodes += [not is_per_node] * n_vectors
-    new_state = tape.play(algorithm.round(dataclasses.replace(state, **unknowns_by_field), k, tape, tape.draws))
+    symbolic_state = dataclasses.replace(state, **unknowns_by_field)
+    new_state = tape.play(algorithm.round(symbolic_state, k, tape, tape.draws))
     _check_coefficients_stay(state, new_state)
     return tape.recursion(algorithm, new_state, np.array(is_shared_by_all_nodes))
 
 
 def _check_all_nodes_take_part(algorithm: SyncAlgorithm, k: int, tape: Any) -> None:
-    """Raise `Unsupported` if the algorithm selects participants for round k."""
+    """Raise `Unsupported` if the algorithm selects participants (a cohort) for round k.
+
+    `tape` stands in for the engine, and its `play` runs the selection.
+    """
     if not algorithm.plays_in_cohorts:
         return
     participants = tape.play(algorithm.cohort(k, tape.n, tape.draws))  # None stands for all nodes
@@ -194,16 +199,18 @@ def _check_coefficients_stay(old_state: Any, new_state: Any) -> None:
 
 
 def _agree(recursion: Recursion, simulated: Recursion, random_inputs: Matrix) -> bool:
-    """Return whether `recursion`'s coefficients times `random_inputs` give the vectors that a round has computed.
+    """Return whether a recursion predicts the vectors that a round has computed from random inputs.
 
-    The rows of `random_inputs` served the round as its state and as the operators' results. `simulated` has the
-    computed vectors, each in the place where `recursion` has its coefficients.
+    The round got the rows of `random_inputs` as its state and as its operators' results. `recursion` has coefficients
+    of these rows. `simulated` has the same layout, but holds the computed vectors themselves.
     """
 
     def is_predicted(coefficients: Matrix, values: Matrix) -> bool:
         tolerance = TOLERANCE * np.abs(random_inputs).max()
-        has_one_per_input = coefficients.shape[-1] == len(random_inputs)
-        return has_one_per_input and np.allclose(coefficients @ random_inputs, values, rtol=0, atol=tolerance)
+        has_coefficient_for_each_input = coefficients.shape[-1] == len(random_inputs)
+        return has_coefficient_for_each_input and np.allclose(
+            coefficients @ random_inputs, values, rtol=0, atol=tolerance
+        )
 
     if [operator.kind for operator in recursion.operators] != [operator.kind for operator in simulated.operators]:
         return False
@@ -241,17 +248,18 @@ class _Tape:
     """
 
     def __init__(self, width: int, problem: Problem, random_scale: float | None = None, node: int = 0) -> None:
-        """Set up the stand-in for the oracle and the network of one node, with vectors of length `width`.
+        """Set up a stand-in for one node's oracle and network, which records what an algorithm computes.
 
-        By default, the tape hands out unit vectors, to find the coefficients. With `random_scale`, it hands out random
-        vectors of that standard deviation, to check them.
+        It answers each request with a new vector of length `width`. By default, these are unit vectors, so a computed
+        vector shows how it combines the answers. With `random_scale`, they are random with that standard deviation, to
+        check those combinations.
         """
         self.width = width
         self.draws = _NoDraws(self)
         self.issued_vectors: list[torch.Tensor] = []  # all vectors that the tape has handed out
         self._random_scale = random_scale
         self._rng = np.random.default_rng(0)
-        # The kind, argument, value and delta of each recorded `Operator`.
+        # The kind, argument, value and delta (a compressor's contraction factor) of each recorded `Operator`.
         self._operators: list[tuple[Any, torch.Tensor, torch.Tensor, float]] = []
         self._imitate_oracle(problem, node)
 
@@ -269,8 +277,9 @@ class _Tape:
         self.may_overwrite = False
         self.has_custom_problem = False
         # With unequal shares, `weights` stays unset, so `__getattr__` rejects a method that reads it.
-        if np.ptp(problem.shares) < 1e-12:
-            self.weights = None
+        has_equal_shares = np.ptp(problem.shares) < 1e-12
+        if has_equal_shares:
+            self.weights = None  # an oracle's value for equal weights
         # The check on random vectors sees another number of records, so it rejects a method that depends on it.
         is_check = self._random_scale is not None
         self.records = np.array([problem.records.max() if is_check else problem.records.min()])
@@ -316,7 +325,9 @@ class _Tape:
             Operator(kind, argument.numpy()[:n_entries], value.numpy()[:n_entries], delta)
             for kind, argument, value, delta in self._operators
         ]
-        return Recursion(is_shared, state_rows.numpy()[:, :n_entries], model.numpy()[0, :n_entries], tuple(operators))
+        transition = state_rows.numpy()[:, :n_entries]
+        output = model.numpy()[0, :n_entries]
+        return Recursion(is_shared, transition, output, tuple(operators))
 
     # The following methods replace those that algorithms call.
 
@@ -350,9 +361,10 @@ class _Tape:
         """
         if not self.has_composite:
             return v
-        g = self.new_unknowns(1)
-        self.record_operator("subgradient", v - step * g, g)
-        return v - step * g
+        g = self.new_unknowns(1)  # one vector
+        point = v - step * g
+        self.record_operator("subgradient", argument=point, value=g)
+        return point
 
     def inside(self, x: torch.Tensor) -> torch.Tensor:
         """Return x unchanged, because there are no bounds."""
@@ -382,10 +394,11 @@ class _Tape:
 
     def play(self, block: Coroutine[Any, Any, Any]) -> Any:
         """Run the start or a round of an algorithm to its end, and return its result."""
-        answer = None
+        reply = None
         try:
             while True:
-                answer = self.answer(block.send(answer))
+                request = block.send(reply)  # the coroutine runs until it next communicates
+                reply = self.answer(request)
         except StopIteration as end:
             return end.value
 
@@ -397,6 +410,7 @@ class _Tape:
         """
         message: Any = getattr(request, "v", None)
         if isinstance(request, Mix | Sum | Mean) and isinstance(message, tuple):
+            # Each part of the message is answered as a request of its own.
             return tuple(self.answer(dataclasses.replace(request, v=part)) for part in message)
         kind, sent = _operator_of(request)
         if sent.numel() % self.width:
@@ -438,10 +452,9 @@ class _Compressor(Compressor):
         return self._real.quality(sizes)
 
     def compress(self, v: torch.Tensor, rng: Any, purpose: str, sizes: Sequence[int]) -> Body:
-        """Return v plus an unknown error, and record the bound `|error|^2 <= (1 - delta) |v|^2`.
+        """Return a packet of v plus an unknown error, and record the bound `|error|^2 <= (1 - delta) |v|^2`.
 
-        delta is the compressor's contraction factor, or 1 minus its relative variance if it is unbiased. The packet has
-        the vector that arrives, and then the numbers that count as sent.
+        delta is the compressor's contraction factor, or 1 minus its relative variance if it is unbiased.
         """
         delta, relative_variance = self.quality(sizes)
         if delta is None and relative_variance is not None:
@@ -454,7 +467,8 @@ class _Compressor(Compressor):
         n_vectors = v.numel() // tape.width
         unknown_error = tape.new_unknowns(n_vectors)
         tape.record_operator("error", argument=v, value=unknown_error, delta=delta)
-        return DensePacket(v + unknown_error, v)
+        received = v + unknown_error
+        return DensePacket(received, v)  # the second argument only gives the size of the message
 
 
 def _with_probes(algorithm: SyncAlgorithm) -> SyncAlgorithm:

@@ -100,7 +100,7 @@ class Unrolled:
             operators = direction.operators
             state = direction.transition @ inputs
             if number == 0:
-                # If one part of the first state is always a matrix times another, this is one more known product.
+                # Two states u and v may always satisfy `v = W u`. The proof can use that like a mixing step.
                 operators = (*operators, *direction.tied_pairs)
                 second_state = state
             operators_by_round.append(tuple(operator.in_coordinates(inputs) for operator in operators))
@@ -180,11 +180,15 @@ class RoundInequalities:
             for matrix_name, interval in self.assumptions.spectrum.items():
                 yield from self._network_multipliers(inequality, matrix_name, interval)
 
-    def _matrix_of_lyapunov(self, decrease: int, lower_bound: int, rho_squared: Any) -> Multiplier:
-        """Return the unconstrained matrix P of `V = s' P s`, with its terms in these two inequalities."""
-        unrolled_rounds = self.unrolled_rounds[decrease]
+    def _matrix_of_lyapunov(self, decrease_index: int, bound_index: int, rho_squared: Any) -> Multiplier:
+        """Return the unknown matrix P of the Lyapunov function `V = s' P s`, where s has the method's recent state.
+
+        P enters two inequalities, whose indices are given: the decrease `V(next) <= rho_squared V(now)`, and the lower
+        bound of V.
+        """
+        unrolled_rounds = self.unrolled_rounds[decrease_index]
         length_of_s = len(unrolled_rounds.now)
-        forms = {decrease: _decrease(unrolled_rounds, rho_squared), lower_bound: lambda P: P}
+        forms = {decrease_index: _decrease(unrolled_rounds, rho_squared), bound_index: lambda P: P}
         return Multiplier(basis=symmetric(length_of_s), cone="free", forms=forms)
 
     def _compression_multipliers(self, mean_inequality: int, disagreement_inequality: int) -> Iterator[Multiplier]:
@@ -234,10 +238,13 @@ class RoundInequalities:
     def _network_multipliers(
         self, inequality: int, matrix_name: str, interval: tuple[Any, Any]
     ) -> Iterator[Multiplier]:
-        """Yield the multipliers that add two facts about the matrix "W" or "laplacian" to one inequality of the proof.
+        """Yield the multipliers that add two facts about a matrix M ("W" or "laplacian") to one inequality.
 
-        The eigenvalues lie in `interval`, which needs a positive definite multiplier. The matrix is symmetric, which
-        allows any skew-symmetric one. If the matrix may change, the facts hold only within each round.
+        - The eigenvalues lie in `interval = (low, high)`: `<M x - low x, high x - M x> >= 0`. Its multiplier is
+          positive definite.
+        - M is symmetric: `<x, M y> = <M x, y>`. Its multiplier is any skew-symmetric matrix.
+
+        If M may change, the facts only relate vectors of the same round.
         """
         unrolled = self.unrolled_rounds[inequality]
         if self.assumptions.changing:
@@ -278,7 +285,8 @@ def convexity_weight_basis(points: int, past: int, square: Any) -> Array:
     for begin, count in ((0, points), (points + 1, past)):
         optimum = begin + count
         for a, b in product(range(begin, optimum), repeat=2):
-            if a == b or has_function_values:
+            visits_one_point = a == b
+            if visits_one_point or has_function_values:
                 basis.append(_cycle(size, optimum, a, b))
     if has_function_values:
         basis += [_weights_for_value_at(a, points, past, square) for a in range(past)]
@@ -288,8 +296,9 @@ def convexity_weight_basis(points: int, past: int, square: Any) -> Array:
 def _weights_for_value_at(a: int, n_points: int, n_past_points: int, rho_squared: Any) -> Array:
     """Return the weights of convexity inequalities that cancel a term `f_a` of the Lyapunov function V.
 
-    `f_a` is the function value at the past point a. The matrix has the two blocks that `convexity_weight_basis`
-    describes.
+    `f_a` is the function value at the past point a. Entry (i, j) weights the inequality `f_i >= f_j + ...`. The rows
+    and columns are `[n_points, optimum]` for the decrease of V, and then `[n_past_points, optimum]` for its lower
+    bound.
     """
     size = n_points + n_past_points + 2
     weights = np.zeros((size, size), object)
@@ -298,9 +307,10 @@ def _weights_for_value_at(a: int, n_points: int, n_past_points: int, rho_squared
     one_round_later = a + n_points - n_past_points
     weights[a, optimum] = rho_squared
     weights[optimum, one_round_later] = 1
-    # The lower bound contains f once. Its optimum is the last column.
+    # The lower bound contains f once.
     a_in_second_block = n_points + 1 + a
-    weights[a_in_second_block, -1] = 1
+    optimum_in_second_block = size - 1
+    weights[a_in_second_block, optimum_in_second_block] = 1
     return weights
 
 

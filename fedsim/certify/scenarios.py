@@ -44,13 +44,13 @@ class Numbers:
 def cases(
     what: Sequence[str], numbers: Numbers, changing: bool = False, short: bool = False, free: str = ""
 ) -> list[Case]:
-    """Return the cases for the arguments of the command line.
+    """Return the cases that the command line asks to certify: each a method, with a class of problems and networks.
 
     Args:
         what: a scenario file and overrides, or names of methods and their common parameters (`key=value`).
         numbers: the constants L, mu and eigenvalues from the options, if there is no scenario.
         changing: whether the mixing matrix may change in every round.
-        short: whether to use the short version of the scenario.
+        short: whether to apply the scenario's section `short`, which defines a quicker run.
         free: name of a step size that will be optimised, and needs no value. A scenario has its own, and ignores this.
 
     Raises:
@@ -100,7 +100,8 @@ def _of_method(
         prepared = prepare(study.runs[0])
     except InputError as error:
         # Without eigenvalues, the nodes only have a server. The method may have failed because it needs a graph.
-        if constants.sigma is None and constants.eigenvalues is None:
+        has_network = constants.sigma is not None or constants.eigenvalues is not None  # sigma bounds the eigenvalues
+        if not has_network:
             raise InputError(f"{error}; --sigma gives this method a network") from None
         raise
     return read(prepared, changing=matrix_may_change)

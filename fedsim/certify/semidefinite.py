@@ -55,9 +55,10 @@ class _Attempt(NamedTuple):
 
 
 def _attempt(blocks: list[Array], scalings: list[Array]) -> _Attempt | None:
-    """Maximise the smallest eigenvalue of the scaled blocks' weighted sums. Return None if no eigenvalue is positive.
+    """Find weights theta that maximise the smallest eigenvalue of the matrices `sum_k theta[k] block[k]`.
 
-    With the new scalings of the result, the next attempt is better conditioned.
+    Each block is `[weights, m, m]`, and is first transformed by its scaling `[m, m]`. The result has new scalings, with
+    which the next attempt is better conditioned. It is None if no eigenvalue is positive.
     """
     scaled = [scaling @ block @ scaling.T for scaling, block in zip(scalings, blocks, strict=True)]
     theta = _maximise_margin_balanced(scaled)
@@ -89,30 +90,34 @@ def _maximise_margin_balanced(blocks: list[Array]) -> Array:
 
 
 def _maximise_margin(blocks: list[Array]) -> Array:
-    """Return the `theta` with the largest `t` such that every `sum_k theta_k block_k - t I` is positive semidefinite.
+    """Return the `theta` with the largest `t` such that every `sum_k theta_k block_k - t I` is semidefinite.
 
-    The sum of all traces is at most 1.
+    The traces of the weighted sums add up to at most 1, which keeps theta bounded.
     """
     import clarabel
     from scipy.sparse import csc_matrix
 
     library: Any = clarabel  # clarabel has no type annotations
-    # The unknowns are theta and then t. Clarabel requires `right - constraints @ unknowns` to lie in the cones.
+    # The unknowns are theta and then t. Clarabel requires `right_hand_side - constraints @ unknowns` to lie in the
+    # cones, so the blocks have a minus sign, and t has a plus sign.
     matrices = [block for block in blocks if block.shape[1] != 1]
     scalar_rows = [np.append(-block[:, 0, 0], 1.0) for block in blocks if block.shape[1] == 1]
     traces = np.sum([np.trace(block, axis1=1, axis2=2) for block in blocks], axis=0)
-    constraints = np.vstack([*map(_triangle_rows, matrices), *scalar_rows, np.append(traces, 0.0)])
+    trace_row = np.append(traces, 0.0)
+    constraints = np.vstack([*map(_triangle_rows, matrices), *scalar_rows, trace_row])
     cones = [library.PSDTriangleConeT(block.shape[1]) for block in matrices]
     cones.append(library.NonnegativeConeT(len(scalar_rows) + 1))
-    right = np.zeros(len(constraints))
-    right[-1] = 1.0  # bounds the sum of the traces
+    right_hand_side = np.zeros(len(constraints))
+    right_hand_side[-1] = 1.0  # bounds the sum of the traces
     objective = np.zeros(constraints.shape[1])
     objective[-1] = -1.0  # maximises t
 
     settings = library.DefaultSettings()
     settings.verbose = False
-    no_squares = csc_matrix((len(objective), len(objective)))
-    solver = library.DefaultSolver(no_squares, objective, csc_matrix(constraints), right, cones, settings)
+    no_quadratic_term = csc_matrix((len(objective), len(objective)))
+    solver = library.DefaultSolver(
+        no_quadratic_term, objective, csc_matrix(constraints), right_hand_side, cones, settings
+    )
     theta_and_t = np.array(solver.solve().x)
     return theta_and_t[:-1]
 

@@ -98,6 +98,7 @@ def growth(mean: ExactRecursion, disagreement: ExactRecursion, instances: Instan
     recursions = [mean] + [disagreement] * (n - 1)  # one for each eigenvector of W
     selectors = _selectors(recursions)
     round_matrix = _round_matrix(recursions, selectors, instances)
+    # Some pairs of states always satisfy `v = W u`. States that break this never occur, and must not count.
     for relation in disagreement.tied_pairs:
         round_matrix = _without_unreachable_states(round_matrix, relation, selectors[1:], instances)
     return np.abs(np.linalg.eigvals(round_matrix)).max(axis=1)
@@ -112,14 +113,16 @@ def _round_matrix(recursions: list[ExactRecursion], selectors: list[Array], inst
     n_states = sum(recursion.n_states for recursion in recursions)
     # Solve `state_coefficients @ states + input_coefficients @ inputs = 0` for the inputs.
     state_coefficients, input_coefficients = np.split(_equations(recursions, selectors, instances), [n_states], axis=2)
-    negative_inputs = np.linalg.solve(input_coefficients, state_coefficients)
-    next_states = np.concatenate(
+    minus_inputs_from_states = np.linalg.solve(input_coefficients, state_coefficients)
+    transition = np.concatenate(
         [
             recursion.transition.astype(float) @ selector
             for recursion, selector in zip(recursions, selectors, strict=True)
         ]
     )
-    return next_states[:, :n_states] - next_states[:, n_states:] @ negative_inputs
+    next_from_states = transition[:, :n_states]
+    next_from_inputs = transition[:, n_states:]
+    return next_from_states - next_from_inputs @ minus_inputs_from_states
 
 
 def _without_unreachable_states(
@@ -134,21 +137,26 @@ def _without_unreachable_states(
     argument, value = _operator_rows([relation] * len(selectors), selectors)
     violations = (value - instances.eigenvalues[:, :, None] * argument)[..., :n_states]
     projector_onto_violations = np.linalg.pinv(violations) @ violations
+    # Both are `[instances, states, states]`. The subtraction turns the eigenvalue 1 of the violations into 0.
     return round_matrix - projector_onto_violations
 
 
 def _selectors(recursions: list[ExactRecursion]) -> list[Array]:
-    """Return the rows that select each recursion's states and inputs from a vector of all states, then all inputs."""
+    """Return for each recursion the 0/1 matrix that picks its own variables from a joint vector.
+
+    The joint vector is `[states of recursion 0, of 1, ... | inputs of recursion 0, of 1, ...]`. Inputs are the results
+    of operators, such as gradients.
+    """
     state_counts = [recursion.n_states for recursion in recursions]
     # `transition` has a column for each state and each input.
     input_counts = [recursion.transition.shape[1] - recursion.n_states for recursion in recursions]
-    state_ends = np.cumsum([0, *state_counts])
-    input_ends = state_ends[-1] + np.cumsum([0, *input_counts])
-    unit_rows = np.eye(input_ends[-1])
+    state_offsets = np.cumsum([0, *state_counts])
+    input_offsets = state_offsets[-1] + np.cumsum([0, *input_counts])
+    unit_rows = np.eye(input_offsets[-1])
     selectors = []
     for k in range(len(recursions)):
-        state_rows = unit_rows[state_ends[k] : state_ends[k + 1]]
-        input_rows = unit_rows[input_ends[k] : input_ends[k + 1]]
+        state_rows = unit_rows[state_offsets[k] : state_offsets[k + 1]]
+        input_rows = unit_rows[input_offsets[k] : input_offsets[k + 1]]
         selectors.append(np.vstack([state_rows, input_rows]))
     return selectors
 
@@ -156,8 +164,9 @@ def _selectors(recursions: list[ExactRecursion]) -> list[Array]:
 def _equations(recursions: list[ExactRecursion], selectors: list[Array], instances: Instances) -> Array:
     """Return the linear equations that a round's gradients and mixing satisfy, `[instances, equations, unknowns]`.
 
-    On a quadratic problem, each of these operations multiplies by a matrix, here in the eigenvectors of the mixing
-    matrix W. Each eigenvector has a recursion, and a selector that picks its variables from all unknowns.
+    All vectors are written in the eigenbasis of the mixing matrix W, so mixing multiplies by a diagonal matrix. The
+    problem is quadratic, so a gradient multiplies by the curvature matrix, and subgradients are 0. Each eigenvector has
+    a recursion, and a selector that picks its variables from all unknowns.
     """
     curvature_matrix = np.swapaxes(instances.basis, 1, 2) @ (instances.curvature[:, :, None] * instances.basis)
     eigenvalue_matrix = instances.eigenvalues[:, :, None] * np.eye(len(recursions) - 1)
@@ -173,10 +182,11 @@ def _equations(recursions: list[ExactRecursion], selectors: list[Array], instanc
 def _equations_of_kind(
     kind: str, matrix: Array, recursions: list[ExactRecursion], selectors: list[Array]
 ) -> list[Array]:
-    """Return the equations `value - matrix @ argument = 0` for each operation of one kind, such as "gradient".
+    """Return the equations `value - matrix @ argument = 0` for each operator of one kind, such as "gradient".
 
-    `matrix` is `[instances, k, k]` for k recursions, and each result is `[instances, at most k, unknowns]`. Every
-    recursion lists its part of each operation in `operators`, in the same order.
+    Each of the k recursions describes a round along one eigenvector of the network, and lists the same operators in the
+    same order. Its selector picks its variables from all unknowns. `matrix` is `[instances, k, k]`, and each result is
+    `[instances, at most k, unknowns]`.
     """
     by_recursion = [[part for part in recursion.operators if part.kind == kind] for recursion in recursions]
     equations = []
@@ -188,10 +198,11 @@ def _equations_of_kind(
 
 
 def _operator_rows(operators: Sequence[Operator], selectors: list[Array]) -> tuple[Array, Array]:
-    """Return the arguments and the values of k operators as linear combinations of all unknowns, each `[k, unknowns]`.
+    """Return the arguments and the values of k operators as rows over the global unknowns, each `[k, unknowns]`.
 
-    An operator, such as a gradient, maps its `argument` to its `value`. Both are given as coefficients of a few
-    variables. The operator's selector, `[variables, unknowns]`, picks these variables from all unknowns.
+    An operator, such as a gradient, stores both as coefficients of local variables. For example, `[1, -2]` means the
+    first variable minus twice the second. Its selector, `[local variables, unknowns]`, places them among the global
+    unknowns.
     """
     pairs = list(zip(operators, selectors, strict=True))
     arguments = np.stack([operator.argument.astype(float) @ selector for operator, selector in pairs])
@@ -210,21 +221,26 @@ def _drawn(assumptions: Assumptions, n: int, rng: np.random.Generator) -> Instan
         values = rng.choice([low, high], (N_DRAWN, count))
         return np.where(rng.random((N_DRAWN, count)) < 0.5, values, rng.uniform(low, high, (N_DRAWN, count)))
 
+    # The remaining eigenvalue is always 1, and belongs to the constant vector.
     eigenvalues = between(*assumptions.spectrum.get("W", (0.0, 0.0)), n - 1)
     curvature = between(assumptions.mu, assumptions.L, n)
     eigenvectors = _orthonormal(rng.standard_normal((N_DRAWN, n, n)))
     return Instances(curvature, eigenvalues, basis=eigenvectors)
 
 
-def _near(assumptions: Assumptions, at: Instances, size: float, rng: np.random.Generator) -> Instances:
-    """Return instances that differ a little from the given ones."""
+def _near(assumptions: Assumptions, centres: Instances, radius: float, rng: np.random.Generator) -> Instances:
+    """Return a random neighbour of each of the `centres`, which are quadratic problems with mixing matrices.
+
+    `radius` is the standard deviation of the noise, relative to the range that `assumptions` allow.
+    """
 
     def moved(values: Array, low: float, high: float) -> Array:
-        return np.clip(values + size * (high - low) * rng.standard_normal(values.shape), low, high)
+        return np.clip(values + radius * (high - low) * rng.standard_normal(values.shape), low, high)
 
-    eigenvalues = moved(at.eigenvalues, *assumptions.spectrum.get("W", (0.0, 0.0)))
-    basis = _orthonormal(at.basis + size * rng.standard_normal(at.basis.shape))
-    return Instances(moved(at.curvature, assumptions.mu, assumptions.L), eigenvalues, basis)
+    lowest, highest = assumptions.spectrum.get("W", (0.0, 0.0))  # a method with a server has no mixing matrix W
+    eigenvalues = moved(centres.eigenvalues, lowest, highest)
+    basis = _orthonormal(centres.basis + radius * rng.standard_normal(centres.basis.shape))
+    return Instances(moved(centres.curvature, assumptions.mu, assumptions.L), eigenvalues, basis)
 
 
 def _orthonormal(columns: Array) -> Array:
