@@ -58,8 +58,8 @@ def sweep(
         executor: runs the cells, such as a `ProcessPoolExecutor`, a Dask `Client` or an executor of submitit. Its
             workers need the same fedsim, and access to the folder. By default, cells run in parallel on this machine,
             or, if the scenario has Python objects, in this process.
-        jobs: the largest number of tasks that the executor gets at once; they share the runs. By default, every run is
-            a task, and submitit gets at most 100.
+        jobs: the largest number of tasks that the executor gets at once. The runs are divided among these tasks. By
+            default, there is one task for each run, but at most 100 with submitit.
         sections: as for `run`, such as `problem=fedsim.Network(...)` or `sweep={"algorithm.eta": [0.1, 1]}`.
 
     Raises:
@@ -70,20 +70,32 @@ def sweep(
     if jobs is not None and executor is None:
         raise InputError("jobs: this is the number of tasks on an executor. Without one, set FEDSIM_CORES")
     workers = None if executor is None else Workers(executor, jobs)
-    if scenario is None or isinstance(scenario, Mapping):
-        scenario = {**(scenario or {}), **sections}
-    elif sections:
-        overrides = {**sections, **parsed(overrides)}
-    study = load_study(scenario, overrides=overrides, short=short)
-    if len(study.runs) > 1 and not study.is_sweep:
-        # An empty `sweep` section turns the variants and seeds into cells.
-        study = load_study(scenario, overrides={**parsed(overrides), "sweep": {}}, short=short)
+    study = _load_as_sweep(scenario, sections, overrides, short)
     refuse_disagreement((*study.tuning, *study.runs), connected())
     if not study.is_sweep:
         raise InputError(
             "there is nothing to sweep. Give KEY=a,b,c or a sweep section in the scenario, or use `fedsim run`"
         )
     return run_sweep(study, folder, progress, cell, workers)
+
+
+def _load_as_sweep(
+    scenario: str | PathLike[str] | Mapping[str, Any] | None,
+    sections: dict[str, Any],
+    overrides: Sequence[str] | dict[str, Any],
+    short: bool,
+) -> Study:
+    """Load a scenario with further `sections`. If it has several runs but no `sweep` section, add an empty one."""
+    if scenario is None or isinstance(scenario, Mapping):
+        scenario = {**(scenario or {}), **sections}
+    elif sections:
+        # The scenario is a file, so only overrides can change its sections.
+        overrides = {**sections, **parsed(overrides)}
+    study = load_study(scenario, overrides=overrides, short=short)
+    if len(study.runs) > 1 and not study.is_sweep:
+        # An empty `sweep` section turns the variants and seeds into cells.
+        return load_study(scenario, overrides={**parsed(overrides), "sweep": {}}, short=short)
+    return study
 
 
 def run_sweep(
@@ -93,42 +105,51 @@ def run_sweep(
     cell: int | None = None,
     workers: Workers | None = None,
 ) -> StudyResult:
-    """Simulate the cells of a study that have not ended; see `sweep`."""
+    """Simulate the cells of a study that have not ended, or only the cell with the number `cell`; see `sweep`."""
     if cell is not None:
-        last = max(end for _, end in numbered(study).values())
-        if not 0 <= cell <= last:
-            raise InputError(f"--cell {cell}: there are cells 0 to {last}")
-    if cell is not None and workers:
+        _check_single_cell(study, cell, workers)
+    study_folder = Path(folder or Path("runs") / study.name)
+    on_root(lambda: _refuse_unusable(study_folder))  # Only the first process of a job checks the folder.
+    with (
+        _restricting_copied_code(study, study_folder),
+        attach_folder_to_errors(study_folder, removes_if_rejected=not folder),
+    ):
+        return run_study(study, study_folder, progress, cell=cell, workers=workers)
+
+
+def _check_single_cell(study: Study, cell: int, workers: Workers | None) -> None:
+    """Raise an `InputError` if the study has no cell with this number, or if the cell would run on an executor."""
+    last_number = max(last for _first, last in numbered(study).values())
+    if not 0 <= cell <= last_number:
+        raise InputError(f"--cell {cell}: there are cells 0 to {last_number}")
+    if workers:
         raise InputError(f"--cell {cell}: a single cell runs in this process. Remove --cell, or the executor")
-    root = Path(folder or Path("runs") / study.name)
-    on_root(lambda: _refuse_unusable(root))
-    with _restricting_copied_code(study, root), attach_folder_to_errors(root, removes_if_rejected=not folder):
-        return run_study(study, root, progress, cell=cell, workers=workers)
 
 
-def _restricting_copied_code(study: Study, root: Path) -> AbstractContextManager[None]:
-    """Return a context in which results that were copied into `root` can only run the code that the study names.
+def _restricting_copied_code(study: Study, folder: Path) -> AbstractContextManager[None]:
+    """Return a context that limits the code that may be loaded from `folder` to the code that the study names.
 
-    A folder from elsewhere could name any code in its files, so it is not trusted.
+    The limit only applies if `folder` has results that were copied from elsewhere, whose files could name any code.
     """
     runs = (*study.tuning, *study.runs)
-    allowed = {code for run in runs for code in named_by_user(run.sections, run.base)}
+    allowed_code = {code for run in runs for code in named_by_user(run.sections, run.base)}
     if runs:
-        allowed.update(named_by_user(study.source, runs[0].base))
-    skip_guard = on_root(lambda: _is_safe_from_foreign_code(root, allowed))
-    return guarded(root, allowed, is_trusted=skip_guard)
+        allowed_code.update(named_by_user(study.source, runs[0].base))
+    # The first process of a job decides for all processes.
+    needs_restriction = on_root(lambda: _needs_code_restriction(folder, allowed_code))
+    return guarded(folder, allowed_code, is_trusted=not needs_restriction)
 
 
-def _is_safe_from_foreign_code(root: Path, allowed: set[Any]) -> bool:
-    """Return whether the results in `root` can be used without a new restriction on the code that they may run.
+def _needs_code_restriction(folder: Path, allowed_code: set[Any]) -> bool:
+    """Return whether `folder` has results from elsewhere, and the code that they may load is not limited yet.
 
-    Only result folders that were copied from elsewhere are a danger, since their files could name any code.
+    Raise an error if such results are unsafe, for example because their files name code outside `allowed_code`.
     """
     is_already_restricted = is_distrusting()  # The caller has loaded the study from this folder, and restricts it.
     if is_already_restricted:
-        return True
-    copied_folders = _checked_copies(root, allowed)
-    return not copied_folders
+        return False
+    copied_folders = _checked_copies(folder, allowed_code)
+    return bool(copied_folders)
 
 
 def _checked_copies(root: Path, allowed: set[Any]) -> list[Path]:

@@ -94,11 +94,15 @@ def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tupl
 
 
 def _spans_of_pooled_records(run: Result, prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
-    """Return a single activity, because the fastest node computes without a pause."""
+    """Return the activities of a run that trains on all records at the fastest node, and the end of the plot.
+
+    That node computes without a pause, so there is one `(activity, node, start, end)`. All times are simulated seconds.
+    By default, the plot ends with the run.
+    """
     assert prepared.platform is not None
-    node = prepared.platform.fastest_node(prepared.problem.records)
-    seconds = run.last("cluster_seconds")
-    return [("computing", node, 0.0, seconds)], seconds if end is None else end
+    fastest_node = prepared.platform.fastest_node(prepared.problem.records)
+    run_seconds = run.last("cluster_seconds")
+    return [("computing", fastest_node, 0.0, run_seconds)], run_seconds if end is None else end
 
 
 def _spans_of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
@@ -111,19 +115,26 @@ def _spans_of_events(scenario: Scenario, end: float | None) -> tuple[list[Span],
     if timing is None:  # An asynchronous run without gossip has a server.
         return _spans_of_server(prepared, end)
     seconds_per_unit = timing.unit
-    last = DEFAULT_UNITS * seconds_per_unit if end is None else end
-    return list(_spans(timing.gossip(), until=last / seconds_per_unit, unit=seconds_per_unit)), last
+    end_seconds = DEFAULT_UNITS * seconds_per_unit if end is None else end
+    event_simulation = timing.gossip()
+    spans = list(_spans(event_simulation, until=end_seconds / seconds_per_unit, unit=seconds_per_unit))
+    return spans, end_seconds
 
 
 def _spans_of_server(prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
-    """Return the activities and the plot's end of an asynchronous run with a server, by simulating it again."""
+    """Simulate an asynchronous run with a server again. Return its activities, and the end of the plot in seconds.
+
+    By default, the plot covers `DEFAULT_UNITS` units of the method's own time.
+    """
     runner = replace(prepared, problem=without_gradients(prepared.problem)).runner()
     assert isinstance(runner, ServerEvents)
-    spans, runner.watch = _span_recorder()
-    last = DEFAULT_UNITS * runner.unit if end is None else end
+    spans, append_to_spans = _span_recorder()
+    runner.watch = append_to_spans  # The runner calls this function for every activity.
+    seconds_per_unit = runner.unit
+    end_seconds = DEFAULT_UNITS * seconds_per_unit if end is None else end
     runner.start()
-    runner.advance(last / runner.unit)
-    return spans, last
+    runner.advance(end_seconds / runner.unit)
+    return spans, end_seconds
 
 
 def _span_recorder() -> tuple[list[Span], Watch]:

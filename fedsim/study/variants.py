@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -33,7 +33,9 @@ NOTE_ON_CLIENT_TIME = (
 
 
 def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, Any]) -> list[T]:
-    """Prepare the first run of every variant, and return the results of `make` for them.
+    """Prepare the first run of every variant, call `make` with each prepared run, and return the results.
+
+    `shared` is a cache of built objects, such as problems, which runs with equal settings reuse.
 
     Raises:
         InputError: some variants are invalid. The message lists the errors of all variants.
@@ -43,9 +45,9 @@ def map_variants(study: Study, make: Callable[[Prepared], T], shared: dict[str, 
     first_runs = {}
     for run in study.runs:
         first_runs.setdefault(run.variant, run)
-    for scenario in first_runs.values():
+    for first_run in first_runs.values():
         with errors.collecting():
-            prepared = prepare(scenario, shared)
+            prepared = prepare(first_run, shared)
             # The observer and the runner are only built because this checks their settings.
             observer_of(prepared)
             prepared.runner()
@@ -75,9 +77,10 @@ def check_variants_can_run(study: Study, shared: dict[str, Any], with_notes: boo
 
 
 def _one_run_per_cell(study: Study) -> list[list[Scenario]]:
-    """Return for each variant the first run of each of its cells. A cell is one combination of the swept values.
+    """Return one list for each variant, with one run for each cell, that is, each combination of swept values.
 
-    If the study tunes, its cells are among the tuning runs.
+    The runs of a cell differ in their seeds, and the first is taken. A study that tunes tries the combinations in
+    `study.tuning`, so these runs are used.
     """
     variants: dict[str | None, dict[str, Scenario]] = {}
     for run in study.tuning or study.runs:
@@ -125,18 +128,26 @@ def _check_record_settings(prepared: Prepared) -> None:
     observer_of(prepared)
 
 
+def _recorded_metrics(prepared: Prepared) -> Sequence[str]:
+    """Return the names of the metrics that a run records, without checking its section `stop`.
+
+    A search may have copied its target into `stop`. An error about that would name a key that the user has not written.
+    """
+    without_stop = replace(prepared.scenario, sections={**prepared.scenario.sections, "stop": None})
+    return observer_of(replace(prepared, scenario=without_stop)).names
+
+
 def _check_metric_is_recorded(question: Question, prepared: Prepared) -> None:
     """Raise an error if the question is about a built-in metric that the run does not record.
 
     The check only covers metrics that every problem has. Algorithms and problems can add others.
     """
-    # A search may have copied its target into the section `stop`. That section is left out here, because an error
-    # about it would name a key that the user has not written.
-    without_stop = replace(prepared.scenario, sections={**prepared.scenario.sections, "stop": None})
-    recorded = observer_of(replace(prepared, scenario=without_stop)).names
+
+    recorded = _recorded_metrics(prepared)
     # Only the columns of built-in metrics have an `of`, which computes them.
     is_built_in = column_of(question.metric).of is not None
     if is_built_in and question.metric not in recorded:
+        # The user has named the metric in `select.to` if there is a target value, and otherwise in `select.metric`.
         key = "metric" if question.target is None else "to"
         raise InputError(
             f"select.{key}: {question.metric} is not recorded. Add it to record.metrics, or use {few(recorded)}"
@@ -144,25 +155,37 @@ def _check_metric_is_recorded(question: Question, prepared: Prepared) -> None:
 
 
 def notes(p: Prepared) -> list[str]:
-    """Return all notes and warnings on the prepared run `p`: on its scenario, graph, problem and algorithm.
-
-    They include a guarantee whose assumptions fail. `broken_bits` warns if the results may depend on the number of
-    processes, even in the last bits.
-    """
+    """Return all notes and warnings on the prepared run `p`: on its scenario, graph, problem and algorithm."""
     guarantee = p.algorithm.guarantee(p.setting)
-    # The classes of fedsim are tested, so only custom classes are checked.
-    is_ours = all(type(part).__module__.startswith("fedsim.") for part in (p.problem, p.algorithm))
-    note_on_processes = None if is_ours else broken_bits(p)
-    lines = [*_meaning_of_alias(p), *p.scenario.warnings, *unused_keys(p), *p.topology.notes, *p.problem.notes]
-    lines += [*_tuning_on_test_records(p), *_note_on_node_numbers(p), *p.algorithm.notes(p.setting)]
-    lines += [*_warning_on_restart_phase(p), *_warning_on_changing_graph(p), *_warnings_on_private_scaling(p)]
+    note_on_processes = _warning_on_number_of_processes(p)
+    lines = [
+        *_meaning_of_alias(p),
+        *p.scenario.warnings,
+        *unused_keys(p),
+        *p.topology.notes,
+        *p.problem.notes,
+        *_tuning_on_test_records(p),
+        *_note_on_node_numbers(p),
+        *p.algorithm.notes(p.setting),
+        *_warning_on_restart_phase(p),
+        *_warning_on_changing_graph(p),
+        *_warnings_on_private_scaling(p),
+    ]
     if p.platform is not None and isinstance(p.algorithm, OwnClient):
         lines.append(NOTE_ON_CLIENT_TIME)
     if guarantee is not None and guarantee.void:
-        lines.append(f"no guarantee: {'; '.join(guarantee.broken)}")
+        failed_assumptions = "; ".join(guarantee.broken)
+        lines.append(f"no guarantee: {failed_assumptions}")
     if note_on_processes:
         lines.append(note_on_processes)
     return lines
+
+
+def _warning_on_number_of_processes(p: Prepared) -> str | None:
+    """Return a warning if the results may depend on the number of processes, even in their last bits."""
+    # The classes of fedsim are tested, so only custom classes are checked.
+    is_built_in = all(type(part).__module__.startswith("fedsim.") for part in (p.problem, p.algorithm))
+    return None if is_built_in else broken_bits(p)
 
 
 def _meaning_of_alias(p: Prepared) -> list[str]:

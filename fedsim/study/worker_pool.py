@@ -52,7 +52,7 @@ class Pool(ExitStack):
         self._gpus: dict[Worker, str] = {}
 
     def started(self, gpus: Sequence[str]) -> Worker:
-        """Return a new worker. It only sees the one of these GPUs that has the fewest workers."""
+        """Start a worker on the least used of the `gpus`, and return it. The worker sees no other GPU."""
         used = [gpu for worker, gpu in self._gpus.items() if worker.returncode is None]
         gpu = min(gpus, key=used.count, default="")
         worker = self.enter_context(_worker(gpu))
@@ -143,12 +143,13 @@ def _play_in_parallel(
         shipped(folders[0].parent, objects={}) as code,  # a file with the user's code, for the workers
         nullcontext(kept) if kept else Pool() as pool,
     ):
-        pool.idle += [pool.started(gpus) for _ in range(n_workers - len(pool.idle))]
+        n_missing_workers = n_workers - len(pool.idle)
+        pool.idle += [pool.started(gpus) for _ in range(n_missing_workers)]
         dispatcher = _Dispatcher(Waiting(folders), pool, gpus, families, until, code)
         with _terminate_workers_on_error(dispatcher.busy):
             for folder in dispatcher.attempted_runs():
-                # A lost run is only reported as ended after its final attempt.
-                if ended and (final or folder not in dispatcher.lost):
+                will_be_retried = not final and folder in dispatcher.lost
+                if ended and not will_be_retried:
                     ended(folder)
     return dispatcher.lost
 
@@ -185,7 +186,7 @@ class _Dispatcher:
     answers: SimpleQueue[Answer] = field(default_factory=SimpleQueue)
 
     def attempted_runs(self) -> Iterator[Path]:
-        """Keep all workers busy, and yield each run when it has ended or is lost.
+        """Keep all workers busy, and yield each run's folder when its attempt is over, with or without a result.
 
         A run that another command has locked (`State.HELD`) is not yielded, but tried again.
         """
@@ -193,13 +194,11 @@ class _Dispatcher:
             while self.waiting and self.pool.idle:
                 self._assign_run(self.pool.idle.pop())
             try:
-                worker, state, computes_runs_together = self.answers.get(
-                    timeout=1.0
-                )  # Windows handles Ctrl-C only between waits.
+                # The wait has a timeout, because Windows handles Ctrl-C only between waits.
+                worker, state, computes_runs_together = self.answers.get(timeout=1.0)
             except Empty:
                 continue
-            # Runs that resemble a worker's run are reserved for that worker, so that it can compute them together.
-            # If it has not done so, the reservation ends.
+            # Similar runs stay reserved for a worker only while it computes them together.
             if not computes_runs_together:
                 del self.reserved[worker]
             folder = self._take_back_run(worker, state)
@@ -277,15 +276,21 @@ def main() -> None:
         if request.similar_folders != family.folders:
             family.close()
             family = Family(request.similar_folders, cached_objects)
-        pause_at = request.until and tuple(request.until)  # None, or (cost, amount), which JSON has turned into a list
-        users_code = Shipment(*request.code_file_and_hash)
         try:
-            with users_code.opened():
-                state = family.simulate(request.folder, pause_at)
+            state = _simulate_request(request, family)
         except Stopped:
             return
-        answers.write(b"%d %d\n" % (state, family.has_stack))
+        computes_runs_together = family.has_stack
+        answers.write(b"%d %d\n" % (state, computes_runs_together))
         answers.flush()
+
+
+def _simulate_request(request: _Request, family: Family) -> State:
+    """Load the user's code that a request names, simulate the requested run, and return the run's state."""
+    pause_at = request.until and tuple(request.until)  # None, or (cost, amount), which JSON has turned into a list
+    users_code = Shipment(*request.code_file_and_hash)
+    with users_code.opened():
+        return family.simulate(request.folder, pause_at)
 
 
 def _lines_of_parent(pipe: IO[bytes]) -> Iterator[bytes]:
@@ -361,7 +366,10 @@ def _stop(worker: Worker) -> None:
 
 
 def _ask(worker: Worker, request: _Request, answers: SimpleQueue[Answer]) -> None:
-    """Ask a worker to simulate a run, and queue `(worker, state of the run, whether it computes runs together)`."""
+    """Send a run to a worker process, wait for its answer, and put the answer into the queue `answers`.
+
+    An answer has the worker, the state of the run, and whether the worker computes similar runs in one batch.
+    """
     assert worker.stdin
     assert worker.stdout
     # The worker may have been killed between two runs, or asked to stop.
@@ -370,7 +378,7 @@ def _ask(worker: Worker, request: _Request, answers: SimpleQueue[Answer]) -> Non
         worker.stdin.flush()
     answer = worker.stdout.readline()
     if not answer:
-        worker.wait()  # The worker has died.
+        worker.wait()  # Not even a line break was read, so the pipe is closed and the worker has died.
     if answer.strip():
         state, computes_runs_together = map(int, answer.split())
         answers.put((worker, State(state), bool(computes_runs_together)))

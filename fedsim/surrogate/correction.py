@@ -22,28 +22,31 @@ def best_gamma(drift: torch.Tensor, correction: torch.Tensor) -> float:
 
 
 def theoretical_gamma(history: History, x: torch.Tensor, heterogeneity: float, clients: int, features: int) -> float:
-    """Return gamma in [0, 1], the length of the gradient correction by Corollary 2 of FZooS (arXiv 2308.04077).
+    """Return gamma in [0, 1], the weight of the gradient correction by Corollary 2 of FZooS (arXiv 2308.04077).
 
-    It is `heterogeneity / (heterogeneity + 2 error)`, so the correction is weak if the surrogates have a large error.
-    Call `history.gradient(x)` first: it sets `history.noise` and `history.value_range` for the queries near x.
+    The weight is small if the surrogates have a large error. `clients` is the number of clients, and `features` that of
+    the random features. Call `history.gradient(x)` first: it sets `history.noise` and `history.value_range` for the
+    queries near x.
     """
     # The paper's error is `omega * variance + N epsilon` for N clients. It gives only the order of epsilon, 1/features.
     omega = len(x) + 2.0 * (math.sqrt(len(x)) + 1.0) * math.log(10.0)  # The logarithm is ln(1/delta), for delta = 0.1.
-    error = omega * _remaining_gradient_variance(history, x) + clients / features
+    scaled_error = omega * _remaining_gradient_variance(history, x) + clients / features
     # The error refers to values that are scaled to [0, 1]. Their squared range converts it to the function's units.
-    return heterogeneity / (heterogeneity + 2.0 * history.value_range**2 * error)
+    twice_error_in_function_units = 2.0 * history.value_range**2 * scaled_error
+    return heterogeneity / (heterogeneity + twice_error_in_function_units)
 
 
 def _remaining_gradient_variance(history: History, x: torch.Tensor) -> float:
-    """Return FZooS's bound on the variance of a gradient component at x, given the n queries of a client.
+    """Return a bound on the variance of a gradient component at x that remains after the n queries of a client.
 
-    It is the prior variance minus `4 iota k'(iota)^2 / (dim + noise dim / n)`. Here, k' is the kernel's derivative with
-    respect to the squared distance.
+    By Proposition 2 of FZooS (arXiv 2308.04077), the queries reduce the prior variance by `4 iota k'(iota)^2 / (dim +
+    noise dim / n)`. Here, iota is the mean squared distance from x to the queries, and k' is the kernel's derivative
+    with respect to the squared distance.
     """
     dim = len(x)
-    iota = history.mean_square_distance(x)  # Proposition 2 prints iota^2, but its proof has iota.
+    iota = history.mean_square_distance(x)  # The paper's statement squares iota, but its proof does not.
     # `kernel.slope` returns -2 k'.
     k_prime = -0.5 * float(history.kernel.slope(torch.tensor(iota, dtype=torch.float64)))
     explained_variance = 4.0 * iota * k_prime**2 / (dim + history.noise * dim / max(1, history.count))
-    prior_variance = history.kernel.curvature
+    prior_variance = history.kernel.curvature  # A gradient's prior variance is the kernel's curvature at distance 0.
     return max(0.0, prior_variance - explained_variance)

@@ -39,12 +39,12 @@ class History:
     ) -> None:
         self.points = points
         self.values = values
-        self.count = count
+        self.count = count  # the number of filled rows in the buffers `points` and `values`
         self.kernel = Kernel("se", 1.0)  # squared exponential, until the caller sets another kernel
         self.n_noise_increases = 0  # how often a failed factorisation has multiplied the noise by ten
-        self._window = window
-        self._noise = noise  # a variance, for values that are scaled to [0, 1]
-        self._noise_level = noise_level  # a standard deviation, in the units of the function
+        self._n_nearest_queries = window
+        self._scaled_noise_variance = noise  # a variance, for values that are scaled to [0, 1]
+        self._function_noise_std = noise_level  # a standard deviation, in the units of the function
         self._has_gaps = bool((values[:count] == GAP).any())  # `GAP` stands for a missing value.
         self._posterior: Posterior | None = None
         self._last_query_indices = torch.empty(0, dtype=torch.int64)
@@ -56,7 +56,7 @@ class History:
         return self._noise_of(self.value_range)
 
     def _noise_of(self, spread: float) -> float:
-        return self._noise + (self._noise_level / (spread or 1.0)) ** 2
+        return self._scaled_noise_variance + (self._function_noise_std / (spread or 1.0)) ** 2
 
     def add(self, points: torch.Tensor, values: torch.Tensor) -> None:
         """Append queries `[k, dim]` and their function values `[k]`, which are nan if missing."""
@@ -95,7 +95,7 @@ class History:
         The surrogate is fitted to the queries nearest to x, with their values scaled to [0, 1]. If all these values are
         equal, the gradient is 0.
         """
-        indices, scaled_values, value_range = self._nearest_with_scaled_values(x, self._window)
+        indices, scaled_values, value_range = self._nearest_with_scaled_values(x, self._n_nearest_queries)
         if value_range == 0.0:
             return torch.zeros_like(x)
         posterior = self._conditioned(indices, x, value_range)
@@ -106,7 +106,7 @@ class History:
 
         It is in the units of the normalised values, because only candidates of the same window are compared.
         """
-        chosen, _, spread = self._nearest_with_scaled_values(x, self._window)
+        chosen, _, spread = self._nearest_with_scaled_values(x, self._n_nearest_queries)
         return self._conditioned(chosen, x, spread or 1.0).trace(candidates - x)
 
     def mean_square_distance(self, x: torch.Tensor) -> float:
@@ -120,11 +120,11 @@ class History:
         `name` is that of the kernel. If all function values are equal, no length scale is preferred, and the result is
         zeros.
         """
-        points, values, spread, noise = self.normalised(x, self._window)
-        if not spread:
+        points, values, value_range, noise_variance = self.normalised(x, self._n_nearest_queries)
+        if not value_range:
             return torch.zeros(N_LENGTH_SCALES, dtype=torch.float64)
         # This is the function of the module `length_scale`.
-        return likelihoods(name, points, values, noise)
+        return likelihoods(name, points, values, noise_variance)
 
     def fit(self, name: Name, x: torch.Tensor) -> None:
         """Fit this client's length scale to the window around x."""
@@ -148,32 +148,29 @@ class History:
         divisor = spread if spread != 0 else 1.0
         return chosen, (values - low) / divisor, spread
 
-    def _conditioned(self, chosen: torch.Tensor, x: torch.Tensor, spread: float) -> Posterior:
-        """Return the Gaussian process of the `chosen` queries (the window), prepared for gradients at x.
+    def _conditioned(self, query_indices: torch.Tensor, x: torch.Tensor, value_range: float) -> Posterior:
+        """Return the Gaussian process of the queries at `query_indices`, prepared for gradients at x.
 
-        `spread` is the range of their function values, which determines the relative noise. If the window only grew
-        since the last call, the last factorisation is extended.
+        `value_range` is the range of their function values, which determines the relative noise. If queries were only
+        added since the last call, the last factorisation is extended.
         """
-        n_reused = self._n_reusable_points(chosen, spread)
+        n_reused = self._n_reusable_queries(query_indices, value_range)
         if self._posterior is None or n_reused == 0:
-            self._posterior = Posterior(self.kernel, self._noise_of(spread))
-        uses_all_points = len(chosen) == self.count
-        points = self.points[: self.count] if uses_all_points else self.points[chosen]
-
-        self._condition_counting_noise_increases(self._posterior, points, x, n_reused)
-        self._last_query_indices = chosen
-        self.value_range = spread
+            self._posterior = Posterior(self.kernel, self._noise_of(value_range))
+        uses_all_queries = len(query_indices) == self.count
+        queries = self.points[: self.count] if uses_all_queries else self.points[query_indices]
+        self._update_posterior(self._posterior, queries, x, n_reused)
+        self._last_query_indices = query_indices
+        self.value_range = value_range
         return self._posterior
 
-    def _condition_counting_noise_increases(
-        self, posterior: Posterior, points: torch.Tensor, x: torch.Tensor, n_reused: int
-    ) -> None:
+    def _update_posterior(self, posterior: Posterior, points: torch.Tensor, x: torch.Tensor, n_reused: int) -> None:
         """Condition `posterior` on `points`, and count how often its factorisation needed more noise."""
         n_increases_before = posterior.n_noise_increases
         posterior.condition(points, x, n_reused)
         self.n_noise_increases += posterior.n_noise_increases - n_increases_before
 
-    def _n_reusable_points(self, query_indices: torch.Tensor, value_range: float) -> int:
+    def _n_reusable_queries(self, query_indices: torch.Tensor, value_range: float) -> int:
         """Return the number of queries in the last fit if a new fit can extend its factorisation, and otherwise 0.
 
         The new fit uses the queries at `query_indices`, whose function values span `value_range`.
@@ -181,7 +178,8 @@ class History:
         if self._posterior is None or self._posterior.kernel != self.kernel:
             return 0
         last_indices = self._last_query_indices
+        last_value_range = self.value_range
         has_only_grown = torch.equal(query_indices[: len(last_indices)], last_indices)
         # A fit divides the function's noise level by the range of the values, so another range changes its noise.
-        has_same_noise = self._noise_level == 0.0 or value_range == self.value_range
+        has_same_noise = self._function_noise_std == 0.0 or value_range == last_value_range
         return len(last_indices) if has_only_grown and has_same_noise else 0

@@ -62,25 +62,29 @@ class Posterior:
             self.noise *= 10.0
             self.n_noise_increases += 1
 
-    def _try_to_extend_factor(self, known: int) -> bool:
-        """Append rows to the factor in O(n^2). Return False if this fails and a new factorisation is necessary."""
+    def _try_to_extend_factor(self, n_old: int) -> bool:
+        """Extend the Cholesky factor of the first `n_old` points to all points, in O(n^2).
+
+        Return False if this fails and a new factorisation is necessary.
+        """
         assert self.factor is not None
-        old = self._relative_points[:known]
-        new = self._relative_points[known:]
+        old = self._relative_points[:n_old]
+        new = self._relative_points[n_old:]
         if not len(new):
             return True
-        # With the old factor L, the new one is [[L, 0], [below^T, corner]].
+        # With the old factor L, the new one is [[L, 0], [lower_left, corner]].
         cross = self.kernel.value(squared_distances(old, new))
-        below = torch.linalg.solve_triangular(self.factor, cross, upper=False)
-        among_new = self.kernel.value(squared_distances(new, new).fill_diagonal_(0.0)).fill_diagonal_(1.0 + self.noise)
-        corner, info = torch.linalg.cholesky_ex(among_new - below.T @ below)
+        lower_left_transposed = torch.linalg.solve_triangular(self.factor, cross, upper=False)
+        among_new = self.kernel.value(squared_distances(new, new).fill_diagonal_(0.0))
+        among_new.fill_diagonal_(1.0 + self.noise)  # the prior variance plus the noise
+        corner, info = torch.linalg.cholesky_ex(among_new - lower_left_transposed.T @ lower_left_transposed)
         if int(info):
             return False
         n = len(self._relative_points)
         factor = torch.zeros((n, n), dtype=self._relative_points.dtype)
-        factor[:known, :known] = self.factor
-        factor[known:, :known] = below.T
-        factor[known:, known:] = corner
+        factor[:n_old, :n_old] = self.factor
+        factor[n_old:, :n_old] = lower_left_transposed.T
+        factor[n_old:, n_old:] = corner
         self.factor = factor
         return True
 

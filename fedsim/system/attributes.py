@@ -80,7 +80,7 @@ class Attributes:
         # Three kinds of objects can change. Each kind is stored by path.
         self._attribute_dicts: dict[str, dict[Any, Any]] = {}  # dictionaries of attributes, such as `vars(module)`
         self._containers: dict[str, Any] = {}  # other dictionaries, lists, deques and sets
-        self._compared_by_value: dict[str, Any] = {}  # arrays, generators, and attributes that are in no dictionary
+        self._compared_by_value: dict[str, Any] = {}  # arrays, generators, and attributes such as slots
         model = roots.get("model")
         if isinstance(model, torch.nn.Module):
             self._register_tensors(model)
@@ -136,7 +136,11 @@ class Attributes:
             self._find(item, f"{path}[{place}]")
 
     def _find_in_attributes(self, owner: Any, path: str) -> None:
-        """Register the slots or the dictionary of an object's attributes, and everything in them."""
+        """Start to watch an object's attributes, and search their values for further objects to watch.
+
+        Usually, the object's `__dict__` is watched. An object with `__slots__` has none, so each slot is read by its
+        name.
+        """
         if slots := _slots_of(owner):
             self._compared_by_value[path] = _Fields([(owner, name) for name in slots])
             for name in slots:
@@ -159,7 +163,7 @@ class Attributes:
                 self._find(part, f"{path}.{name}")
 
     def changed(self) -> list[str]:
-        """Return the paths of the objects that differ from the start."""
+        """Return the paths, such as `model.layer.cache`, of the objects that have changed since their snapshots."""
         paths = [
             path for path, value in self._compared_by_value.items() if not _matches_snapshot(value, self._initial[path])
         ]
@@ -211,7 +215,10 @@ class Attributes:
                 attributes[name] = value
 
     def _copy(self, state: State) -> State:
-        """Return a state with copies of all objects that did not exist at the start."""
+        """Return a deep copy of a state, which still refers to the objects that `__init__` has found and watches.
+
+        Values that cannot be copied are shared, too. A state with only immutable values is returned itself.
+        """
         if all(isinstance(value, ATOMS) for value in state.values()):
             return state
         # With the watched objects in its memo, `deepcopy` refers to them instead of copying them.
@@ -227,7 +234,11 @@ class Attributes:
 
 
 def name_of(key: tuple[str, str]) -> str:
-    """Return the name of an entry of a state, as a user would write it."""
+    """Return a key `(path of an object, attribute name)` as the dotted name that a user would write.
+
+    Torch's internal dictionaries are left out: `("model._buffers", "mean")` becomes `model.mean`. An empty attribute
+    name stands for the whole object.
+    """
     path, name = key
     for table in _TORCH_DICT_NAMES:
         path = path.removesuffix(f".{table}")
@@ -245,14 +256,22 @@ def _changed_attributes(path: str, table: dict[str, Any], initial: dict[str, Any
 
 
 def _slots_of(value: Any) -> list[str]:
-    """Return the attributes of an object of the user that has `__slots__`."""
-    classes = [cls for cls in type(value).__mro__ if cls.__module__.partition(".")[0] not in sys.stdlib_module_names]
-    if hasattr(value, "__dict__") or not any("__slots__" in vars(cls) for cls in classes):
+    """Return the names of the filled slots of an object, except for those from classes of the standard library.
+
+    The list is empty if the object has a `__dict__`, because that dictionary is watched instead.
+    """
+    own_classes = [cls for cls in type(value).__mro__ if not _is_from_standard_library(cls)]
+    if hasattr(value, "__dict__") or not any("__slots__" in vars(cls) for cls in own_classes):
         return []
     slots = []
-    for cls in classes:
+    for cls in own_classes:
         slots += [name for name, member in vars(cls).items() if isinstance(member, MemberDescriptorType)]
     return [name for name in slots if hasattr(value, name)]
+
+
+def _is_from_standard_library(cls: type) -> bool:
+    package = cls.__module__.partition(".")[0]
+    return package in sys.stdlib_module_names
 
 
 def _is_writable(array: Any) -> bool:
@@ -284,7 +303,7 @@ def _matches_snapshot(current: Any, snapshot: Any) -> bool:
         current_values = starmap(getattr, current.pairs)  # Each pair is an object and the name of its attribute.
         return all(map(is_, current_values, snapshot))
     if isinstance(current, torch.Tensor):
-        # The snapshot is a copy-on-write clone. While both share their memory, the numbers need no comparison.
+        # The snapshot is a copy-on-write clone: both share their memory until the first write, and are then equal.
         still_shares_memory = is_unwritten(current) and current.shape == snapshot.shape
         return still_shares_memory or torch.equal(current, snapshot)
     if isinstance(current, np.ndarray):

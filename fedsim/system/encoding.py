@@ -105,17 +105,22 @@ def _encoded_tensor(tensor: torch.Tensor) -> list[Any]:
 
 
 def _encoded_container(value: Any, paths: dict[int, str]) -> Any:
-    """Return a container as a list of its type's name and its items. A mapping alternates keys and values."""
-    kind = type(value)
-    if kind is SimpleNamespace:
+    """Return a container as a list that starts with the name of its type.
+
+    For example, `(1, 2)` becomes `["tuple", 1, 2]`, and `{"a": 1}` becomes `["dict", "a", 1]`. A deque becomes
+    `["deque", items, maxlen]`, and a namespace `["namespace", attributes]`. `paths` maps the ids of known objects to
+    the paths that are stored in their place.
+    """
+    container_type = type(value)
+    if container_type is SimpleNamespace:
         return ["namespace", encoded(vars(value), paths)]
-    if kind is deque:
+    if container_type is deque:
         return ["deque", encoded(list(value), paths), value.maxlen]
-    if kind in SEQUENCES.values():
-        return [kind.__name__, *(encoded(item, paths) for item in value)]
-    if kind in MAPPINGS.values():
-        return [kind.__name__, *(encoded(part, paths) for item in value.items() for part in item)]
-    raise TypeError(kind.__name__)
+    if container_type in SEQUENCES.values():
+        return [container_type.__name__, *(encoded(item, paths) for item in value)]
+    if container_type in MAPPINGS.values():
+        return [container_type.__name__, *(encoded(part, paths) for item in value.items() for part in item)]
+    raise TypeError(container_type.__name__)
 
 
 def _tensor_of_bytes(raw: bytes, shape: list[int], dtype: torch.dtype) -> torch.Tensor:

@@ -49,7 +49,8 @@ def _locks_new_file(folder: Path) -> bool:
     file = folder / f"{LOCK}-{uuid.uuid4().hex}"
     lock = FileLock(file, timeout=0)
     try:
-        # Depending on its version, filelock raises one of these errors, or warns and changes to a marker.
+        # If the system has no locks, some versions of filelock raise one of the errors below. Others warn, and change
+        # the class of `lock` to `SoftFileLock`, which only creates a marker file.
         with warnings.catch_warnings(action="ignore"), lock:
             return not isinstance(lock, SoftFileLock)
     except (Timeout, NotImplementedError):

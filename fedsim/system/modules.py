@@ -28,15 +28,17 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
     parameters, and supports weights that are computed from others, as with pruning.
 
     Args:
-        share_frozen: whether the frozen parameters of both modules use the same memory until one of them is written.
+        share_frozen: whether the original and the copy of a frozen parameter share memory until one is written.
     """
     # For an object whose id is in `memo`, `deepcopy` uses that entry instead of making a copy.
     memo = _lazy_copies_of_frozen(model, share_frozen)
     hooks = [_hooks_of(parameter) for parameter in model.parameters()]
     modules = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
     tied_to_modules, unrelated = _references(modules, [loss, hooks])
+    # Objects that do not lead to the modules stand for themselves in `memo`, so the copy shares them.
     memo |= {id(value): value for value in unrelated}
     model_copy, loss_copy, copied_hooks = _deepcopy_with_functions((model, loss, hooks), tied_to_modules, memo)
+    # `deepcopy` drops the hooks of parameters, so their copies are attached here.
     for parameter, its_hooks in zip(model_copy.parameters(), copied_hooks, strict=True):
         _make_leaf_with_hooks(parameter, *its_hooks)
     return model_copy, loss_copy
@@ -145,9 +147,10 @@ def has_attributes(value: Any) -> bool:
 
 
 def _references(modules: list[Any], extra_roots: list[Any]) -> tuple[list[Any], list[Any]]:
-    """Split all objects that the modules and the extra roots reach into those to copy and those to share.
+    """Split all objects that torch modules and further roots refer to into those to copy and those to share.
 
-    An object must be copied if it is a part of a module, or if it refers to such a part, directly or through others.
+    The parts of a module are the objects that it reaches without passing through a function. An object must be copied
+    if it is such a part, or refers to one, directly or through other objects or functions.
     """
     parts, _ = _reached(modules, through_functions=False)
     all_objects, referrers = _reached([*modules, *extra_roots], through_functions=True)

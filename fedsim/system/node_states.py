@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from copy import copy
 from typing import Any
 
@@ -42,16 +42,19 @@ class NodeStates:
     def clear(self) -> None:
         """Forget all changes, for a new run. A node without a stored state has the model's initial attributes."""
         self._states: dict[int, State] = {}
-        self._states_for_undo: dict[int, State] = {}  # earlier states of the nodes that have changed since `accept`
+        self._states_for_undo: dict[int, State] = {}  # states before the changes that `accept` has not yet made final
         self._nodes_to_send: set[int] = set()  # nodes whose new states the other ranks have not received yet
-        self._first_node_with_state: int | None = None  # cached; a model that belongs to no node uses this node's state
+        self._first_node_with_state: int | None = None  # cached; a common model, such as the mean, uses its state
         # These ordered sets name attributes in the notes for the user.
         self._changed_names: dict[str, None] = {}  # attributes that some node has changed
         self._omitted_names: dict[str, None] = {}  # attributes that checkpoints and other ranks do not get
         self.version += 1  # A new version shows callers that the states have changed.
 
     def of(self, node: int | None) -> State:
-        """Return the state of a node. A common model (None) has that of the lowest node that has any."""
+        """Return the state of a node. None stands for a common model, such as the mean of all nodes.
+
+        A common model uses the state of the lowest-numbered node that has a stored state.
+        """
         if node is None:
             if self._first_node_with_state is None:
                 self._first_node_with_state = min(self._states, default=0)
@@ -114,11 +117,11 @@ class NodeStates:
         self._nodes_to_send = set()
 
     def snapshot(self) -> NodeStates:
-        """Return a copy that later runs on the same problem leave alone."""
-        twin = copy(self)
-        twin._states = dict(self._states)
-        twin._omitted_names = {}
-        return twin
+        """Return a copy of the current states. Later runs on the same problem do not change the copy."""
+        states_copy = copy(self)
+        states_copy._states = dict(self._states)
+        states_copy._omitted_names = {}  # Encoding the copy adds names, which must not reach the original.
+        return states_copy
 
     def apply_to(self, model: torch.nn.Module, node: int | None) -> None:
         """Set the attributes of `model` to those of a node, or of the common model if `node` is None.
@@ -173,28 +176,29 @@ class NodeStates:
         return np.frombuffer(text.encode(), np.uint8).copy()
 
     def _encoded_entries(self, state: State, paths: dict[int, str]) -> list[Any]:
-        """Return `[path, name, encoded value]` for the entries of a state. Add the others to `_omitted_names`.
+        """Return `[path, name, encoded value]` for each entry of a state that can be sent or saved.
 
-        An entry is left out if it has no encoding. If the state changes torch hooks, all other entries are left out
-        too. The reason: a library may install hooks and set a flag to remember this. New hooks cannot be encoded, and a
-        receiver that got only the flag would never install them.
+        If the state changes torch hooks, only hooks are sent. The reason: a library may install hooks and set a flag to
+        remember this. New hooks cannot be encoded, and a receiver that got only the flag would never install them.
         """
         hooks_have_changed = any(path.endswith(HOOKS) for path, _ in state)
         entries = []
         for key, value in state.items():
             path, name = key
-            if path.endswith(HOOKS):
-                # A hook without an encoding needs no note, since the library installs it again.
-                with suppress(TypeError):
-                    entries.append([path, name, encoded(value, paths)])
-            elif hooks_have_changed:
-                self._omitted_names[name_of(key)] = None
-            else:
-                try:
-                    entries.append([path, name, encoded(value, paths)])
-                except TypeError:
-                    self._omitted_names[name_of(key)] = None
+            is_hook = path.endswith(HOOKS)
+            if hooks_have_changed and not is_hook:
+                self._note_omission(key)
+                continue
+            try:
+                entries.append([path, name, encoded(value, paths)])
+            except TypeError:  # The value has no encoding.
+                if not is_hook:  # A hook needs no note, since the library installs it again.
+                    self._note_omission(key)
         return entries
+
+    def _note_omission(self, key: tuple[str, str]) -> None:
+        """Remember to tell the user that an entry is not sent or saved. The dictionary serves as an ordered set."""
+        self._omitted_names[name_of(key)] = None
 
     def notes(self) -> list[str]:
         """Return the run's notes on these states, and on those that the nodes share."""

@@ -36,10 +36,14 @@ class SharedState:
     """
 
     def __init__(self, own: Mapping[str, Any], functions: Iterable[Any], datasets: Iterable[Any]) -> None:
-        """Take snapshots of the variables outside the model. `own` are the objects in the model, by their paths."""
+        """Take snapshots of the variables outside the model, to warn later if a run changes them.
+
+        The search for these variables starts at `own` (the objects inside the model, by their paths), at the user's
+        `functions` and at the `datasets`.
+        """
         self.trial_notes: list[str] = []  # notes on what the trial steps before the run have changed
         self._iterator_paths = [path for path, value in own.items() if isinstance(value, Iterator)]
-        # Only the generators of data sets matter, so none of their arrays is watched.
+        # Only the random generators of data sets matter, so none of their arrays is watched.
         self._datasets = Attributes({"dataset": list(datasets)}, largest_array=0)
         self._watch_reassignments([*own.values(), *functions, *self._datasets.objects.values()])
         self._watch_changes_in_place(ids_in_model=set(map(id, own.values())))
@@ -58,9 +62,12 @@ class SharedState:
             name, _scope, _key = variable
             if id(value) not in ids_in_model and not isinstance(value, (*ATOMS, FunctionType)):
                 self._mutable_variables.append((name, value))
-        # Each root is named after its index in that list, so that the path of a change leads back to its variable.
-        roots = {str(number): _with_parameters(value) for number, (_, value) in enumerate(self._mutable_variables)}
-        self._contents = Attributes(roots, largest_array=MAX_WATCHED_BYTES)
+        # `Attributes` takes snapshots of these values, and reports changes by paths such as "3.cache". The number is
+        # the variable's index in `_mutable_variables`. Larger arrays than `MAX_WATCHED_BYTES` are not watched.
+        values_by_index = {
+            str(number): _with_parameters(value) for number, (_, value) in enumerate(self._mutable_variables)
+        }
+        self._contents = Attributes(values_by_index, largest_array=MAX_WATCHED_BYTES)
 
     def later_notes(self) -> list[str]:
         """Return the notes on the variables that only changed after the trials."""
@@ -76,13 +83,8 @@ class SharedState:
         A variable counts if it was reassigned or modified since the start, and a generator if it was used. Iterators in
         the model always count, because nodes cannot have copies of them.
         """
-        reassigned = []
-        for variable, initial_value in self._variables:
-            name, scope, key = variable
-            if _value(scope, key) is not initial_value:
-                reassigned.append(name)
-        # The generators in data sets have no names of their own. Repeated notes are removed at the end.
-        of_datasets = ["a Dataset" for path in self._datasets.changed() if _is_generator(self._datasets, path)]
+        reassigned = self._reassigned_names()
+        of_datasets = ["a Dataset"] if self._has_used_generator_of_dataset() else []
         modified, used_generators = self._changed_contents()
         notes = [
             f"all nodes of a process share {name}, and trials and metrics may change it, too. If it affects the loss, "
@@ -96,18 +98,39 @@ class SharedState:
         ]
         return list(dict.fromkeys(notes))
 
+    def _reassigned_names(self) -> list[str]:
+        """Return the names of the watched variables that refer to another object than at the start."""
+        names = []
+        for variable, initial_value in self._variables:
+            name, scope, key = variable
+            if _value(scope, key) is not initial_value:
+                names.append(name)
+        return names
+
+    def _has_used_generator_of_dataset(self) -> bool:
+        """Return whether a random generator inside a data set has drawn numbers since the start."""
+        return any(_is_generator(self._datasets, path) for path in self._datasets.changed())
+
     def _changed_contents(self) -> tuple[list[str], list[str]]:
         """Return the names of the outer variables whose data have changed, and of those whose generators were used."""
         modified, used_generators = [], []
         for path in self._contents.changed():
-            # A path begins with the number of its variable.
+            # A path such as "3.cache" begins with the index of its variable.
             number = int(re.split(r"\D", path)[0])
             name, value = self._mutable_variables[number]
             if _is_generator(self._contents, path):
                 used_generators.append(name)
-            elif isinstance(value, (*CONTAINERS, torch.nn.Module, torch.Tensor, np.ndarray)) or _is_custom(type(value)):
+            elif _holds_users_data(value):
                 modified.append(name)
         return modified, used_generators
+
+
+def _holds_users_data(value: Any) -> bool:
+    """Return whether a value is a container, a module, an array or an object of the user's own class.
+
+    Changes inside other objects of libraries get no note.
+    """
+    return isinstance(value, (*CONTAINERS, torch.nn.Module, torch.Tensor, np.ndarray)) or _is_custom(type(value))
 
 
 def _is_generator(attributes: Attributes, path: str) -> bool:

@@ -23,10 +23,14 @@ def wrapped(text: str, stream: TextIO, indent: int | None = None) -> str:
 
 
 def _wrapped_line(line: str, width: int, indent: int | None) -> str:
+    """Break one line at `width`, and indent its continuation lines by `indent`, but by at most `width // 3`.
+
+    If `indent` is None, they align with the second column: in `"--seed  the seed"`, with `the`.
+    """
     if indent is None:
         # The first column ends after two or more spaces. Without one, the line's own indentation counts.
-        first_column = re.match(r".*?\S  +|\s*", line)
-        indent = first_column.end() if first_column else 0
+        first_column_match = re.match(r".*?\S  +|\s*", line)
+        indent = first_column_match.end() if first_column_match else 0
     margin = " " * min(indent, width // 3)
     # Paths and options must stay whole, so that they can be copied.
     return textwrap.fill(line, width, subsequent_indent=margin, break_long_words=False, break_on_hyphens=False)

@@ -76,25 +76,30 @@ def check(
     """
     prepare()  # This sets up the process as for a run.
     arguments = {"problem": problem, "topology": topology, "seed": seed, **sections}
-    sections = {name: value for name, value in arguments.items() if value is not None}
+    given_sections = {name: value for name, value in arguments.items() if value is not None}
     if isinstance(candidate, type):
         candidate = candidate()
     role = _role(candidate)  # "algorithm", "problem" or "scenario"
-    file, sections = _file_and_sections(candidate, role, sections)
+    file, all_sections = _file_and_sections(candidate, role, given_sections)
     # The prints, logs and warnings of the trial runs are hidden.
     with unseen():
         if role == "problem":
-            return check_problem(_problem(sections), seed or 0)
+            return check_problem(_problem(all_sections), seed or 0)
         if file is not None:
-            return _check_variants(file, sections, parsed(overrides), short, length, has_start=True)
+            # A scenario file determines the initial models, so no others are tried.
+            return _check_variants(file, all_sections, parsed(overrides), short, length, has_start=True)
         # If the user has not chosen the initial models, the check tries several kinds.
-        has_start = "start" in sections
-        completed_sections = _with_default_sections(sections, length)
+        has_start = "start" in all_sections
+        completed_sections = _with_default_sections(all_sections, length)
         return _check_variants(None, completed_sections, parsed(overrides), short, length, has_start)
 
 
 def _file_and_sections(candidate: Any, role: str, sections: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
-    """Return the scenario file or None, and the sections. A candidate that is no file is added to the sections."""
+    """Return the scenario file (or None) and the sections with which `candidate`, the object to check, is run.
+
+    If `role` is "algorithm" or "problem", the candidate replaces the section of that name. If it is "scenario", the
+    candidate is a file, or a dictionary whose entries `sections` override.
+    """
     if role != "scenario":
         return None, {**sections, role: candidate}
     if isinstance(candidate, Mapping | None):
@@ -190,9 +195,7 @@ def _check_variants(
     def load_run(index: int, base_overrides: dict[str, Any], changes: dict[str, Any]) -> Scenario:
         return study_of(file, sections, base_overrides | changes, short).runs[index]
 
-    scenarios_own_start = None
-    random_starts = () if has_start else ("normal", "common_normal")  # a model for each node, or a common one
-    starts = (*random_starts, scenarios_own_start)
+    starts = _starts_to_try(has_start)
     runs = study_of(file, sections, overrides, short).runs
     reports = []
     for index in _first_index_of_each_variant(runs):
@@ -200,8 +203,17 @@ def _check_variants(
         load_with_changes = partial(load_run, index, overrides | _overrides_for_repetition(run))
         default_length = min(math.ceil(run.schedule["horizon"]), LONGEST)
         reports.append(check_algorithm(load_with_changes, length or default_length, starts))
-    reports[0].others = reports[1:]
-    return reports[0]
+    first_report = reports[0]
+    first_report.others = reports[1:]
+    return first_report
+
+
+def _starts_to_try(has_start: bool) -> tuple[str | None, ...]:
+    """Return the kinds of initial models to check. None stands for those of the scenario.
+
+    Unless the user has chosen a start, random models are tried, too: one for each node, and a common one.
+    """
+    return (None,) if has_start else ("normal", "common_normal", None)
 
 
 def _first_index_of_each_variant(runs: Sequence[Scenario]) -> list[int]:

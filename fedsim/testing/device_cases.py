@@ -48,19 +48,28 @@ class Words(nn.Module):
 
 
 def network(make: Callable[[], nn.Module], inputs: str = "numbers", **more: Any) -> Callable[[], Network]:
-    """Return a function that makes the problem anew, because a problem stays on its device."""
+    """Return a factory of small classification problems. A used problem cannot move to another device.
+
+    Args:
+        make: creates the model.
+        inputs: `numbers` for a tensor of floats, `dataset` for the same in a `Dataset`, or `tokens` for integers.
+        more: further arguments of `Network`.
+    """
+    n_records = 70
+    n_training = 60
 
     def problem() -> Network:
         torch.manual_seed(0)
         if inputs == "tokens":
-            features = torch.randint(5, (70, 3))
+            features = torch.randint(5, (n_records, 3))
             labels = features[:, 0].clone()
         else:
-            features = torch.randn(70, 6, dtype=torch.float64)
+            features = torch.randn(n_records, 6, dtype=torch.float64)
             labels = features[:, :3].argmax(1)
-        pair = features[:60], labels[:60]
-        records = torch.utils.data.TensorDataset(*pair) if inputs == "dataset" else pair
-        return Network(make().double(), records, test=(features[60:], labels[60:]), partition=UNEQUAL, **more)
+        training = features[:n_training], labels[:n_training]
+        test = features[n_training:], labels[n_training:]
+        records = torch.utils.data.TensorDataset(*training) if inputs == "dataset" else training
+        return Network(make().double(), records, test=test, partition=UNEQUAL, **more)
 
     return problem
 

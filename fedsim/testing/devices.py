@@ -108,8 +108,8 @@ def _result(case: Case, device: str, folder: Path) -> Any:
 def _objects(case: Case) -> dict[str, Any]:
     """Return the sections of a case that are Python objects, which `resume` cannot read from the run's folder.
 
-    A callable problem is a factory: a problem stays on its device, so every run gets a new one. An algorithm's section
-    counts as an object if it contains a function, such as a custom client.
+    A used problem cannot move to another device, so a case gives a function that creates a new one for every run. An
+    algorithm's section counts as an object if it contains a function, such as a custom client.
     """
     objects = {"problem": case["problem"]()} if callable(case["problem"]) else {}
     if any(map(callable, case["algorithm"].values())):

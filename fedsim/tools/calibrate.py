@@ -18,6 +18,7 @@ from fedsim.parallel.transport import Transport, as_bytes
 
 if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
+    from fedsim.runtime.prepared import Prepared
 
 Reals = NDArray[np.float64]
 LARGE = 1 << 21  # bytes of a message that measures the bandwidth
@@ -36,7 +37,7 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
     """
     from fedsim.parallel.collectives import connected
     from fedsim.parallel.machine import prepare as prepare_machine
-    from fedsim.runtime.build import gradient_seconds, prepare
+    from fedsim.runtime.build import prepare
     from fedsim.scenario.load import load_study
 
     prepare_machine()
@@ -47,11 +48,22 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
             f"calibrate: got {transport.size} processes for {prepared.topology.n} nodes. Start one process "
             "for each node, with mpirun or torchrun"
         )
-    own_seconds = np.array([gradient_seconds(prepared.scenario, prepared.problem, prepared.algorithm, prepared.layout)])
-    seconds_by_rank = np.concatenate([part.view(np.float64) for part in transport.all_gather(as_bytes(own_seconds))])
-    # Measurements are by rank, but the section lists nodes. Each rank has one row, so a node's position is its rank.
-    rank_of_node = prepared.topology.position
-    seconds = seconds_by_rank[rank_of_node]
+    return {"compute": _measure_compute(transport, prepared), "links": _measure_links(transport, prepared)}
+
+
+def _measure_compute(transport: Transport, prepared: Prepared) -> dict[str, Any]:
+    """Return the section `cluster.compute`: the fastest node's time for a gradient, and each node's relative speed."""
+    from fedsim.runtime.build import gradient_seconds
+
+    own_seconds = gradient_seconds(prepared.scenario, prepared.problem, prepared.algorithm, prepared.layout)
+    rank_of_node = prepared.topology.position  # Each process has one node, so a node's position is its rank.
+    seconds = _gather_by_rank(transport, own_seconds)[rank_of_node]
+    return {"gradient_seconds": float(seconds.min()), "speed": (seconds.min() / seconds).round(4).tolist()}
+
+
+def _measure_links(transport: Transport, prepared: Prepared) -> dict[str, Any]:
+    """Return the section `cluster.links`: each node's speeds under load in Mbit/s, and the latency in seconds."""
+    rank_of_node = prepared.topology.position  # Each process has one node, so a node's position is its rank.
     speeds = _pairwise_speeds(transport)  # by sending and receiving rank
     upload = speeds.max(axis=1)[rank_of_node]
     download = speeds.max(axis=0)[rank_of_node]
@@ -61,24 +73,32 @@ def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, 
     exchange_small_messages = _ring(transport, SMALL)
     latency = _seconds(transport, exchange_small_messages, times=20)
     return {
-        "compute": {"gradient_seconds": float(seconds.min()), "speed": (seconds.min() / seconds).round(4).tolist()},
-        "links": {
-            "upload": (upload * share_of_speed / MEGABIT).round(3).tolist(),
-            "download": (download * share_of_speed / MEGABIT).round(3).tolist(),
-            "latency": round(latency, 7),
-        },
+        "upload": (upload * share_of_speed / MEGABIT).round(3).tolist(),
+        "download": (download * share_of_speed / MEGABIT).round(3).tolist(),
+        "latency": round(latency, 7),
     }
 
 
+def _gather_by_rank(transport: Transport, own_seconds: float) -> Reals:
+    """Return the durations that all processes pass to this function, in the order of their ranks."""
+    bytes_by_rank = transport.all_gather(as_bytes(np.array([own_seconds])))
+    return np.concatenate([part.view(np.float64) for part in bytes_by_rank])
+
+
 def _share_under_load(transport: Transport, layout: Layout, upload: Reals, download: Reals, size: int) -> float:
-    """Return the fraction of the speeds `[n]` that remains if all neighbours send `size` bytes at the same time."""
+    """Return the fraction of the links' speed that remains if all neighbours send `size` bytes at the same time.
+
+    `upload` and `download` have the speed of each node without this load.
+    """
     source, target = _directed_links(layout)
     own_node = layout.topology.order[transport.rank]
-    peers = [int(layout.topology.position[node]) for node in target[source == own_node]]
-    sends = dict.fromkeys(peers, np.zeros(size, np.uint8))
-    receives = {peer: np.zeros(size, np.uint8) for peer in peers}
+    neighbour_nodes = target[source == own_node]
+    rank_of_node = layout.topology.position  # Each process has one node, so a node's position is its rank.
+    peer_ranks = [int(rank_of_node[node]) for node in neighbour_nodes]
+    sends = dict.fromkeys(peer_ranks, np.zeros(size, np.uint8))
+    receives = {peer: np.zeros(size, np.uint8) for peer in peer_ranks}
     predicted = _predicted_seconds(source, target, upload, download, size)
-    measured = _seconds(transport, lambda: transport.exchange(sends, receives), times=6, middle=np.mean)
+    measured = _seconds(transport, lambda: transport.exchange(sends, receives), times=6, average=np.mean)
     return min(1.0, predicted / measured)
 
 
@@ -135,15 +155,15 @@ def _ring(transport: Transport, size: int) -> Callable[[], None]:
 
 
 def _seconds(
-    transport: Transport, play: Callable[[], None], times: int = 3, middle: Callable[[list[float]], Any] = np.median
+    transport: Transport, action: Callable[[], None], times: int = 3, average: Callable[[list[float]], Any] = np.median
 ) -> float:
-    """Return the median (or mean) time of the slowest process, without the first repetition."""
+    """Return the seconds that the slowest process needs for `action`, averaged over repetitions after a warm-up."""
     durations = []
     for _ in range(times + 1):
         # This is a barrier, so that all processes start together.
         transport.all_gather(np.zeros(1, np.uint8))
-        clock = time.perf_counter()
-        play()
-        own_seconds = np.array([time.perf_counter() - clock])
-        durations.append(max(float(part.view(np.float64)[0]) for part in transport.all_gather(as_bytes(own_seconds))))
-    return float(middle(durations[1:]))
+        start = time.perf_counter()
+        action()
+        seconds_by_rank = _gather_by_rank(transport, time.perf_counter() - start)
+        durations.append(float(seconds_by_rank.max()))
+    return float(average(durations[1:]))

@@ -37,13 +37,15 @@ def replay(folder: Path) -> dict[str, Any]:
     assert isinstance(runner, LiveEvents)
     runner.start()
     summary = recorded.summary()
-    runner.replay(load_trace(recorded.folder, int(live["parts"])), summary["last"]["time"])
+    n_trace_parts = int(live["parts"])
+    runner.replay(load_trace(recorded.folder, n_trace_parts), summary["last"]["time"])
     digest = final_digest(prepared, runner)
     counts = reduce_counts(runner.counts.as_dict(), prepared.layout)
     totals = {**counts, "wall_seconds": summary["totals"].get("wall_seconds", 0.0)}
     observer = observer_of(prepared)
     observer.model_by_name = runner.named_outputs
     replayed_row = {**observer(runner.outputs()), **runner.state_metrics(), **counts}
+    # The report has the same columns as the recording. A last value that the replay lacks is taken from there.
     return {
         "folder": str(folder),
         "status": "replayed",

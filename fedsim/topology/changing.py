@@ -131,20 +131,22 @@ def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.b
 
     On a complete graph, all maximal matchings have the same probability.
     """
-    priority = rng.permutation(topology.m)
-    used = np.zeros(topology.m, bool)
+    turn_of_edge = rng.permutation(topology.m)
+    in_matching = np.zeros(topology.m, bool)
     remaining = np.arange(topology.m)
     # Each pass takes all edges that precede their neighbouring edges. The greedy algorithm would take these, too.
     while len(remaining):
-        ends = topology.edges[remaining]
-        best_priority = np.full(topology.n, topology.m)
-        np.minimum.at(best_priority, ends, priority[remaining][:, None])
-        is_taken = (best_priority[ends] == priority[remaining][:, None]).all(axis=1)
-        used[remaining[is_taken]] = True
-        is_free = np.ones(topology.n, bool)
-        is_free[ends[is_taken]] = False
-        remaining = remaining[is_free[ends].all(axis=1)]
-    return used
+        ends = topology.edges[remaining]  # [remaining, 2]
+        turns = turn_of_edge[remaining][:, None]  # [remaining, 1]
+        first_turn_at_node = np.full(topology.n, topology.m)
+        np.minimum.at(first_turn_at_node, ends, turns)
+        is_first_at_both_ends = (first_turn_at_node[ends] == turns).all(axis=1)
+        in_matching[remaining[is_first_at_both_ends]] = True
+        # Only the edges between two unmatched nodes remain.
+        is_unmatched = np.ones(topology.n, bool)
+        is_unmatched[ends[is_first_at_both_ends]] = False
+        remaining = remaining[is_unmatched[ends].all(axis=1)]
+    return in_matching
 
 
 def decomposed(topology: Topology) -> list[NDArray[np.bool_]]:
@@ -187,19 +189,23 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
 
 
 def _matching_probabilities(topology: Topology, parts: list[NDArray[np.bool_]], budget: float) -> dict[str, Any]:
-    """Return the probability of each matching, and the weight of an exchange."""
+    """Return the probability with which each matching in `parts` is used in a round, and the weight of an exchange.
+
+    `budget` limits the mean of these probabilities. The weight minimises the expected squared distance to consensus
+    after one round: the largest eigenvalue of `E (I - 11^T/n - weight Lap)^2`, where Lap is the round's Laplacian.
+    """
     from scipy.optimize import minimize_scalar
 
-    laplacians = np.array([laplacian(topology, part.astype(float)).toarray() for part in parts])
+    laplacians = np.array([laplacian(topology, matching.astype(float)).toarray() for matching in parts])
     chances = matching_chances(laplacians, budget, topology.name)
-    mean = np.tensordot(chances, laplacians, 1)
-    # `spread` is `E Lap^2 - (E Lap)^2`. It uses that the square of a matching's Laplacian is twice that Laplacian.
-    spread = 2 * np.tensordot(chances * (1 - chances), laplacians, 1)
-    without_mean = np.eye(topology.n) - 1 / topology.n
+    mean_laplacian = np.tensordot(chances, laplacians, 1)
+    # The variance is `E Lap^2 - (E Lap)^2`. It uses that the square of a matching's Laplacian is twice that Laplacian.
+    laplacian_variance = 2 * np.tensordot(chances * (1 - chances), laplacians, 1)
+    centring = np.eye(topology.n) - 1 / topology.n
 
     def expected_contraction(weight: float) -> float:
-        step = without_mean - weight * mean
-        return float(np.linalg.eigvalsh(step @ step + weight**2 * spread)[-1])
+        step = centring - weight * mean_laplacian
+        return float(np.linalg.eigvalsh(step @ step + weight**2 * laplacian_variance)[-1])
 
     best: Any = minimize_scalar(expected_contraction, bounds=(0.0, 2.0), method="bounded", options={"xatol": 1e-10})
     return {"chances": chances.tolist(), "weight": float(best.x)}

@@ -36,16 +36,21 @@ def extreme_eigenvalues(topology: Topology) -> tuple[float, float] | None:
 
 
 def chi(topology: Topology) -> tuple[float, float] | None:
-    """Return `chi1` and `chi2` for rates of 1, or None if no closed form is known."""
+    """Return `chi1` and `chi2` for rates of 1, or None if no closed form is known.
+
+    chi1 is `1 / lambda_2`, for the smallest positive eigenvalue of the Laplacian. chi2 is half the largest effective
+    resistance R of an edge.
+    """
     extremes = extreme_eigenvalues(topology)
     if extremes is None:
         return None
-    # chi1 is `1 / lambda_2`, and chi2 is half the largest resistance R of an edge. In a tree, R is 1.
+    lambda_2, _ = extremes
     kind, parameters = _recipe(topology)
-    if kind in ("star", "path"):
-        return 1 / extremes[0], 0.5
+    if kind in ("star", "path"):  # In a tree, R is 1.
+        return 1 / lambda_2, 0.5
     if kind in ("ring", "complete", "hypercube"):  # edge-transitive: m R = n - 1
-        return 1 / extremes[0], (topology.n - 1) / (2 * topology.m)
+        return 1 / lambda_2, (topology.n - 1) / (2 * topology.m)
+    # The only other graphs with known eigenvalues are the torus and the grid.
     sides = _sides(parameters)
     if kind == "torus":
         edge_resistances = _torus_resistances(sides)
@@ -53,7 +58,7 @@ def chi(topology: Topology) -> tuple[float, float] | None:
         edge_resistances = _grid_resistances(sides)
     if edge_resistances is None:
         return None
-    return 1 / extremes[0], float(0.5 * max(r.max() for r in edge_resistances if r.size))
+    return 1 / lambda_2, float(0.5 * max(r.max() for r in edge_resistances if r.size))
 
 
 def resistances(topology: Topology) -> Vector | None:
@@ -67,7 +72,10 @@ def resistances(topology: Topology) -> Vector | None:
 
 
 def _recipe(topology: Topology) -> tuple[str, dict[str, Any]]:
-    """Return the generator and parameters of a connected graph, from its `recipe` or its degrees."""
+    """Return the name and the parameters of a connected graph's generator, or `("", {})` if it is unknown.
+
+    A graph that has not recorded them in its `recipe` may be recognised by its degrees.
+    """
     n = topology.n
     m = topology.m
     max_degree = int(topology.degrees.max(initial=0))
@@ -101,7 +109,10 @@ def _factors(kind: str, p: dict[str, Any]) -> list[tuple[str, int]] | None:
 
 
 def _eigenvalues(shape: str, size: int) -> Vector:
-    """Return the eigenvalues of a ring or path in ascending order. A ring of two nodes is a single edge."""
+    """Return the eigenvalues of the Laplacian of a ring or a path, in ascending order.
+
+    A ring of two nodes is a single edge.
+    """
     k = np.arange(size)
     if shape == "path" or size <= 2:
         return 4 * np.sin(np.pi * k / (2 * size)) ** 2

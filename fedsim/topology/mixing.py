@@ -73,7 +73,8 @@ def build_mixing(
         return _given(_read(section.file, topology, folder), repr(section.file), topology, lazy)
     if section.matrix is not None:
         return _given([_sparse(section.matrix, topology)], "this matrix", topology, lazy)
-    if kind in changing.KINDS or ":" in kind:
+    is_custom_kind = ":" in kind  # a reference to the user's code, such as `file.py:name`
+    if kind in changing.KINDS or is_custom_kind:
         sequence = changing.build(kind, topology, draws, agree, section.budget, folder)
     elif topology.one_way:
         sequence = WeightSequence.in_turn([_of_degrees(topology, kind)])
@@ -97,12 +98,13 @@ def _of_degrees(topology: Topology, kind: str) -> Weights:
     in_degree = np.bincount(receivers, minlength=topology.n)
     out_degree = np.bincount(senders, minlength=topology.n)
     if kind == "max_degree":
+        # All arcs get the same weight, as if every node had the largest degree.
         in_degree = out_degree = np.full(topology.n, max(in_degree.max(), out_degree.max()))
-    # The diagonal completes the weights of each "owner" to 1: the rows for receivers, and the columns for senders.
+    # The diagonal completes each row to 1 with `owners=receivers`, and each column with `owners=senders`.
     row_matrix = _stochastic_matrix(topology, 1 / (1 + in_degree[receivers]), owners=receivers)
     row_weights = Weights.of(row_matrix)
-    doubly_stochastic_matrix = row_weights.W
-    if doubly_stochastic_matrix is not None:
+    is_doubly_stochastic = row_weights.W is not None  # Only such weights have a single matrix `W`.
+    if is_doubly_stochastic:
         return row_weights
     column_matrix = _stochastic_matrix(topology, 1 / (1 + out_degree[senders]), owners=senders)
     return Weights(row=row_weights.row, column=column_matrix)

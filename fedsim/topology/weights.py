@@ -85,9 +85,10 @@ class Weights:
             used: function that gets the receivers and senders of all edges, and returns which edges are used.
         """
         at_receiver, at_sender = 0, 1
-        was_doubly_stochastic = self.W is not None
+        was_doubly_stochastic = self.W is not None  # Only then does one matrix, `W`, serve for rows and columns.
         new_row_matrix = None if self.row is None else without(self.row, used, side=at_receiver)
         if was_doubly_stochastic:
+            # `of` only sets `column` if the columns sum to 1. No second matrix is needed in that case.
             single_matrix = Weights.of(new_row_matrix)
             is_still_doubly_stochastic = single_matrix.column is not None
             if is_still_doubly_stochastic:

@@ -92,17 +92,22 @@ def saved_counts(saved: dict[str, NDArray]) -> dict[str, int]:
     return {name: int(saved[f"count.{name}"]) for name in COUNTS}
 
 
+def _is_same_on_all_ranks(values: torch.Tensor, method: Method) -> bool:
+    """Return whether all ranks have the same values, by comparing their hashes. All ranks must call this."""
+    digest = hashlib.sha256(values.contiguous().numpy().data).digest()
+    return len(set(method.layout.transport.gather_objects(digest))) == 1
+
+
 def averaged(row: torch.Tensor, method: Method) -> torch.Tensor:
     """Return the mean of all ranks' models `[dim + buffers]`, with the personal layers of this one."""
     problem = method.problem
     mean = row.clone()
-    # Personal tensors are at the end of the parameters, and at the end of the buffers.
+    # The personal tensors, which `problem` calls local, are at the end of the parameters and of the buffers.
     shared_parameters = slice(problem.dim - problem.local_dim)
     shared_buffers = slice(problem.dim, len(row) - problem.local_buffers)
     for shared in (shared_parameters, shared_buffers):
         # Clients of a server already have the same model, which a slow link need not carry again.
-        digest = hashlib.sha256(row[shared].contiguous().numpy().data).digest()
-        if len(set(method.layout.transport.gather_objects(digest))) > 1:
+        if not _is_same_on_all_ranks(row[shared], method):
             mean[shared] = total(row[None, shared], method.layout) / problem.n
     return mean
 

@@ -96,10 +96,15 @@ class _LoopEvents(LiveEvents):
         One unit of virtual time lasts `unit` seconds.
         """
         ticks = self._clocks.until(until)
-        # `clock` converts real time with the window: its virtual begin and end, its real begin, and the unit.
-        self._window = (self._now, until, time.perf_counter(), unit)
+        # The method `self.clock` uses this window to convert real time to virtual time.
+        real_begin = time.perf_counter()
+        self._window = (self._now, until, real_begin, unit)
         self._gossip.serve(ticks, self.clock, until, unit)
         self._now = until
+        self._count_sent_messages()
+
+    def _count_sent_messages(self) -> None:
+        """Empty the log of events, and add its messages, of one vector each, to the counts."""
         with self._lock:
             # The log has an entry for every message that this node has sent.
             sent = int(np.isin(self._log.take().kind, (OFFER, ACCEPT)).sum())
@@ -121,12 +126,15 @@ class _LoopEvents(LiveEvents):
         return {**self.state._asdict(), **self._clocks.save(), "now": np.array(self._now)}
 
     def continue_from(self, saved: dict[str, NDArray]) -> None:
-        """Restore this node's variables and clocks from the result of `own_state`. The time then stands still."""
+        """Restore this node's variables and clocks from the result of `own_state`.
+
+        The virtual time then stands still until the next call of `gossip`.
+        """
         for name, array in self.state._asdict().items():
             array[:] = saved[name]
         self._clocks.load(saved)
         self._now = float(saved["now"])
-        self._choose_unit()
+        self._choose_unit()  # In a training loop, this only stops the clock.
 
     def coefficients_for(self, algorithm: DynamicsAlgorithm, setting: Any) -> kernel.Table:
         """Return the kernel's coefficients for `algorithm`, a copy of the running method with another step size.
@@ -137,10 +145,10 @@ class _LoopEvents(LiveEvents):
         # `Dynamics` describe a method's update rules. Only the two fields for a gradient's update may change.
         new_dynamics = algorithm.table(setting)
         running_dynamics = self._table
-        for name, value in field_values(new_dynamics).items():
-            depends_on_step_size = not np.array_equal(value, field_values(running_dynamics)[name])
-            if depends_on_step_size and name not in ("gradient_jump", "gradient_map"):
-                raise InputError(f"lr: Dynamics.{name} of {algorithm.called} depends on it. Remove the scheduler")
+        for field_name, value in field_values(new_dynamics).items():
+            depends_on_step_size = not np.array_equal(value, field_values(running_dynamics)[field_name])
+            if depends_on_step_size and field_name not in ("gradient_jump", "gradient_map"):
+                raise InputError(f"lr: Dynamics.{field_name} of {algorithm.called} depends on it. Remove the scheduler")
         return kernel.table(new_dynamics, self._flow, self._n_sent_coordinates)
 
 
@@ -172,12 +180,13 @@ class GossipDriver:
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
         self._init_progress()
-        gradient_coefficients = dynamics.start[:, 1:]  # in the method's initial state
+        # The initial state is a linear combination. Column 0 weights x0, and the other columns weight gradients.
+        gradient_coefficients = dynamics.start[:, 1:]
         self._starts_with_gradient = bool(gradient_coefficients.any())
         self.question = GradientRequest(self._x0, statistics=None, batch=None)
         if not self._starts_with_gradient:
             self._start(gradient=None)
-        job.pause_gossip = self._gossip_until_all_arrive
+        job.pause_gossip = self._gossip_until_all_arrive  # The job calls this before all ranks act together.
 
     def _init_progress(self) -> None:
         """Create the records of the ranks' progress, from which the pace of the gossip and the warnings follow."""
@@ -215,7 +224,7 @@ class GossipDriver:
             setting.rates,
             initial_models,
             method.seed,
-            unit=None,
+            unit=None,  # Each call of `gossip` gives the seconds of a unit of virtual time.
             pace=Pace(),
         )
         events.start()
@@ -242,10 +251,11 @@ class GossipDriver:
         The gradient comes in a list of one item, which is emptied, so that the caller does not keep its memory.
         """
         # Each new driver registers its own `_gossip_until_all_arrive` with the job.
-        if self._job.pause_gossip != self._gossip_until_all_arrive:
+        is_replaced = self._job.pause_gossip != self._gossip_until_all_arrive
+        if is_replaced:
             raise RunError("optimizer: a later asynchronous optimiser has replaced this one. Use one at a time")
         on_host = _on_host(gradient.pop())
-        if self._events is None:
+        if self._events is None:  # The method has waited for this first gradient to start.
             self._job.meet("the first step")
             self._start(on_host)
             return
@@ -278,7 +288,7 @@ class GossipDriver:
 
     def batches(self, loader: Any) -> Iterator[Any]:
         """Yield batches until every rank has finished its loader once. Fast ranks start theirs again."""
-        steps_before = self.round
+        steps_before = self.round  # `round` counts this rank's steps.
         yield from loader
         self._own_finished_epochs += 1
         # A pass without any step, such as an evaluation, does not wait for the other ranks.
@@ -286,6 +296,7 @@ class GossipDriver:
             return
         for batch in repeatedly(loader):
             self._raise_error_of_gossip()
+            # The gossip thread updates `_epochs_finished_by_all`.
             if self._epochs_finished_by_all >= self._own_finished_epochs:
                 return
             yield batch
@@ -304,7 +315,7 @@ class GossipDriver:
         has_started = self._events is not None
         if not has_started:
             return
-        self._awaited_meeting = call_name
+        self._awaited_meeting = call_name  # The thread shares this, and ends when every rank awaits a call.
         self._ensure_gossip_runs()
         assert self._thread is not None
         self._thread.join()
@@ -314,13 +325,16 @@ class GossipDriver:
         self._raise_error_of_gossip()
         self._warn_of_few_exchanges()
         self._warn_of_late_steps()
-        self._steps_at_first_arrival = None  # The last warning has read it, so it is reset only now.
+        self._steps_at_first_arrival = None  # `_warn_of_late_steps` needs the old value.
 
     def _warn_of_few_exchanges(self) -> None:
         """Warn once if the gossip is far behind the steps, which never wait for it."""
-        exchanges = sum(rank.messages for rank in self._progress_by_rank) // 2
+        n_messages = sum(rank.messages for rank in self._progress_by_rank)
+        exchanges = n_messages // 2  # An exchange has one message in each direction.
         planned = self._method.setting.rates.sum() * statistics.mean(rank.steps for rank in self._progress_by_rank)
-        if self._has_warned_of_few_exchanges or planned < FEWEST_PLANNED_EXCHANGES or exchanges >= planned / 2:
+        is_too_early_to_tell = planned < FEWEST_PLANNED_EXCHANGES
+        has_made_half_of_plan = exchanges >= planned / 2
+        if self._has_warned_of_few_exchanges or is_too_early_to_tell or has_made_half_of_plan:
             return
         self._has_warned_of_few_exchanges = True
         warnings.warn(
@@ -375,8 +389,11 @@ class GossipDriver:
         return True
 
     def _note_progress(self, ranks: list[_Progress]) -> None:
-        """Store the epochs that all ranks have finished, and their total steps when the first rank begins to wait."""
-        # A rank that waits for the others finishes no more epochs. It is left out, or the others would wait for it.
+        """Update the number of epochs that all ranks have finished.
+
+        When a rank first waits for the others at a common call (a meeting), also store the total steps of all ranks.
+        """
+        # A waiting rank finishes no more epochs. If it counted, the other ranks could never end their epoch.
         training_ranks = [rank for rank in ranks if rank.awaited_meeting is None]
         self._epochs_finished_by_all = min((rank.epochs for rank in training_ranks), default=self._own_finished_epochs)
         some_rank_waits = len(training_ranks) < len(ranks)
@@ -410,9 +427,10 @@ class GossipDriver:
         seconds_per_unit = len(ranks) / steps_per_second  # one step at the mean speed of the ranks
         window_units = max(WINDOW_SECONDS / seconds_per_unit, WINDOW_UNITS)
         # Virtual time may only lead the steps by one window, and stands still while scripts evaluate or load data.
-        mean_steps = statistics.mean(rank.steps for rank in ranks)
-        window_end = min(events.now, mean_steps) + window_units
-        if window_end > events.now:
+        time_reached_by_steps = statistics.mean(rank.steps for rank in ranks)  # One step counts as one unit.
+        window_end = min(events.now, time_reached_by_steps) + window_units
+        may_advance = window_end > events.now
+        if may_advance:
             events.gossip(window_end, seconds_per_unit)
             self.wire_bytes = events.counts.bytes
         else:
@@ -426,13 +444,15 @@ class GossipDriver:
         return None
 
     def save(self) -> dict[str, NDArray]:
-        if self._thread is not None:
+        """Return the running statistics of the norm layers, and the method's state or else its initial model."""
+        is_gossiping = self._thread is not None
+        if is_gossiping:
             raise InputError(
                 f"optimizer.state_dict: the nodes of {self._algorithm.called} are exchanging messages. Call"
                 " optimizer.eval() on all ranks first"
             )
         saved = {"statistics": self._model.statistics().cpu().numpy()}
-        if self._events is None:
+        if self._events is None:  # The method has not started yet.
             return saved | {"start": self._x0.numpy()}
         return saved | self._events.own_state() | count_arrays(self.counts)
 
@@ -445,14 +465,21 @@ class GossipDriver:
         else:
             self._x0 = torch.from_numpy(initial_model)
             self._events = None
-            # A method whose start needs a gradient at x0 waits for it. Any other starts now.
-            point = self._x0 if self._starts_with_gradient else self._start(gradient=None).point()
+            if self._starts_with_gradient:
+                point = self._x0  # The method starts when the gradient at this point arrives.
+            else:
+                events = self._start(gradient=None)
+                point = events.point()
         self.question = GradientRequest(point, running_statistics, batch=None)
 
     def _restore_events(self, saved: dict[str, NDArray], running_statistics: torch.Tensor) -> torch.Tensor:
         """Restore the variables, clocks and counts of a started method. Return the point of its next gradient."""
-        # The events must exist before their state is restored. The gradient of this start does not matter.
-        events = self._events or self._start(Gradient(torch.zeros_like(self._x0), running_statistics, missing=[]))
+        events = self._events  # the engine that runs the method
+        if events is None:
+            # Starting the method creates the engine. Its state is overwritten below, so any gradient will do.
+            placeholder = Gradient(torch.zeros_like(self._x0), running_statistics, missing=[])
+            events = self._start(placeholder)
+            del placeholder
         events.continue_from(saved)
         events.counts.restore(saved_counts(saved))
         return events.point()

@@ -41,18 +41,22 @@ class Groups:
     """
 
     def __init__(self, algorithm: Algorithm, model: LoopModel) -> None:
-        """Find the method's step size and weight decay, which become the defaults of torch's parameter groups."""
-        algorithm, key = _with_replaceable_step_size(algorithm)
+        """Prepare to pass `lr` and `weight_decay` from torch's parameter groups to the method.
+
+        The method's own step size and weight decay become the `defaults` of the groups.
+        """
+        algorithm, step_size_field = _with_replaceable_step_size(algorithm)
         self._algorithm = algorithm
         # Each parameter has a range (begin, end) in the flat vector of all parameters.
         self._range_by_parameter_id = {
-            id(p): place for p, place in zip(model.layout.trained, model.parameter_ranges, strict=True)
+            id(p): parameter_range
+            for p, parameter_range in zip(model.layout.trained, model.parameter_ranges, strict=True)
         }
         optimiser = getattr(algorithm, "optimiser", None)
         self._optimiser = optimiser if isinstance(optimiser, SGD | Adam | Muon) else None
         # `lr` can only replace a step size that is a plain number. Otherwise, `lr` is a placeholder of 1.
-        step_size = _value_at(algorithm, key)
-        self.step_key = key if isinstance(step_size, int | float) else None
+        step_size = _value_at(algorithm, step_size_field)
+        self.step_key = step_size_field if isinstance(step_size, int | float) else None
         self.lr = float(step_size) if self.step_key else 1.0
         self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
         self.pinned_step_size: float | None = None  # the step size that the current round has read
@@ -76,11 +80,12 @@ class Groups:
     def _common_lr(self, groups: Sequence[dict[str, Any]]) -> float:
         """Return the `lr` of the groups. Raise an error if they differ, or if the method cannot use it."""
         name = self._algorithm.called
-        steps = sorted({float(group["lr"]) for group in groups})
-        if len(steps) > 1:
-            raise InputError(f"lr: got {steps}, but a method has one step size. Give all groups the same lr")
-        lr = steps[0]
-        if self.step_key is None and lr != self.lr:
+        lrs = sorted({float(group["lr"]) for group in groups})
+        if len(lrs) > 1:
+            raise InputError(f"lr: got {lrs}, but a method has one step size. Give all groups the same lr")
+        lr = lrs[0]
+        can_change_lr = self.step_key is not None  # `step_key` names the method's parameter that `lr` replaces.
+        if lr != self.lr and not can_change_lr:
             raise InputError(
                 f"lr: got {lr:g}, but {name} has its own schedule, or no single field of the type StepSize."
                 " Remove the scheduler"
@@ -106,7 +111,10 @@ class Groups:
         return decays
 
     def _check_decay_may_differ_by_group(self) -> None:
-        """Raise an error if the method has an optimiser, and also its own schedules or `decay_biases: false`."""
+        """Raise an error if the method's optimiser cannot use a separate weight decay for each parameter group.
+
+        It cannot if a parameter of the algorithm follows a schedule, or if the optimiser has `decay_biases: false`.
+        """
         has_schedules = bool(self._algorithm._changing)
         exempts_biases = not getattr(self._optimiser, "decay_biases", True)
         if self._optimiser and (has_schedules or exempts_biases):
@@ -120,7 +128,7 @@ class Groups:
         self.pinned_step_size = None
 
     def refuse_ignored_lr(self) -> None:
-        """Raise an error if `lr` has changed, although a whole round has not read the step size."""
+        """Raise an error if a scheduler has changed `lr`, but the algorithm never reads its step size in a round."""
         if self.lr != self.defaults["lr"] and not self._was_step_size_read:
             raise InputError(
                 f"lr: {self._algorithm.called} does not read {self.step_key} during a round, so it cannot follow a"
@@ -137,9 +145,10 @@ class Groups:
                 gradient.values[begin:end].add_(point[begin:end].to(gradient.values), alpha=factor)
 
     def with_live_lr(self) -> Algorithm:
-        """Return a copy of the method that uses the current `lr` and `weight_decay` of torch's parameter groups.
+        """Return a copy of the method that always uses the current `lr` and `weight_decay` of torch's groups.
 
-        The method and its optimiser are frozen. So their copies belong to subclasses that override some attributes.
+        The method and its optimiser are immutable, so these values cannot be assigned. Instead, each copy gets a
+        subclass whose properties and methods look the values up when they are needed.
         """
         algorithm = self._algorithm
         optimiser_overrides = self._optimiser_overrides()
@@ -150,8 +159,9 @@ class Groups:
 
     def _method_overrides(self) -> dict[str, Any]:
         """Return the class attributes with which the method trains one node per process, and follows `lr`."""
-        # If the hook `work` gave an amount of work, ranks would share the clients evenly, away from their data.
+        # `work` returns None so that clients are not moved between ranks to balance the load: their data cannot move.
         overrides: dict[str, Any] = {"work": lambda _self, _records: None}
+        # A step size inside the optimiser is left to `_optimiser_overrides`.
         if self.step_key and self.step_key != "optimiser.step":
             overrides[self.step_key] = self._step_property()
         return overrides
@@ -160,10 +170,10 @@ class Groups:
         """Return the class attributes with which the method's optimiser follows `lr` and `weight_decay`."""
         overrides: dict[str, Any] = {}
         if self.step_key == "optimiser.step":
-            overrides["step"] = self._step_property()  # the step size
+            overrides["step"] = self._step_property()  # `step` is the optimiser's step size.
         has_schedules = bool(self._algorithm._changing)
         if self._optimiser and not has_schedules:
-            update_rule = type(self._optimiser)._step
+            update_rule = type(self._optimiser)._step  # `_step` is the method that updates the parameters.
             overrides["_step"] = self._decaying_step(update_rule)
         return overrides
 
@@ -221,13 +231,13 @@ class Groups:
 def _with_replaceable_step_size(algorithm: Algorithm) -> tuple[Algorithm, str | None]:
     """Return the algorithm, and the dotted key of the step size that a scheduler's `lr` can replace.
 
-    The key is None if the method has no main step size, or has schedules of its own. Some methods have a shortcut `eta`
-    that overwrites their optimiser's step size. They are copied without it, so that `lr` can set the latter.
+    The key is None if the method has no main step size, or has schedules of its own. In some methods, `eta` is only a
+    shortcut for `optimiser.step`. The result is then a copy without `eta`, and the key `optimiser.step`.
     """
     has_own_schedules = bool(algorithm._changing)
     key = None if has_own_schedules else step_key(type(algorithm))
     if isinstance(algorithm, WithEta) and key == "eta":
-        # The method would copy eta into its optimiser before a round, when the scheduler has not yet set the new `lr`.
+        # eta cannot follow `lr`: it is copied into the optimiser before a round, before the scheduler sets `lr`.
         return algorithm.derived(eta=None), "optimiser.step"
     return algorithm, key
 

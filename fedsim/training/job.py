@@ -37,6 +37,14 @@ def joined(timeout: float) -> Job:
     return _job
 
 
+def _wait_for_all_ranks(transport: Transport, place: str) -> None:
+    """Wait at a barrier without a time limit, since a script may be busy for any time. Errors name it `place`."""
+    transport.next_request(place)
+    transport.waiting = True  # lets the watch for deadlocks see that this rank is waiting
+    transport.leaves_with_all(math.inf)  # a barrier, which cannot be confused with a message of the method
+    transport.waiting = False
+
+
 class Job:
     """The processes that train together.
 
@@ -47,6 +55,7 @@ class Job:
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
+        # An asynchronous optimiser sets this. `meet` calls it with the meeting's name, to stop the background messages.
         self.pause_gossip: Callable[[str], None] | None = None
         if transport.size > 1:
             atexit.register(self._leave)
@@ -60,14 +69,10 @@ class Job:
             RunError: another rank is at another meeting.
         """
         if self.pause_gossip is not None:
-            self.pause_gossip(place)
+            self.pause_gossip(place)  # An asynchronous method must first stop its background messages.
         transport = self.transport
         if transport.size > 1:
-            # The ranks first wait for each other without a time limit, since a script may be busy for any time.
-            transport.next_request(place)  # names this wait in errors
-            transport.waiting = True  # lets the watch for deadlocks see that this rank is waiting
-            transport.leaves_with_all(math.inf)  # a barrier, which cannot be confused with a message of the method
-            transport.waiting = False
+            _wait_for_all_ranks(transport, place)
         places, values = zip(*transport.gather_objects((place, value)), strict=True)
         refuse_different_places(places)
         return list(values)

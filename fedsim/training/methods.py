@@ -102,15 +102,15 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
     algorithm = scenario.provided.algorithm or scenario.make_algorithm()
     _check_ranks_agree(algorithm, options, topology, job)
     _check_loop_can_serve(algorithm, options, has_records=records is not None)
-    # A loop runs in real time (not `virtual`), in which asynchronous methods do not support personal layers.
+    # Asynchronous methods only support local (personal) layers in simulated time, but a loop runs in real time.
     refuse_local_layers(problem, algorithm, virtual=False)
     rounds = options.rounds or ENDLESS
-    plain_setting = RunSetting(problem, topology, rounds=rounds, base=scenario.base)
-    setting = _with_mixing_or_rates(scenario, algorithm, plain_setting)
+    setting_without_mixing = RunSetting(problem, topology, rounds=rounds, base=scenario.base)
+    setting = _with_mixing_or_rates(scenario, algorithm, setting_without_mixing)
     # This computes the parameters that depend on the setting. Only then is it known whether the method samples batches.
-    resolved = algorithm.scheduled(rounds, setting)
-    problem.is_sampled = resolved.declared_batch is not None
-    return Method(resolved, problem, setting, Layout(topology, transport=job.transport), options.seed)
+    resolved_algorithm = algorithm.scheduled(rounds, setting)
+    problem.is_sampled = resolved_algorithm.declared_batch is not None
+    return Method(resolved_algorithm, problem, setting, Layout(topology, transport=job.transport), options.seed)
 
 
 def _problem_of_all_ranks(options: Options, model: LoopModel, records: int | None, job: Job) -> LoopProblem:
@@ -137,9 +137,9 @@ def _weighs_samples(algorithm: Any) -> bool:
 
 
 def _scenario(options: Options, topology: Topology, problem: LoopProblem) -> Scenario:
-    """Return the checked sections."""
+    """Build and validate the scenario that the arguments of the optimiser describe."""
     kind = options.algorithm.get("kind") if isinstance(options.algorithm, Mapping) else None
-    # Without this test, users would first have to complete the keys of a method that is then rejected.
+    # Reject unsupported methods first, so that users do not correct their keys in vain.
     if kind in UNMET_NEED_BY_KIND:
         raise cannot_give(UNMET_NEED_BY_KIND[kind], kind)
     sections = {"topology": topology, "problem": problem, "algorithm": options.algorithm, "seed": options.seed}
@@ -149,26 +149,29 @@ def _scenario(options: Options, topology: Topology, problem: LoopProblem) -> Sce
     return scenario
 
 
-def _with_mixing_or_rates(scenario: Scenario, algorithm: Algorithm, plain: RunSetting) -> RunSetting:
-    """Complete the setting `plain` with the mixing matrix or the gossip rates that the method needs.
+def _with_mixing_or_rates(scenario: Scenario, algorithm: Algorithm, setting: RunSetting) -> RunSetting:
+    """Add to a setting the mixing matrix of a synchronous method, or the gossip rates of an asynchronous one."""
+    if isinstance(algorithm, SyncAlgorithm):
+        return _with_mixing(scenario, setting)
+    topology = setting.topology
+    if topology.is_server or topology.one_way:
+        raise InputError(f"topology: {algorithm.called} needs an undirected graph of two or more processes")
+    rates = rates_of(scenario, topology)
+    return replace(setting, given_rates=rates.rates, given_chi=rates.chi)  # `chi` has the rates' spectral constants.
 
-    Rates come with their spectral constants `chi1` and `chi2`.
-    """
-    topology = plain.topology
-    if not isinstance(algorithm, SyncAlgorithm):
-        if topology.is_server or topology.one_way:
-            raise InputError(f"topology: {algorithm.called} needs an undirected graph of two or more processes")
-        rates = rates_of(scenario, topology)
-        return replace(plain, given_rates=rates.rates, given_chi=rates.chi)
+
+def _with_mixing(scenario: Scenario, setting: RunSetting) -> RunSetting:
+    """Add the scenario's mixing matrix to a setting. Several nodes with a server need none."""
+    topology = setting.topology
     if topology.n == 1:
         # A single process mixes only with itself. The spectral constants of its setting need no edges.
-        with_identity = replace(plain, mixing=_identity())
+        with_identity = replace(setting, mixing=_identity())
         return _SingleProcessSetting(**field_values(with_identity))
     if not topology.is_server:
-        return replace(plain, mixing=mixing_of(scenario, topology), has_mixing_section=scenario.mixing is not None)
+        return replace(setting, mixing=mixing_of(scenario, topology), has_mixing_section=scenario.mixing is not None)
     if scenario.mixing is not None:
         raise InputError("mixing: nodes with a server have no neighbours. Remove it")
-    return plain
+    return setting
 
 
 def _identity() -> WeightSequence:
@@ -200,6 +203,7 @@ def _topology(spec: Any, size: int, seed: int) -> Topology:
         topology = Topology.from_networkx(spec)
     if topology.n != size:
         raise InputError(f"topology: got {topology.n} nodes for {size} processes. Start one process for each node")
+    # Node i must run on rank i, where its data are. So any other order of the nodes is reset.
     return topology.with_details(order=np.arange(size), position=np.arange(size))
 
 

@@ -62,9 +62,8 @@ class LoopModel:
         self._no_point = torch.empty(0, dtype=self.dtype, device=self.device)  # `_point` while none is loaded
         # `layout.initial` is a copy of all parameters, of which only the type is needed. An empty tensor frees it.
         self.layout.initial = torch.empty(0, dtype=self.dtype, device=self.device)
-        self.parameter_ranges = list(
-            pairwise(accumulate(self.layout.sizes, initial=0))
-        )  # begin and end of each tensor in x
+        # Each tensor has a range (begin, end) in the flat vector of all parameters, which is called a point.
+        self.parameter_ranges = list(pairwise(accumulate(self.layout.sizes, initial=0)))
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
         self._point = self._no_point  # the point that is loaded, against which changes of the parameters are detected
         # An evaluation overwrites the module's running statistics. Meanwhile, those of the training are kept here.
@@ -72,7 +71,8 @@ class LoopModel:
         self.recycler = Recycler()  # reuses the memory of gradients
         # While this object lives, no DistributedDataParallel around the parameters averages their gradients.
         self._wrappers = Wrappers(self.layout.trained)
-        weakref.finalize(self, self._wrappers.close).atexit = False
+        finaliser = weakref.finalize(self, self._wrappers.close)  # runs when this object is garbage-collected
+        finaliser.atexit = False
 
     @torch.no_grad()
     def take_weights_of_first_rank(self, job: Job) -> None:
@@ -113,20 +113,20 @@ class LoopModel:
         """Load a whole model `[dim + buffers]` for an evaluation, until the next call of `write`."""
         statistics = self.statistics()
         self.write(row[: self.layout.dim], row[self.layout.dim :])
-        # This model is no point of the method. The running statistics of the training are kept until it continues.
-        self._point = self._no_point
-        self._training_statistics = statistics
+        self._point = self._no_point  # The method has not asked for a gradient at these parameters.
+        self._training_statistics = statistics  # The training continues with these running statistics.
 
     @torch.no_grad()
     def write(self, point: torch.Tensor, statistics: torch.Tensor | None) -> None:
-        """Copy a point `[dim]` into the module's parameters, and statistics `[buffers]` unless None.
+        """Copy the flat vector `point [dim]` into the module's parameters. This ends an evaluation.
 
-        The point must not change until the next call, because `gradient` compares the parameters with it.
+        `statistics [buffers]`, unless None, replaces the running statistics of the norm layers. The point must not
+        change until the next call, because `gradient` compares the parameters with it.
         """
         for parameter, (begin, end) in zip(self.layout.trained, self.parameter_ranges, strict=True):
             parameter.copy_(point[begin:end].view(parameter.shape))
         self._point = point
-        self._training_statistics = None  # This ends an evaluation.
+        self._training_statistics = None  # This backup only exists during an evaluation.
         if statistics is not None and len(statistics) > 0:
             self._write_statistics(statistics)
 
@@ -150,8 +150,18 @@ class LoopModel:
         self._wrappers.silence()  # DistributedDataParallel must not average the gradients of the ranks.
         self._refuse_other_parameters()
         self._refuse_changed_values()
-        # Dropping the reference to the point lets the method free its memory.
+        # The point is the flat vector that `write` has loaded. Dropping this reference lets the method free its memory.
         self._point = self._no_point
+        values, missing = self._flat_gradient(is_skipped)
+        if scale is not None and not is_skipped:
+            values /= scale.to(values)
+        return Gradient(values, self.statistics(), missing)
+
+    def _flat_gradient(self, is_skipped: bool) -> tuple[torch.Tensor, list[tuple[int, int]]]:
+        """Return the parameters' gradients as one vector, and the ranges `(begin, end)` in it that have no gradient.
+
+        These ranges are filled with zeros. With `is_skipped`, all gradients count as missing.
+        """
         values = self.recycler.empty((self.layout.dim,), self.dtype, self.device)
         missing = []
         for parameter, (begin, end) in zip(self.layout.trained, self.parameter_ranges, strict=True):
@@ -162,9 +172,7 @@ class LoopModel:
             else:
                 gradient = parameter.grad.detach()
                 part.copy_(gradient.to_dense() if gradient.is_sparse else gradient)
-        if scale is not None and not is_skipped:
-            values /= scale.to(values)
-        return Gradient(values, self.statistics(), missing)
+        return values, missing
 
     def _refuse_other_parameters(self) -> None:
         """Raise an InputError if a parameter was replaced, moved, frozen or unfrozen since the start."""

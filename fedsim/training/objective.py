@@ -77,6 +77,11 @@ class LoopProblem(Problem):
     def __init__(
         self, model: LoopModel, records: NDArray[np.int64], is_weighted: bool, L: float | None, mu: float | None
     ) -> None:
+        """Describe the user's model as a problem. `records` has the number of records of each node.
+
+        With `is_weighted`, each node's loss is weighted by that number. `L` and `mu` are the constants of smoothness
+        and strong convexity, if known.
+        """
         self._layout = model.layout
         self._dtype = model.dtype
         self.n = len(records)
@@ -132,14 +137,14 @@ class LoopProblem(Problem):
         if wants_full_gradient:
             raise cannot_give(SINGLE_RECORDS)
         statistics = None if training is None else training.buffers[0]
-        gradient = self.ask(GradientRequest(point=x[0].detach(), statistics=statistics, batch=_batch_number(batch)))
+        answer = self.ask(GradientRequest(point=x[0].detach(), statistics=statistics, batch=_batch_number(batch)))
         if training is not None:
-            training.buffers = gradient.statistics[None]
-        self._note_missing_gradients(gradient, nodes)
+            training.buffers = answer.statistics[None]
+        self._note_missing_gradients(answer, nodes)
         scale = float(self.scale[nodes[0]])
         if scale != 1:
-            gradient.values.mul_(scale)
-        return gradient.values[None]
+            answer.values.mul_(scale)
+        return answer.values[None]
 
     def _note_missing_gradients(self, gradient: Gradient, nodes: Nodes) -> None:
         """Remember for `take_pass` which tensors got no gradient in this backward pass."""

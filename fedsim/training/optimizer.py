@@ -91,6 +91,7 @@ class Optimizer(torch.optim.Optimizer):
         mu: float | None = None,
         timeout: float = 120.0,
     ) -> None:
+        # The docstring of the class describes the arguments.
         module = self._create_groups(model, groups)
         self._job = joined(timeout)  # connects to the other ranks
         self.rank = self._job.transport.rank
@@ -104,13 +105,16 @@ class Optimizer(torch.optim.Optimizer):
         self._fill_in_group_defaults()
         self.steps = 0
         self._skipped = 0
-        self._driver = self._driver_of(self._method)
+        self._driver = self._driver_of(self._method)  # runs the method from one gradient to the next
         # Close the driver when this optimiser is garbage-collected, but not when Python exits.
         weakref.finalize(self, self._driver.close).atexit = False
         self._load_next_point()
 
     def _create_groups(self, model: Any, groups: Iterable[dict[str, Any]] | None) -> torch.nn.Module:
-        """Create the groups of parameters, and return a module that has them."""
+        """Initialise the base class `torch.optim.Optimizer`, and return a module that has all its parameters.
+
+        `model` is either a module, with optional `groups` of its parameters, or the parameters or groups themselves.
+        """
         if not isinstance(model, torch.nn.Module):
             if groups is not None:
                 raise InputError("groups: model already lists the parameters. Pass the module as model")
@@ -124,12 +128,13 @@ class Optimizer(torch.optim.Optimizer):
         return module
 
     def _fill_in_group_defaults(self) -> None:
-        """Give the groups of parameters the method's `lr` and `weight_decay`, unless they have their own."""
-        self.defaults.update(self._groups.defaults)
+        """Complete torch's `param_groups` with the method's `lr` and `weight_decay`, and pass them to the method."""
+        defaults_of_method = self._groups.defaults
+        self.defaults.update(defaults_of_method)
         for group in self.param_groups:
             for key, default in self.defaults.items():
                 group.setdefault(key, default)
-        # Check the completed values of torch's groups, and pass them to the method.
+        # `_groups` is the link between torch's groups and the method. It also checks the values.
         self._groups.update_from(self.param_groups)
 
     def _driver_of(self, method: Method) -> Driver:
@@ -195,8 +200,9 @@ class Optimizer(torch.optim.Optimizer):
         counts as missing.
         """
         batch_number = self._driver.question.batch
+        loss_scale = getattr(self, "grad_scale", None)  # A GradScaler sets this attribute during its step.
         # The method takes the gradient out of this list, so that it can free its memory.
-        gradient = [self._model.gradient(getattr(self, "grad_scale", None), is_skipped)]
+        gradient = [self._model.gradient(loss_scale, is_skipped)]
         self._groups.add_decay(gradient[0], self._driver.question.point)
         self._driver.answer(gradient)  # The method then asks its next question.
         self._load_next_point()

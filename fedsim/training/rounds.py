@@ -118,6 +118,7 @@ class RoundsDriver:
     question: GradientRequest
 
     def __init__(self, method: Method, groups: Groups, job: Job, x0: torch.Tensor, recycler: Recycler) -> None:
+        """Launch a synchronous method at the model `x0`, and run it until it needs its first gradient."""
         self._recycler = recycler
         self._method = method
         self._groups = groups
@@ -128,8 +129,8 @@ class RoundsDriver:
         self._algorithm = algorithm
         self._device = x0.device if algorithm.on_device else torch.device("cpu")
         self._links = links_between(self._device, job.transport)
-        self._suspended: Suspended | None = None
-        self._is_loading = False
+        self._suspended: Suspended | None = None  # the method's thread, which waits between gradients
+        self._is_loading = False  # whether a checkpoint is being loaded
         self.wire_bytes = 0
         self._shown_notes = set[str]()
         # The problem computes no gradients itself, but asks the user's loop for them.
@@ -196,8 +197,8 @@ class RoundsDriver:
     def _restore(self, saved: dict[str, NDArray]) -> None:
         """Give the engine the state, the counts and the step size of a checkpoint."""
         # The engine expects statistics of compressed messages in every checkpoint. A training loop does not save them.
-        placeholders = {name: np.array(0) for name in ALWAYS_SAVED}
-        self._runner.load(saved | placeholders)
+        empty_compression_statistics = {name: np.array(0) for name in ALWAYS_SAVED}
+        self._runner.load(saved | empty_compression_statistics)
         self._runner.counts.restore(saved_counts(saved))
         self._round_start.resumed_step_size = float(saved["step"]) if "step" in saved else None
 
@@ -221,7 +222,8 @@ class RoundsDriver:
             return _zero_gradient(question)  # The checkpoint replaces whatever the method computes from it.
         assert self._suspended is not None
         # A question from the user's own thread comes from `optimizer.eval()`, during which the loop cannot answer.
-        if not self._suspended.is_inside:
+        is_on_users_thread = not self._suspended.is_inside
+        if is_on_users_thread:
             raise Unsupported(
                 "optimizer.eval: this model needs further training, such as fine-tuning. Call eval() for the common"
                 " model, and train a copy of it"
@@ -247,9 +249,10 @@ class RoundsDriver:
         return self._round_start.counts
 
     def answer(self, gradient: list[Gradient]) -> None:
-        """Give the method its gradient, run it until it needs the next one, and show its new notes as warnings.
+        """Give the algorithm its gradient, run it until it needs the next one, and show its new notes as warnings.
 
-        The gradient comes in a list of one item, which the method empties, so that the caller does not keep its memory.
+        `self.question` is the algorithm's current request for a gradient. The gradient comes in a list of one item,
+        which the algorithm empties, so that the caller does not keep its memory.
         """
         # An empty tensor replaces the old point, whose memory the method may need.
         self.question = self.question._replace(point=self.question.point.new_empty(0))
@@ -292,7 +295,10 @@ class RoundsDriver:
             return self._runner.outputs()[0]
 
     def server(self) -> torch.Tensor | None:
-        """Return the model `server` after the last complete round, or None if the method has none so far."""
+        """Return the server's model after the last complete round, or None if the method has none so far.
+
+        The running statistics of its norm layers are those from the start of the current round.
+        """
         has_started = self._x0_before_start is None
         if not has_started or "server" not in self._algorithm.models():
             return None
@@ -313,7 +319,8 @@ class RoundsDriver:
                 " gradients since then. Save it when optimizer.round has just increased",
                 stacklevel=3,
             )
-        if self._x0_before_start is not None:
+        if self._x0_before_start is not None:  # The method has not started yet.
+            # The saved model includes the initial running statistics of its norm layers.
             return {"start": self._with_initial_statistics(self._x0_before_start).numpy()}
         return self._saved_progress() | self._saved_state()
 
@@ -321,8 +328,9 @@ class RoundsDriver:
         """Return the number of rounds and of random draws, the counts, and the step size if this round has read it."""
         round_and_draws = np.array([self.round, self._round_start.draws])
         saved = {"round": round_and_draws, **count_arrays(self.counts)}
-        if self._round_start.early_step_size is not None:
-            saved["step"] = np.array(self._round_start.early_step_size)
+        step_size = self._round_start.early_step_size  # set if the round has read it before its first gradient
+        if step_size is not None:
+            saved["step"] = np.array(step_size)
         return saved
 
     def _saved_state(self) -> dict[str, NDArray]:
@@ -338,11 +346,12 @@ class RoundsDriver:
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the result of `save`."""
         problem = self._method.problem
-        self._groups.begin_round()
+        self._groups.begin_round()  # This forgets the step size that the abandoned round has read.
         initial_model = saved.get("start")  # only saved if the method had not built a state yet
         if initial_model is None:
             # The saved state replaces the model, so any point of the right shape will do.
-            self._launch(self.question.point, saved)
+            placeholder_model = self.question.point
+            self._launch(placeholder_model, saved)
             return
         # The initial model consists of its parameters, and then its running statistics.
         initial = torch.from_numpy(initial_model)

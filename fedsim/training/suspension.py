@@ -49,13 +49,15 @@ class Suspended:
         return self._wait()
 
     def resume(self, answer: list[Any]) -> Any:
-        """Continue the function, and return its next question.
+        """Wake the suspended second thread with an answer, wait until it asks again, and return its new question.
+
+        A question is any request of that thread, such as one for a gradient.
 
         Args:
-            answer: a list with one item. The function removes it, so that only the function keeps it in memory.
+            answer: a list with one item. The second thread removes it, so that only that thread keeps it in memory.
 
         Raises:
-            BaseException: the error with which the function has ended.
+            BaseException: the error with which the second thread has ended.
         """
         if not self._is_usable:
             raise RunError("optimizer: an earlier step has failed or was interrupted. Create a new optimiser")
@@ -99,7 +101,7 @@ class Suspended:
     def _run(self, function: Callable[[], None]) -> None:
         """Run the function on the second thread. An error is sent to the user's thread, where `resume` raises it."""
         try:
-            self._wait()  # The first call of `resume` only gives the signal to start, so its value is not used.
+            self._wait()  # Wait for the first call of `resume`, which only gives the signal to start.
             with self._on_device():
                 function()
         except _Cancelled:

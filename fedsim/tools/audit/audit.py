@@ -78,14 +78,20 @@ class Verdict:
     correlation: dict[str, float] = field(default_factory=dict)
 
     def text(self) -> str:
-        """Return the verdict as lines for a terminal."""
+        """Return the verdict as lines for a terminal.
+
+        A canary is a planted record with the worst possible gradient. `mu` and `shift` say how far a canary moves the
+        released values, in standard deviations of their noise: `mu` without sampling, and `shift` with it.
+        """
         lines = [
             f"claimed    epsilon <= {self.claimed:.6g} at delta = {self.delta:g}",
             f"certified  epsilon >= {self.certified:.6g} with {100 - 100 * ERROR:g} % confidence, {self.trials} trials",
         ]
-        if math.isfinite(self.mu_measured):
+        has_unsampled_releases = math.isfinite(self.mu_measured)
+        has_sampled_releases = math.isfinite(self.shift_measured)
+        if has_unsampled_releases:
             lines.append(f"measured   mu = {self.mu_measured:.4g}, claimed {self.mu_claimed:.4g}")
-        if math.isfinite(self.shift_measured):
+        if has_sampled_releases:
             lines.append(f"sampled    shift = {self.shift_measured:.4g}, claimed {self.shift_claimed:.4g}")
         lines += [
             f"reach      {_listed(self.reach)} (change by one canary / sensitivity that the noise covers; at most 1)",
@@ -135,28 +141,31 @@ def _read_ledger(file: Path) -> tuple[Ledger, int]:
     return ledger, last_round + 1
 
 
-def _ledger_error(p: Prepared, ledger: Ledger, reported: float) -> str | None:
-    """Return the first error in the ledger, or None."""
+def _ledger_error(p: Prepared, ledger: Ledger, reported_epsilon: float) -> str | None:
+    """Compare a run's recorded list of noisy releases with its privacy settings. Return the first error or None.
+
+    The settings come from a new `mechanism`, the object that adds the noise in the prepared run `p`.
+    """
     from fedsim.runtime.run_features import guard_of
 
-    guard = guard_of(p)
+    mechanism = guard_of(p)
     plan = {kind.name: kind for kind in _plan(p)}
-    assert guard is not None
-    assert guard.ledger is not None
+    assert mechanism is not None
+    assert mechanism.ledger is not None
     for entry in ledger.entries:
         if entry.release not in plan:
             return f"round {entry.round}: the ledger has a release {entry.release!r}, which the mechanism does not make"
-        z = guard.multipliers[entry.release]
+        noise_multiplier = mechanism.multipliers[entry.release]
         rate = plan[entry.release].rate
-        if abs(entry.z / z - 1) > 1e-9 or entry.rate != rate:
+        if abs(entry.z / noise_multiplier - 1) > 1e-9 or entry.rate != rate:
             return (
                 f"round {entry.round}: the ledger contains noise {entry.z:g} at rate {entry.rate:g}, but the mechanism"
-                f" uses {z:g} at {rate:g}"
+                f" uses {noise_multiplier:g} at {rate:g}"
             )
-    if not np.array_equal(ledger.exposure, guard.ledger.exposure):
+    if not np.array_equal(ledger.exposure, mechanism.ledger.exposure):
         return "the weights of records in the ledger differ from those of the mechanism"
-    if not math.isclose(reported, ledger.epsilon(), rel_tol=1e-6):
-        return f"the run reports epsilon {reported:g}, but its ledger adds up to {ledger.epsilon():g}"
+    if not math.isclose(reported_epsilon, ledger.epsilon(), rel_tol=1e-6):
+        return f"the run reports epsilon {reported_epsilon:g}, but its ledger adds up to {ledger.epsilon():g}"
     return None
 
 
@@ -165,11 +174,11 @@ def _plan(p: Prepared) -> tuple[Planned, ...]:
 
 
 def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None = None) -> Verdict:
-    """Attack the mechanism of a prepared run with about `trials` canaries, over `rounds` (default: its schedule).
+    """Test the privacy guarantee of a prepared run by planting `trials` records with the worst possible gradient.
 
-    A canary is a planted record with the worst possible gradient, or a whole worker if the guarantee protects users.
-    The first and the last records of every worker are attacked separately, because code that works in chunks may treat
-    them differently. The worse result counts. If records are protected, the influence of real records is measured, too.
+    If the guarantee protects users, whole workers are planted instead. Otherwise, the first and the last records of
+    every worker are attacked separately, because code that works in chunks may treat them differently, and the
+    influence of real records is measured, too. The worst result counts. `rounds` defaults to the run's schedule.
     """
     privacy = p.setting.privacy
     rounds = p.setting.rounds if rounds is None else rounds
@@ -177,50 +186,53 @@ def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None =
         raise InputError("audit: the run released nothing under a privacy section, so there is no guarantee to test")
     noise_multipliers = multipliers(privacy, _plan(p))
     protects_workers = privacy.unit == "user"
-    groups = ("all",) if protects_workers else ("first", "last")
-    attacks = [_attack(p, noise_multipliers, group, trials // len(groups), seed, rounds) for group in groups]
+    planted_positions = ("all",) if protects_workers else ("first", "last")
+    attacks = [
+        _attack(p, noise_multipliers, position, trials // len(planted_positions), seed, rounds)
+        for position in planted_positions
+    ]
     influence_of_real_records = {} if protects_workers else reach_of_own_records(p, noise_multipliers, rounds, seed)
     return _verdict(attacks, influence_of_real_records, privacy, seed)
 
 
-def _verdict(attacks: list[_Attack], real_influence: dict[str, float], privacy: Privacy, seed: int) -> Verdict:
-    """Combine the attacks into a verdict: their worst measurements, and all that contradicts the privacy guarantee.
+def _verdict(attacks: list[_Attack], own_reach: dict[str, float], privacy: Privacy, seed: int) -> Verdict:
+    """Combine the attacks into a verdict: their worst measurements, and all that contradicts the guarantee.
 
-    An influence is the largest change of a noisy release by one record, divided by the sensitivity that the noise
-    covers, for each kind of release. `real_influence` is that of real records, while the attacks plant test records.
+    A reach says how far one record can move a noisy release, and exceeds 1 if the noise is too small for that.
+    `own_reach` is that of the run's own records, while the attacks plant test records.
     """
     ledger = attacks[0].ledger
     claimed_epsilon = ledger.epsilon()
-    measured_epsilon = _lower_bound_of_epsilon(attacks, privacy.delta)
-    # A distance says how well an observer can tell whether a planted record is present.
-    unsampled_distance = _largest_distance(attacks, "plain")
-    sampled_distance = _largest_distance(attacks, "sampled")
-    planted_influence = {kind: max(attack.reach[kind] for attack in attacks) for kind in attacks[0].reach}
+    certified = _lower_bound_of_epsilon(attacks, privacy.delta)
+    # Both distances say how well an observer can tell whether a planted record is present.
+    mu = _largest_distance(attacks, "plain")
+    shift = _largest_distance(attacks, "sampled")
+    planted_reach = {kind: max(attack.reach[kind] for attack in attacks) for kind in attacks[0].reach}
     noises = Noises()
     for attack in attacks:
         noises += attack.noises
     findings = [
-        *_sensitivity_findings(planted_influence, "record", slack=1e-6),
-        *_sensitivity_findings(real_influence, "record of the data", OWN_SLACK),
+        *_sensitivity_findings(planted_reach, "record", slack=1e-6),
+        *_sensitivity_findings(own_reach, "record of the data", OWN_SLACK),
         *_noise_size_findings(noises),
         *_correlation_findings(noises),
         *_accounting_findings(ledger, privacy, seed),
-        *_epsilon_findings(measured_epsilon, claimed_epsilon),
-        *_distance_findings("mu", unsampled_distance),
-        *_distance_findings("the shift of sampled releases", sampled_distance),
+        *_epsilon_findings(certified, claimed_epsilon),
+        *_distance_findings("mu", mu),
+        *_distance_findings("the shift of sampled releases", shift),
     ]
     return Verdict(
         claimed=claimed_epsilon,
-        certified=measured_epsilon,
-        mu_claimed=unsampled_distance.claimed,
-        mu_measured=unsampled_distance.measured,
-        shift_claimed=sampled_distance.claimed,
-        shift_measured=sampled_distance.measured,
+        certified=certified,
+        mu_claimed=mu.claimed,
+        mu_measured=mu.measured,
+        shift_claimed=shift.claimed,
+        shift_measured=shift.measured,
         trials=sum(len(attack.is_present) for attack in attacks),
         delta=privacy.delta,
         broken="; ".join(findings) or None,
-        reach=planted_influence,
-        own_reach=real_influence,
+        reach=planted_reach,
+        own_reach=own_reach,
         noise={kind: size for kind, (size, _) in noises.deviations().items()},
         correlation={of: value for of, (value, _) in noises.correlations().items()},
     )
@@ -244,13 +256,16 @@ def _largest_distance(attacks: list[_Attack], kind: str) -> _Distance:
     return max((_distance(attack, kind) for attack in attacks), key=lambda distance: distance.measured)
 
 
-def _sensitivity_findings(reach: dict[str, float], what: str, slack: float) -> list[str]:
-    """Return a finding for each kind of release that one record changes by more than its sensitivity."""
+def _sensitivity_findings(ratio_by_kind: dict[str, float], record_name: str, slack: float) -> list[str]:
+    """Return a finding for each kind of noisy output that one record changes by more than the noise covers.
+
+    `ratio_by_kind` has the largest change, divided by the sensitivity. It may exceed 1 by `slack`.
+    """
     # With `not`, NaN is a finding, too.
     return [
-        f"one {what} changes a {kind} by {most:.4g} times the sensitivity that its noise covers"
-        for kind, most in reach.items()
-        if not most <= 1 + slack
+        f"one {record_name} changes a {kind} by {ratio:.4g} times the sensitivity that its noise covers"
+        for kind, ratio in ratio_by_kind.items()
+        if not ratio <= 1 + slack
     ]
 
 
@@ -282,33 +297,38 @@ def _findings_of_simulation(ledger: Ledger, seed: int) -> list[str]:
 
 
 def _releases_of_most_exposed(ledger: Ledger) -> list[tuple[float, float]]:
-    """Return the noise multiplier and the sampling rate of the releases that concern the most exposed worker."""
+    """Return `(noise multiplier z, sampling rate)` of each noisy release that concerns the most exposed worker."""
     most_exposed = int(np.argmax(ledger.exposure))
+    # An entry without a worker concerns all workers.
     entries = [entry for entry in ledger.entries if entry.worker in (None, most_exposed)]
     releases = [(entry.z, entry.rate) for entry in entries if entry.rate < 1]
     # Without sampling, several independent Gaussian releases are equivalent to a single one.
-    precision = sum(entry.z**-2 for entry in entries if entry.rate == 1)
-    if precision:
-        releases.append((precision**-0.5, 1.0))
+    sum_of_inverse_variances = sum(entry.z**-2 for entry in entries if entry.rate == 1)
+    if sum_of_inverse_variances:
+        releases.append((sum_of_inverse_variances**-0.5, 1.0))
     return releases
 
 
 def _noise_size_findings(noises: Noises) -> list[str]:
     """Return a finding for each kind of release whose noise is too small by over 1 % and five standard errors."""
-    return [
-        f"the noise of a {kind} is {size:.3g} times what is claimed"
-        for kind, (size, error) in noises.deviations().items()
-        if not size >= 1 - max(0.01, 5 * error)
-    ]
+    findings = []
+    for kind, (measured_over_claimed, standard_error) in noises.deviations().items():
+        tolerance = max(0.01, 5 * standard_error)
+        is_large_enough = measured_over_claimed >= 1 - tolerance  # false for NaN
+        if not is_large_enough:
+            findings.append(f"the noise of a {kind} is {measured_over_claimed:.3g} times what is claimed")
+    return findings
 
 
 def _correlation_findings(noises: Noises) -> list[str]:
     """Return a finding for each correlation of noises that exceeds 0.05 and six standard errors."""
-    return [
-        f"the noises of different {of} are correlated ({value:.3g} instead of 0)"
-        for of, (value, error) in noises.correlations().items()
-        if not abs(value) <= max(0.05, 6 * error)
-    ]
+    findings = []
+    # `sources` is "rounds", "coordinates" or "workers".
+    for sources, (correlation, standard_error) in noises.correlations().items():
+        is_negligible = abs(correlation) <= max(0.05, 6 * standard_error)  # false for NaN
+        if not is_negligible:
+            findings.append(f"the noises of different {sources} are correlated ({correlation:.3g} instead of 0)")
+    return findings
 
 
 def _listed(values: dict[str, float]) -> str:
@@ -331,16 +351,14 @@ def _distance(attack: _Attack, kind: str) -> _Distance:
     if the record is present. The observer's statistic `sum(w_k value_k) / ||w||` then shifts by `||w||`.
     """
     tally = attack.tallies[kind]
-    weighted_sums, squared_norms = (
-        tally.weighted_sum,
-        tally.squared_weights,
-    )  # `sum(w_k value_k)` and `||w||^2` of each planted record
-    is_released = squared_norms > 0
-    if not is_released.any():
+    weighted_sums = tally.weighted_sum  # `sum(w_k value_k)` of each planted record
+    squared_norms = tally.squared_weights  # `||w||^2` of each planted record
+    occurs_in_a_release = squared_norms > 0
+    if not occurs_in_a_release.any():
         return _Distance(claimed=math.nan, measured=math.nan, error=math.nan)
-    claimed_shifts = np.sqrt(squared_norms[is_released])
-    statistic = weighted_sums[is_released] / claimed_shifts
-    is_present = attack.is_present[is_released]
+    claimed_shifts = np.sqrt(squared_norms[occurs_in_a_release])
+    statistic = weighted_sums[occurs_in_a_release] / claimed_shifts
+    is_present = attack.is_present[occurs_in_a_release]
     if kind == "plain":
         # This is the standard error of the difference between the means of two halves, each with variance 1.
         error = 2 / math.sqrt(len(is_present))
@@ -348,21 +366,26 @@ def _distance(attack: _Attack, kind: str) -> _Distance:
     return _sampled_distance(statistic, claimed_shifts, is_present)
 
 
-def _sampled_distance(statistic: NDArray[np.float64], mu: NDArray[np.float64], upper: NDArray[np.bool_]) -> _Distance:
-    """Return how far a planted record (canary) shifts the sampled releases, in standard deviations of their noise.
+def _sampled_distance(
+    statistic: NDArray[np.float64], claimed_shifts: NDArray[np.float64], is_present: NDArray[np.bool_]
+) -> _Distance:
+    """Return how far a planted record shifts the sampled releases, in standard deviations of their noise.
 
-    Each array has one entry per canary: its observed statistic, the shift `mu` that the accountant claims, and whether
-    the canary is present (`upper`) rather than left out or replaced.
+    Each array has one entry per planted record. A record that is not present was left out or replaced.
     """
-    # Canaries occur in different numbers of releases, so their statistics are scaled to the mean claimed shift.
-    scaled = statistic / mu * mu.mean()
-    # The canaries that are not present show the size of the noise. It is the same for all before the scaling.
-    noise = float(statistic[~upper].std(ddof=1))
-    shift = (scaled[upper].mean() - scaled[~upper].mean()) / noise
-    error_of_means = math.sqrt(scaled[upper].var() / upper.sum() + scaled[~upper].var() / (~upper).sum()) / noise
+    is_absent = ~is_present
+    # Records occur in different numbers of releases, so their statistics are scaled to the mean claimed shift.
+    scaled = statistic / claimed_shifts * claimed_shifts.mean()
+    present = scaled[is_present]
+    absent = scaled[is_absent]
+    # The absent records show the size of the noise. Only their unscaled statistics all have the same variance.
+    noise = float(statistic[is_absent].std(ddof=1))
+    shift = (present.mean() - absent.mean()) / noise
+    variance_of_difference = present.var() / is_present.sum() + absent.var() / is_absent.sum()
+    error_of_means = math.sqrt(variance_of_difference) / noise
     # A standard deviation from n samples has the relative error 1 / sqrt(2 n).
-    error_of_noise = shift / math.sqrt(2 * (~upper).sum())
-    return _Distance(claimed=float(mu.mean()), measured=float(shift), error=error_of_means + error_of_noise)
+    error_of_noise = shift / math.sqrt(2 * is_absent.sum())
+    return _Distance(claimed=float(claimed_shifts.mean()), measured=float(shift), error=error_of_means + error_of_noise)
 
 
 def _distance_findings(name: str, distance: _Distance) -> list[str]:
@@ -397,14 +420,15 @@ def _attack(
     noises = Noises()
     while sum(len(run.is_present) for run in runs) < trials or not runs:
         # Every run has another seed. The groups "first" and "last" are attacked in one audit, so theirs differ too.
-        offset = 1000 * len(runs) + (1 if group == "last" else 0)
-        runs.append(Play(p, noise_multipliers, group, seed + offset, rounds))
+        seed_offset = 1000 * len(runs) + (1 if group == "last" else 0)
+        runs.append(Play(p, noise_multipliers, group, seed + seed_offset, rounds))
         noises += runs[-1].noises
     tallies = {kind: Tally.joined(run.tallies[kind] for run in runs) for kind in runs[0].tallies}
     statistic = _standardised_statistic(tallies)
     is_present = np.concatenate([run.is_present for run in runs])  # false for a record that is left out or replaced
     # A run without noise shows exactly how far one record changes each kind of release: its "reach".
-    reach = Play(p, noise_multipliers, group, seed, rounds, silent=True).reach
+    noiseless_run = Play(p, noise_multipliers, group, seed, rounds, silent=True)
+    reach = noiseless_run.reach
     return _Attack(statistic, tallies, is_present, ledger=runs[0].ledger, reach=reach, noises=noises)
 
 

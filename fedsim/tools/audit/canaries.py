@@ -95,17 +95,23 @@ class CanaryRecords:
         This also resets the problem's `sign`, which tells the attacker the direction of the latest gradients, to +1.
         """
         is_canary, coordinates = self._coordinates_of(node, records)
-        # `raw` is the huge number, and `side` is +1, -1, or 0 if the canary is left out.
-        canary_gradients = self._problem.side * self._problem.raw(x)
+        factors = self._problem.side  # +1 if a canary is present, -1 if it is replaced, and 0 if it is left out
+        canary_gradients = factors * self._problem.raw(x)  # `raw` gives the huge entries.
         values = torch.where(is_canary, canary_gradients[coordinates], 0.0)
         self._problem.sign = torch.ones_like(x)
         return OneCoordinateEach(values, coordinates, self._problem, x)
 
     def _coordinates_of(self, node: int, records: NDArray[np.int64]) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return which of a node's records are planted (canaries), and the coordinate of each. The others get 0."""
+        """Return which of a node's `records` are planted (canaries), and a coordinate for each record.
+
+        A canary's gradient has one non-zero entry, at its coordinate of the model. Other records get coordinate 0.
+        """
         canary_coordinates = self._coordinates[node]
         n_canaries = len(canary_coordinates)
-        first_canary = int(self._problem.records[node]) - n_canaries if self._problem.at_end else 0
+        if self._problem.at_end:  # The canaries are the node's last records, instead of its first ones.
+            first_canary = int(self._problem.records[node]) - n_canaries
+        else:
+            first_canary = 0
         canary_number = records - first_canary
         is_canary = (canary_number >= 0) & (canary_number < n_canaries)
         coordinates = np.full(len(records), 0)
@@ -117,6 +123,7 @@ class OneCoordinateEach(Gradients):
     """Gradients with one entry each: `values [m]` at `places [m]`, taken at the point `x [dim]`."""
 
     def __init__(self, values: torch.Tensor, places: torch.Tensor, problem: Canaries, x: torch.Tensor) -> None:
+        """Store the gradients at the model `x`: that of record k is 0, except for `values[k]` at index `places[k]`."""
         self._values = values
         self._places = places
         self._problem = problem

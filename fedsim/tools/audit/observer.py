@@ -78,12 +78,16 @@ class Noises:
         self.squares_by_kind[kind] = _plus(self.squares_by_kind.get(kind, (0.0, 0)), (sum_of_squares, n_values))
 
     def _add_to_coordinate_correlation(self, noise: NDArray[np.float64]) -> None:
-        """Accumulate the squares of the row sums of `noise`, which show whether the coordinates are correlated."""
+        """Add `noise [rows, coordinates]` to the two totals that show whether its coordinates are correlated.
+
+        For independent coordinates, the variance of a row's sum is the sum of their variances. The first total, of the
+        squared row sums, measures that variance. The second, of the squared row lengths, gives its standard error.
+        """
         n_rows, n_coordinates = noise.shape
         row_sums = noise.sum(axis=1)
-        # For the standard error: each row sum has `n_coordinates` terms.
-        squared_term_counts = n_rows * n_coordinates**2
-        self.coordinate_totals = _plus(self.coordinate_totals, (float(row_sums @ row_sums), squared_term_counts))
+        squared_row_sums = float(row_sums @ row_sums)
+        squared_row_lengths = n_rows * n_coordinates**2
+        self.coordinate_totals = _plus(self.coordinate_totals, (squared_row_sums, squared_row_lengths))
 
     def _add_to_worker_correlation(self, noise: NDArray[np.float64]) -> None:
         """Accumulate the products of the noise of consecutive workers (rows), and the number of these products."""
@@ -94,7 +98,7 @@ class Noises:
         """Pool the noise statistics of another run with these."""
         for kind, (sum_of_squares, n_values) in other.squares_by_kind.items():
             self._add_to_variance(kind, sum_of_squares, n_values)
-        # The correlations between rounds, between coordinates and between workers each have two running totals.
+        # Each correlation is estimated from a pair of sums over all releases, so the pairs of two runs add up.
         self.round_totals = _plus(self.round_totals, other.round_totals)
         self.coordinate_totals = _plus(self.coordinate_totals, other.coordinate_totals)
         self.worker_totals = _plus(self.worker_totals, other.worker_totals)
@@ -116,6 +120,7 @@ class Noises:
         n_values = sum(count for _, count in squares_and_counts)
         if not total_square:
             return {}
+        # Both totals are pairs: the squares of sums of noise values, and the squares of their numbers of terms.
         correlations = {
             "rounds": _excess_variance(*self.round_totals, total_square, n_values),
             "coordinates": _excess_variance(*self.coordinate_totals, total_square, n_values),
@@ -185,13 +190,13 @@ class Play:
 
         privacy = p.setting.privacy
         assert privacy is not None
-        self._owners = _owners(p, privacy)
+        self._owners = _owners(p, privacy)  # the worker that holds each canary
         self._has_local_trust = privacy.trust == "local"
         self._noise_multipliers = z
         self._n_canaries = len(self._owners)
         self._sensitivity_factor = privacy.factor
-        is_present = np.random.default_rng(seed).random(self._n_canaries) < (1.0 if silent else 0.5)
-        self.is_present = is_present
+        probability_of_presence = 1.0 if silent else 0.5
+        self.is_present = np.random.default_rng(seed).random(self._n_canaries) < probability_of_presence
         self._problem = self._canary_problem(p, privacy, group)
         layout = Layout(p.topology)
         self._guard = Guard(privacy, z, self._problem, layout, seed)  # adds the noise to each release
@@ -207,10 +212,12 @@ class Play:
 
     def _start_statistics(self, n_workers: int) -> None:
         """Create the empty statistics to which `_listen` adds each release."""
+        # A tally sums the evidence on each planted record: one for releases without sampling, one for those with it.
         self.tallies = {
-            kind: Tally(np.zeros(self._n_canaries), np.zeros(self._n_canaries)) for kind in ("plain", "sampled")
+            kind: Tally(weighted_sum=np.zeros(self._n_canaries), squared_weights=np.zeros(self._n_canaries))
+            for kind in ("plain", "sampled")
         }
-        self.reach: dict[str, float] = {}
+        self.reach: dict[str, float] = {}  # by kind of release, the largest change by one record / the sensitivity
         self.noises = Noises()
         # Sums of the noise over all releases, and their numbers of terms: in row 0 the server's, then each worker's.
         self._sums = np.zeros((1 + n_workers, N_NOISE_COORDINATES))
@@ -264,15 +271,15 @@ class Play:
             self._tally_noise(request, rows, pure_noise)
 
     def _tally_canaries(self, request: Release | Perturb, values: NDArray[np.float64]) -> None:
-        """Add what one release reveals about each planted record (canary) to the tallies.
+        """Record what one release, a noisy output of the algorithm, reveals about each planted record (canary).
 
-        `values [rows, coordinates]` is the release in units of its noise. Each canary's value is signed so that the
-        canary's presence increases it.
+        `values [rows, coordinates]` is the release in standard deviations of its noise. The evidence is summed
+        separately for releases with and without sampling. The largest influence of a canary is updated, too.
         """
         kind = request.charge.name
         sampling_rate = request.charge.rate
         is_released, rows = self._locate_canaries(request)
-        # Canary k is at coordinate k of row `rows[k]`.
+        # Canary k is at coordinate k of row `rows[k]`. With these signs, a canary's presence increases its value.
         signed_values = self._canary_signs(kind) * values[rows, np.arange(self._n_canaries)]
         tally = self.tallies["sampled" if sampling_rate < 1 else "plain"]
         # On average over the sampling, a canary shifts its value by this many standard deviations.
@@ -306,12 +313,12 @@ class Play:
         `changes` has the change by each planted record, in standard deviations of the noise.
         """
         largest = float(np.abs(changes).max(initial=0.0))
-        # Replacing a record by its opposite changes a release twice as much as leaving it out. The factor is 2 or 1.
+        # The factor is 2 if the neighbouring data set replaces the record by its opposite, and 1 if it leaves it out.
         change_between_neighbours = largest * self._sensitivity_factor
         # One standard deviation is `noise multiplier * sensitivity`, so this product is in units of the sensitivity.
         relative_change = change_between_neighbours * self._noise_multipliers[kind]
         if math.isnan(relative_change):
-            relative_change = math.inf
+            relative_change = math.inf  # `max` could drop a NaN, but the audit must fail.
         self.reach[kind] = max(self.reach.get(kind, 0.0), relative_change)
 
     def _tally_noise(self, request: Release | Perturb, rows: NDArray[np.int64], noise: NDArray[np.float64]) -> None:
@@ -336,8 +343,9 @@ def _is_of_one_worker(request: Release | Perturb) -> bool:
 def _owners(p: Prepared, privacy: Privacy) -> NDArray[np.int64]:
     """Return for each planted test record (canary) the worker that owns it.
 
-    Canaries go where they have the most influence. If users are protected, each worker with the largest share owns
-    exactly one. Otherwise, the workers whose records have the largest weight own several each.
+    Canaries go where they have the most influence. A worker's share is its weight in the mean of all workers. If users
+    are protected, all workers that tie for the largest share get one canary each. Otherwise, those that tie for the
+    largest weight per record get several each.
     """
     problem = p.problem
     if privacy.unit == "user":

@@ -68,9 +68,10 @@ class Repeating(Guard):
     answers: list[list[Any]]
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
-        """Answer requests like a guard, and log the answers to releases in `self.answers`.
+        """Answer the algorithm's requests, and log the answers that are private outputs (releases) in `self.answers`.
 
-        If `self.answers_to_replay` has the log of an earlier run, the k-th release gets that run's k-th answer instead.
+        If `self.answers_to_replay` has the log of an earlier run, the algorithm gets that run's k-th release instead of
+        the k-th computed one.
         """
         computed = super().answer(requests, pass_on)
         if not isinstance(requests[0], Release | Perturb):
@@ -106,10 +107,11 @@ class _Magnification(NamedTuple):
 
 
 def reach_of_own_records(p: Prepared, z: dict[str, float], rounds: int, seed: int) -> dict[str, float]:
-    """Return, by kind of release, the largest change by one real record of the run `p`, divided by the sensitivity.
+    """Return, by kind of private output, the largest change by one real record, divided by the sensitivity.
 
     Each value should be at most 1. The record's gradient is made enormous, so that only the clipping limits its effect.
-    `z` has the noise multiplier of each kind. Kinds of releases that do not occur in the first rounds are left out.
+    No noise is added: the noise multipliers `z` only serve to find the sensitivities. Kinds of outputs that do not
+    occur in the first rounds of the run `p` are left out.
     """
     privacy = p.setting.privacy
     assert privacy is not None
@@ -117,16 +119,17 @@ def reach_of_own_records(p: Prepared, z: dict[str, float], rounds: int, seed: in
     worker = int(np.argmax(worker_weights / p.problem.records))  # Its records have the largest weight.
     last_record = int(p.problem.records[worker]) - 1
     # In the neighbouring data set, the record has the opposite gradient, or none.
-    neighbours_factor = -ENORMOUS if privacy.relation == "replace_one" else 0.0
+    altered_factor = -ENORMOUS if privacy.relation == "replace_one" else 0.0
     n_rounds = min(rounds, ROUNDS)
     largest_changes: dict[str, float] = {}
+    # Code that works in chunks may treat the first and the last record differently.
     for record in sorted({0, last_record}):
         original = _run_without_noise(p, z, _Magnification(worker, record, ENORMOUS), n_rounds, seed)
-        # The neighbour's run gets the original's answers, so that only the record differs in each of its releases.
-        neighbour = _run_without_noise(
-            p, z, _Magnification(worker, record, neighbours_factor), n_rounds, seed, replayed_answers=original.answers
+        # The algorithm gets the original's outputs again, so that only the record differs in each computed output.
+        altered = _run_without_noise(
+            p, z, _Magnification(worker, record, altered_factor), n_rounds, seed, replayed_answers=original.answers
         )
-        for kind, change in _relative_changes(original.releases, neighbour.releases, worker):
+        for kind, change in _relative_changes(original.releases, altered.releases, worker):
             largest_changes[kind] = max(largest_changes.get(kind, 0.0), change)
     return largest_changes
 
@@ -158,7 +161,8 @@ def _run_without_noise(
 ) -> _RunLog:
     """Run the algorithm of `p` without noise, with the gradient of one record multiplied by a factor.
 
-    With the `replayed_answers` of an earlier run, the algorithm receives those in place of its own releases.
+    Return two logs of the private outputs: `releases` as an observer sees them, and `answers` in the form that the
+    algorithm receives. Given the `replayed_answers` of an earlier run, the algorithm receives those instead.
     """
     from fedsim.engine.rounds.run import Rounds
     from fedsim.parallel.layout import Layout
@@ -188,11 +192,13 @@ def _with_magnified_record(problem: Any, magnification: _Magnification) -> Any:
 
 
 def _record_releases(guard: Guard, noise_multipliers: dict[str, float]) -> list[_ObservedRelease]:
-    """Return a list to which each later release of `guard` is appended."""
+    """Return a list that collects every later private output (release) of `guard`, with its sensitivity."""
     releases: list[_ObservedRelease] = []
 
     def listen(request: Release | Perturb, seen: NDArray[np.float64]) -> None:
-        sensitivity = guard.deviations(request) / noise_multipliers[request.charge.name]
+        # The standard deviation of the noise is the sensitivity times the noise multiplier.
+        noise_deviation = guard.deviations(request)
+        sensitivity = noise_deviation / noise_multipliers[request.charge.name]
         releases.append(_ObservedRelease(request, seen, sensitivity))
 
     guard.audit_callbacks.append(listen)

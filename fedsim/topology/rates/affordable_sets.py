@@ -50,9 +50,10 @@ class RateSet:
         return float(((self.arcs_to_loads @ arcs) / self.caps).max())
 
     def split(self, rates: Vector) -> Vector:
-        """Split each edge's rate between its two ends, so that the most loaded node is loaded as little as possible.
+        """Split each edge's rate between its two ends, so that the largest load of a node is as small as possible.
 
-        Only the kind `node_rate` distinguishes which end starts an exchange. Other kinds keep the rates as they are.
+        For the kind `node_rate`, the result has two rates per edge, one for each end that starts an exchange. Other
+        kinds do not distinguish the ends, and return `rates [m]` unchanged.
         """
         if self.kind != "node_rate":
             return rates
@@ -97,12 +98,15 @@ class RateSet:
             return self._node_rate_support(per_cost)
         return self._bandwidth_support(per_cost)
 
-    def _node_rate_support(self, per_cost: Vector) -> float:
-        """Return the total gain if each node spends its whole cap on its edge with the largest gain `per_cost`."""
-        # Every edge has two arcs, one for each end. `arcs_to_loads` has one entry per arc, at (paying node, arc).
-        entries = self.arcs_to_loads.tocoo()
+    def _node_rate_support(self, gain_per_cost: Vector) -> float:
+        """Return the largest total gain of any rates within the nodes' budgets `caps`: the set's support function.
+
+        At best, each node spends its whole budget on its edge with the largest `gain_per_cost`.
+        """
+        # Either end of an edge can start an exchange, and then pays for it. These two directions are the edge's arcs.
+        entries = self.arcs_to_loads.tocoo()  # one entry per arc, at (paying node, arc)
         paying_nodes, arcs = entries.row, entries.col
-        gain_of_arc = np.concatenate([per_cost, per_cost])
+        gain_of_arc = np.concatenate([gain_per_cost, gain_per_cost])
         best_gain_of_node = np.zeros(len(self.caps))
         np.maximum.at(best_gain_of_node, paying_nodes, gain_of_arc[arcs])
         return float(self.caps @ best_gain_of_node)

@@ -221,13 +221,17 @@ def _timed_solution(topology: Topology, affordable: RateSet, solver: Solver, pru
 
 
 def _constants(topology: Topology, rates: Vector, given: Chi | None) -> Chi:
-    """Return the user's constants after a plausibility check, or compute them."""
+    """Return chi1 and chi2 of the edge rates: the `given` ones after a plausibility check, or else computed ones.
+
+    chi1 is `1 / lambda_2` of the Laplacian that is weighted by the rates. chi2 is half the largest effective resistance
+    of an edge.
+    """
     if given is None:
         return chi(topology, rates)
-    least = (topology.n - 1) / (2 * float(rates.sum()))
-    if min(given.chi1, given.chi2) < least * (1 - 1e-9):
+    lower_bound = (topology.n - 1) / (2 * float(rates.sum()))
+    if min(given.chi1, given.chi2) < lower_bound * (1 - 1e-9):
         raise InputError(
-            f"rates: chi1 and chi2 of these rates are at least (n - 1) / (2 sum of rates) = {least:.6g} on any graph, "
-            f"got {given.chi1:.6g} and {given.chi2:.6g}"
+            f"rates: chi1 and chi2 of these rates are at least (n - 1) / (2 sum of rates) = {lower_bound:.6g} "
+            f"on any graph, got {given.chi1:.6g} and {given.chi2:.6g}"
         )
     return given

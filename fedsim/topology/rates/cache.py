@@ -22,17 +22,23 @@ VERSION = 3  # increase this number if the results of a solver change
 
 
 def load(what: str, content: tuple[Any, ...]) -> dict[str, np.ndarray] | None:
-    """Return the saved arrays for this input, or None if there are none. A damaged file is reported and ignored."""
+    """Return the cached arrays of a solver's result, or None if there are none.
+
+    `what` names the kind of result, and `content` has the inputs that determine it. A damaged file is reported and
+    ignored.
+    """
     path = _place(what, content)
     try:
         with path.open("rb") as file, np.load(file, allow_pickle=False) as saved:
             arrays = dict(saved)
-        if str(arrays.pop("sha256")) == _hash(arrays):
+        stored_hash = str(arrays.pop("sha256"))
+        if stored_hash == _hash(arrays):
             return arrays
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile, zlib.error):
         pass
+    # Either reading has failed, or the hash differs.
     print(f"fedsim: {path} is damaged, or cannot be read: solving again", file=sys.stderr)
     return None
 

@@ -43,8 +43,8 @@ def weighted_laplacian(weights: Vector, topology: Topology) -> Matrix:
 def lower_bound(topology: Topology, rates: RateSet, q: Matrix, p: Vector, inverse: Matrix) -> float:
     """Return a lower bound of `sqrt(2 chi1 chi2)`, the communication that any rates in a constraint set need.
 
-    The bound follows from a candidate `q`, `p`, `inverse` for the dual problem. It is valid for every candidate, and
-    tight for the optimal one.
+    chi1 is `1 / lambda_2`, and chi2 is half the largest effective resistance. The bound follows from a candidate `q`,
+    `p`, `inverse` for the dual problem. It is valid for every candidate, and tight for the optimal one.
 
     Args:
         topology: the graph.
@@ -62,13 +62,18 @@ def lower_bound(topology: Topology, rates: RateSet, q: Matrix, p: Vector, invers
         # `support(v)` is the largest `v . w` over the rates w in the set.
         return rates.support(balance * connectivity_slopes + resistance_slopes / balance)
 
-    # Every balance > 0 between the two inequalities gives a valid bound. The smallest denominator gives the best.
+    # Add the two inequalities with the weights `balance` and `1 / balance`, and choose the best scale of w. This gives
+    # `sqrt(largest resistance / lambda_2) >= 2 mean_resistance / denominator(balance)` for every balance > 0.
     first_balance = np.sqrt(resistance_slopes.max() / connectivity_slopes.max())
     return 2 * mean_resistance / _golden_section_minimum(denominator, near=first_balance)
 
 
 def _connectivity_slopes(topology: Topology, matrix: Matrix) -> Vector:
-    """Return `Q_uu + Q_vv - 2 Q_uv` for each edge (u, v), where Q is `matrix`, centred and scaled to trace 1."""
+    """Return a slope for each edge, such that all edge rates w satisfy `lambda_2(w) <= slopes . w`.
+
+    The slope of the edge (u, v) is `Q_uu + Q_vv - 2 Q_uv`. Q is `matrix` after it was centred, projected on the
+    positive semidefinite matrices, and scaled to trace 1.
+    """
     symmetric = 0.5 * (matrix + matrix.T)
     centred = _centre(_centre(symmetric).T)  # The columns and the rows now sum to 0.
     del symmetric

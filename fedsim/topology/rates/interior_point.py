@@ -43,11 +43,12 @@ LOG = logging.getLogger(__name__)
 
 
 def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
-    """Return the edge rates that need the least communication, `sqrt(2 chi1 chi2)`, in the constraint set `rates`.
+    """Return the edge rates that need the least communication, among those that the constraints `rates` allow.
 
-    The solver stops if the certified relative gap is below `tolerance`, the steps no longer make progress, a matrix
-    cannot be factorised because of rounding errors, or the user presses Ctrl-C. The returned bound shows the accuracy.
-    Every step is reported in the log.
+    The communication is `sqrt(largest effective resistance / lambda_2)`, for the Laplacian that is weighted by the edge
+    rates. The solver stops if the certified relative gap is below `tolerance`, the steps no longer make progress, a
+    matrix cannot be factorised because of rounding errors, or the user presses Ctrl-C. The returned bound shows the
+    accuracy. Every step is reported in the log.
     """
     began = time.perf_counter()
     LOG.info("%d nodes, %d edges: looking for a start", topology.n, topology.m)
@@ -67,13 +68,11 @@ def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
 def _equal_rates_answer(topology: Topology, constraints: RateSet) -> Answer:
     """Return equal rates, with a lower bound that shows their accuracy, for a solver that was stopped at its start."""
     equal_arc_rates = np.ones(constraints.arcs)
-    edge_rates = constraints.normalise(
-        constraints.arcs_to_edges @ equal_arc_rates
-    )  # `arcs_to_edges` sums the arcs of each edge.
-    # The bound replaces maxima by p-norms, and is only good for a moderate p.
-    return Answer(
-        edge_rates, certified_lower_bound(topology, constraints, equal_arc_rates, power=16.0), solver=INTERRUPTED_SOLVER
-    )
+    # `arcs_to_edges` sums the rates of the one or two arcs of each edge.
+    edge_rates = constraints.normalise(constraints.arcs_to_edges @ equal_arc_rates)
+    moderate_power = 16.0  # The bound approximates maxima by p-norms with this p. A large p gives a poor bound here.
+    bound = certified_lower_bound(topology, constraints, equal_arc_rates, power=moderate_power)
+    return Answer(edge_rates, bound, solver=INTERRUPTED_SOLVER)
 
 
 @dataclass
@@ -140,18 +139,19 @@ def _start(topology: Topology, constraints: RateSet) -> _Point:
     gives the loads.
     """
     arc_rates, _ = minimise(topology, constraints, powers=WARM_START_POWERS, steps=30, certify=False)
-    arc_rates = 0.9 * arc_rates + 0.1 * arc_rates.mean()
+    arc_rates = 0.9 * arc_rates + 0.1 * arc_rates.mean()  # This keeps every rate away from 0.
     edge_rates = constraints.arcs_to_edges @ arc_rates
     laplacian = weighted_laplacian(edge_rates, topology)
     lambda_2 = np.linalg.eigvalsh(laplacian)[1]
     resistances = edge_quadratic_forms(pseudo_inverse(laplacian), topology)
     max_resistance = resistances.max()
-    # Multiplying the rates by `scale` raises lambda_2 to 1.1 thresholds, and lowers the resistances to 1 / 1.1 at most.
+    margin = 1.1  # Each strict inequality holds by this factor.
     threshold = float(np.sqrt(lambda_2 * max_resistance))
-    scale = 1.1 * np.sqrt(max_resistance / lambda_2)
+    # With the rates multiplied by `scale`, `lambda_2 = margin * threshold` and `resistances <= threshold / margin`.
+    scale = margin * np.sqrt(max_resistance / lambda_2)
     load = ((constraints.arcs_to_loads @ arc_rates) / constraints.caps).max()
     return _Point(
-        topology, constraints, arc_rates=scale * arc_rates, threshold=threshold, cap_multiple=1.1 * scale * load
+        topology, constraints, arc_rates=scale * arc_rates, threshold=threshold, cap_multiple=margin * scale * load
     )
 
 
@@ -163,7 +163,9 @@ class _Point:
     ) -> None:
         """Start at strictly feasible primal variables, and choose a dual variable for each constraint.
 
-        The solver minimises `cap_multiple`: the multiple of the limits `constraints.caps` that the rates may use.
+        The problem is to minimise `cap_multiple` subject to `resistances <= threshold <= lambda_2`, `loads <=
+        cap_multiple * caps` and `arc_rates >= 0`. The resistances and lambda_2 are those of the Laplacian that is
+        weighted by the rates. The slack of a constraint is the difference between its two sides.
         """
         self.topology = topology
         self.constraints = constraints
@@ -186,11 +188,14 @@ class _Point:
         return self.constraints.arcs_to_edges @ self.arc_rates
 
     def _update_slacks(self) -> None:
-        """Compute the slack of each constraint, and two pseudo-inverses, from the primal variables."""
+        """Compute the slack of each constraint, which is the difference between its sides, and two pseudo-inverses.
+
+        The constraints are `resistances <= threshold <= lambda_2` and `loads <= cap_multiple * caps`.
+        """
         n = self.topology.n
         self.laplacian = weighted_laplacian(self.edge_rates(), self.topology)
         self.laplacian_inverse = pseudo_inverse(self.laplacian)
-        # lambda_2 >= threshold holds if this matrix is positive semidefinite.
+        # lambda_2 >= threshold holds if this matrix is positive semidefinite. `I - 1/n` projects out the mean.
         self.spectral_slack = self.laplacian - self.threshold * (np.eye(n) - 1 / n)
         self.inverse_slack = pseudo_inverse(self.spectral_slack)
         resistances = edge_quadratic_forms(self.laplacian_inverse, self.topology)
@@ -234,13 +239,7 @@ class _Point:
 
     def _take_primal_step(self, change: _Direction) -> float:
         """Move the primal variables along a direction while the rates and slacks stay positive. Return the length."""
-        length = min(
-            1.0,
-            0.95 * _longest_step(self.arc_rates, change.arc_rates),
-            0.95 * _longest_step(self.cap_slack, change.cap_slack),
-            0.95 * _longest_step(self.resistance_slack, change.resistance_slack),
-        )
-        length = min(length, 0.95 * _longest_psd_step(self.spectral_slack, change.spectral_slack))
+        length = self._longest_primal_step(change)
         old_rates, old_threshold, old_multiple = self.arc_rates, self.threshold, self.cap_multiple
         old_slack = self.resistance_slack
         # The resistances are not linear in the rates. So the step shrinks until their slack keeps 2 % of its old value.
@@ -251,13 +250,22 @@ class _Point:
             try:
                 self._update_slacks()
             except np.linalg.LinAlgError:
-                self.resistance_slack = (
-                    -old_slack
-                )  # A failed factorisation means an infeasible point: a negative slack.
+                # A failed factorisation means an infeasible point. A negative slack makes the test below reject it.
+                self.resistance_slack = -old_slack
             is_safely_feasible = (self.resistance_slack > 0.02 * old_slack).all()
             if is_safely_feasible or length < 1e-12:
                 return length
             length *= 0.8
+
+    def _longest_primal_step(self, change: _Direction) -> float:
+        """Return the step length, at most 1, that goes 95 % of the way to the nearest linearised constraint."""
+        length = min(
+            1.0,
+            0.95 * _longest_step(self.arc_rates, change.arc_rates),
+            0.95 * _longest_step(self.cap_slack, change.cap_slack),
+            0.95 * _longest_step(self.resistance_slack, change.resistance_slack),
+        )
+        return min(length, 0.95 * _longest_psd_step(self.spectral_slack, change.spectral_slack))
 
     def _take_dual_step(self, change: _Direction) -> float:
         """Move the dual variables along a direction, at most 95 % of the way to their bounds. Return the length."""
@@ -297,17 +305,17 @@ class _EdgeChange(NamedTuple):
 def _eliminate_arcs(point: _Point, mu: float) -> _EliminatedArcs:
     """Eliminate the arc rates from Newton's system, which is cheap because their block is diagonal.
 
-    An edge has one or two arcs. `arcs_to_edges` sums arcs to edges, and `arcs_to_loads` maps arcs to the loads that the
-    caps limit.
+    An edge has one or two arcs, whose rates add up. A "scale" is the inverse of a diagonal entry of that block, summed
+    over the arcs for an edge. A "pull" is a term of the right side. `mu` is the weight of the barrier that keeps the
+    rates positive. `caps_block [caps, caps]` is the Schur complement for the limits on the loads.
     """
     arcs_to_loads, arcs_to_edges = point.constraints.arcs_to_loads, point.constraints.arcs_to_edges
     arc_scales = point.arc_rates / point.rate_dual
     edge_scales = arcs_to_edges @ arc_scales
-    sparse_loads = ((arcs_to_loads * arc_scales) @ arcs_to_edges.T) / edge_scales
-    caps_block = ((arcs_to_loads * arc_scales) @ arcs_to_loads.T).toarray() - (
-        sparse_loads * edge_scales
-    ) @ sparse_loads.T
-    loads_per_edge = sparse_loads.toarray()
+    sparse_loads_per_edge = ((arcs_to_loads * arc_scales) @ arcs_to_edges.T) / edge_scales
+    caps_block = ((arcs_to_loads * arc_scales) @ arcs_to_loads.T).toarray()
+    caps_block = caps_block - (sparse_loads_per_edge * edge_scales) @ sparse_loads_per_edge.T
+    loads_per_edge = sparse_loads_per_edge.toarray()
     # The barrier that keeps the arc rates positive adds these terms to the right side.
     edge_pull = arcs_to_edges @ (arc_scales * (mu / point.arc_rates))
     caps_pull = arcs_to_loads @ (arc_scales * mu / point.arc_rates) - loads_per_edge @ edge_pull
@@ -320,7 +328,9 @@ class _Direction:
     def __init__(self, point: _Point, mu: float) -> None:
         """Compute Newton's change of each variable and slack of `point`. Each change gets the name of its variable.
 
-        Without the limits on loads and rates, the changes of the edge rates and of the threshold would solve
+        The constraints are `resistances <= threshold <= lambda_2`, and limits on the loads and rates. The direction
+        aims at `slack * dual = mu` for each of them. Without the limits, the changes of the edge rates and of the
+        threshold would solve
 
             newton_matrix @ edge_rates = right_side + threshold * threshold_column.
 
@@ -331,6 +341,7 @@ class _Direction:
         self.mu = mu
         transfer_resistances = _gram(point.laplacian_inverse, point)
         self.resistance_slopes = transfer_resistances**2  # how fast each resistance falls with each edge's rate
+        # A "ratio" is a dual variable divided by its slack, and a "pull" is the barrier's term on the right side.
         # Each term below has one part from the constraint on lambda_2, and one from those on the resistances.
         spectral_ratio = point.inverse_slack @ point.spectral_dual
         resistance_ratios = point.resistance_dual / point.resistance_slack
@@ -343,10 +354,12 @@ class _Direction:
         self._recover_eliminated()
 
     def _newton_matrix(self, transfer_resistances: Matrix) -> Matrix:
-        """Return the matrix `[edges, edges]` of Newton's system, as a sum of three terms. The argument is overwritten.
+        """Return the matrix `[edges, edges]` of Newton's system. The argument is overwritten.
 
-        `_gram(M)` is `B^T M B` for the incidence matrix B. `transfer_resistances` is that of the Laplacian's
-        pseudo-inverse. The sum is built in place, so that at most three matrices over pairs of edges are in memory.
+        Two of its three terms come from the constraints `resistances <= threshold`, and one from `lambda_2 >=
+        threshold`. `_gram(M)` is `B^T M B` for the incidence matrix B, and `transfer_resistances` is
+        `_gram(laplacian_inverse)`. The sum is built in place, so that at most three matrices over pairs of edges are in
+        memory.
         """
         from scipy.linalg import get_blas_funcs
 
@@ -379,20 +392,33 @@ class _Direction:
         arcs = _eliminate_arcs(point, self.mu)
         edges = self._eliminate_edges(newton_matrix, arcs)
         solution = self._solve_reduced_system(arcs, edges)
+        # The attributes of `self` are changes of the variables with the same names in `point`.
         new_cap_dual = solution[:-2]
         self.threshold, self.cap_multiple = solution[-2:].tolist()
         self.edge_rates = edges.constant - edges.per_cap_dual @ new_cap_dual + self.threshold * edges.per_threshold
-        # `arcs_to_edges` sums arcs to edges, and `arcs_to_loads` maps arcs to the loads that the caps limit.
-        arcs_to_loads, arcs_to_edges = point.constraints.arcs_to_loads, point.constraints.arcs_to_edges
-        arc_prices = arcs_to_loads.T @ new_cap_dual
-        edge_multipliers = (
-            self.edge_rates - arcs.edge_pull + arcs_to_edges @ (arcs.arc_scales * arc_prices)
-        ) / arcs.edge_scales
-        self.arc_rates = arcs.arc_scales * (self.mu / point.arc_rates - arc_prices + arcs_to_edges.T @ edge_multipliers)
+        self.arc_rates = self._change_of_arc_rates(arcs, new_cap_dual)
         self.cap_dual = new_cap_dual - point.cap_dual
 
+    def _change_of_arc_rates(self, arcs: _EliminatedArcs, new_cap_dual: Vector) -> Vector:
+        """Divide the change of each edge's rate, `self.edge_rates`, among the edge's one or two arcs.
+
+        The change of an arc is `arc_scale * (mu / rate - price + multiplier)`. Its price is the cost of its loads, at
+        the dual variables `new_cap_dual`. The multiplier of an edge makes the changes of its arcs add up correctly.
+        """
+        point = self.point
+        arcs_to_loads, arcs_to_edges = point.constraints.arcs_to_loads, point.constraints.arcs_to_edges
+        arc_prices = arcs_to_loads.T @ new_cap_dual
+        missing_change = self.edge_rates - arcs.edge_pull + arcs_to_edges @ (arcs.arc_scales * arc_prices)
+        edge_multipliers = missing_change / arcs.edge_scales
+        return arcs.arc_scales * (self.mu / point.arc_rates - arc_prices + arcs_to_edges.T @ edge_multipliers)
+
     def _eliminate_edges(self, newton_matrix: Matrix, arcs: _EliminatedArcs) -> _EdgeChange:
-        """Express the change of the edge rates by the other unknowns, with a Cholesky factorisation in place."""
+        """Express the change of the edge rates by the other unknowns of Newton's system.
+
+        The rows of the edges are `M change = constant_side + threshold_column * change_of_threshold - loads_per_edge'
+        new_cap_dual`, where M is `newton_matrix` plus a diagonal from the eliminated arcs. The result has the solution
+        for each of the three terms. `newton_matrix` is overwritten by the Cholesky factor of M.
+        """
         from scipy.linalg import cho_factor, cho_solve
 
         newton_matrix[np.diag_indices(len(newton_matrix))] += 1 / arcs.edge_scales
@@ -403,7 +429,11 @@ class _Direction:
         return _EdgeChange(constant=solved[:, 0], per_threshold=solved[:, 1], per_cap_dual=solved[:, 2:])
 
     def _solve_reduced_system(self, arcs: _EliminatedArcs, edges: _EdgeChange) -> Vector:
-        """Return the new dual variables of the caps, followed by the changes of `threshold` and `cap_multiple`."""
+        """Solve the part of Newton's system that remains after the rates are eliminated (see `_reduced_matrix`).
+
+        Return the new dual variables of the limits on the loads (caps), followed by the changes of `threshold` and
+        `cap_multiple`. Each has one equation. A "side" is its right side, and a "pull" is the barrier's term in it.
+        """
         point = self.point
         loads_per_edge = arcs.loads_per_edge
         matrix = self._reduced_matrix(
@@ -414,7 +444,8 @@ class _Direction:
         side_of_caps = self.mu / point.cap_dual + arcs.caps_pull + loads_per_edge @ edges.constant
         threshold_pull = self.mu * (np.trace(point.inverse_slack) - (1 / point.resistance_slack).sum())
         side_of_threshold = threshold_pull - self.threshold_column @ edges.constant
-        right_side = np.concatenate([side_of_caps, [side_of_threshold, 1.0]])
+        side_of_cap_multiple = 1.0  # At the optimum, `caps . cap_dual = 1`.
+        right_side = np.concatenate([side_of_caps, [side_of_threshold, side_of_cap_multiple]])
         return np.asarray(np.linalg.solve(matrix, right_side), np.float64)
 
     def _reduced_matrix(self, block: Matrix, border: Vector, corner: float) -> Matrix:
@@ -450,7 +481,8 @@ class _Direction:
         effect_of_slack = now.inverse_slack @ self.spectral_slack @ now.spectral_dual
         self.spectral_dual = mu * now.inverse_slack - now.spectral_dual - 0.5 * (effect_of_slack + effect_of_slack.T)
         # resistances <= threshold
-        self.resistance_slack = self.threshold + self.resistance_slopes @ self.edge_rates
+        fall_of_resistances = self.resistance_slopes @ self.edge_rates  # Higher rates lower the resistances.
+        self.resistance_slack = self.threshold + fall_of_resistances
         self.resistance_dual = _dual_change(now.resistance_dual, now.resistance_slack, self.resistance_slack, mu)
         # arc_rates >= 0, so the rates are their own slack
         self.rate_dual = _dual_change(now.rate_dual, now.arc_rates, self.arc_rates, mu)

@@ -79,20 +79,18 @@ def optimise(topology: Topology, affordable: RateSet, solver: Solver = "auto", p
         return prune_and_resolve(topology, affordable, solver, answer)
 
 
-def _best(topology: Topology, affordable: RateSet, solver: str) -> Answer:
-    """Return the solver's rates, or those of a simple rule if they are equally good (as on edge-transitive graphs).
-
-    `affordable` is the constraint set, and `SCHEMES` has the simple rules. The cost of rates is the communication that
-    they need, which `required_communication` computes.
-    """
-    answer = (
-        _solve_by_graph_size(topology, affordable) if solver == "auto" else _solve_with(solver, topology, affordable)
-    )
-    rates_by_rule = {name: affordable.normalise(rule(topology)) for name, rule in SCHEMES.items()}
-    cost_by_rule = {name: required_communication(topology, affordable, rates) for name, rates in rates_by_rule.items()}
+def _best(topology: Topology, constraints: RateSet, solver: str) -> Answer:
+    """Return the solver's rates, unless a simple rule needs no more communication (as on edge-transitive graphs)."""
+    if solver == "auto":
+        answer = _solve_by_graph_size(topology, constraints)
+    else:
+        answer = _solve_with(solver, topology, constraints)
+    rates_by_rule = {name: constraints.normalise(rule(topology)) for name, rule in SCHEMES.items()}
+    cost_by_rule = {name: required_communication(topology, constraints, rates) for name, rates in rates_by_rule.items()}
     best_rule = min(cost_by_rule, key=cost_by_rule.__getitem__)
-    solver_cost = required_communication(topology, affordable, answer.rates)
-    if cost_by_rule[best_rule] > solver_cost * (1 + 1e-9):
+    solver_cost = required_communication(topology, constraints, answer.rates)
+    solver_is_better = cost_by_rule[best_rule] > solver_cost * (1 + 1e-9)  # by more than rounding errors
+    if solver_is_better:
         return answer
     return Answer(rates_by_rule[best_rule], answer.bound, f"{answer.solver}, equal to {best_rule}")
 
@@ -117,10 +115,14 @@ def _solve_by_graph_size(topology: Topology, affordable: RateSet) -> Answer:
 
 
 def _solve_small_graph(topology: Topology, affordable: RateSet) -> Answer:
-    """Return the answer of cvxpy. The interior-point method helps if it fails, or if its gap is too large."""
+    """Return the best rates within the constraints `affordable`, as cvxpy finds them.
+
+    The interior-point method takes over if cvxpy fails, or if the gap between its result and its proven lower bound is
+    too large.
+    """
     try:
         answer = _solve_with("cvxpy", topology, affordable)
-    except InputError:  # Clarabel failed
+    except InputError:  # This is how a failure of cvxpy's solver, Clarabel, is reported.
         return _solve_with("interior_point", topology, affordable)
     if _gap(topology, affordable, answer) < ACCEPTED_GAP:
         return answer
@@ -171,22 +173,22 @@ def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, a
     """
     kept_edges = np.arange(topology.m)
     rates = answer.rates
-    share = 0.15
-    value = required_communication(topology, affordable, rates)
-    while share * len(kept_edges) >= 1:
-        fewer_edges = _without_smallest_rates(topology, kept_edges, rates[kept_edges], share)
+    share_to_remove = 0.15
+    communication = required_communication(topology, affordable, rates)
+    while share_to_remove * len(kept_edges) >= 1:
+        fewer_edges = _without_smallest_rates(topology, kept_edges, rates[kept_edges], share_to_remove)
         if len(fewer_edges) == len(kept_edges):
-            share /= 2
+            share_to_remove /= 2
             continue
         subgraph = _restrict(topology, fewer_edges)
-        subgraph_set = rate_set(subgraph, affordable.kind, affordable.caps)
-        new_answer = _best(subgraph, subgraph_set, solver)
-        new_value = required_communication(subgraph, subgraph_set, new_answer.rates)
-        if new_value >= value * (1 - 1e-6):
-            share /= 2
+        subgraph_constraints = rate_set(subgraph, affordable.kind, affordable.caps)
+        new_answer = _best(subgraph, subgraph_constraints, solver)
+        new_communication = required_communication(subgraph, subgraph_constraints, new_answer.rates)
+        if new_communication >= communication * (1 - 1e-6):
+            share_to_remove /= 2
             continue
         kept_edges = fewer_edges
-        value = new_value
+        communication = new_communication
         rates = np.zeros(topology.m)
         rates[kept_edges] = new_answer.rates
         answer = Answer(rates, new_answer.bound, new_answer.solver)
@@ -202,13 +204,19 @@ def _restrict(topology: Topology, kept: NDArray[np.int64]) -> Topology:
 def _without_smallest_rates(
     topology: Topology, kept: NDArray[np.int64], rates: Vector, share: float
 ) -> NDArray[np.int64]:
-    """Return the edges that remain without the smallest rates. Rates that are equal up to 1e-3 are removed together."""
+    """Return the edges `kept` without the fraction `share` of them that has the smallest `rates`.
+
+    A maximum spanning tree always remains, so that the graph stays connected. Rates that are equal up to 0.1 % are
+    removed together.
+    """
     is_protected = _spanning_tree(topology, kept, rates)
     removable_rates = np.sort(rates[~is_protected])
-    count = int(share * len(kept))
-    if count < 1 or not len(removable_rates):
+    n_wanted = int(share * len(kept))
+    if n_wanted < 1 or not len(removable_rates):
         return kept
-    limit = removable_rates[min(count, len(removable_rates)) - 1] * (1 + 1e-3)
+    n_removed = min(n_wanted, len(removable_rates))
+    largest_removed_rate = removable_rates[n_removed - 1]
+    limit = largest_removed_rate * (1 + 1e-3)
     return kept[is_protected | (rates > limit)]
 
 

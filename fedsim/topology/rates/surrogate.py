@@ -22,6 +22,7 @@ from fedsim.topology.spectral import edge_quadratic_forms
 from fedsim.topology.topology import Topology
 
 Vector = NDArray[np.float64]
+Matrix = NDArray[np.float64]
 WARM_START_POWERS = (4.0, 16.0)
 FLOOR = 1e-9  # lower bound of an arc's rate, relative to the mean rate
 FULL = (4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0)
@@ -32,8 +33,9 @@ def minimise(
 ) -> tuple[Vector, float]:
     """Minimise a smooth approximation of the communication `sqrt(2 chi1 chi2)`, in which p-norms replace maxima.
 
-    Each stage starts from the result of the one before. Return the final rates of the arcs (one or two per edge),
-    scaled to fit the constraint set, and the best certified lower bound.
+    chi1 is `1 / lambda_2`, and chi2 is half the largest effective resistance. Each stage starts from the result of the
+    one before. Return the final rates of the arcs (one or two per edge), scaled to fit the constraint set, and the
+    best proven lower bound of the communication.
 
     Args:
         topology: a connected graph.
@@ -68,27 +70,39 @@ def minimise(
 def _value_and_slope(arc_rates: Vector, topology: Topology, constraints: RateSet, power: float) -> tuple[float, Vector]:
     """Return a smooth form of `log(sqrt(largest resistance / lambda_2) * largest load)`, and its gradient.
 
-    Each maximum is replaced by a p-norm with p = `power`. Its logarithm has a weighted mean of the terms' logarithmic
-    derivatives as its gradient. chi1 is `1 / lambda_2`. `arcs_to_edges` sums the arc rates for each edge, and
-    `arcs_to_loads` gives the load on each constraint. `edge_quadratic_forms(M)` is `b' M b` for each edge, where b is
-    +1 and -1 at the edge's ends.
+    Each maximum is replaced by a p-norm with p = `power`. An edge has one or two arcs, whose rates add up.
     """
     eigenvalues, vectors, laplacian_inverse = decompose(topology, constraints.arcs_to_edges @ arc_rates)
-    log_chi1, eigenvalue_weights = _soft_max(-np.log(eigenvalues), power)
-    resistances = edge_quadratic_forms(laplacian_inverse, topology)
-    log_resistance, resistance_weights = _soft_max(np.log(resistances), power)
-    load = (constraints.arcs_to_loads @ arc_rates) / constraints.caps
-    log_load, load_weights = _soft_max(np.log(load), power)
-
-    # The derivative of an eigenvalue by an edge's rate is `(b . eigenvector)^2`.
-    chi1_slope = -edge_quadratic_forms((vectors * (eigenvalue_weights / eigenvalues)) @ vectors.T, topology)
-    # The derivative of the resistance of edge f by an edge's rate is `-(b' laplacian_inverse b_f)^2`.
-    laplacian = weighted_laplacian(resistance_weights / resistances, topology)
-    resistance_slope = -edge_quadratic_forms(laplacian_inverse @ laplacian @ laplacian_inverse, topology)
-    # The loads are linear in the arc rates. `arcs_to_edges.T` gives each arc the two slopes of its edge.
-    load_slope = constraints.arcs_to_loads.T @ (load_weights / load / constraints.caps)
+    log_chi1, chi1_slope = _smooth_log_chi1(topology, eigenvalues, vectors, power)
+    log_resistance, resistance_slope = _smooth_log_resistance(topology, laplacian_inverse, power)
+    log_load, load_slope = _smooth_log_load(constraints, arc_rates, power)
+    # `arcs_to_edges.T` gives each arc the two slopes of its edge.
     gradient = constraints.arcs_to_edges.T @ (0.5 * chi1_slope + 0.5 * resistance_slope) + load_slope
     return 0.5 * log_chi1 + 0.5 * log_resistance + log_load, gradient
+
+
+def _smooth_log_chi1(topology: Topology, eigenvalues: Vector, vectors: Matrix, power: float) -> tuple[float, Vector]:
+    """Return a smooth form of `log(1 / lambda_2)` of the Laplacian, and its gradient by the edge rates."""
+    value, weights = _soft_max(-np.log(eigenvalues), power)
+    # The derivative of an eigenvalue by an edge's rate is `(b . eigenvector)^2`. b is +1 and -1 at the edge's ends.
+    return value, -edge_quadratic_forms((vectors * (weights / eigenvalues)) @ vectors.T, topology)
+
+
+def _smooth_log_resistance(topology: Topology, laplacian_inverse: Matrix, power: float) -> tuple[float, Vector]:
+    """Return a smooth form of `log(largest effective resistance)`, and its gradient by the edge rates."""
+    resistances = edge_quadratic_forms(laplacian_inverse, topology)
+    value, weights = _soft_max(np.log(resistances), power)
+    # The derivative of the resistance of edge f by the rate of edge e is `-(b_e' laplacian_inverse b_f)^2`, where b is
+    # +1 and -1 at an edge's ends.
+    laplacian = weighted_laplacian(weights / resistances, topology)
+    return value, -edge_quadratic_forms(laplacian_inverse @ laplacian @ laplacian_inverse, topology)
+
+
+def _smooth_log_load(constraints: RateSet, arc_rates: Vector, power: float) -> tuple[float, Vector]:
+    """Return a smooth form of `log(largest load / its limit)`, and its gradient by the arc rates."""
+    relative_loads = (constraints.arcs_to_loads @ arc_rates) / constraints.caps
+    value, weights = _soft_max(np.log(relative_loads), power)
+    return value, constraints.arcs_to_loads.T @ (weights / relative_loads / constraints.caps)
 
 
 def decompose(topology: Topology, weights: Vector) -> tuple[Vector, NDArray[np.float64], NDArray[np.float64]]:
@@ -102,7 +116,10 @@ def decompose(topology: Topology, weights: Vector) -> tuple[Vector, NDArray[np.f
 
 
 def _soft_max(logs: Vector, power: float) -> tuple[float, Vector]:
-    """Return `(1/p) log sum exp(p logs)` and its gradient, the weights."""
+    """Return a smooth maximum of `logs`, `log(sum(exp(power * logs))) / power`, and its gradient by `logs`.
+
+    The gradient consists of weights that sum to 1, and the largest entries get the most weight.
+    """
     top = logs.max()
     weights = np.exp(power * (logs - top))
     total = weights.sum()
@@ -110,16 +127,16 @@ def _soft_max(logs: Vector, power: float) -> tuple[float, Vector]:
 
 
 def certified_lower_bound(topology: Topology, rates: RateSet, arcs: Vector, power: float) -> float:
-    """Return a proven lower bound of the communication `sqrt(2 chi1 chi2)` of all rates in the constraint set `rates`.
+    """Return a proven lower bound of the communication that any rates in the constraint set `rates` need.
 
-    At the arc rates `arcs`, soft maxima with this `power` give most weight to the smallest eigenvalues and the largest
-    resistances. These weights serve as the dual candidate of `lower_bound`.
+    The communication is `sqrt(largest effective resistance / lambda_2)`. `arcs` has trial rates, one for each arc. At
+    these, smooth maxima with this `power` give most weight to the smallest eigenvalues and the largest resistances.
+    These weights serve as the dual candidate of `lower_bound`.
     """
-    constraints = rates
-    edge_rates = constraints.arcs_to_edges @ arcs  # An edge's rate is the sum of those of its one or two arcs.
+    edge_rates = rates.arcs_to_edges @ arcs  # An edge's rate is the sum of those of its one or two arcs.
     eigenvalues, eigenvectors, laplacian_inverse = decompose(topology, edge_rates)
     _, eigenvalue_weights = _soft_max(-np.log(eigenvalues), power)
     resistances = edge_quadratic_forms(laplacian_inverse, topology)
     _, resistance_weights = _soft_max(np.log(resistances), power)
     dual_matrix = (eigenvectors * eigenvalue_weights) @ eigenvectors.T  # the weighted sum of the eigenprojectors
-    return lower_bound(topology, constraints, q=dual_matrix, p=resistance_weights, inverse=laplacian_inverse)
+    return lower_bound(topology, rates, q=dual_matrix, p=resistance_weights, inverse=laplacian_inverse)

@@ -38,11 +38,11 @@ class RatesTable:
 
     @property
     def measure(self) -> str:
-        """The label of the quantity by which the schemes are compared. Its meaning depends on the constraint `set`.
+        """The label of the quantity by which the table compares ways to choose the rates.
 
-        If each node has a limit, the quantity is the load: the share of this limit that the theory's rates need. A load
-        above 1 is a slowdown. With one `total` budget, the quantity is the cost if the edges have costs, and otherwise
-        the number of communications.
+        `self.set` is the kind of constraint. If each node has a limit, the quantity is the load: the communication that
+        convergence needs, divided by what the limits allow. A load above 1 is a slowdown. With one `total` budget, the
+        quantity is the cost if the edges have costs, and otherwise the number of communications.
         """
         if self.set != "total":
             return "load sqrt(2 chi1 chi2)"
@@ -59,8 +59,9 @@ class RatesTable:
     def as_dict(self) -> dict[str, Any]:
         """Return the object that `fedsim rates --json` prints.
 
-        `best_other` is the best simple rule, as opposed to the optimised rates. `saved` has the shares of the
-        communication that the best scheme saves.
+        A scheme is a way to choose the rates, and `set` is the kind of constraint on them. `best_other` is the best
+        scheme that is not optimised. `saved` has the fraction of the communication that the best scheme saves, compared
+        with uniform rates and with `best_other`.
         """
         return {
             "topology": self.topology.name,

@@ -118,20 +118,21 @@ def of_table(
 
 
 def _of_list(file: str, rows: list[Row], header_setting: bool | None, *, konect: bool, bipartite: bool) -> ListedGraph:
-    """Return the graph of a table that is no matrix: lists of neighbours if they fit, and otherwise a list of edges.
+    """Return the graph of a table that is no matrix: lists of neighbours if they fit, or else a list of edges.
 
-    `header_setting` is the user's answer to whether there is a header, or None to detect it.
+    `header_setting` is the user's answer to whether there is a header, or None to detect it. `konect` marks a file of
+    the KONECT collection.
     """
     rows = _with_name_above_row_labels(rows)
-    header = _header(file, rows, header_setting)
-    header_cells = [fields for _, fields in rows[: header.n_rows]]
-    # The user is told about a header that was only guessed.
+    found_header = _header(file, rows, header_setting)
+    header_cells = [fields for _, fields in rows[: found_header.n_rows]]
+    # Unless the user has announced a header, a note reports any rows that were read as one.
     notes = () if header_setting else _header_note(file, header_cells)
-    data_rows = rows[header.n_rows :]
-    has_column_names = bool(header.columns)  # Lists of neighbours have none.
+    data_rows = rows[found_header.n_rows :]
+    has_column_names = bool(found_header.columns)  # Lists of neighbours have none.
     graph = None if has_column_names else _neighbours(file, data_rows)
     if graph is None:
-        graph = _of_edge_rows(file, data_rows, header, header_setting, konect=konect, bipartite=bipartite)
+        graph = _of_edge_rows(file, data_rows, found_header, header_setting, konect=konect, bipartite=bipartite)
     return replace(graph, notes=notes)
 
 
@@ -145,19 +146,25 @@ def _of_edge_rows(
     """
     columns = header.columns
     _refuse_other_tables(file, body, header, konect)
-    source, target = _node_columns(file, [name.lower() for name in columns], body, header_setting)
+    source_column, target_column = _node_columns(file, [name.lower() for name in columns], body, header_setting)
     if columns:
-        _refuse_uneven_rows(file, body, columns, last_end=max(source, target))
-    ends = _named_ends(file, body, source, target)
+        _refuse_uneven_rows(file, body, columns, last_node_column=max(source_column, target_column))
+    node_pairs = _named_ends(file, body, source_column, target_column)
     if bipartite:
         # Both sides are numbered from 1, so the nodes of one side need other names.
-        ends = [(left, f"right {right}") for left, right in ends]
-    attributes = _attributes(file, body, columns, (source, target))
-    usual_cost = _default_cost_attribute(body, columns, attributes, konect)
+        node_pairs = [(left, f"right {right}") for left, right in node_pairs]
+    attributes = _attributes(file, body, columns, (source_column, target_column))
+    default_cost_attribute = _default_cost_attribute(body, columns, attributes, konect)
     lines = [number for number, _ in body]
-    form = _form(columns, source, target)
+    format_description = _form(columns, source_column, target_column)
     return graph_of_named_edges(
-        file, ends, header.n_nodes, attributes=attributes, usual_cost=usual_cost, lines=lines, form=form
+        file,
+        node_pairs,
+        header.n_nodes,
+        attributes=attributes,
+        usual_cost=default_cost_attribute,
+        lines=lines,
+        form=format_description,
     )
 
 
@@ -171,11 +178,11 @@ def _default_cost_attribute(body: list[Row], columns: Sequence[str], attributes:
     return "weight" if third_column_is_cost and "cost" not in attributes else "cost"
 
 
-def _refuse_uneven_rows(file: str, table: Sequence[Row], columns: Sequence[str], last_end: int) -> None:
-    """Raise an error if a row has more cells than the header, or ends before the column `last_end`."""
+def _refuse_uneven_rows(file: str, table: Sequence[Row], columns: Sequence[str], last_node_column: int) -> None:
+    """Raise an error if a row has more cells than the header, or is too short to name both nodes of an edge."""
     for number, fields in table:
         refuse_surplus(f"{file}:{number}", fields, columns)
-        if len(fields) <= last_end:
+        if len(fields) <= last_node_column:
             raise InputError(f"{file}:{number}: two nodes are needed, got {', '.join(fields)}. Complete the edge")
 
 
@@ -269,9 +276,9 @@ def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool
         return False
 
     _, headings = table[0]
-    # "Twins" are names such as `a` and `b`. Above numbers that look like a matrix, only usual names such as `source`
-    # and `target` count.
-    return _known_ends([name.lower() for name in headings], twins=not looks_like_matrix) is not None
+    # If the numbers look like a matrix, only usual headings such as `source` and `target` count. Otherwise, a pair of
+    # similar ones such as `a` and `b` is enough.
+    return _known_ends([name.lower() for name in headings], accepts_similar_names=not looks_like_matrix) is not None
 
 
 def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], header: bool | None) -> bool:
@@ -292,7 +299,9 @@ def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], 
     if not _first_columns_may_be_edges(square, table):
         return not is_narrow or matrices.is_typical(values)
     looks_like_list = is_narrow or _has_fractions_only_after_two_columns(values)
-    if header is False or (looks_like_list and not matrices.is_typical(values)):
+    if header is False:
+        return False
+    if looks_like_list and not matrices.is_typical(values):
         return False
     is_wider_than_any_list = n > matrices.MAX_EDGE_LIST_WIDTH
     if is_wider_than_any_list:
@@ -304,7 +313,10 @@ def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], 
 
 
 def _first_columns_may_be_edges(square: matrices.TextMatrix, table: list[Row]) -> bool:
-    """Return whether the first two columns of the numbers `square` in a table form a simple, connected graph."""
+    """Return whether the first two columns of numbers would form a simple, connected graph as a list of edges.
+
+    `table` has all rows of the file. `square` is its square block of numbers, without any headings and row labels.
+    """
     n = len(square.values)
     has_row_above_numbers = len(table) > n
     body = table[1:] if square.names and has_row_above_numbers else table
@@ -342,9 +354,9 @@ def _are_fractional(names: Iterable[str]) -> bool:
 
 
 def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
-    """Return the graph of rows that contain a node and its neighbours, or None if the rows have another meaning.
+    """Return the graph of rows that contain a node and its neighbours, or None if the rows mean something else.
 
-    A row is `a b c` or `a: b c`, and every node must have one.
+    A row is `a b c` or `a: b c`. Every node must have its own row.
     """
     has_colons = all(fields[0].endswith(":") for _, fields in table)
     rows = [_names_in_row(fields, has_colons) for _, fields in table]
@@ -352,8 +364,9 @@ def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
     if neighbours is None:
         return None
     is_mutual = _list_each_other(neighbours)
-    # Without colons, the rows may also be edges. Their lengths decide, and whether the neighbours list each other.
-    if not has_colons and _row_lengths_suggest_edges({len(names) for names in rows}, is_mutual):
+    # Without colons, each row may also be one edge.
+    names_per_row = {len(names) for names in rows}
+    if not has_colons and _row_lengths_suggest_edges(names_per_row, is_mutual):
         return None
     return _graph_of_neighbours(file, rows, is_mutual)
 
@@ -425,12 +438,17 @@ def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect:
             raise InputError(
                 f"{file}:{number}: two nodes are needed, got {fields[0]!r} (lists of neighbours end in .adjlist)"
             )
-    if head.columns or any(fields[-1].startswith("{") for _, fields in table):
+    if head.columns:
         return
-    width = len(table[0][1])
+    has_attribute_dictionaries = any(fields[-1].startswith("{") for _, fields in table)
+    if has_attribute_dictionaries:
+        return
+    _, first_fields = table[0]
+    width = len(first_fields)
+    is_unusually_wide = width > 3 and not konect
     if any(len(fields) != width for _, fields in table):
         _refuse_several_widths(file, table)
-    elif not konect and width > 3 and not _may_be_ends([fields[:2] for _, fields in table]):
+    elif is_unusually_wide and not _may_be_ends([fields[:2] for _, fields in table]):
         raise InputError(
             f"topology {file!r}: a table of {width} columns without names is no known graph format. Add a"
             " first line that names the columns, with source and target for the two ends of an edge"
@@ -472,19 +490,20 @@ def _may_be_ends(pairs: Sequence[Sequence[str]]) -> bool:
     return not _are_fractional(first) and not _are_fractional(second) and _are_numbers(first) == _are_numbers(second)
 
 
-def _known_ends(columns: Sequence[str], twins: bool = True) -> tuple[int, int] | None:
+def _known_ends(columns: Sequence[str], accepts_similar_names: bool = True) -> tuple[int, int] | None:
     """Return the indices of the two columns with the nodes of edges, according to the column names.
 
-    With `twins`, adjacent columns such as `city1` and `city2` count, too.
+    With `accepts_similar_names`, two adjacent names such as `city1` and `city2` count, too, if they are among the first
+    three. A row with a number is probably data, so this rule does not apply to it.
     """
-    stems = [NODE_WORDS.sub("", name) for name in columns]
+    stems = [NODE_WORDS.sub("", name) for name in columns]  # For example, `source_id` becomes `source`.
     ends = _usual_ends(columns) or _usual_ends(stems)
     if ends:
         return ends
     # A table of a tree lists each node with its parent.
     if "id" in columns and "parent" in stems:
         return columns.index("id"), stems.index("parent")
-    if not twins or any(map(_is_number, columns)):
+    if not accepts_similar_names or any(map(_is_number, columns)):
         return None
     for place, (name, next_name) in enumerate(pairwise(columns[:3])):
         if _are_twins(name, next_name):
@@ -529,7 +548,7 @@ def _node_columns(file: str, columns: Sequence[str], table: Sequence[Row], heade
     """Return the indices of the two columns with the nodes of edges.
 
     Known names such as `source` and `target` decide. Otherwise, these are the first two columns, after a column of edge
-    ids if there is one. `header` is the user's setting. Only if it is None, the cells are tested for being nodes.
+    ids if there is one. This guess is checked against the cells, unless the user has set `header`.
 
     Raises:
         InputError: the first two columns cannot contain nodes, or the choice is ambiguous.
@@ -545,7 +564,8 @@ def _node_columns(file: str, columns: Sequence[str], table: Sequence[Row], heade
     width = min(map(len, rows))
     source = 1 if _has_edge_id_column(columns, rows) else 0
     target = source + 1
-    if header is None and width > target:
+    all_rows_have_both_columns = width > target
+    if header is None and all_rows_have_both_columns:
         pairs = [fields[source : target + 1] for fields in rows]
         _refuse_doubtful_ends(file, pairs, has_unknown_column_names=bool(columns))
     if not columns and width == 3 and _has_relations_in_middle(rows):
@@ -664,10 +684,10 @@ def _may_be_title(cells: Sequence[str]) -> bool:
 
 
 def _one_line_header(file: str, lines: list[list[str]], wanted: bool | None) -> _Header:
-    """Read the first line as the counts of nodes and edges, or as column names. If it is an edge, return no header.
+    """Read the first line as the counts of nodes and edges, or as column names. For an edge, the header is empty.
 
-    `wanted` is True if the user says that the line is a header. Whole numbers in it are then counts. With None, the
-    other lines decide.
+    `wanted` is True if the user says that the line is a header. Whole numbers in it are then counts. With None or
+    False, the other lines decide.
     """
     first_row, *other_rows = lines
     has_only_numbers = len(first_row) > 1 and all(field.isdecimal() for field in first_row)
@@ -682,24 +702,27 @@ def _one_line_header(file: str, lines: list[list[str]], wanted: bool | None) -> 
 def _is_header_row(first: list[str], rest: list[list[str]]) -> bool:
     """Return whether the first row contains column names, given the other rows. Any of three signs is enough."""
     nodes_below = {end for fields in rest for end in fields[:2]}
-    first_ends, first_attributes = first[:2], first[2:]
-
+    first_ends = first[:2]
     # The row has known names such as `source` and `target`, which do not occur as nodes below.
     names = [name.lower() for name in first]
     has_known_names = _is_node_table(names) or _known_ends(names) is not None
     if has_known_names and nodes_below.isdisjoint(first_ends):
         return True
+    if _names_a_numeric_attribute(first, rest):
+        return True
+    # The row starts with two words, whereas all nodes below are numbers.
+    return bool(nodes_below) and not any(map(_is_number, first_ends)) and _are_numbers(nodes_below)
 
-    # A further column has a word above numbers.
-    attribute_columns = zip(*(fields[2:] for fields in rest), strict=False)
-    for name, values in zip(first_attributes, attribute_columns, strict=False):
+
+def _names_a_numeric_attribute(first: list[str], rest: list[list[str]]) -> bool:
+    """Return whether a column after the second has a word in the `first` row, and numbers in the `rest` of the rows."""
+    attribute_columns = zip(*(fields[2:] for fields in rest), strict=False)  # only the columns that all rows have
+    for name, values in zip(first[2:], attribute_columns, strict=False):
         is_placeholder = bool(NO_NODE.fullmatch(name))  # such as an empty cell or NaN
         is_word = not (is_placeholder or _is_number(name))
         if is_word and _are_numbers(values):
             return True
-
-    # The row starts with two words, whereas all nodes below are numbers.
-    return bool(nodes_below) and not any(map(_is_number, first_ends)) and _are_numbers(nodes_below)
+    return False
 
 
 def _are_numbers(cells: Iterable[str]) -> bool:
@@ -766,6 +789,7 @@ def _decide_whether_counts(
     if counts_fit and is_unlikely_edge:
         return True
 
+    # The signs conflict if the counts fit but the row is a plausible edge, or if only the count of edges is wrong.
     is_ambiguous = counts_fit or (node_count_is_exact and would_leave_gap)
     if is_ambiguous:
         raise InputError(
@@ -793,13 +817,17 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
     columns = table.columns
     source, target = _known_ends([name.lower() for name in column_names]) or (0, 1)
     ids, edges = _ids_and_edges(file, (columns[source], columns[target]), n_nodes)
-    attribute_columns = [place for place in range(len(columns)) if place not in (source, target)]
+    attributes = {}
+    for place, values in enumerate(columns):
+        if place not in (source, target):
+            name = column_names[place] if column_names else "weight"
+            attributes[name] = values
     unnamed_weight_is_cost = not column_names and not konect
     return ListedGraph(
         file,
         ids,
         edges,
-        attributes={column_names[place] if column_names else "weight": columns[place] for place in attribute_columns},
+        attributes=attributes,
         usual_cost="weight" if unnamed_weight_is_cost else "cost",
         lines=range(table.line, table.line + len(edges)),
         notes=() if header else _header_note(file, table.above),
@@ -814,10 +842,14 @@ def _with_first_row_as_header(table: NumberTable) -> NumberTable:
 
 
 def _may_start_with_row_numbers(table: NumberTable, names: Sequence[str]) -> bool:
-    """Return whether the first of three or more columns may number the edges, instead of containing nodes."""
+    """Return whether the first of three or more columns may number the edges, instead of containing nodes.
+
+    Either sign is enough: the column never repeats a value, or there is a header that does not show which columns have
+    the nodes, as `source` and `target` would.
+    """
     if len(table.columns) <= 2:
         return False
-    # Without names such as `source` and `target`, a header leaves open whether the first column has nodes.
+
     has_unknown_names = bool(names) and _known_ends([name.lower() for name in names]) is None
     first_column = table.columns[0]
     never_repeats = len(np.unique(first_column)) == len(first_column)

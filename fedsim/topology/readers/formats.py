@@ -49,14 +49,18 @@ def listed_graph(
     two_way: Sequence[bool],
     **more: Any,
 ) -> ListedGraph:
-    """Return a graph from its nodes and edges with attributes. The attribute `label` or `name` is a node's name."""
+    """Return a graph from its nodes and edges with attributes. The attribute `label` or `name` is a node's name.
+
+    `two_way` says for each edge whether it can be used in both directions. `more` has further fields of the result.
+    """
     node_numbers = {node: number for number, node in enumerate(nodes)}
     for u, v, _ in edges:
         for end in (u, v):
             if end not in node_numbers:
                 raise InputError(f"topology {file!r}: an edge names {end!r}, which is no node")
-    all_names = dict.fromkeys(name for *_, data in edges for name in data)
-    names = [name for name in all_names if name not in ("source", "target", "data")]
+    edge_keys = dict.fromkeys(name for *_, data in edges for name in data)
+    # Some formats store an edge's ends, or the container of its attributes, under these keys.
+    attribute_names = [name for name in edge_keys if name not in ("source", "target", "data")]
     return ListedGraph(
         file,
         list(nodes),
@@ -64,7 +68,7 @@ def listed_graph(
         titles=_titles(list(nodes.values())),
         directed=not all(two_way),
         two_way=np.array(two_way, dtype=bool),
-        attributes={str(name): [data.get(name) for *_, data in edges] for name in names},
+        attributes={str(name): [data.get(name) for *_, data in edges] for name in attribute_names},
         layout=_layout(list(nodes.values())),
         coordinates=_coordinates(list(nodes.values())),
         **more,
@@ -109,17 +113,20 @@ def _coordinates(nodes: list[dict[str, Any]]) -> dict[int, tuple[float, float]]:
 
 
 def by_networkx(reader: str) -> Callable[[str, bytes], ListedGraph]:
-    """Return a reader that uses the networkx function with this name."""
+    """Return a function that reads a file with networkx. `reader` is a name such as `nx_pydot.read_dot`."""
 
     def read(file: str, data: bytes) -> ListedGraph:
         import networkx as nx
 
-        stream = io.StringIO(data.decode()) if reader.startswith("nx_pydot") else io.BytesIO(data)
+        # `reader` is the dotted name of a function in networkx, such as `nx_pydot.read_dot`.
+        needs_text = reader.startswith("nx_pydot")
+        stream = io.StringIO(data.decode()) if needs_text else io.BytesIO(data)
         read_graph = attrgetter(reader)(nx)
         graph: Any = read_graph(stream)
         if isinstance(graph, list):
             raise InputError(f"topology {file!r}: it holds {len(graph)} graphs; give a file of one")
-        return of_networkx(file, graph, reader.rpartition("read_")[2])
+        _, _, format_name = reader.rpartition("read_")
+        return of_networkx(file, graph, format_name)
 
     return read
 
@@ -146,8 +153,10 @@ def gml(file: str, data: bytes) -> ListedGraph:
         text = data.decode()
     except UnicodeDecodeError:
         text = data.decode("latin-1")
-    # Remove the keys of parallel edges, but nothing inside quotes.
-    text = re.sub(r'("[^"]*")|\bkey\s+\d+', r"\1", text)
+    # networkx refuses parallel edges with the same `key`. So the keys are removed, but quoted text is kept.
+    quoted_text_or_edge_key = r'("[^"]*")|\bkey\s+\d+'
+    text = re.sub(quoted_text_or_edge_key, r"\1", text)
+    # networkx only accepts parallel edges in a graph that is declared as a multigraph.
     text = re.sub(r"\bgraph\s*\[", "graph [ multigraph 1 ", text, count=1)
     return of_networkx(file, nx.parse_gml(text, label="id"), "GML")
 
@@ -167,18 +176,18 @@ def json_graph(file: str, data: bytes) -> ListedGraph:
     except ValueError as error:
         raise InputError(f"topology {file!r}: not a JSON node-link graph: {error}") from None
     if isinstance(content, list) and content and all(isinstance(row, list) for row in content):
-        return _of_rows(file, content)
-    if not isinstance(content, dict):
+        return _of_rows(file, content)  # a matrix, or edges such as `[[0, 1], ...]`
+    if not isinstance(content, dict):  # a bare list of links
         return _of_links(file, content, directed=False)
     if isinstance(content.get("graph"), dict) and "nodes" in content["graph"]:
         # The file has the JSON Graph Format.
         content = content["graph"]
-    if "adjacency" in content and "nodes" in content:
+    if "adjacency" in content and "nodes" in content:  # the adjacency format of networkx
         return of_networkx(file, nx.adjacency_graph(content), "JSON")
-    if "children" in content:
+    if "children" in content:  # a nested tree, as in D3 and networkx
         return of_networkx(file, nx.tree_graph(content), "JSON")
     has_node_link_keys = bool({"nodes", "edges", "links", "elements"} & content.keys())
-    if content and not has_node_link_keys:
+    if content and not has_node_link_keys:  # lists of neighbours, such as `{"a": ["b", "c"], ...}`
         return _of_neighbours(file, content)
     return _of_links(file, content, directed=bool(content.get("directed", False)))
 
@@ -385,6 +394,7 @@ def _of_archive(file: str, data: bytes) -> Any:
     from scipy.sparse import load_npz
 
     archive = np.load(io.BytesIO(data), allow_pickle=False)
+    # SciPy's `save_npz` writes arrays with these two names.
     is_sparse_matrix = "format" in archive.files or "data" in archive.files
     if is_sparse_matrix:
         return load_npz(io.BytesIO(data))
@@ -422,7 +432,7 @@ def spreadsheet(file: str, data: bytes) -> list[Row]:
 
 
 def parquet(file: str, data: bytes) -> list[Row]:
-    """Return the column names and the rows of a Parquet file as text."""
+    """Return the rows of a Parquet file as `(row number, cells as text)`. Row 1 has the column names."""
     import pandas as pd
 
     frame = pd.read_parquet(io.BytesIO(data))

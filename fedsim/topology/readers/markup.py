@@ -166,13 +166,16 @@ def _gexf_node(node: Element, names: dict[str | None, str], defaults: dict[str, 
 
 
 def _values(element: Element, kind: str, names: dict[str | None, str]) -> dict[str, Any]:
-    """Return the attributes of a node or an edge of GEXF by name."""
+    """Return the attributes of a node or an edge of GEXF by name.
+
+    `kind` is "node" or "edge". `names` maps the kind followed by an attribute's id, such as "node0", to its name.
+    """
     attributes = {}
-    for value in element.findall("attvalues/attvalue"):
+    for attvalue in element.findall("attvalues/attvalue"):
         # GEXF versions before 1.2 use `id` instead of `for`.
-        key = value.get("for") or value.get("id") or ""
-        if value.get("value") not in (None, *MISSING):
-            attributes[names.get(kind + key, key)] = value.get("value")
+        attribute_id = attvalue.get("for") or attvalue.get("id") or ""
+        if attvalue.get("value") not in (None, *MISSING):
+            attributes[names.get(kind + attribute_id, attribute_id)] = attvalue.get("value")
     return attributes
 
 
@@ -200,11 +203,13 @@ def _xgmml(file: str, root: Element) -> ListedGraph:
     nodes = dict[str, Node]()
     groups = set[str | None]()
     for node in root.iter("node"):
-        # Groups contain references to their nodes, which have no id.
-        if node.get("id") is not None:
-            nodes[str(node.get("id"))] = {**_attributes(node), "label": node.get("label") or node.get("name")}
-            if node.find("att/graph") is not None:
-                groups.add(node.get("id"))
+        is_reference = node.get("id") is None  # A group lists its members as elements `<node>` without an id.
+        if is_reference:
+            continue
+        nodes[str(node.get("id"))] = {**_attributes(node), "label": node.get("label") or node.get("name")}
+        is_group = node.find("att/graph") is not None  # A group is a node that contains a graph.
+        if is_group:
+            groups.add(node.get("id"))
     edges: list[Edge] = [
         (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"), _attributes(edge))
         for edge in root.iter("edge")
@@ -221,12 +226,15 @@ def _attributes(element: Element) -> dict[str, Any]:
 
 def _sndlib(file: str, root: Element) -> ListedGraph:
     """Read a graph of SNDlib: `<node id>` with coordinates, and `<link>` with `<source>` and `<target>`."""
-    nodes: dict[str, Node] = {
-        _required_attribute(file, node, "id"): {side: _text(place) for side in "xy" for place in node.iter(side)}
-        for node in root.iter("node")
-    }
+    nodes: dict[str, Node] = {_required_attribute(file, node, "id"): _x_and_y(node) for node in root.iter("node")}
+    # An edge is (source, target, attributes), and no attributes are read.
     edges: list[Edge] = [(_link(file, link, "source"), _link(file, link, "target"), {}) for link in root.iter("link")]
-    return listed_graph(file, nodes, edges, [False] * len(edges), form="SNDlib")
+    return listed_graph(file, nodes, edges, two_way=[False] * len(edges), form="SNDlib")
+
+
+def _x_and_y(node: Element) -> Node:
+    """Return the texts of the elements `<x>` and `<y>` inside a node, by their tags."""
+    return {tag: _text(element) for tag in ("x", "y") for element in node.iter(tag)}
 
 
 def _link(file: str, link: Element, end: str) -> str:

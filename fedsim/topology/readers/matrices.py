@@ -54,8 +54,7 @@ def find(file: str, cells: Cells, header: bool | None = None, accepts_2x2: bool 
     Raises:
         InputError: the names of the rows and columns differ.
     """
-    # The lines of a title have fewer than two cells that are not empty.
-    n_title_rows = len([*takewhile(lambda row: sum(map(bool, row)) < 2, cells)])
+    n_title_rows = len(list(takewhile(_may_be_title, cells)))
     # Try the whole table first, and then the part below the title.
     first_rows = (0, n_title_rows) if n_title_rows else (0,)
     for first_row in first_rows:
@@ -85,6 +84,12 @@ def _length_without_empty_end(row: Sequence[str]) -> int:
     return max((place + 1 for place, cell in enumerate(row) if cell), default=0)
 
 
+def _may_be_title(row: Sequence[str]) -> bool:
+    """Return whether a row has fewer than two cells that are not empty, like a line of a title."""
+    n_filled_cells = sum(1 for cell in row if cell)
+    return n_filled_cells < 2
+
+
 def _of_shape(file: str, cells: Cells, header: bool | None, accepts_2x2: bool) -> TextMatrix | None:
     """Return the matrix in a table, or None. Try names on both sides, then no names, and then names on one side.
 
@@ -107,7 +112,9 @@ def _of_shape(file: str, cells: Cells, header: bool | None, accepts_2x2: bool) -
     values = _values(cells) if may_have_no_names else None
     if values is None:
         return _named_on_one_side(cells, header)
-    return TextMatrix(values) if accepts_2x2 or not _may_be_two_edges(values) else None
+    if not accepts_2x2 and _may_be_two_edges(values):
+        return None
+    return TextMatrix(values)
 
 
 def _may_be_two_edges(values: NDArray[np.float64]) -> bool:
@@ -164,20 +171,20 @@ def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMa
     names = _names_of_both_sides(cells)
     if names is None:
         return None
-    rows, columns = names
+    row_names, column_names = names
     body = [row[1:] for row in cells[1:]]
     values = _values(body)
-    texts = _texts(body) if values is None else []
-    if not _is_meant_as_matrix(rows, columns, n_text_cells=len(texts)):
+    non_numeric_cells = _texts(body) if values is None else []
+    if not _is_meant_as_matrix(row_names, column_names, n_text_cells=len(non_numeric_cells)):
         return None
-    _refuse_other_names(file, rows, columns)
+    _refuse_other_names(file, row_names, column_names)
     if values is None:
-        problem = f"with the cell {texts[0]!r}" if texts else "without a number"
+        problem = f"with the cell {non_numeric_cells[0]!r}" if non_numeric_cells else "without a number"
         raise InputError(f"{file}: an adjacency matrix {problem}. Write numbers, and leave cells without a link empty")
-    if header is None and columns == rows:
-        _refuse_names_like_weights(file, corner=cells[0][0], names=columns, values=values)
-    column_order = [columns.index(name) for name in rows]
-    matrix = TextMatrix(values[:, column_order], tuple(rows), certain=True)  # It cannot be a list of edges.
+    if header is None and column_names == row_names:
+        _refuse_names_like_weights(file, corner=cells[0][0], names=column_names, values=values)
+    column_order = [column_names.index(name) for name in row_names]
+    matrix = TextMatrix(values[:, column_order], tuple(row_names), certain=True)  # It cannot be a list of edges.
     _refuse_totals(file, matrix)
     return matrix
 
@@ -192,7 +199,10 @@ def _is_meant_as_matrix(row_names: list[str], column_names: list[str], n_text_ce
 
 
 def _refuse_names_like_weights(file: str, corner: str, names: list[str], values: NDArray[np.float64]) -> None:
-    """Raise an error if the corner cell means "no link", and the names could be a first row and column of weights."""
+    """Raise an error if the first row and column of a matrix could be weights just as well as names.
+
+    This needs a top-left cell (`corner`) such as 0, which may be the first diagonal entry instead of a heading.
+    """
     if corner.lower() in NO_LINK and _may_be_weights(names, values):
         raise InputError(
             f"{file}: the first row and column may be names or weights. Add header: true if they are names, or header:"
@@ -201,7 +211,10 @@ def _refuse_names_like_weights(file: str, corner: str, names: list[str], values:
 
 
 def _names_of_both_sides(cells: Cells) -> tuple[list[str], list[str]] | None:
-    """Return the names in the first column and in the first row, or None unless at least half of them agree."""
+    """Return the node names in the first column and in the first row of a table, or None if there are none.
+
+    The cells count as names if at least two of them, and at least half of those in the column, occur on both sides.
+    """
     corner, *columns = cells[0]
     rows = [row[0] for row in cells[1:]]
     same_node_is_unnamed_on_both_sides = columns == rows and _lack_one_name(columns)
@@ -298,9 +311,9 @@ def _number(cell: str) -> float | None:
 
 
 def _values(cells: Cells) -> NDArray[np.float64] | None:
-    """Return the cells as numbers, with NaN for "no link", or None if a cell contains unknown text.
+    """Return the cells as numbers, with NaN for "no link", or None if the table is no matrix.
 
-    A table that needs parsing of words, such as "-" or empty cells, also gives None if no cell has a value.
+    It is no matrix if a cell has unknown text, or if all cells are placeholders for "no link", such as "-".
     """
     try:
         return np.array(cells, dtype=np.float64)

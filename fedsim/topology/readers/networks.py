@@ -81,6 +81,16 @@ def read(keys: NetworkFiles, base: Path, at: str) -> Network:
     return Network(tuple(names), links, speed, latency, tuple(notes))
 
 
+def _first_value_of_link(tables: list[dict[Pair, float]], link: Pair) -> float | None:
+    """Return a link's value from the first table that has one, or None. The opposite direction is the second choice."""
+    sender, receiver = link
+    for table in tables:
+        for direction in (link, (receiver, sender)):
+            if direction in table:
+                return table[direction]
+    return None
+
+
 class _Sources:
     """The file, the matrices and the numbers of a section.
 
@@ -127,8 +137,10 @@ class _Sources:
 
     def pairs(self) -> set[Pair]:
         """Return the links in both directions: those of the file, or else the pairs that a matrix has measured."""
-        listed = self._file_links
-        if self._graph is None:
+        has_graph_file = self._graph is not None
+        if has_graph_file:
+            listed = self._file_links
+        else:
             listed = [pair for matrix in self._matrices.values() for pair, _ in _entries(matrix)]
         links = {(sender, receiver) for sender, receiver in listed if sender != receiver}
         return links | {(receiver, sender) for sender, receiver in links}
@@ -142,35 +154,36 @@ class _Sources:
         values = []
         needs_default = False
         for pair in pairs:
-            directions = pair, (pair[1], pair[0])
-            # The first candidate counts: earlier tables have priority, and then the link's own direction.
-            candidates = [table[link] for table in tables for link in directions if link in table]
-            if candidates:
-                values.append(candidates[0])
-            else:
-                values.append(self._default(quantity, pair))
+            value = _first_value_of_link(tables, pair)
+            if value is None:
+                value = self._default(quantity, pair)
                 needs_default = True
+            values.append(value)
+        self._note_unused_settings(quantity, pairs, needs_default)
+        return values
+
+    def _note_unused_settings(self, quantity: Quantity, pairs: list[Pair], needs_default: bool) -> None:
+        """Add a note for each matrix or default of a speed or latency that none of the links `pairs` uses."""
         unused_keys = self._overridden_matrices(quantity, pairs)
         if not needs_default:
             unused_keys += self._default_keys(quantity)[:1]  # Only the first default would ever apply.
         self.notes += [f"{key} has no effect, because every link has its own {quantity.name}" for key in unused_keys]
-        return values
 
     def _overridden_matrices(self, quantity: Quantity, pairs: list[Pair]) -> list[str]:
-        """Return the settings whose matrices have no effect, because the file's columns give all links this quantity.
+        """Return the names of the settings, such as `latency_ms`, that give a matrix for this quantity in vain.
 
-        `quantity.factor_by_key` has the names of the settings for the quantity, such as `latency_ms` and `rtt_ms`.
+        A matrix has no effect if the columns of the graph file already have a value for every link in `pairs`.
         """
-        covered_links = {link for table in self._columns(quantity) for link in table}
+        covered_links = {link for value_by_link in self._columns(quantity) for link in value_by_link}
         covered_links |= {(receiver, sender) for sender, receiver in covered_links}
         if not covered_links.issuperset(pairs):
             return []
         return [key for key in self._matrices if key in quantity.factor_by_key]
 
     def _default_keys(self, quantity: Quantity) -> list[str]:
-        """Return the settings that give a default speed or latency, for links that have no value in a file.
+        """Return the names of the settings, such as `latency_ms`, with which the user has given a default value.
 
-        `quantity.factor_by_key` has the names of the settings for the quantity, such as `latency_ms` and `rtt_ms`.
+        A default speed or latency applies to the links that have no value in a file.
         """
         keys = [key for key in self._default_by_setting if key in quantity.factor_by_key]
         if quantity is LATENCY and self._section.ms_per_km:
@@ -208,7 +221,10 @@ class _Sources:
         return of_parallel_links | _aggregated(measurements, np.median)
 
     def _values_from_matrices(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
-        """Yield the values of each matrix that contains this quantity."""
+        """Yield the values by link, in bit/s or seconds, of each matrix that the user has given for this quantity.
+
+        `quantity.factor_by_key` converts from the unit of each setting. Sites that only a matrix has get a note.
+        """
         for key, matrix in self._matrices.items():
             if key not in quantity.factor_by_key:
                 continue
@@ -251,9 +267,10 @@ class _Sources:
         """Return the longitude and the latitude of a site. Raise an InputError if the file has no valid ones."""
         if self._graph is not None:
             node = self.sites().index(site)
-            longitude, latitude = self._graph.coordinates.get(node, (math.nan, math.nan))
-            if abs(latitude) <= 90:
-                return np.radians((longitude, latitude))
+            if node in self._graph.coordinates:
+                longitude, latitude = self._graph.coordinates[node]
+                if abs(latitude) <= 90:
+                    return np.radians((longitude, latitude))
         raise InputError(
             f"{self._section_key}.ms_per_km: site {site} has no valid coordinates. Give its node the attributes"
             " Longitude and Latitude in degrees, or its links a latency_ms"
@@ -269,7 +286,10 @@ class _Sources:
 
 @contextmanager
 def _reading(key: str) -> Iterator[None]:
-    """Let the errors of the readers for graph files name this key."""
+    """Let errors in reading a graph file name the setting `key`, instead of the section `topology`.
+
+    For example, "topology 'a.gml': ..." becomes "KEY: 'a.gml': ...".
+    """
     try:
         yield
     except InputError as error:

@@ -53,8 +53,8 @@ class _MetisHeader(NamedTuple):
 def metis(file: str, text: str) -> ListedGraph | None:
     """Read METIS: a header `nodes edges`, and then one line with the neighbours of each node.
 
-    The header may have a third number with up to three digits (whether there are vertex sizes, vertex weights and edge
-    weights), and the number of vertex weights. The result is None if the text has another format.
+    The full header is `nodes edges [flags [n_vertex_weights]]`. The three digits of `flags` say whether there are
+    vertex sizes, vertex weights and edge weights. The result is None if the text has another format.
 
     Raises:
         InputError: there is a line for each node, but the neighbours do not form an undirected graph with the number of
@@ -73,7 +73,9 @@ def metis(file: str, text: str) -> ListedGraph | None:
     if is_mutual and len(pairs) == 2 * head.edges:
         return _metis_graph(file, head.nodes, pairs, weights)
     # A header of two numbers may be the first edge of a plain list. Such a text is no faulty METIS file.
-    if head.flags is None and (len(body) < head.nodes or not is_mutual):
+    header_may_be_edge = head.flags is None
+    body_is_unlike_metis = len(body) < head.nodes or not is_mutual
+    if header_may_be_edge and body_is_unlike_metis:
         return None
     n_listed = len({frozenset(pair) for pair in pairs})
     why = "METIS counts each edge once" if is_mutual else "Each edge must be on the lines of both ends"
@@ -98,7 +100,11 @@ def _metis_lines(text: str) -> list[list[str]]:
 
 
 def _metis_header(lines: Sequence[Sequence[str]]) -> _MetisHeader | None:
-    """Return the numbers in the first line, or None if it is no header for the other lines."""
+    """Read the first line as `nodes edges [flags [n_vertex_weights]]`. Return None if it is no such header.
+
+    At most one line per node may follow. There can be fewer, since a node without neighbours has an empty line, which
+    may be missing at the end of the file.
+    """
     if not lines:
         return None
     first_line, *node_lines = lines
@@ -112,24 +118,25 @@ def _metis_neighbours(
     lines: Sequence[Sequence[str]], nodes: int, flags: int, vertex_weights: int
 ) -> tuple[list[tuple[int, int]], list[str | None]] | None:
     """Return the pairs of a node and its neighbour, and their weights; None if the lines do not fit the header."""
+    # `flags` has three digits, each 0 or 1: whether there are vertex sizes, vertex weights and edge weights.
     if flags > 111:
         return None
-    # The three digits say whether there are vertex sizes, vertex weights and edge weights.
-    skipped = flags // 100 % 10  # numbers before the neighbours
-    if flags // 10 % 10:
-        skipped += vertex_weights
-    has_weights = bool(flags % 10)
-    step = 2 if has_weights else 1
+    n_vertex_sizes = flags // 100 % 10
+    has_vertex_weights = bool(flags // 10 % 10)
+    has_edge_weights = bool(flags % 10)
+    # Each line starts with the vertex's size and with as many weights as `vertex_weights` says.
+    first_neighbour_place = n_vertex_sizes + (vertex_weights if has_vertex_weights else 0)
+    fields_per_neighbour = 2 if has_edge_weights else 1
     pairs = list[tuple[int, int]]()
     weights = list[str | None]()
     for node, fields in enumerate(lines, start=1):
-        if fields and (len(fields) - skipped) % step:
+        if fields and (len(fields) - first_neighbour_place) % fields_per_neighbour:
             return None
-        for place in range(skipped, len(fields), step):
+        for place in range(first_neighbour_place, len(fields), fields_per_neighbour):
             if not (fields[place].isdecimal() and 1 <= int(fields[place]) <= nodes):
                 return None
             pairs.append((node, int(fields[place])))
-            weights.append(fields[place + 1] if has_weights else None)
+            weights.append(fields[place + 1] if has_edge_weights else None)
     return pairs, weights
 
 
@@ -149,8 +156,9 @@ class _Pajek:
         self.edges = list[tuple[str, str]]()
         self.weights = list[str | None]()
         self.is_two_way = list[bool]()
-        self._is_network = True  # Partitions and vectors have a section of vertices, too.
-        self._n_nodes_of_first_type = 0  # number of nodes of the first type in a two-mode network
+        # A project file may also hold data on the nodes, such as partitions. Their line `*Vertices` starts no network.
+        self._is_network = True
+        self._n_nodes_of_first_type = 0  # the size of the first side of a bipartite network, or else 0
         self._matrix_row = 0
 
     def begin_section(self, fields: list[str]) -> None:
@@ -163,8 +171,9 @@ class _Pajek:
         elif self.section == "*vertices" and self._is_network:
             self.n_networks += 1
             sizes = [int(field) for field in fields[1:] if field.isdecimal()]
-            # The header may give the number of nodes, and then the size of the first mode. Both are 0 by default.
-            self.n_nodes, self._n_nodes_of_first_type = [*sizes, 0, 0][:2]
+            self.n_nodes = sizes[0] if sizes else 0
+            # A bipartite network also states the number of nodes on its first side.
+            self._n_nodes_of_first_type = sizes[1] if len(sizes) > 1 else 0
         elif self.section == "*matrix":
             self._matrix_row = 0
 
@@ -196,9 +205,11 @@ class _Pajek:
             self._add(node, neighbour)
 
     def _read_matrix_row(self, weights: list[str]) -> None:
-        """Read the next row of a matrix. In a two-mode network, the columns are the nodes of the second type."""
+        """Read the next row of an adjacency matrix, whose nodes are numbered from 1."""
         self._matrix_row += 1
-        for column, weight in enumerate(weights, start=self._n_nodes_of_first_type + 1):
+        # In a bipartite network, the columns are the nodes of the second side. In other networks, the count is 0.
+        first_column_node = self._n_nodes_of_first_type + 1
+        for column, weight in enumerate(weights, start=first_column_node):
             if float(weight) != 0:
                 self._add(str(self._matrix_row), str(column), weight)
 
@@ -209,9 +220,11 @@ class _Pajek:
 
     def directed(self) -> bool | None:
         """Return whether the edges are directed; None for a symmetric matrix, or for a mix of both kinds of edges."""
-        is_symmetric_matrix = self.section == "*matrix" and {(v, u) for u, v in self.edges} == {*self.edges}
-        if is_symmetric_matrix:
-            return None
+        last_section_is_matrix = self.section == "*matrix"
+        if last_section_is_matrix:
+            reversed_edges = {(v, u) for u, v in self.edges}
+            if reversed_edges == set(self.edges):
+                return None
         is_undirected = self.is_two_way  # one flag for each edge
         if all(is_undirected):
             return False
@@ -233,8 +246,10 @@ def pajek(file: str, text: str) -> ListedGraph:
         raise InputError(f"{file}: no line *Vertices, so this is no network of Pajek")
     stated_n_nodes = network.n_nodes or None  # None if the file states no count
     listed = graph_of_named_edges(file, edges, stated_n_nodes, attributes=_weighted(network.weights), form="Pajek")
-    titles = [network.title_by_node.get(str(name), name) for name in listed.ids]
-    return replace(listed, titles=titles, directed=network.directed(), two_way=np.array(network.is_two_way, dtype=bool))
+    node_labels = [network.title_by_node.get(str(name), name) for name in listed.ids]
+    return replace(
+        listed, titles=node_labels, directed=network.directed(), two_way=np.array(network.is_two_way, dtype=bool)
+    )
 
 
 def _read_pajek_lines(file: str, text: str) -> _Pajek:
@@ -293,13 +308,13 @@ def sif(file: str, text: str) -> ListedGraph | None:
 
 def gdf(file: str, text: str) -> ListedGraph:
     """Read GDF, the tables of nodes and edges that GUESS and Gephi write."""
-    titles, edges = _gdf_tables(text)
+    label_by_node_id, edges = _gdf_tables(text)
     if not edges or not {"node1", "node2"} <= edges[0].keys():
         raise InputError(f"{file}: a line 'edgedef>node1,node2' and edges below it are needed")
-    ends = [(edge["node1"], edge["node2"]) for edge in edges]
+    node_pairs = [(edge["node1"], edge["node2"]) for edge in edges]
     attribute_names = [name for name in edges[0] if name not in ("node1", "node2")]
     attributes = {name: [edge.get(name) or None for edge in edges] for name in attribute_names}
-    return graph_of_named_edges(file, ends, titles=titles, attributes=attributes, form="GDF")
+    return graph_of_named_edges(file, node_pairs, titles=label_by_node_id, attributes=attributes, form="GDF")
 
 
 def _gdf_tables(text: str) -> tuple[dict[str, str], list[dict[str, str]]]:
@@ -406,15 +421,17 @@ def _dl_list(file: str, lines: list[list[str]], n: int, labels: list[str], is_ed
     In an edge list, each line has two nodes and an optional weight. Otherwise, it has a node and all its neighbours.
     """
     if is_edge_list:
-        weights = _padded_column(lines, 2)
-        lines = [cells[:2] for cells in lines]
+        weight_column = 2
+        weights = _padded_column(lines, weight_column)
+        node_lists = [cells[:weight_column] for cells in lines]
     else:
         weights = []
-    ends = [(cells[0], other) for cells in lines for other in cells[1:]]
-    titles = _labels_by_reference(labels, ends) if labels else None
+        node_lists = lines
+    edges = [(nodes[0], neighbour) for nodes in node_lists for neighbour in nodes[1:]]
+    label_by_node = _labels_by_reference(labels, edges) if labels else None
     stated_n_nodes = n or None
     return graph_of_named_edges(
-        file, ends, stated_n_nodes, titles=titles, attributes=_weighted(weights), form="UCINET DL"
+        file, edges, stated_n_nodes, titles=label_by_node, attributes=_weighted(weights), form="UCINET DL"
     )
 
 

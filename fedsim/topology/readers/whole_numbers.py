@@ -76,18 +76,21 @@ def _read_head(data: bytes) -> _Head | None:
     while len(header_lines) <= 2:
         if comments := COMMENT_LINES.match(data, line_start):
             line_start = comments.end()
-        line = ONE_LINE.match(data, line_start)
-        # Quotes, and comments within a line, need the general reader.
-        if line is None or b'"' in line[0] or b"#" in line[0]:
+        line_match = ONE_LINE.match(data, line_start)
+        if line_match is None:
             return None
-        text = line[0].decode("ascii", "replace").strip()
+        line_bytes = line_match.group()
+        # Quotes, and comments within a line, need the general reader.
+        if b'"' in line_bytes or b"#" in line_bytes:
+            return None
+        text = line_bytes.decode("ascii", "replace").strip()
         separator = next((mark for mark in ";\t,|" if mark in text), None)
         cells = split_row("", text, separator)
         if len(cells) > 1 and all(map(str.isdecimal, cells)):
             # The head ends where this first row of numbers starts.
             return _Head(header_lines, end=line_start, separator=separator or " ", width=len(cells))
         header_lines.append(cells)
-        line_start = line.end()
+        line_start = line_match.end()
     return None
 
 
@@ -135,11 +138,15 @@ def _is_written_plainly(body: bytes, columns: list[NDArray[np.int64]]) -> bool:
 
 
 def _between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] | None:
-    """Return the columns as in `_columns`, for columns separated by any number of blanks."""
+    """Return the `width` columns of a table of whole numbers that are separated by any number of blanks.
+
+    Return None if the table has anything else, and so needs the general reader.
+    """
     import pandas as pd
 
     non_digits = body.translate(None, b"0123456789")
-    if non_digits.translate(None, b" \t\r\n"):
+    has_other_characters = bool(non_digits.translate(None, b" \t\r\n"))  # `translate` deletes the listed bytes.
+    if has_other_characters:
         return None
     try:
         frame = pd.read_csv(io.BytesIO(body), sep=r"\s+", header=None, dtype=np.int64)
@@ -148,9 +155,11 @@ def _between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] | None:
     columns = [np.ascontiguousarray(frame[name].to_numpy()) for name in frame]
     # Empty lines and leading zeros need the general reader. They change the count of lines or of digits.
     is_complete = len(columns) == width and non_digits.count(b"\n") == len(frame)
-    if is_complete and sum(map(_digits, columns)) == len(body) - len(non_digits):
-        return columns
-    return None
+    if not is_complete:
+        return None
+    n_written_digits = len(body) - len(non_digits)
+    has_leading_zeros = sum(map(_digits, columns)) != n_written_digits
+    return None if has_leading_zeros else columns
 
 
 def _digits(column: NDArray[np.int64]) -> int:
