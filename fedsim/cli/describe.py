@@ -127,10 +127,13 @@ def _class_of(section: str, kind: str) -> type:
     """Return the class that declares the keys of a kind, or raise an InputError if the section lacks this kind."""
     from fedsim.scenario import apps
 
-    if (section, kind) == ("problem", apps.APP_KIND):
+    is_flower_app = (section, kind) == ("problem", apps.APP_KIND)  # Its keys have a class of their own.
+    if is_flower_app:
         return registry.find(section, apps.KEYS_CLASS, Path.cwd())
-    if section not in SHARED_CLASS_BY_SECTION:
+    has_class_for_each_kind = section not in SHARED_CLASS_BY_SECTION
+    if has_class_for_each_kind:
         return registry.find(section, kind, Path.cwd())
+    # All kinds of this section share one class, so only the name of the kind is left to check.
     kinds = names_of()[section]
     if kind not in kinds:
         raise InputError(f"{section}.kind: {kind!r} is not known{did_you_mean(kind, kinds)}; known: {', '.join(kinds)}")

@@ -76,7 +76,8 @@ def certify(
     from fedsim.certify.scenarios import Numbers, cases
     from fedsim.certify.tuning import tuned
 
-    varied_key = tune or ("eta" if plot else "")  # the parameter that is tuned or plotted, if any
+    step_size_key = "eta"
+    varied_key = tune or (step_size_key if plot else "")  # the parameter that is tuned or plotted, if any
     all_cases = cases(what, Numbers(L, mu, sigma, eigenvalues, composite), changing, short, varied_key)
     for case in all_cases:
         tuned_case = case
@@ -87,17 +88,22 @@ def certify(
         file = write(answer, _worst_instance_file(out, case_name))
         if as_json:
             print(to_json(answer.as_dict(file)))
-            continue
-        if case_name is not None:
-            print(case_name)
-        print(answer.text(file))
-        if tune:
-            print(f"Best {tune}: {tuned_case.value(tune):.3g}")
+        else:
+            _print_certificate(answer, file, case_name)
+            if tune:
+                print(f"Best {tune}: {tuned_case.value(tune):.3g}")
     if plot:
         from fedsim.certify.pictures import draw
 
-        for file in draw(all_cases, varied_key, plot):
-            print(f"figure   {file}")
+        for figure_file in draw(all_cases, varied_key, plot):
+            print(f"figure   {figure_file}")
+
+
+def _print_certificate(answer: Any, worst_instance_file: Path | None, heading: str | None) -> None:
+    """Print the answer of `certify` for one method, below a heading if there is one."""
+    if heading is not None:
+        print(heading)
+    print(answer.text(worst_instance_file))
 
 
 def _worst_instance_file(out: Path | None, case_name: str | None) -> Path:
@@ -127,18 +133,17 @@ def verify(
     as_json: Json = False,
 ) -> None:
     """Run a scenario with several launchers, and compare digests and metrics. The exit code is 1 if they differ."""
-    from fedsim.tools import verify as module
+    from fedsim.tools import verify as verification
 
     outcome_numbers = count()
 
-    def tell(outcome: module.Outcome) -> None:
-        is_reference = next(outcome_numbers) == 0
-        verdict = outcome.difference or ("" if is_reference else "same")
-        digests = " ".join(digest[:16] for digest in list(outcome.digests.values())[:3])
-        print(f"{outcome.entry!s:<10} {outcome.seconds:6.1f} s  {digests:<20} {verdict}", flush=True)
+    def print_outcome(outcome: verification.Outcome) -> None:
+        """Print the outcome of one launcher. The first one is the reference, with which the others are compared."""
+        is_first = next(outcome_numbers) == 0
+        print(_launcher_line(outcome, is_reference=is_first), flush=True)
 
-    outcomes = module.verify(scenario, on, overrides or (), short, None if as_json else tell)
-    summary = module.as_json(outcomes)
+    outcomes = verification.verify(scenario, on, overrides or (), short, None if as_json else print_outcome)
+    summary = verification.as_json(outcomes)
     if as_json:
         print(to_json(summary))
     elif summary["same"]:
@@ -147,6 +152,17 @@ def verify(
         print(f"{digests} and the same metrics everywhere")
     if not summary["same"]:
         raise typer.Exit(1)
+
+
+def _launcher_line(outcome: Any, is_reference: bool) -> str:
+    """Return a line with a launcher's name, its time, its first digests, and any difference from the reference."""
+    n_shown_digests = 3
+    n_shown_characters = 16
+    launcher = str(outcome.entry)
+    shown_digests = list(outcome.digests.values())[:n_shown_digests]
+    digests = " ".join(digest[:n_shown_characters] for digest in shown_digests)
+    verdict = outcome.difference or ("" if is_reference else "same")
+    return f"{launcher:<10} {outcome.seconds:6.1f} s  {digests:<20} {verdict}"
 
 
 def audit(

@@ -50,12 +50,16 @@ def keys_of_section(cls: type) -> list[Key]:
     keys = []
     for field in arguments:
         meaning = meanings.get(field.name, "")
-        # Some methods inherit a key that they do not support.
-        if meaning.startswith("not available"):
+        # A method that inherits a key but does not support it says so in the key's description.
+        is_unsupported = meaning.startswith("not available")
+        if is_unsupported:
             continue
         name = _name_in_scenarios(field.name, types[field.name])
         keys.append(Key(name, default_of(field), values_of(types[field.name]), meaning))
-    return sorted(keys, key=lambda key: bool(key.default))
+    # A default is a text, such as "0" or "false". It is empty only for a required key.
+    required = [key for key in keys if not key.default]
+    optional = [key for key in keys if key.default]
+    return required + optional
 
 
 def _inherited_meanings(cls: type, names: list[str]) -> dict[str, str]:
@@ -154,15 +158,18 @@ def _members(type_: Any) -> list[Any]:
 
 
 def _alternatives(types: list[Any]) -> str:
-    """Describe the members of a union. Fixed values are listed together, and so are the kinds of sections."""
-    words = [word for part in types if get_origin(part) is Literal for word in get_args(part)]
-    kinds = [kind for part in types for kind in _kinds(part)]
-    others = [part for part in types if get_origin(part) is not Literal and not _kinds(part)]
-    texts = list(dict.fromkeys(map(_name, others)))
-    if words:
-        texts.append(" | ".join(map(str, words)))
-    if kinds:
-        texts.append(f"{{kind: {' | '.join(kinds)}}}")
+    """Describe the members of a union, such as `number, auto | none or {kind: ring | torus}`.
+
+    Plain types come first, then all literal values, and last the dataclasses that a `kind` key selects.
+    """
+    literal_values = [word for member in types if get_origin(member) is Literal for word in get_args(member)]
+    kind_names = [kind for member in types for kind in _kinds(member)]
+    plain_types = [member for member in types if get_origin(member) is not Literal and not _kinds(member)]
+    texts = list(dict.fromkeys(map(_name, plain_types)))
+    if literal_values:
+        texts.append(" | ".join(map(str, literal_values)))
+    if kind_names:
+        texts.append(f"{{kind: {' | '.join(kind_names)}}}")
     if len(texts) < 2:
         return "".join(texts)
     return f"{', '.join(texts[:-1])} or {texts[-1]}"

@@ -66,8 +66,8 @@ EXIT_CODE_INTERRUPTED = 130  # what typer turns Ctrl-C into
 def main() -> None:
     """Run the command line. The exit code is 0 on success, 2 for an error in the input, and 1 for a failed run.
 
-    In a job of several processes, `leave_job(None)` ends together with the others, and `leave_job(error)` can end them
-    all at once. Only rank 0 prints known errors (`leads`). `results_folder_hint` names the folder of the results.
+    A job may have several processes. They leave it together, unless an error has occurred, which can end them all at
+    once.
     """
     from fedsim.errors import FedsimError, Stopped, printable
     from fedsim.system.wrapping import wrapped
@@ -81,8 +81,10 @@ def main() -> None:
         sys.exit(code if isinstance(code, int) else 0)  # The exit code of `typer.Exit`.
     except (FedsimError, Stopped) as error:
         # `Stopped` means that all processes have stopped after a checkpoint, so they can leave together.
-        leave_job(None if isinstance(error, Stopped) else error)
-        if leads():
+        failure = None if isinstance(error, Stopped) else error
+        leave_job(failure)
+        is_rank_zero = leads()
+        if is_rank_zero:
             message = printable(f"fedsim: {error}{results_folder_hint(error)}")
             print(wrapped(message, sys.stderr), file=sys.stderr)
         sys.exit(error.exit_code)

@@ -102,10 +102,8 @@ def plot(
     from fedsim.results.result import load
 
     results = [load(folder) for folder in folders]
-    if graph and (metric or against or certified or panels or ylim or notes or not theory):
-        raise InputError("--graph: this figure has no curves. Use only --at, --variant, --out and --width with it")
-    if (at or variant) and not graph:
-        raise InputError(f"{'--at' if at else '--variant'}: this option is for a drawing of the graph. Add --graph")
+    has_curve_options = bool(metric or against or certified or panels or ylim or notes or not theory)
+    _check_graph_options(graph, has_curve_options, at, variant)
     if graph:
         print(*fedsim.plot_graph(results, at=at, variants=variant, out=out, width=width), sep="\n")  # type: ignore[arg-type]
         return
@@ -124,6 +122,16 @@ def plot(
     }
     for file in fedsim.results.plots.plot(results, **options):
         print(file)
+
+
+def _check_graph_options(
+    graph: bool, has_curve_options: bool, at: list[float] | None, variant: list[str] | None
+) -> None:
+    """Raise an InputError if options for curves come with `--graph`, or options for the graph come without it."""
+    if graph and has_curve_options:
+        raise InputError("--graph: this figure has no curves. Use only --at, --variant, --out and --width with it")
+    if (at or variant) and not graph:
+        raise InputError(f"{'--at' if at else '--variant'}: this option is for a drawing of the graph. Add --graph")
 
 
 def _add_certified_slope(run: Result) -> None:
@@ -189,28 +197,33 @@ def compare(
     from fedsim.results.comparison.tables import written
 
     has_explicit_output = format is not None or bool(as_json or out)
-    is_aligned = not (has_explicit_output or clients) and sys.stdout.isatty()
+    wants_terminal_table = not (has_explicit_output or clients) and sys.stdout.isatty()
     format = format or "markdown"
     if format not in ("markdown", "csv", "latex"):
         raise InputError(f"--format: got {format!r}. Use markdown, csv or latex")
     if clients:
-        if to or at or reference or pivot:
-            raise InputError(
-                "compare --clients: it compares final values with local_only. Leave out --to, --at,"
-                " --reference and --pivot."
-            )
+        _refuse_options_for_variants(to, at, reference, pivot)
         frame, text = _comparison_of_clients(folders, columns, format, as_json)
     else:
         frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
         text = to_json_text(frame) if as_json else written(frame, format)  # type: ignore[arg-type]
     if format == "latex" and not as_json:
         _print_notes_of_paper_table(frame)
-    if is_aligned:
+    if wants_terminal_table:
         from fedsim.cli.terminal import print_comparison
 
         print_comparison(frame)
     else:
         _print_or_write(text, out)
+
+
+def _refuse_options_for_variants(*options: str | None) -> None:
+    """Raise an InputError if `compare --clients` got one of the options that only serve to compare variants."""
+    if any(options):
+        raise InputError(
+            "compare --clients: it compares final values with local_only. Leave out --to, --at,"
+            " --reference and --pivot."
+        )
 
 
 def _comparison_of_clients(

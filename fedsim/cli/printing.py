@@ -36,7 +36,11 @@ def print_result(result: Any, as_json: bool, pictures: bool) -> None:
 
 
 def _print_for_terminal(result: Any, files: list[Path]) -> None:
-    """Print the notes and files, after the last values of a single run or before the answer of a study."""
+    """Print a result for a terminal.
+
+    A single run gets its last values, notes and files. A study, which has several runs, gets notes, files and its
+    answer. A sweep is a study that also gets the numbers of its runs.
+    """
     from fedsim.cli import terminal
     from fedsim.results.comparison.curves import tie_note
     from fedsim.study.sweep import counts
@@ -46,7 +50,8 @@ def _print_for_terminal(result: Any, files: list[Path]) -> None:
     if not is_study:
         terminal.print_last(result)
     choices = result.facts.get("select", {}).get("choices", ())
-    _print_notes(result, further=filter(None, map(tie_note, choices)))
+    tie_notes = (note for choice in choices if (note := tie_note(choice)))
+    _print_notes(result, further=tie_notes)
     if is_sweep:
         print(counts(result))
     _print_main_files(result.folder, files)
@@ -120,21 +125,22 @@ def _stale_notes(result: Any) -> list[str]:
 
 
 def _print_for_pipe(result: Any, files: list[Path]) -> None:
-    """Print all cells, the whole table as Markdown, the notes and files, and last the conclusion."""
-    ending = ""
+    """Print a result as plain text: a sweep's selected parameters, the values, notes, files and conclusion."""
+    conclusion = ""
     if "sweep" in result.facts:
         _print_cells(result)
     if len(result.runs) > 1:
-        ending = _print_comparison(result)
+        conclusion = _print_comparison(result)
     else:
         last = result.runs[0].summary()["last"]
-        print("  ".join(f"{name}={value:.6g}" for name, value in last.items() if value))
+        nonzero_values = {name: value for name, value in last.items() if value}  # Unused costs are 0.
+        print("  ".join(f"{name}={value:.6g}" for name, value in nonzero_values.items()))
     _print_notes(result)
     print(f"results  {result.folder}")
     for file in files:
         print(f"{LABEL_BY_SUFFIX.get(file.suffix, 'figure'):<8} {file}")
-    if ending:
-        print(f"\n{ending}")
+    if conclusion:
+        print(f"\n{conclusion}")
 
 
 def _print_comparison(result: Any) -> str:
@@ -168,7 +174,11 @@ def _print_cells(result: Any) -> None:
 
 
 def _choice_line(choice: dict[str, Any], metric: str) -> str:
-    """Return a line with the point of a sweep's grid that was selected for a variant, its value, and caveats."""
+    """Return a line with the parameters that a sweep has selected for a variant, their value, and caveats.
+
+    `choice` has the key "judged" if another metric than `metric` has decided. It has the key "tuned" if the step size
+    was reduced after the selection.
+    """
     from fedsim.scenario.grid import UNSETTLED_CAVEAT, written
 
     parameters = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())

@@ -55,14 +55,18 @@ class _RunDisplay:
         self._compilation_tasks.append(self.bar.add_task("compiling", total=None, facts=""))
 
     def draw(self, name: str, now: float, horizon: float, row: dict[str, Any]) -> None:
-        """Move the bar of this name to `now`, and show the latest observation `row` beside it."""
+        """Move the bar of this name to `now`, and show some facts beside it.
+
+        For a run, `row` is its latest observation. For a sweep, `row` counts the "failed" runs, and `now` counts the
+        ended ones.
+        """
         while self._compilation_tasks:
             self.bar.remove_task(self._compilation_tasks.pop())
         total = None if math.isinf(horizon) else horizon
         if name not in self._task_of_run:
             self._task_of_run[name] = self.bar.add_task(name, total=total, facts="")
         is_sweep = "failed" in row
-        facts = _cells(now, horizon, row) if is_sweep else _facts(now, row)
+        facts = _ended_runs_text(now, horizon, row) if is_sweep else _facts(now, row)
         self.bar.update(self._task_of_run[name], completed=now, total=total, facts=facts)
 
 
@@ -76,18 +80,24 @@ def sweep_progress_display(wanted: bool, silent: bool = False) -> Iterator[Progr
         wanted: whether to show the progress. Otherwise, None is yielded.
         silent: whether to hide the message that numerical code is being compiled, too.
     """
-    compilation_message_only = shown(wanted=False, silent=silent)
     if not wanted:
-        with compilation_message_only:
+        with _announcing_compilation(silent):
             yield None
         return
     if not sys.stderr.isatty():
-        with compilation_message_only:
+        with _announcing_compilation(silent):
             yield _cell_lines()
         return
     display = _SweepDisplay()
     with display.live, before_debugging(display.live.stop), compilation_explained(write_to_stderr):
         yield display
+
+
+@contextmanager
+def _announcing_compilation(silent: bool) -> Iterator[None]:
+    """Show no progress bar, but say when numerical code is being compiled, unless `silent`."""
+    with shown(wanted=False, silent=silent):
+        yield
 
 
 class _SweepDisplay:
@@ -111,58 +121,70 @@ class _SweepDisplay:
         self(name, 0, sweep["runs"], {"failed": 0})
 
     def __call__(self, name: str, now: float, total: float, row: dict[str, Any]) -> None:
-        """Show that `now` of `total` runs have ended, and the best cell of some variants.
+        """Show that `now` of `total` runs have ended, and the best parameters so far, which `row` holds.
 
-        `row["best"]` maps each variant to its best point of the grid and the value of `row["metric"]` there.
+        The parameters are those of every progress callback. `name` is not needed.
         """
         from rich.console import Group
         from rich.text import Text
 
+        self._bar.update(self._task, completed=now, total=total, description=_ended_runs_text(now, total, row))
+        self.live.update(Group(self._bar, *self._best_so_far(row), Text(self._hint)))
+
+    @staticmethod
+    def _best_so_far(status: dict[str, Any]) -> list[Any]:
+        """Return a blank line and a table of each variant's best parameters, or nothing if there are none yet."""
+        from rich.text import Text
+
         from fedsim.cli.terminal import cell_text, table
 
-        self._bar.update(self._task, completed=now, total=total, description=_cells(now, total, row))
         most_variants = 12  # to fit on the screen
-        best = [*row.get("best", {}).items()][:most_variants]
-        lines = [[variant, cell_text(cell), f"{value:.3g}"] for variant, (cell, value) in best]
-        if lines:
-            tables = [Text(), table(["variant", "best so far", row["metric"]], lines, texts=2)]  # two columns of text
-        else:
-            tables = []
-        self.live.update(Group(self._bar, *tables, Text(self._hint)))
+        best = [*status.get("best", {}).items()][:most_variants]
+        lines = [[variant, cell_text(parameters), f"{value:.3g}"] for variant, (parameters, value) in best]
+        if not lines:
+            return []
+        return [Text(), table(["variant", "best so far", status["metric"]], lines, texts=2)]  # two columns of text
 
 
 def _cell_lines(pause: float = 30.0) -> Progress:
-    """Return a callback for logs of batch jobs. It prints progress and remaining time every `pause` seconds."""
+    """Return a callback that logs a sweep's progress and remaining time, at most once in `pause` seconds."""
     start_time = last_printed = time.perf_counter()
-    n_ended_before: float | None = None  # the runs that had already ended at the first call
+    n_ended_at_start: float | None = None
 
-    def draw(_name: str, n_ended: float, n_runs: float, row: dict[str, Any]) -> None:
-        """Print a line if the pause is over. `row["best"]` maps each variant to its best cell and its value."""
-        nonlocal last_printed, n_ended_before
-        n_ended_before = n_ended if n_ended_before is None else n_ended_before
-        clock = time.perf_counter()
-        if clock - last_printed >= pause:
-            # Runs that had ended before the first call say nothing about the speed.
-            seconds_left = (clock - start_time) * (n_runs - n_ended) / max(n_ended - n_ended_before, 1)
-            values = ", ".join(f"{value:.3g} ({variant})" for variant, (_cell, value) in row.get("best", {}).items())
-            best = f"; best {row['metric']}: {values}" if values else ""
-            line = f"{_cells(n_ended, n_runs, row)}; about {seconds_left:.0f} s left{best}"
+    def print_progress(_name: str, n_ended: float, n_runs: float, status: dict[str, Any]) -> None:
+        """Print how many runs have ended and how long the others will take, unless the last line is too recent."""
+        nonlocal last_printed, n_ended_at_start
+        if n_ended_at_start is None:
+            n_ended_at_start = n_ended  # These runs say nothing about the speed.
+        now = time.perf_counter()
+        if now - last_printed >= pause:
+            n_timed_runs = max(n_ended - n_ended_at_start, 1)
+            seconds_left = (now - start_time) * (n_runs - n_ended) / n_timed_runs
+            best = _best_values_text(status)
+            line = f"{_ended_runs_text(n_ended, n_runs, status)}; about {seconds_left:.0f} s left{best}"
             print(line, file=sys.stderr, flush=True)
-            last_printed = clock
+            last_printed = now
 
-    return draw
+    return print_progress
 
 
-def _cells(now: float, total: float, row: dict[str, Any]) -> str:
+def _best_values_text(status: dict[str, Any]) -> str:
+    """Return the best value of each variant of a sweep, such as `; best loss: 0.1 (dgd)`, or an empty text."""
+    best_by_variant = status.get("best", {})
+    values = ", ".join(f"{value:.3g} ({variant})" for variant, (_parameters, value) in best_by_variant.items())
+    return f"; best {status['metric']}: {values}" if values else ""
+
+
+def _ended_runs_text(now: float, total: float, row: dict[str, Any]) -> str:
     failed = f", {row['failed']} failed" if row["failed"] else ""
     return f"{now:.0f} of {total:.0f} runs ended{failed}"
 
 
 def _facts(now: float, row: dict[str, Any]) -> str:
-    """Return virtual time, speed and metrics as text.
+    """Return the virtual time `now`, and the speed and the metrics in the observation `row`, as text.
 
-    The speed refers to the time of the simulation alone. It is therefore also right for a run that another process has
-    simulated, and for a resumed run.
+    The speed uses the wall time that the run itself has recorded. So it is also right for a run in another process, and
+    for a resumed run.
     """
     events = row["gradients"] + row["dual_gradients"] + row["communications"]
     if row["wall_seconds"] > 1e-3:

@@ -146,17 +146,13 @@ def sweep(
         from fedsim.runtime.user_hooks import hooks
         from fedsim.scenario.load import load_study
         from fedsim.study import sweep as sweeping
-        from fedsim.study.executors import slurm_executor
 
         overrides = _sweep_overrides(values or ())
         if only_lists_cells:
             numbered = sweeping.numbered(load_study(scenario, overrides=overrides, short=short))
             print(to_json(numbered) if as_json else _cell_ranges(numbered))
             return
-        executor = None
-        if on == "slurm":
-            root = folder or Path("runs", load_study(scenario, overrides=overrides, short=short).name)
-            executor = slurm_executor(slurm or (), root / "slurm")
+        executor = _slurm_executor_for(scenario, overrides, short, folder, slurm or ()) if on == "slurm" else None
         with hooks(hook or ()):
             result = sweeping.sweep(
                 scenario,
@@ -172,6 +168,17 @@ def sweep(
         print_result(result, as_json, pictures=not no_plot)
     else:
         _print_single_cell(result, cell, as_json)
+
+
+def _slurm_executor_for(
+    scenario: Any, overrides: dict[str, Any], short: bool, folder: Path | None, sbatch_options: Sequence[str]
+) -> Any:
+    """Return an executor that submits runs to Slurm, and keeps its files in the folder of the sweep."""
+    from fedsim.scenario.load import load_study
+    from fedsim.study.executors import slurm_executor
+
+    root = folder or Path("runs", load_study(scenario, overrides=overrides, short=short).name)
+    return slurm_executor(sbatch_options, root / "slurm")
 
 
 def _sweep_overrides(arguments: Sequence[str]) -> dict[str, Any]:

@@ -88,9 +88,10 @@ def print_answer(result: Result | StudyResult) -> None:
 
 
 def _rendered_answer(study_answer: Answer, count: int, width: int) -> Group:
-    """Return the answer of a study for the terminal: a table of the `count` best variants, notes, and the conclusion.
+    """Return the answer of a study for the terminal: a table of the `count` best variants, notes and conclusion.
 
-    An answer has one view, or one for each value of a swept key, such as the number of nodes.
+    A view is one comparison of the variants. There is one for each value of a swept key, such as the number of nodes.
+    Several views get a column each, a single one gets a full table, and without a view there is no table.
     """
     parts: list[Text | Table] = [Text()]
     sentences = study_answer.sentences
@@ -103,7 +104,7 @@ def _rendered_answer(study_answer: Answer, count: int, width: int) -> Group:
         n_shown = len(rows)
     elif study_answer.views:
         heads, rows = study_answer.table(study_answer.views[0], count)
-        parts.append(_with_selection(study_answer, heads, rows, width))
+        parts.append(_table_with_selected_parameters(study_answer, heads, rows, width))
         n_shown = len(rows)
 
     parts += [Text(printable(note), "dim") for note in _notes_below_table(study_answer, n_shown)]
@@ -113,7 +114,10 @@ def _rendered_answer(study_answer: Answer, count: int, width: int) -> Group:
 
 
 def _notes_below_table(study_answer: Answer, n_shown: int) -> list[str]:
-    """Return the note on the number of seeds, and the caveats. Say so if the table shows only `n_shown` variants."""
+    """Return the note on the number of seeds, and the caveats. The answer's other notes are left out.
+
+    If the table has room for only `n_shown` of the variants, a hint is added to the note on the seeds.
+    """
     # Each view of the answer has a line for each variant.
     n_variants = max((len(view.lines) for view in study_answer.views), default=0)
     if not study_answer.notes:
@@ -125,9 +129,9 @@ def _notes_below_table(study_answer: Answer, n_shown: int) -> list[str]:
 
 
 def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:
-    """Return the medians of all panels, in several tables if they are wider than the terminal.
+    """Return a table of medians, split into several tables if it is wider than the terminal's `width`.
 
-    The first of the `heads` is above the variants' names, and each further one above the column of one panel.
+    Each row has a variant's name, and a median with quartiles (a spread) for each further heading in `heads`.
     """
     from fedsim.results.comparison.tables import texts
 
@@ -135,19 +139,19 @@ def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:
     for name, spreads in rows:
         medians = [median for median, _quartiles in map(texts, spreads)]
         cells.append([name, *medians])
-    widths = []
+    column_widths = []
     for k, head in enumerate(heads):
-        words = head.split() + [row[k] for row in cells]
-        widths.append(COLUMN_GAP + max(map(len, words)))
-    parts = split_columns([min(widths[0], NAME_WIDTH), *widths[1:]], width)
-    return [_table_of_columns(heads, cells, columns) for columns in parts]
+        unbreakable_texts = head.split() + [row[k] for row in cells]  # A heading can be wrapped between its words.
+        column_widths.append(COLUMN_GAP + max(map(len, unbreakable_texts)))
+    columns_of_tables = split_columns([min(column_widths[0], NAME_WIDTH), *column_widths[1:]], width)
+    return [_table_of_columns(heads, cells, columns) for columns in columns_of_tables]
 
 
 def _table_of_columns(heads: Sequence[str], rows: Sequence[Sequence[Cell]], columns: Sequence[int]) -> Table:
     return table([heads[k] for k in columns], [[row[k] for k in columns] for row in rows])
 
 
-def _with_selection(study_answer: Answer, heads: list[str], rows: Rows, width: int) -> Table:
+def _table_with_selected_parameters(study_answer: Answer, heads: list[str], rows: Rows, width: int) -> Table:
     """Return the table of a single panel. For a tuned study, a column shows each variant's selected parameters."""
     padding = 2 * COLUMN_GAP * len(heads)
     room_for_numbers = width - NAME_WIDTH - padding
@@ -158,7 +162,8 @@ def _with_selection(study_answer: Answer, heads: list[str], rows: Rows, width: i
     selected_by_variant = {choice["variant"]: cell_text(choice["cell"]) for choice in choices}
     runs_by_name = study_answer.views[0].lines
     for row, (name, _) in zip(table_rows, rows, strict=True):
-        row.insert(1, selected_by_variant[runs_by_name[name][0].variant])
+        first_run = runs_by_name[name][0]
+        row.insert(1, selected_by_variant[first_run.variant])
     return table([heads[0], "selected", *heads[1:]], table_rows, texts=2)  # the first two columns are text
 
 
@@ -191,7 +196,9 @@ def print_last(result: Result) -> None:
     recorded = {name: value for name, value in result.summary()["last"].items() if value is not None}
     # A count of 0 means that the run has no such cost, whereas a metric of 0 is a result.
     last = {name: value for name, value in recorded.items() if value or column_of(name).kind == "metric"}
-    names = sorted(last, key=lambda name: column_of(name).kind not in ("metric", "budget"))
+    outcomes = [name for name in last if column_of(name).kind in ("metric", "budget")]
+    costs = [name for name in last if name not in outcomes]
+    names = outcomes + costs
     rows = [[name, text_of(last[name])] for name in names]
     Console(highlight=False).print(table([result.variant, "final"], rows), "")
 

@@ -104,23 +104,28 @@ class Activity:
     def summed(
         self, up: Ints, sizes: Ints, down: Ints, size: int, extends: bool = False, behind: int = 0, is_sum: bool = True
     ) -> None:
-        """Add a sum over a server: nodes `up` send `sizes` bytes, then nodes `down` receive `size` bytes each.
+        """Record an aggregation at a server, as an upload step and a download step.
 
-        They compute `behind` gradients before they wait for the result. With `extends`, the bytes only lengthen the
-        messages of the last sum. `is_sum` is False if the server needs the separate messages, so that no all-reduce can
-        replace it.
+        Args:
+            up: the nodes that upload.
+            sizes: the bytes of each upload.
+            down: the nodes that download the result.
+            size: the bytes of the result.
+            extends: whether the bytes only lengthen the messages of the last aggregation.
+            behind: the number of gradients that nodes compute before they wait for the result.
+            is_sum: False if the server needs the separate messages, so that no all-reduce can replace it.
         """
         if extends:
             self._extend_last_messages(UP, sizes)
             self._extend_last_messages(DOWN, np.array([size]))
             return
-        overlapped_gradients = self._store(np.array([behind]) if behind else NOTHING)
-        uploaders = self._store(up)
-        upload_bytes = self._store_compactly(sizes)
-        self._append_step(_encoded_kind(UP, is_sum), uploaders, overlapped_gradients, upload_bytes)
-        downloaders = self._store(down)
-        download_bytes = self._store(np.array([size]))
-        self._append_step(_encoded_kind(DOWN, is_sum), downloaders, overlapped_gradients, download_bytes)
+        n_gradients_index = self._store(np.array([behind]) if behind else NOTHING)
+        uploaders_index = self._store(up)
+        upload_bytes_index = self._store_compactly(sizes)
+        self._append_step(_encoded_kind(UP, is_sum), uploaders_index, n_gradients_index, upload_bytes_index)
+        downloaders_index = self._store(down)
+        download_bytes_index = self._store(np.array([size]))
+        self._append_step(_encoded_kind(DOWN, is_sum), downloaders_index, n_gradients_index, download_bytes_index)
 
     def served(self, up: Ints | None, down: Ints | None, nodes: Ints) -> None:
         """Add messages between `nodes` and a server, with a separate size for each node.
@@ -130,9 +135,11 @@ class Activity:
         for kind, sizes in ((UP, up), (DOWN, down)):
             if sizes is not None:
                 nodes_index = self._store(nodes)
-                empty_index = self._store(NOTHING)  # No gradients overlap with the messages.
+                empty_index = self._store(NOTHING)  # the count of gradients computed meanwhile: none
                 sizes_index = self._store_compactly(np.where(sizes > 0, sizes, NO_MESSAGE))
-                self._append_step(_encoded_kind(kind, is_sum=False), nodes_index, empty_index, sizes_index)
+                self._append_step(
+                    _encoded_kind(kind, is_sum=False), who=nodes_index, count=empty_index, size=sizes_index
+                )
 
     def sent_up(self, nodes: Ints, sizes: Ints) -> None:
         """Add messages of some nodes to a server."""
@@ -151,10 +158,11 @@ class Activity:
             self._steps.pop()
 
     def take(self) -> Ints:
-        """Remove the recorded steps, and return them packed into one array for `Reader`.
+        """Remove the recorded steps, and return them packed into one array for the `Reader` on rank 0.
 
-        A step is four numbers: its kind, and the indices of its arrays of nodes, counts and sizes. Each such array is
-        sent only once, so the reader keeps them until the header's flag `starts_afresh` tells it to drop them.
+        The array has a header, the steps, the lengths of the new arrays, and their values. A step refers to arrays by
+        index, so the reader keeps those of earlier calls. If none of the stored arrays was taken before,
+        `starts_afresh` tells the reader to drop its old ones.
         """
         self._record_computations()
         starts_afresh = self._n_taken_arrays == 0
@@ -166,7 +174,10 @@ class Activity:
         return np.concatenate([header, flat_steps, lengths, *new_arrays])
 
     def _mark_as_taken(self) -> None:
-        """Drop the steps, and note that all stored arrays were sent. Drop those too above `MAX_STORED_NUMBERS`."""
+        """Drop the steps that `take` has packed for rank 0, and note that rank 0 gets all arrays stored so far.
+
+        The arrays stay, so that later steps can refer to them by index, unless they take too much memory.
+        """
         self._steps = []
         self._n_taken_arrays = len(self._arrays)
         if sum(map(len, self._arrays)) > MAX_STORED_NUMBERS:
@@ -192,12 +203,12 @@ class Activity:
 
     def _extend_last_messages(self, kind: int, sizes: Ints) -> None:
         """Add `sizes` bytes to the messages of the last step of a kind."""
-        last = self._index_of_last_step(kind)
-        code, who_index, count_index, size_index = self._steps[last]
+        last_step = self._index_of_last_step(kind)
+        encoded_kind, nodes_index, count_index, size_index = self._steps[last_step]
         # Storing reduces equal sizes to one number, which broadcasts to any number of messages.
         added_index = self._store_compactly(sizes)
         total_sizes = self._arrays[size_index] + self._arrays[added_index]
-        self._steps[last] = (code, who_index, count_index, self._store_compactly(total_sizes))
+        self._steps[last_step] = (encoded_kind, nodes_index, count_index, self._store_compactly(total_sizes))
 
     def _index_of_last_step(self, kind: int) -> int:
         """Return the position of the last recorded step of a kind, whether or not it is part of a sum."""
@@ -207,11 +218,13 @@ class Activity:
     def _record_computations(self) -> None:
         """Record the computations since the last request. Every rank does this, even without any computation."""
         nodes = np.flatnonzero(self._gradients)
-        gradients = self._gradients[nodes]
-        records = self._records[nodes]
-        self._steps.append(
-            (COMPUTE, self._store(nodes), self._store_compactly(gradients), self._store_compactly(records))
-        )
+        n_gradients = self._gradients[nodes]
+        n_samples = self._records[nodes]
+        # A step refers to stored arrays by index. A compact array has one number if all are equal.
+        nodes_index = self._store(nodes)
+        n_gradients_index = self._store_compactly(n_gradients)
+        n_samples_index = self._store_compactly(n_samples)
+        self._steps.append((COMPUTE, nodes_index, n_gradients_index, n_samples_index))
         self._gradients[nodes] = 0
         self._records[nodes] = 0
 

@@ -91,7 +91,10 @@ def _always_available(n: int, seed: int) -> Presence:
 
 
 def _following_table(table: Spells, n: int, seed: int, unit: float) -> Presence:
-    """Return the availability of n nodes that come and go at the times in a table. Each is away at first."""
+    """Return the availability of n nodes that come and go at the times in a table. Each is away at first.
+
+    The table is in seconds, and the result in units of `unit` seconds. `until` is the time of each node's next change.
+    """
     times = table.times / unit
     first_arrivals = times[table.first[:-1]]  # `first` has the index at which each node's times begin.
     return _always_available(n, seed)._replace(
@@ -183,9 +186,10 @@ def availability(churn: Churn | Spells | None, n: int) -> Reals:
 
 
 def read_spells(file: Path, topology: Topology) -> Spells:
-    """Read from a table when each node is available. A spell is one such interval, with a start and an end.
+    """Read from a table the intervals of time in which each node is available.
 
-    The times of node i are `times[first[i]:first[i + 1]]`. The whole table repeats after the last end of any node.
+    The result lists the starts and ends of all intervals, node after node, and the offset at which each node's times
+    begin. The whole table repeats after the last end of any node.
 
     Raises:
         InputError: the file cannot be read, a node is missing, or a period is not valid.
@@ -197,12 +201,12 @@ def read_spells(file: Path, topology: Topology) -> Spells:
         raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
     # Sorting starts and ends separately gives alternating times, unless periods overlap.
     times = [np.sort(np.array(intervals[name]), axis=0).ravel() for name in topology.names]
-    for name, of_node in zip(topology.names, times, strict=True):
-        if (np.diff(of_node) < 0).any():
+    for name, node_times in zip(topology.names, times, strict=True):
+        if (np.diff(node_times) < 0).any():
             raise InputError(f"{where}: the periods of node {name!r} overlap. Merge them")
-    first = np.concatenate([[0], np.cumsum([len(of_node) for of_node in times])])
-    last_end = float(max(of_node[-1] for of_node in times))
-    return Spells(first, np.concatenate(times), period=last_end)
+    offsets = np.concatenate([[0], np.cumsum([len(node_times) for node_times in times])])
+    last_end = float(max(node_times[-1] for node_times in times))
+    return Spells(offsets, np.concatenate(times), period=last_end)
 
 
 def _periods_by_node(file: Path, where: str) -> dict[str, list[tuple[float, float]]]:

@@ -55,7 +55,8 @@ class Deadline(Feature):
         self._oracles = oracles
         self._members = cohort.members
         if self._is_deadline_pending:
-            # `answer` removes late clients from each oracle's cohort, so it is set even if all clients take part.
+            # `answer` will remove late clients from `oracle.cohort`. So it must list the members even if all clients
+            # take part, where it could otherwise be None.
             for oracle in oracles:
                 oracle.cohort = cohort.members
 
@@ -112,8 +113,9 @@ class Deadline(Feature):
         """
         refunds_by_kind = self._run.costs.cut_off(unfinished)
         # This rank has refunded only its own nodes. But every rank's log counts the queries of all nodes.
-        queries_of_all_nodes = self._run.total(refunds_by_kind.get("queries", np.zeros_like(unfinished)))
+        cancelled_here = refunds_by_kind.get("queries", np.zeros_like(unfinished))
+        cancelled_queries = self._run.total(cancelled_here)
         value_logs = self._run.features.get("function_values")
         if value_logs is not None:
             for oracle in self._oracles:
-                value_logs.of(oracle).forget(queries_of_all_nodes, oracle.nodes)
+                value_logs.of(oracle).forget(cancelled_queries, oracle.nodes)

@@ -71,10 +71,11 @@ def _rows_of_nodes(file: Path, rows: list[tuple[int, dict[str, str]]], topology:
 
 def _column(file: Path, name: str, rows: list[tuple[int, dict[str, str]]], chosen: list[int]) -> NDArray[np.float64]:
     """Return the numbers of a column in the chosen rows. They must be positive, but a latency may be 0."""
-    values = np.array([as_number(rows[place][1][name]) for place in chosen])
+    chosen_rows = [rows[place] for place in chosen]
+    values = np.array([as_number(row[name]) for _line_number, row in chosen_rows])
     is_in_range = values >= 0 if name == "latency_ms" else values > 0
     bad = np.flatnonzero(~(np.isfinite(values) & is_in_range))
     if len(bad):
-        number, row = rows[chosen[bad[0]]]
-        raise InputError(f"cluster.devices: {file}:{number}: {name} is {row[name]!r}. Use a positive number")
+        line_number, row = chosen_rows[bad[0]]
+        raise InputError(f"cluster.devices: {file}:{line_number}: {name} is {row[name]!r}. Use a positive number")
     return values

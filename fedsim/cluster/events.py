@@ -67,7 +67,8 @@ class ClusterEvents(Events):
                 "gradients"
             )
         self._time = time
-        self._limit_seconds = (named.get("stop") or {}).get("cluster_seconds", math.inf)
+        stop_limits = named.get("stop") or {}
+        self._limit_seconds = stop_limits.get("cluster_seconds", math.inf)
 
     def start(self) -> None:
         """Initialise the algorithm, the schedule of the gossip, and the buffers for messages."""
@@ -80,11 +81,10 @@ class ClusterEvents(Events):
         edges = np.arange(len(starting_end))
         self._starter_of_edge = nodes_of_edges[edges, starting_end]
         self._answerer_of_edge = nodes_of_edges[edges, 1 - starting_end]
-        self._owner = layout.owner(layout.topology.position)
+        self._rank_of_node = layout.owner(layout.topology.position)
         self._reserve_messages()
-        self._kernel_arrays = (
-            self._kernel_arguments()
-        )  # the state and the coefficients, in the form that compiled code needs
+        # The state and the coefficients, in the form that compiled code needs.
+        self._kernel_arrays = self._kernel_arguments()
 
     def _reserve_messages(self) -> None:
         """Allocate the buffers for messages under way. `_buffer_row_of_node` maps a node to its row in them, or to -1.
@@ -95,18 +95,23 @@ class ClusterEvents(Events):
         layout = self._layout
         dim = self._problem.dim
         dtype = self.state.v.dtype
-        is_answered_here = self._owner[self._answerer_of_edge] == layout.rank
-        is_started_here = self._owner[self._starter_of_edge] == layout.rank
+        is_answered_here = self._rank_of_node[self._answerer_of_edge] == layout.rank
+        is_started_here = self._rank_of_node[self._starter_of_edge] == layout.rank
         remote_starters = np.unique(self._starter_of_edge[is_answered_here & ~is_started_here])
 
         self._buffer_row_of_node = np.full(layout.n, -1)
-        self._buffer_row_of_node[np.concatenate([layout.nodes, remote_starters])] = np.arange(
-            layout.rows + len(remote_starters)
-        )
-        self._underway = Underway.empty(layout.rows, layout.rows + len(remote_starters), dim, dtype)
+        buffered_nodes = np.concatenate([layout.nodes, remote_starters])
+        n_own_nodes = layout.rows
+        n_buffered_nodes = n_own_nodes + len(remote_starters)
+        self._buffer_row_of_node[buffered_nodes] = np.arange(n_buffered_nodes)
+        self._underway = Underway.empty(n_own_nodes, n_buffered_nodes, dim, dtype)
 
     def _seconds_of_setup(self) -> float:
-        """Return the seconds for the initial state, which may need a full gradient, and its mean over a server."""
+        """Return the seconds that the algorithm's initialisation takes.
+
+        Each node may have to compute a full gradient, and a server may have to average these. The `size` of a step
+        counts training records for a computation, and bytes for messages.
+        """
         needed_names = self._start_gradient_names()  # "gradient", "mean_gradient", both or neither
         nodes = np.arange(self._layout.n)
         clocks = NodeClocks(self._time.platform, self._seed)
@@ -128,17 +133,17 @@ class ClusterEvents(Events):
 
         The limit may be on seconds or on a count, such as gradients. `self.spent` then gets its name.
         """
-        # Times are in the unit of the events, and begin after the start of the algorithm.
+        # Convert the limit from seconds to the time of events, which is 0 when the initialisation has ended.
         time_limit = (self._limit_seconds - self._setup_seconds) / self._time.unit
         end = min(until, time_limit)
         while self._now < end and not self.spent:
-            entries = self._gossip.until(end)
-            if not len(entries.time):
+            events = self._gossip.until(end)
+            if not len(events.time):
                 self._now = end
                 break
-            entries, reached = self._cut_to_budget(entries)
-            self._play_entries(entries)
-            self._now = max(self._now, reached)
+            events, time_reached = self._cut_to_budget(events)
+            self._play_entries(events)
+            self._now = max(self._now, time_reached)
         if end == time_limit and not self.spent:
             self.spent = "cluster_seconds"
 
@@ -163,14 +168,15 @@ class ClusterEvents(Events):
     def _play_entries(self, events: Entries) -> None:
         """Simulate the scheduled events of this rank's nodes, and count their costs.
 
-        If an event gives a value that is not finite, count only up to that event, and raise `Diverged`.
+        Several ranks work in passes, between which they trade messages, so they sort the events by pass. If an event
+        gives a value that is not finite, count only up to that event, and raise `Diverged`.
         """
         if self._layout.size == 1:
             played = events
             first_diverged = self._play_moves(self._moves(events))
         else:
             pass_of_event = self._assign_passes(events)
-            local_events = np.flatnonzero(self._owner[events.node] == self._layout.rank)
+            local_events = np.flatnonzero(self._rank_of_node[events.node] == self._layout.rank)
             order = local_events[np.argsort(pass_of_event[local_events], kind="stable")]
             played = events.part(order)
             first_diverged = self._play_passes(events, order, pass_of_event)
@@ -186,7 +192,7 @@ class ClusterEvents(Events):
         scratch_by_node = np.zeros(self._layout.n, np.int64)
         scratch_by_edge = np.zeros(len(self._starter_of_edge), np.int64)
         return passes(
-            events.node, events.kind, events.edge, self._starter_of_edge, self._answerer_of_edge, self._owner,
+            events.node, events.kind, events.edge, self._starter_of_edge, self._answerer_of_edge, self._rank_of_node,
             scratch_by_node, scratch_by_edge,
         )  # fmt: skip
 
@@ -208,19 +214,19 @@ class ClusterEvents(Events):
     def _play_moves(self, moves: MoveTable) -> int:
         """Simulate a table of events in order. Return the index of the first with a non-finite value, or -1.
 
-        With a compiled gradient, the kernel `play` does all of it. Otherwise, `play_on` runs from the index `place`
-        until it needs a gradient. Both get the nodes' arrays, and the unfinished gradients and messages (`_underway`).
+        With a compiled gradient, the kernel `play` does all of it. Otherwise, the kernel `play_on` returns the index at
+        which it has stopped. If it needs gradients there, they are computed in Python, and it resumes at that index.
         """
         if self._compiled is not None:
             gradient, data = self._compiled_gradient()
             return kernel.with_gradient(play, gradient, *self._kernel_arrays, data, self._underway, moves)
         # Without a compiled gradient, the kernel stops whenever it needs one.
-        place = 0
-        while place < len(moves.time):
-            place, is_finite = play_on(*self._kernel_arrays, self._underway, moves, place)
+        next_event = 0
+        while next_event < len(moves.time):
+            next_event, is_finite = play_on(*self._kernel_arrays, self._underway, moves, next_event)
             if not is_finite:
-                return place
-            if place < len(moves.time):
+                return next_event
+            if next_event < len(moves.time):
                 self._take_gradients()
         return -1
 
@@ -231,18 +237,21 @@ class ClusterEvents(Events):
         """
         is_computed = self._underway.known
         rows = np.flatnonzero(~is_computed)
-        buffer = self._underway.gradients.reshape(-1, self._problem.dim)
+        points_then_gradients = self._underway.gradients.reshape(-1, self._problem.dim)
         n_earlier_gradients = self.state.gradients[rows]  # This selects each node's random batch.
         oracle = self._gradients.uncounted()  # Gradients are counted when they are applied.
-        buffer[rows] = oracle.primal(rows, torch.from_numpy(buffer[rows]), n_earlier_gradients).numpy()
+        points_then_gradients[rows] = oracle.primal(
+            rows, torch.from_numpy(points_then_gradients[rows]), n_earlier_gradients
+        ).numpy()
         self._underway.records[rows] = self._gradients.samples(rows, n_earlier_gradients)
         is_computed[rows] = True
 
     def _play_passes(self, events: Entries, order: Ints, pass_of_event: Ints) -> int:
         """Simulate this rank's events in passes: groups of events that only need messages from earlier groups.
 
-        After each pass, the ranks trade messages. `order` has the indices of this rank's events, sorted by pass. Return
-        the position in `order` of the first event that gives a value that is not finite, or -1.
+        `events` and `pass_of_event` cover all ranks. `order` has the indices of this rank's events, sorted by pass.
+        After each pass, the ranks trade messages. Return the position in `order` of the first event with a non-finite
+        value, or -1.
         """
         messages, pass_of_message = self._messages_between_ranks(events, pass_of_event)
         event_table = self._moves(events.part(order))
@@ -268,8 +277,8 @@ class ClusterEvents(Events):
         starting_node = self._starter_of_edge[edge]
         is_answer = events.kind[sending_events] == ACCEPT
         receiving_node = np.where(is_answer, starting_node, self._answerer_of_edge[edge])
-        sender_rank = self._owner[events.node[sending_events]]
-        receiver_rank = self._owner[receiving_node]
+        sender_rank = self._rank_of_node[events.node[sending_events]]
+        receiver_rank = self._rank_of_node[receiving_node]
         crosses_ranks = sender_rank != receiver_rank
         messages = _Messages(starting_node, is_answer, sender_rank, receiver_rank)
         return messages.part(crosses_ranks), pass_of_event[sending_events[crosses_ranks]]
@@ -351,18 +360,24 @@ class ClusterEvents(Events):
     def save(self) -> dict[str, np.ndarray]:
         """Return the state, unfinished gradients and exchanges, and all clocks. All ranks call this."""
         saved = dict(self._saved_state())
-        # `BUFFERS_BY_ROW` names the buffers of unfinished work. Each has a row for every node of this rank.
+        # `BUFFERS_BY_ROW` names the buffers of unfinished work. Each begins with one row for each node of this rank.
         for name in BUFFERS_BY_ROW:
             buffer = getattr(self._underway, name)
-            if name in ("gradients", "offers", "answers"):  # These buffers hold vectors, and are stored flat.
+            holds_flattened_vectors = name in ("gradients", "offers", "answers")
+            if holds_flattened_vectors:
                 buffer = buffer.reshape(-1, self._problem.dim)
-            # Further rows belong to the nodes of other ranks.
+            # Any further rows belong to the nodes of other ranks, which save them.
             saved[f"underway.{name}"] = np.array(buffer[: self._layout.rows])
         for name, array in self._gossip.save().items():
             saved[f"clock.{name}"] = np.array(array)
         return saved
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
+        """Restore the state, all clocks, and the buffers of unfinished gradients and exchanges.
+
+        Only the first part of each buffer was saved, which belongs to this rank's nodes. The other ranks then send
+        their nodes' requests for an exchange (offers) again.
+        """
         self._load_state(saved)
         clocks = {name.removeprefix("clock."): array for name, array in saved.items() if name.startswith("clock.")}
         self._gossip.load(clocks)
@@ -372,11 +387,14 @@ class ClusterEvents(Events):
         self._resend_offers()
 
     def _resend_offers(self) -> None:
-        """Send each node's last offer again to every other rank that may have to answer it."""
+        """Send each node's last offer, the message that starts an exchange, to every rank that may have to answer.
+
+        This function only lists senders and receivers. `_trade` takes the contents from the buffers.
+        """
         # Each edge gives a pair of the node that makes its offers and the rank that answers. Keep the distinct pairs.
-        pairs = np.stack([self._starter_of_edge, self._owner[self._answerer_of_edge]])
+        pairs = np.stack([self._starter_of_edge, self._rank_of_node[self._answerer_of_edge]])
         nodes, receiving_ranks = np.unique(pairs, axis=1)
-        sending_ranks = self._owner[nodes]
+        sending_ranks = self._rank_of_node[nodes]
         is_answer = np.zeros(len(nodes), np.bool_)
         offers = _Messages(starter=nodes, is_answer=is_answer, sender=sending_ranks, receiver=receiving_ranks)
         self._trade(offers.part(sending_ranks != receiving_ranks))
@@ -433,8 +451,8 @@ class GossipTime:
 
         Its counts show how many of the planned exchanges the links allow.
         """
-        everybody = replace(self, platform=replace(self.platform, churn=None))
-        gossip = everybody.gossip(gradients=False)
+        without_absences = replace(self, platform=replace(self.platform, churn=None))
+        gossip = without_absences.gossip(gradients=False)
         end = max(MIN_TRIAL_TIME, TRIAL_EXCHANGES / self.rates.sum())
         # Each call advances the simulation by a chunk of events, and returns none at the end.
         while len(gossip.until(end).time):
@@ -459,6 +477,7 @@ class GossipTime:
         n_completed = trial.done
         mean_fraction = max(int(n_completed.sum()), 1) / max(int(n_requested.sum()), 1)
         own_fraction = (n_completed + 1) / np.maximum(n_requested, 1)  # Adding 1 keeps the fraction above 0.
+        # The own fraction of a rarely used edge means little, so it gets that of all edges together.
         fraction = np.where(n_requested >= MIN_EXCHANGES, own_fraction, mean_fraction)
         # A fraction near 1 counts as 1, because the other exchanges may just be running still.
         return np.where(fraction > FULL_RATE_SHARE, 1.0, fraction)

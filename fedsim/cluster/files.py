@@ -56,18 +56,22 @@ def _completed(section: Mapping[str, Any], base: Path) -> dict[str, Any]:
     """
     if "file" not in section:
         return dict(section)
-    name = str(section["file"])
+    file = _find_cluster_file(str(section["file"]), base)
+    error_for_other_content = "this file describes no cluster. Write the sections compute: and links:"
+    content, _ = read_yaml(file, otherwise=error_for_other_content)
+    of_file = {key: value for key, value in content.items() if key not in METADATA_KEYS}
+    return _merged(of_file, {key: value for key, value in section.items() if key != "file"})
+
+
+def _find_cluster_file(name: str, base: Path) -> Path:
+    """Return the file of this name in the folder `base`, or else that of a cluster which comes with fedsim."""
     known = shipped()
     candidates = [path for path in (base / name, known.get(name)) if path is not None and path.is_file()]
     if not candidates:
         hint = f"{did_you_mean(name, known)}. Give the path of a file, or one of {', '.join(known)}"
         text = f"found neither a file {name!r} in the scenario's folder nor a cluster of that name{hint}"
         raise refusal([(("cluster", "file"), text)])
-    content, _ = read_yaml(
-        candidates[0], otherwise="this file describes no cluster. Write the sections compute: and links:"
-    )
-    of_file = {key: value for key, value in content.items() if key not in METADATA_KEYS}
-    return _merged(of_file, {key: value for key, value in section.items() if key != "file"})
+    return candidates[0]
 
 
 def _merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
