@@ -227,13 +227,13 @@ def _refuse_options_for_variants(*options: str | None) -> None:
 
 
 def _comparison_of_clients(
-    folders: list[Path], columns: str | None, format: str, as_json: bool
+    folders: list[Path], metric: str | None, format: str, as_json: bool
 ) -> tuple[pd.DataFrame, str]:
     """Return the table of each client's benefit from federation, and its text in JSON or else in `format`."""
     from fedsim.results import clients
     from fedsim.results.comparison.tables import as_json as to_json_text
 
-    frame = clients.compare_clients(folders, columns)
+    frame = clients.compare_clients(folders, metric)
     text = to_json_text(frame) if as_json else clients.written(frame, format)
     return frame, text
 

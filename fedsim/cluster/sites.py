@@ -91,16 +91,20 @@ def _refuse_other_keys(cluster: Cluster, keys: SiteNetwork, links: Links) -> Non
 
 
 def _placed(keys: SiteNetwork, network: Network, topology: Topology) -> Ints:
-    """Return the site of each node: as listed, or else the site with the node's name, or else that with its number."""
+    """Return the number of each node's site.
+
+    The sites are listed in the scenario, or else in the topology. Without a list, a named node goes to the site of the
+    same name, and an unnamed node to the site with its number.
+    """
     key = "cluster.network.sites"
-    listed = keys.sites and tuple(str(site) for site in keys.sites)
+    listed = tuple(str(site) for site in keys.sites or ())
     if listed and topology.sites and listed != topology.sites:
         raise InputError(f"{key}: the topology was designed for other sites. Give topology.network the same sites")
-    names = listed or topology.sites
-    if names:
-        if len(names) != topology.n:
-            raise InputError(f"{key}: got {len(names)} sites for {topology.n} nodes. List the site of each node")
-        return network.numbers(names, key)
+    site_names = listed or topology.sites
+    if site_names:
+        if len(site_names) != topology.n:
+            raise InputError(f"{key}: got {len(site_names)} sites for {topology.n} nodes. List the site of each node")
+        return network.numbers(site_names, key)
     if topology.labels is not None:
         unplaced = [name for name in topology.names if name not in network.names]
         if unplaced:
@@ -123,11 +127,12 @@ def _of_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | Non
     """
     if links.edges is None:
         return None
+    has_speed_for_each_edge = links.edges == "graph"
     # With a server, one speed for all edges needs no network: it just limits each client's own connection.
-    if topology.is_server and links.edges != "graph":
+    if topology.is_server and not has_speed_for_each_edge:
         return None
     latency = np.zeros(topology.m)
-    if links.edges == "graph":
+    if has_speed_for_each_edge:
         speed = _with_median_in_gaps(topology.link_speeds)
         if speed is None:
             raise InputError(
@@ -141,7 +146,7 @@ def _of_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | Non
         speed = np.full(topology.m, float(links.edges)) * MEGABIT
     # The messages of sums are routed over links with their own speeds, unless there are too many sites to compute
     # routes. Otherwise, only the slowest speed limits them.
-    routes_sums = links.edges == "graph" and topology.n <= MOST_SITES
+    routes_sums = has_speed_for_each_edge and topology.n <= MOST_SITES
     network = Network.of_edges(topology, speed, latency)
     return Sites(network, np.arange(topology.n), model_bytes, routes_sums=routes_sums)
 

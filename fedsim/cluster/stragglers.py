@@ -13,16 +13,16 @@ STRAGGLER = purpose("straggler")
 
 
 @njit
-def slowdown_factor(seed, node, count, jitter, probability, straggler_factor):  # pragma: no cover - compiled
-    """Return the random factor by which gradient number `count` of a node takes longer than usual.
+def slowdown_factor(seed, node, gradient_index, jitter, probability, straggler_factor):  # pragma: no cover - compiled
+    """Return the random factor by which one gradient of a node takes longer than usual.
 
-    With `jitter`, the factor is log-normal, and `jitter` is the standard deviation of its logarithm. Otherwise it is
-    `straggler_factor` with this `probability`, or else 1. The last argument of a draw, 0, selects its first random
-    number.
+    With `jitter`, the factor is log-normal, and `jitter` is the standard deviation of its logarithm. Otherwise the node
+    straggles with this `probability`, and the factor is then `straggler_factor`.
     """
+    # The 0 selects the first random number for this node and gradient.
     if jitter > 0.0:
-        return math.exp(jitter * normal(seed, STRAGGLER, node, count, 0))
-    if probability > 0.0 and uniform(seed, STRAGGLER, node, count, 0) < probability:
+        return math.exp(jitter * normal(seed, STRAGGLER, node, gradient_index, 0))
+    if probability > 0.0 and uniform(seed, STRAGGLER, node, gradient_index, 0) < probability:
         return straggler_factor
     return 1.0
 
@@ -31,11 +31,10 @@ def slowdown_factor(seed, node, count, jitter, probability, straggler_factor):  
 def mean_slowdowns(
     seed, nodes, n_earlier, gradients, jitter, probability, straggler_factor
 ):  # pragma: no cover - compiled
-    """Return the mean random factor by which the next gradients of some nodes take longer than usual.
+    """Return, for each of the `nodes`, the mean `slowdown_factor` of its next `gradients` gradients.
 
-    `gradients` has the number of these gradients for each of the `nodes`. `n_earlier` counts the earlier gradients of
-    all n nodes. A gradient has log-normal noise (`jitter`), or takes `straggler_factor` times as long with this
-    `probability`.
+    `n_earlier` counts the earlier gradients of all n nodes. The last three arguments are passed on to
+    `slowdown_factor`.
     """
     means = np.empty(len(nodes))
     for place in range(len(nodes)):
@@ -51,20 +50,19 @@ def mean_slowdowns(
 
 @njit(cache=True)
 def count_finished(
-    time, usual_seconds, seed, nodes, n_earlier, gradients, jitter, probability, straggler_factor
+    seconds_available, usual_seconds, seed, nodes, n_earlier, n_planned, jitter, probability, straggler_factor
 ):  # pragma: no cover - compiled
-    """Return how many of its `gradients` each of the `nodes` finishes within its `time` in seconds.
+    """Return how many of its `n_planned` gradients each of the `nodes` finishes within `seconds_available`.
 
-    A gradient takes `usual_seconds` times a random `slowdown_factor`: log-normal noise (`jitter`), or
-    `straggler_factor` with this `probability`. `n_earlier` counts each node's earlier gradients.
-    All arrays have one entry for each of the `nodes`.
+    A gradient takes `usual_seconds` times a random `slowdown_factor`, which gets the last three arguments. `n_earlier`
+    counts each node's earlier gradients. All arrays have one entry for each of the `nodes`.
     """
     done = np.zeros(len(nodes), np.int64)
     for place in range(len(nodes)):
         node = nodes[place]
         # The margin lets a gradient count if it ends exactly at the deadline, whatever the rounding.
-        seconds_left = time[place] * (1.0 + 1e-12)
-        while done[place] < gradients[place]:
+        seconds_left = seconds_available[place] * (1.0 + 1e-12)
+        while done[place] < n_planned[place]:
             seconds_left -= usual_seconds[place] * slowdown_factor(
                 seed, node, n_earlier[place] + done[place], jitter, probability, straggler_factor
             )

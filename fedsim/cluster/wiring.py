@@ -106,7 +106,9 @@ class Wiring:
         n_site_links = self.n_site_links
         n_uploads = len(self.platform.upload) + 1  # one extra for the server
         first_download = n_site_links + n_uploads
-        path = np.column_stack([n_site_links + source, first_download + target])
+        upload_links = n_site_links + source
+        download_links = first_download + target
+        path = np.column_stack([upload_links, download_links])
         sites = self.platform.sites
         if sites is not None and site_of is not None:
             site_links, site_latency = sites.network.routes(site_of[source], site_of[target])
@@ -116,7 +118,13 @@ class Wiring:
         # The messages on link i are `users[link_offsets[i] : link_offsets[i + 1]]`.
         users, link_offsets = users_of(path, len(self.speeds))
         return Routes(
-            source.astype(np.int64), target.astype(np.int64), sender_latency, further_latency, path, users, link_offsets
+            source=source.astype(np.int64),
+            target=target.astype(np.int64),
+            near=sender_latency,
+            far=further_latency,
+            path=path,
+            users=users,
+            link_offsets=link_offsets,
         )
 
     def send(self, routes: Routes, sizes: Ints | Reals, now: Reals, free: Reals, is_buffered: bool = False) -> Reals:

@@ -75,7 +75,7 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
 def _as_keys(section: str, spec: Any, at: Key) -> dict[str, Any]:
     """Return a component's description as a new dictionary. A text is short for `{kind: text}`.
 
-    Some sections also accept a plain list, as a short form of one kind with this list under one key.
+    Some sections also accept a list. For example, `partition: [...]` is short for `{kind: listed, records: [...]}`.
     """
     if isinstance(spec, list | tuple) and section in registry.LISTS:
         kind, key = registry.LISTS[section]
@@ -138,21 +138,21 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
     return _as_section(value, mark)
 
 
-def _as_section(value: Any, mark: Callable[[Any], str]) -> dict[str, Any]:
+def _as_section(value: Any, suffix_of: Callable[[Any], str]) -> dict[str, Any]:
     """Return a dataclass object as a section of a scenario: its kind and its fields, without unset optional ones.
 
-    Functions and custom components in the fields are replaced by names. `mark` returns the unique suffix of such a
-    name.
+    A function or a custom component in a field is replaced by its name, which `suffix_of(object)` makes unique.
     """
     section = {}
-    if kind := vars(type(value)).get("kind"):
+    own_class_attributes = vars(type(value))  # An inherited kind does not count.
+    if kind := own_class_attributes.get("kind"):
         section["kind"] = kind
     for key, init_field in zip(_scenario_keys(type(value)), _init_fields(value), strict=True):
         field_value: Any = getattr(value, init_field.name)
         if field_value is None and init_field.default is None:
             continue
         is_array = field_value is not None and hasattr(field_value, "tolist")
-        section[key] = field_value.tolist() if is_array else as_data(field_value, mark)  # pyright: ignore[reportOptionalMemberAccess]
+        section[key] = field_value.tolist() if is_array else as_data(field_value, suffix_of)  # pyright: ignore[reportOptionalMemberAccess]
     return section
 
 
@@ -162,14 +162,16 @@ def chosen(section: str, kind: Any, base: Path, at: Key = ()) -> Any:
     Raises:
         InputError: as `build`.
     """
-    where = (*(at or (section,)), "kind")
+    path_of_section = at or (section,)  # `at` is the path of keys to the component, for errors.
+    where = (*path_of_section, "kind")
     if not isinstance(kind, str):
         problem = MISSING if kind is None else f"got {quoted(kind)}. Use a name"
         raise refusal([(where, f"{problem}; known: {', '.join(registry.kinds(section))}")])
     try:
         cls = registry.find(section, kind, base)
     except InputError as error:
-        raise refusal([(where, str(error).partition(": ")[2])]) from error.__cause__
+        _key, _, message_without_key = str(error).partition(": ")
+        raise refusal([(where, message_without_key)]) from error.__cause__
     is_custom = ":" in kind
     if is_custom:
         reason = _unusable(cls, registry.base_of(section))
@@ -241,9 +243,10 @@ def build_described_fields(made: Any, at: Key = ()) -> dict[str, Any]:
 
 
 def _rebuilt_nested_components(values: Mapping[str, Any], at: Key) -> dict[str, Any]:
-    """Find the components in `values` that hold plain data in place of an inner component. Return repaired copies.
+    """Return, by name, copies of those components in `values` that have a field which is still to be built.
 
-    In each copy, the inner component has been built from its dictionary or list. The copies are returned by name.
+    Such a field holds a dictionary or a list, such as `{"kind": "top_k"}`. In the copy, it holds the built object. `at`
+    is the path of keys to `values`, for errors.
     """
     copies = {}
     for name, value in values.items():
@@ -258,9 +261,10 @@ def _rebuilt_nested_components(values: Mapping[str, Any], at: Key) -> dict[str, 
 
 
 def _components_from_plain_data(owner: Any, values: Mapping[str, Any], at: Key) -> dict[str, Any]:
-    """Build a component for each field of `owner` that expects one but holds plain data. Return them by field name.
+    """Build a component for each field of `owner` that expects one but holds plain data. Return them by name.
 
-    Plain data is a dictionary such as `{"kind": "top_k", ...}`, or a list of numbers, which stands for a schedule.
+    `values` has the fields of `owner`, and `at` is its path of keys, for errors. Plain data is a dictionary such as
+    `{"kind": "top_k", ...}`, or a list of numbers, which stands for a schedule.
     """
     plain_data = {
         name: value for name, value in values.items() if isinstance(value, dict) or _is_list_of_numbers(value)
@@ -271,7 +275,8 @@ def _components_from_plain_data(owner: Any, values: Mapping[str, Any], at: Key) 
         return {}
     # A class with only these fields lets `make` check and build them.
     holder_class = make_dataclass("Keys", [(name, hints[name]) for name in to_build], frozen=True)
-    return vars(make(holder_class, to_build, at=at))
+    holder = make(holder_class, to_build, at=at)
+    return vars(holder)
 
 
 def _is_list_of_numbers(value: Any) -> bool:
@@ -490,6 +495,7 @@ def _attempt_of(item: dict[str, Any], given: Any) -> _Attempt | None:
     The result also says how badly the input `given` fits that member. It is None for an error outside of any union.
     """
     error_type = item["type"]
+    # The location of a missing key ends in that key. The input lacks it, so it would be taken for a union's member.
     loc = item["loc"][:-1] if error_type == "missing" else item["loc"]
     # In a location like `(0, "eta", "float")`, the first part that is no key of the input names a union's member.
     n_input_keys, value = _follow(given, loc)
@@ -525,6 +531,8 @@ def _holds(given: Any, part: str | int) -> bool:
 def _path(given: Any, loc: Sequence[str | int], is_missing_key: bool) -> Key:
     """Convert the location `loc` of a pydantic error to the path of keys that the user wrote.
 
+    For example, `(0, "eta", "float")` becomes `("eta",)`.
+
     Args:
         given: the input that pydantic has checked, which is a section wrapped in a list of one item.
         loc: the index in that list, followed by keys and by names of the types that pydantic has tried.
@@ -554,13 +562,15 @@ def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
         return (), MISSING
     if error_type == "unexpected_keyword_argument":
         return (), _unknown_key_message(path[-1], loc, cls)
-    if error_type.startswith("union_tag"):
+    is_about_kind = error_type.startswith("union_tag")  # The kind is missing or unknown.
+    if is_about_kind:
         known = [kind for section_class in _dataclasses_at(cls, loc) for kind in kinds_of(section_class)]
         if error_type == "union_tag_not_found":
             return ("kind",), f"{MISSING}; known: {', '.join(known)}"
         tag = str(item["ctx"]["tag"])
         return ("kind",), f"{tag!r} is not known{did_you_mean(tag, known)}; known: {', '.join(known)}"
-    if error_type in ("dataclass_type", "model_attributes_type"):
+    is_value_instead_of_section = error_type in ("dataclass_type", "model_attributes_type")
+    if is_value_instead_of_section:
         example = _example_section(value, path, [*_dataclasses_at(cls, loc)])
         return (), f"got {quoted(value)}. Write a section with keys{example}"
     return (), _wrong_value_message(item)
@@ -583,8 +593,9 @@ def _unknown_key_message(key: str, loc: tuple[Any, ...], cls: type) -> str:
 def _example_section(given: Any, path: Key, classes: list[type]) -> str:
     """Return a hint like ", such as batch: {size: 32}" for a user who gave a single value in place of a section.
 
-    A text is suggested as the kind, and a number as the first key of the `classes` that the section may have. Otherwise
-    the hint is empty. `path` leads to the section. It is only empty at the top level, where `given` is never a number.
+    `classes` are the classes that can describe the section. A text is suggested as the kind, and a number as the value
+    of their first key. Otherwise the hint is empty. `path` leads to the section. It is only empty at the top level,
+    where `given` is never a number.
     """
     if path and isinstance(given, str) and any(map(kinds_of, classes)):
         return f", such as {path[-1]}: {{kind: {given}}}"

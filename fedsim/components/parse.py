@@ -86,11 +86,12 @@ def read_yaml(
     text = _text(file)
     lines = Lines()
     # Each of these marks starts at most one value. Counting them is much faster than parsing.
-    estimated_values = sum(map(text.count, ",:[{\n"))
-    lowest_limit = min([MAX_VALUES_PER_FILE, *(most or {}).values()])
+    estimated_values = sum(text.count(mark) for mark in ",:[{\n")
+    max_entries_by_section = most or {}
+    lowest_limit = min([MAX_VALUES_PER_FILE, *max_entries_by_section.values()])
     # The exact count parses the text an extra time, which is only fast enough with libyaml, the parser in C.
     if estimated_values > lowest_limit and yaml.__with_libyaml__:
-        _refuse_long(text, str(file), most or {})
+        _refuse_long(text, str(file), max_entries_by_section)
     content = _read(text, str(file), lines)
     if not isinstance(content, dict):
         raise InputError(f"{file}: {otherwise}")
@@ -125,13 +126,14 @@ def _refuse_long(text: str, name: str, max_entries_by_section: Mapping[str, int]
         for n_values, (event, section, n_entries) in enumerate(_values_in(text), 1):
             limit = max_entries_by_section.get(section, MAX_VALUES_PER_FILE)
             if n_entries > limit:
-                problem = f"more than {limit:,} entries. Use several scenarios"
-            elif n_values > MAX_VALUES_PER_FILE:
-                advice = "Put long lists into other files (.npy, .csv)"
-                problem = f"more than {MAX_VALUES_PER_FILE:,} values in this file. {advice}"
-            else:
-                continue
-            raise InputError(f"{name}:{event.start_mark.line + 1}: {section}: {problem}")
+                line = event.start_mark.line + 1
+                raise InputError(f"{name}:{line}: {section}: more than {limit:,} entries. Use several scenarios")
+            if n_values > MAX_VALUES_PER_FILE:
+                line = event.start_mark.line + 1
+                raise InputError(
+                    f"{name}:{line}: {section}: more than {MAX_VALUES_PER_FILE:,} values in this file. "
+                    "Put long lists into other files (.npy, .csv)"
+                )
 
 
 def _values_in(text: str) -> Iterator[tuple[Any, str, float]]:
@@ -204,7 +206,7 @@ def _construct(text: str, name: str, lines: Lines) -> Any:
         root = loader.get_single_node()
         if root is None:
             return None
-        _record_lines(root, path=(), lines=lines, name=name, inside=())
+        _record_lines(root, path=(), lines=lines, file_name=name, enclosing_ids=())
         return loader.construct_document(root)
     finally:
         loader.dispose()
@@ -248,30 +250,32 @@ def _error_message(error: yaml.YAMLError) -> str:
     return message
 
 
-def _record_lines(node: yaml.Node, path: tuple[str, ...], lines: Lines, name: str, inside: tuple[int, ...]) -> None:
-    """Enter the line of every key below a YAML node in `lines.line_by_path`, or in `lines.repeated_keys`.
+def _record_lines(
+    node: yaml.Node, path: tuple[str, ...], lines: Lines, file_name: str, enclosing_ids: tuple[int, ...]
+) -> None:
+    """Enter the line of every key below a YAML node in `lines`. `path` has the keys that lead to the node.
 
-    `path` leads to the node, `name` is the file's name, and `inside` has the ids of the enclosing nodes.
-    `lines.n_values` counts all nodes. Raise an InputError if an alias contains itself, or if there are too many nodes.
+    Raise an InputError if an alias contains itself, or if the file has too many nodes.
     """
-    if id(node) in inside:
+    if id(node) in enclosing_ids:
         raise InputError(
-            f"{name}:{node.start_mark.line + 1}: {'.'.join(path)} contains itself. Remove the alias *{path[-1]}"
+            f"{file_name}:{node.start_mark.line + 1}: {'.'.join(path)} contains itself. Remove the alias *{path[-1]}"
         )
     lines.n_values += 1
     if lines.n_values > MAX_VALUES_PER_FILE:
         line = lines.nearest(path[:1]) or 1
         raise InputError(
-            f"{name}:{line}: {path[0]}: more than {MAX_VALUES_PER_FILE:,} values in this file. Check for nested anchors"
+            f"{file_name}:{line}: {path[0]}: more than {MAX_VALUES_PER_FILE:,} values in this file. "
+            "Check for nested anchors"
         )
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
-            place = (*path, str(key.value))
-            if place in lines.line_by_path:
-                lines.repeated_keys.append((place, key.start_mark.line + 1))
+            key_path = (*path, str(key.value))
+            if key_path in lines.line_by_path:
+                lines.repeated_keys.append((key_path, key.start_mark.line + 1))
             else:
-                lines.line_by_path[place] = key.start_mark.line + 1
-            _record_lines(value, place, lines, name, (*inside, id(node)))
+                lines.line_by_path[key_path] = key.start_mark.line + 1
+            _record_lines(value, key_path, lines, file_name, (*enclosing_ids, id(node)))
     elif isinstance(node, yaml.SequenceNode):
         for index, value in enumerate(node.value):
-            _record_lines(value, (*path, str(index)), lines, name, (*inside, id(node)))
+            _record_lines(value, (*path, str(index)), lines, file_name, (*enclosing_ids, id(node)))

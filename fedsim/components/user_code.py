@@ -83,7 +83,10 @@ def pinning() -> Iterator[Sources]:
 
 @contextmanager
 def pinned_as(sources: Sources) -> Iterator[None]:
-    """Inside the `with` block, read files of code from `sources`, a snapshot of their texts by another process."""
+    """Inside the `with` block, read files of code from `sources`, a snapshot of their texts by another process.
+
+    `_pinned` has the texts that are used in place of the files on disk, so that later edits have no effect.
+    """
     with pinning():
         before = dict(_pinned)
         _pinned.clear()
@@ -91,7 +94,7 @@ def pinned_as(sources: Sources) -> Iterator[None]:
         try:
             yield
         finally:
-            # The earlier texts win again. Files that are new remain on purpose, until the outermost `pinning` ends.
+            # Restore the texts from before the block. Those of other files stay until the outermost `pinning` ends.
             _pinned.update(before)
 
 
@@ -118,8 +121,9 @@ class _Finder:
 
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None = None, target: Any = None) -> ModuleSpec | None:
+        """Find a module as Python does. A source file of the user gets a loader that records which text has run."""
         spec = PathFinder.find_spec(name, path, target)
-        if spec and spec.origin and type(spec.loader) is SourceFileLoader and _is_own(name, spec.origin):
+        if spec and spec.origin and type(spec.loader) is SourceFileLoader and _is_user_module(name, spec.origin):
             spec.loader = _Loader(name, spec.origin)
         return spec
 
@@ -241,7 +245,7 @@ def files_of(module: str, base: Path) -> dict[str, Path]:
     load.
     """
     file = _named_file(module, base)
-    if file is None:
+    if file is None:  # a module name without a file directly in `base`, such as `package.module`
         return _reachable_files([module], base)
     if not exists(file):
         return {}
@@ -260,6 +264,9 @@ def hashes_of(modules: Iterable[str], base: Path) -> dict[str, str]:
 
 def dynamic_import_hashes(base: Path, known_hashes: Collection[str] = ()) -> dict[str, str]:
     """Return the hash, by path, of the user's files that a run may have imported dynamically, as by `import_module`.
+
+    These are the loaded files that no import statement names. If the run's code has dynamic imports, any other loaded
+    file counts too, unless it is already known.
 
     Args:
         base: the scenario's folder. Paths of files inside it are relative to it.
@@ -348,7 +355,7 @@ def _spec_of_loaded(name: str) -> ModuleSpec:
 def _belongs_to_user(name: str, spec: ModuleSpec) -> bool:
     """Return whether the file or a folder of a module lies outside of fedsim, Python and the installed packages."""
     places = [spec.origin, *(spec.submodule_search_locations or ())]
-    return any(_is_own(name, place) for place in places if isinstance(place, str))
+    return any(_is_user_module(name, place) for place in places if isinstance(place, str))
 
 
 def _found_in(name: str, folders: list[str]) -> ModuleSpec | None:
@@ -378,12 +385,12 @@ def _imports(source: bytes, package: str) -> tuple[str, ...]:
 def own_file(module: str) -> Path | None:
     """Return the file of an imported module, if it belongs to the user."""
     file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
-    if file and _is_own(module, file) and exists(Path(file)):
+    if file and _is_user_module(module, file) and exists(Path(file)):
         return Path(file)
     return None
 
 
-def _is_own(module: str, place: str) -> bool:
+def _is_user_module(module: str, place: str) -> bool:
     return module.partition(".")[0] != "fedsim" and not place.startswith(_installed())
 
 

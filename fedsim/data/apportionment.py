@@ -43,11 +43,11 @@ def with_min_row_sums(counts: NDArray[np.int64], least: int) -> NDArray[np.int64
     heapq.heapify(donors)
     for node in np.flatnonzero(sizes < least):
         for _ in range(least - int(sizes[node])):
-            size, donor = donors[0]
+            negated_size, donor = donors[0]
             label = int(np.argmax(counts[donor]))
             counts[donor, label] -= 1
             counts[node, label] += 1
-            heapq.heapreplace(donors, (size + 1, donor))
+            heapq.heapreplace(donors, (negated_size + 1, donor))
     return counts
 
 

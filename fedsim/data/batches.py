@@ -92,7 +92,11 @@ class Originals(Unloaded):
 
 
 def label_in(record: Any, label: Label) -> Any:
-    """Return the label of a record or of a batch, or None. By default, it is the second item, or has a usual key."""
+    """Return the label of a record or of a batch, or None if it has none.
+
+    `label` says where to look. It is a function of the record, or the name of a key or an attribute. If it is None,
+    take the second item of a pair, or try the usual names in `LABELS`, such as "label" and "y".
+    """
     if callable(label):
         return label(record)
     if label is None and isinstance(record, Sequence):

@@ -169,7 +169,10 @@ def _candidates(name: str, origin: Origin) -> Iterator[dict[str, Path]]:
 
 
 def _sha256(file: str, content: bytes) -> str:
-    """Return the hash of a file's decompressed content. It does not depend on how the file was compressed."""
+    """Return the hash of a file's decompressed content. It does not depend on how the file was compressed.
+
+    A damaged file gives a short explanation instead, which never equals the expected hash.
+    """
     try:
         return hashlib.sha256(gzip.decompress(content) if file.endswith(".gz") else content).hexdigest()
     except (OSError, EOFError, zlib.error):

@@ -78,7 +78,7 @@ def with_changes(data: Data, parts: Parts, seed: int) -> Data:
     changes = _CURRENT_CHANGES.get()
     if changes is None:
         return data
-    changes.are_applied = True
+    changes.are_applied = True  # The end of the `with` block checks that some problem has used the changes.
     if not isinstance(data.features, np.ndarray):
         key = "record.tests" if changes.attack is None else "adversary.records"
         raise InputError(f"{key}: the inputs of {data.name!r} are no dense array in memory. Give them as one array")
@@ -104,10 +104,10 @@ def _attacked_records(data: Data, parts: Parts, changes: Changes, seed: int) -> 
     features = data.features.copy()
     labels = data.labels.copy()
     for node in changes.nodes:
-        records = parts[node]
+        indices = parts[node]
         rng = generator(seed, f"records of node {node}")
-        node_data = part(data, records)
-        features[records], labels[records] = _changed(data, node_data, changes.attack, changes.base, rng, test_key=None)
+        node_data = part(data, indices)
+        features[indices], labels[indices] = _changed(data, node_data, changes.attack, changes.base, rng, test_key=None)
     return features, labels
 
 
@@ -158,7 +158,7 @@ def _changed(
     records. A custom function may return another number of records only if it gets a whole test set.
     """
     is_test_set = test_key is not None
-    key = test_key if is_test_set else "adversary.records"
+    key = test_key if is_test_set else "adversary.records"  # the key that errors name
     share = _changed_share(change)
     count = max(1, round(share * len(subset)))
     chosen = np.sort(rng.permutation(len(subset))[:count])

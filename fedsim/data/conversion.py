@@ -25,7 +25,10 @@ def as_inputs(given: Any) -> Inputs:
 
 
 def _input(given: Any, keeps_masks: bool) -> torch.Tensor:
-    """Return an input as a dense tensor. Bytes are scaled to [0, 1], and other whole numbers become int64."""
+    """Return an input as a dense tensor. Bytes are scaled to [0, 1], and other whole numbers become int64.
+
+    Booleans become int64 too, unless `keeps_masks` is set.
+    """
     is_tensor = isinstance(given, torch.Tensor)
     inputs = given.detach().cpu() if is_tensor else _tensor(np.ascontiguousarray(_input_array(given)))
     if inputs.layout != torch.strided:
@@ -34,14 +37,17 @@ def _input(given: Any, keeps_masks: bool) -> torch.Tensor:
         return inputs.float().div_(255)
     if inputs.dtype == torch.bfloat16:
         return inputs.float()  # NumPy does not have this type.
-    is_mask = keeps_masks and inputs.dtype == torch.bool
-    if inputs.is_floating_point() or inputs.is_complex() or is_mask:
+    stays_boolean = keeps_masks and inputs.dtype == torch.bool
+    if inputs.is_floating_point() or inputs.is_complex() or stays_boolean:
         return inputs
     return inputs.long()
 
 
 def _input_array(given: Any) -> NDArray[Any]:
-    """Return an input that is no tensor as an array of numbers."""
+    """Return an input that is no tensor as an array of numbers. A PIL image gets the axes (channel, row, column).
+
+    The errors recommend the options `step` and `collate`, with which users process records themselves.
+    """
     is_scipy_sparse = hasattr(given, "toarray")
     try:
         array = np.asarray(given.toarray() if is_scipy_sparse else given)
@@ -54,7 +60,8 @@ def _input_array(given: Any) -> NDArray[Any]:
     if is_pil_image:
         # torch expects the colour channels on the first axis.
         array = array[None] if array.ndim == 2 else array.transpose(2, 0, 1)
-    if array.dtype.kind not in "fiubc":
+    is_numeric = array.dtype.kind in "fiubc"  # float, integer, unsigned, boolean or complex
+    if not is_numeric:
         raise InputError(
             f"data: the inputs are of type {type(given).__name__}, but networks need numbers. Convert texts to"
             " tokens first, with the same number for each record, or use step and collate"
@@ -111,7 +118,8 @@ def as_labels(given: Any) -> Labels:
     """Return the labels of some records: int64, float64 or text."""
     labels = given if isinstance(given, torch.Tensor) else _joined_labels(given)
     if isinstance(labels, np.ndarray):
-        if labels.dtype.kind not in "fiub":
+        holds_text_or_objects = labels.dtype.kind not in "fiub"  # no floats, integers or booleans
+        if holds_text_or_objects:
             values = list(labels)
             if all(isinstance(value, str) for value in values):
                 return np.array(values, np.str_)
@@ -135,14 +143,11 @@ def _joined_labels(given: Any) -> torch.Tensor | NDArray[Any]:
 
 
 def _check_labels_are_numbers(labels: list[Any]) -> None:
-    """Raise an error that lists the types of the labels, unless all are real numbers.
-
-    The caller has already accepted labels that are all text, so the message offers text too. `step` is the user's own
-    function for a batch, which can take any labels.
-    """
+    """Raise an error that lists the types of the labels, unless all are real numbers."""
     if all(isinstance(label, Real) for label in labels):
         return
     kinds = dict.fromkeys(type(label).__name__ for label in labels)
+    # The advice includes text, since the caller accepts labels that are all text. A custom `step` takes any labels.
     raise InputError(
         f"data: the labels contain {' and '.join(kinds)}. Use numbers or text, without missing values, or use step"
     )

@@ -28,14 +28,15 @@ class FlowerPartition(Partition):
     partitioner: Any = None
 
     def split(self, data: Data, n: int, rng: np.random.Generator) -> Sequence[NDArray[np.int64]]:
+        """Return the indices of each node's records, as a partitioner of flwr-datasets assigns them."""
         if not hasattr(self.partitioner, "load_partition"):
             raise InputError("partition.partitioner: it is missing. Pass an object of flwr-datasets to fedsim.Network")
         if self.partitioner.is_dataset_assigned():
             raise InputError("partition.partitioner: it already has a data set. Give a new one, or use clients=")
         from datasets import Dataset
 
-        # A partitioner accepts a data set only once, and returns no record numbers. It needs no inputs.
-        partitioner = deepcopy(self.partitioner)
+        partitioner = deepcopy(self.partitioner)  # A partitioner accepts a data set only once.
+        # It needs no features. It returns no indices either, so the column "__record" carries them.
         columns = {"label": data.labels, **data.columns, "__record": np.arange(len(data))}
         partitioner.dataset = Dataset.from_dict(columns)
         if partitioner.num_partitions != n:

@@ -179,12 +179,14 @@ def _category_numbers(data: Any, column: str) -> NDArray[np.int64]:
 
 
 def _with_labels(data: Any, column: str, labels: NDArray[np.int64], names: list[str]) -> Any:
-    """Return a Dataset with other labels, and with its format or transform."""
+    """Return a copy of a Dataset in which `column` has new labels. The output format or transform is kept."""
     from datasets import ClassLabel
 
-    plain = data.with_format(None).flatten_indices(keep_in_memory=True).remove_columns(column)
-    changed = plain.add_column(column, labels, feature=ClassLabel(names=names)).select_columns(data.column_names)
-    return formatted_like(changed, data)
+    # Flattening stores the rows in their visible order, which is that of `labels`.
+    plain = data.with_format(None).flatten_indices(keep_in_memory=True)
+    relabelled = plain.remove_columns(column).add_column(column, labels, feature=ClassLabel(names=names))
+    in_original_column_order = relabelled.select_columns(data.column_names)
+    return formatted_like(in_original_column_order, data)
 
 
 def formatted_like(data: Any, other: Any) -> Any:

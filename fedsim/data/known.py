@@ -62,13 +62,21 @@ class Bundled(KnownSource):
         labels = table[:, -1].copy()
         feature_names = self.features
         are_pixels = self.constant == "keep"  # Only the images of digits keep constant features.
-        # A partition can use any other feature as a column.
+        # A partition can split the records by any feature, unless the features are pixels.
         columns = {} if are_pixels else dict(zip(feature_names, values.T, strict=True))
         task: Task = "regression"
         if self.classes:
             task = "binary" if len(self.classes) == 2 else "multiclass"
             labels = labels.astype(np.int64)
-        data = Data(values, labels, columns, self.kind, task, self.classes, feature_names)
+        data = Data(
+            features=values,
+            labels=labels,
+            columns=columns,
+            name=self.kind,
+            task=task,
+            classes=self.classes,
+            feature_names=feature_names,
+        )
         return checked(data, self.constant)
 
     def _read_table(self) -> NDArray[np.float64]:
@@ -248,7 +256,7 @@ class Images(KnownSource):
             InputError: the data set is not downloaded. The message contains the command that downloads it.
         """
         paths = {name.removesuffix(".gz"): path for name, path in catalogue.files(self.kind).items()}
-        train = checked(self._part(paths, "train"), constant="keep")
+        train = checked(self._part(paths, "train"), constant="keep")  # A pixel may be equal in all images.
         share_to_split_off = self.held_out
         if share_to_split_off:  # `load` then takes the test set from the training images instead.
             return train

@@ -98,15 +98,18 @@ def table_of(given: Any, which: str, name: str, label: Label) -> Data:
 
     read_stacked_batch = dataset.stacked if isinstance(dataset, Rows) and dataset.are_numbers else None
     # These data sets compute a record only when it is read.
-    lazy_datasets = tuple(one for one in hugging_face.sources(dataset) if not isinstance(one, list | Rows))
+    lazy_datasets = tuple(source for source in hugging_face.sources(dataset) if not isinstance(source, list | Rows))
     records: Any = Originals(read, np.arange(len(dataset)), label, read_stacked_batch, lazy_datasets)
     columns = hugging_face.columns(dataset)
     # The NaN labels and the task "regression" are placeholders until a partition asks for labels (`with_labels`).
-    return Data(records, np.full(len(dataset), np.nan), columns, name, "regression")
+    return Data(features=records, labels=np.full(len(dataset), np.nan), columns=columns, name=name, task="regression")
 
 
 def with_labels(data: Data, partition: str | None) -> Data:
-    """Return data with one label for each record, which a partition can use. Other data have them already.
+    """Return the data with one label for each record, which a partition can use.
+
+    Only unconverted records (`Originals`) still need their labels read. If they have none and `partition` is None, the
+    data are returned unchanged.
 
     Args:
         partition: the kind of a partition that cannot work without labels, or None if it may.
@@ -139,13 +142,14 @@ def _read_labels(records: Originals) -> NDArray[Any]:
 
 
 def _with_classes_or_targets(data: Data, labels: NDArray[Any]) -> Data:
-    """Return data with these labels. They are targets if any has a fractional part, and classes otherwise."""
+    """Return data with these labels: regression targets if any has a fractional part, and classes otherwise."""
     if labels.dtype.kind == "f" and (labels != labels.round()).any():
         return replace(data, labels=labels)
-    levels, numbers = np.unique(labels, return_inverse=True)
+    class_values, class_indices = np.unique(labels, return_inverse=True)
     # Small whole numbers are class numbers already, even if some classes do not occur.
-    if labels.dtype.kind == "i" and 0 <= levels[0] <= levels[-1] < len(data):
-        levels = np.arange(levels[-1] + 1)
-        numbers = labels
-    classes = tuple(map(str, levels.tolist()))
-    return replace(data, labels=numbers, task="binary" if len(classes) == 2 else "multiclass", classes=classes)
+    are_class_indices = labels.dtype.kind == "i" and class_values[0] >= 0 and class_values[-1] < len(data)
+    if are_class_indices:
+        class_values = np.arange(class_values[-1] + 1)
+        class_indices = labels
+    classes = tuple(map(str, class_values.tolist()))
+    return replace(data, labels=class_indices, task="binary" if len(classes) == 2 else "multiclass", classes=classes)

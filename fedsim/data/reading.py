@@ -50,17 +50,23 @@ def refuse_moved_columns(splits: Iterable[Any]) -> None:
 
     Such frames become plain arrays, so their columns are later matched by position, and not by name.
     """
-    place_by_column: dict[tuple[int, Any], int] = {}
-    for pair in filter(is_pair, splits):
-        for features_or_labels, frame in enumerate(pair):
-            own_positions = {name: place for place, name in enumerate(getattr(frame, "columns", ()))}
-            for name, place in own_positions.items():
-                earlier = place_by_column.setdefault((features_or_labels, name), place)
-                if earlier != place:
-                    raise InputError(
-                        f"data: {name!r} is column {earlier} of one split or client, and column {place} of another. "
-                        "Give all the same order, as with test[train.columns]"
-                    )
+    feature_positions: dict[Any, int] = {}
+    label_positions: dict[Any, int] = {}
+    for features, labels in filter(is_pair, splits):
+        _check_column_positions(features, feature_positions)
+        _check_column_positions(labels, label_positions)
+
+
+def _check_column_positions(frame: Any, known_positions: dict[Any, int]) -> None:
+    """Raise an InputError if a column of a frame is not at its known position. Add new columns to the known ones."""
+    positions = {name: position for position, name in enumerate(getattr(frame, "columns", ()))}
+    for name, position in positions.items():
+        earlier = known_positions.setdefault(name, position)
+        if earlier != position:
+            raise InputError(
+                f"data: {name!r} is column {earlier} of one split or client, and column {position} of another. "
+                "Give all the same order, as with test[train.columns]"
+            )
 
 
 def pairs_of(given: Any, which: str, keys: Keys) -> Pairs:
@@ -136,10 +142,12 @@ def _tensor_or_batches(inputs: Inputs) -> torch.Tensor | Batches:
         raise InputError(f"data: {listed_counts or 'no inputs'}. Give the same number of records for each input")
 
     def read(places: list[int]) -> tuple[Inputs, None]:
+        """Return the inputs of some records, and None in place of their labels."""
         rows = torch.tensor(places, dtype=torch.int64)
         return {name: values[rows] for name, values in inputs.items()}, None
 
-    return _batches(read, max(counts.values()), inputs, "it has named inputs")
+    reason_for_batches = "it has named inputs"  # for messages
+    return _batches(read, max(counts.values()), inputs, reason_for_batches)
 
 
 def _batches(read: Callable[[list[int]], Any], count: int, first: Inputs, why: str) -> Batches:
@@ -164,7 +172,10 @@ class _RecordReader:
         self._byte_columns = {name for source in sources for name in hugging_face.byte_columns(source)}
 
     def record(self, place: int) -> tuple[Any, Any]:
-        """Return the unconverted input and label of one record."""
+        """Return the input and the label of the record with the index `place`, before they become tensors.
+
+        Errors name the split (`which`), and recommend the option `step`, a custom training step that takes any records.
+        """
         item = self.dataset[place]
         if isinstance(item, Mapping):
             # Hugging Face returns bytes as wider whole numbers.
@@ -187,13 +198,14 @@ class _RecordReader:
         return as_labels([label for _, label in records])
 
 
-def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
+def _of_dataset(dataset: Any, split_name: str, keys: Keys) -> Pairs:
     """Return the records of a Dataset: in memory if they fit and never change, and else as a reader of batches.
 
-    Three checks of rising cost look for a reason to read in batches. The reason is a text for messages.
+    Three checks of rising cost look for a reason to read in batches. The reason is a text for messages. `keys` picks
+    the inputs and the label from records that are dictionaries.
     """
     count = len(dataset)
-    reader = _RecordReader(dataset, which, keys)
+    reader = _RecordReader(dataset, split_name, keys)
     # Unless the Dataset is known to be constant, `watch` looks for signs that its records change between readings.
     is_constant = all(map(_is_constant, hugging_face.sources(dataset)))
     watch = None if is_constant else _Watch(dataset)
@@ -216,7 +228,7 @@ def _of_dataset(dataset: Any, which: str, keys: Keys) -> Pairs:
         if reason_for_batches is None:
             return Pairs(_tensor_or_batches(inputs), labels, notes)
 
-    notes += _notes_on_unseeded_randomness(which, reason_for_batches, watch)
+    notes += _notes_on_unseeded_randomness(split_name, reason_for_batches, watch)
     labels, label_notes = _labels_of_large(reader, is_constant) if is_large else (reader.all_labels(), ())
     return Pairs(_batches(read, count, first, reason_for_batches), labels, notes + label_notes)
 

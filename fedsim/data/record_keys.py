@@ -39,10 +39,13 @@ class Keys:
     def __init__(
         self, label: str | None, accepted: Accepted | None, drop: Collection[str], stored: Collection[str] = ()
     ) -> None:
-        """Store the hints for choosing the keys. The first record then sets the chosen keys.
+        """Store the hints for finding the inputs and the label in records that are dictionaries.
 
-        `label` is the label's key if the user names one, and `drop` has the keys that the user excludes. `accepted` has
-        the arguments of the network's `forward`. `stored` has the columns of the data before their transform.
+        Args:
+            label: the label's key, if the user names one.
+            accepted: the arguments of the network's `forward`.
+            drop: the keys that the user excludes.
+            stored: the columns of the data before their transform.
         """
         self.label = label
         self._accepted = accepted
@@ -53,7 +56,10 @@ class Keys:
         self._arguments: dict[str, str] = {}  # for the key of each input, the argument of the model that gets it
 
     def pair(self, item: Mapping[str, Any], which: str) -> tuple[Any, Any]:
-        """Return the input, or the inputs by name, and the label of a record."""
+        """Return the input, or the inputs by name, and the label of a record. `which` names the split in errors.
+
+        The first record decides which keys are used. `_arguments` then maps each input's key to the model's parameter.
+        """
         if not self._arguments:
             self._choose(item, which)
         lacking = [key for key in (*self._arguments, self._label_key) if key not in item]
@@ -65,20 +71,19 @@ class Keys:
         (only_input,) = inputs.values()
         return only_input, item[self._label_key]
 
-    def _choose(self, item: Mapping[str, Any], which: str) -> None:
+    def _choose(self, item: Mapping[str, Any], split_name: str) -> None:
         """Find the keys of the label and of the inputs in the record `item`, and the model's argument for each input.
 
-        `which` names the split in errors, such as "train".
+        `split_name` names the split in errors, such as "train".
         """
-        label_keys = LABELS if self.label is None else (self.label,)
-        label_key = next((key for key in label_keys if key in item), None)
+        label_key = self._find_label_key(item)
         usable_keys = [key for key in item if key != label_key and key not in self._drop]
         argument_names = self._accepted.names if self._accepted else ()
         input_candidates = self._candidates(item, usable_keys, argument_names)
         if label_key is None or not input_candidates:
             raise InputError(
-                f"{which}: records with the keys {', '.join(map(str, item))}; an input (one of {', '.join(INPUTS)}, or"
-                " the only other one) and a label are needed: name it by label=, or use step"
+                f"{split_name}: records with the keys {', '.join(map(str, item))}; an input (one of"
+                f" {', '.join(INPUTS)}, or the only other one) and a label are needed: name it by label=, or use step"
             )
         input_key = input_candidates[0]
         further_inputs = self._further_inputs(item, usable_keys, input_key)
@@ -87,10 +92,16 @@ class Keys:
         self._arguments = {input_key: main_argument, **{key: key for key in further_inputs}}
         self.left_out = tuple(key for key in usable_keys if key not in self._arguments)
 
+    def _find_label_key(self, item: Mapping[str, Any]) -> str | None:
+        """Return the key of a record's label: the one that the user has named, or else a usual one. None: missing."""
+        label_keys = LABELS if self.label is None else (self.label,)
+        return next((key for key in label_keys if key in item), None)
+
     def _further_inputs(self, item: Mapping[str, Any], usable_keys: list[str], input_key: str) -> list[str]:
         """Return the usable keys of the record `item` that the network gets besides its main input, `input_key`.
 
-        A tokenizer's further outputs (`TOKENIZER_EXTRA_KEYS`) come first.
+        It gets the keys that its `forward` names. With `**kwargs`, it also gets all arrays. For the input `input_ids`,
+        it gets a tokenizer's other outputs, unless its named arguments rule them out. These outputs come first.
         """
         argument_names = self._accepted.names if self._accepted else ()
         has_kwargs = self._accepted is not None and self._accepted.has_kwargs_parameter
@@ -109,9 +120,11 @@ class Keys:
     def _candidates(
         self, item: Mapping[str, Any], usable_keys: list[str], argument_names: tuple[str, ...]
     ) -> list[str]:
-        """Return the keys that could be the main input, the most likely one first.
+        """Return the keys that could be the main input, the most likely one first. A key may occur twice.
 
-        Candidates are named like the model's first argument, like one of the usual `INPUTS`, or like another argument.
+        A candidate is named like an argument of the model, or like one of the usual `INPUTS`. The candidates are ranked
+        by `drawbacks`, and ties keep their order. If no name fits but only one key is usable, that key is the
+        candidate.
         """
         first_argument = argument_names[:1]
 
@@ -130,9 +143,9 @@ class Keys:
         return candidates
 
     def notes(self) -> list[str]:
-        """Return a note if the model does not get a key that looks like an input, such as `image`.
+        """Return a note if the records have an unused field that looks like an input, such as `image`.
 
-        The note recommends `step`, the user's own training step, which gets whole records.
+        The note recommends the option `step`, a custom training step, in which users pick the fields themselves.
         """
         unused_inputs = [key for key in self.left_out if self._looks_like_input(key)]
         if not unused_inputs:
@@ -160,7 +173,10 @@ def _argument_for(input_key: str, argument_names: tuple[str, ...], taken: Collec
 
 
 def _is_array(value: Any) -> bool:
-    """Return whether a value is a tensor with at least one axis, or a list of numbers."""
+    """Return whether a value is a tensor or array with at least one axis, or a list of numbers or of such arrays.
+
+    Lists may be nested. Only their first innermost element is inspected.
+    """
     while isinstance(value, list | tuple) and len(value):
         value = value[0]
         if isinstance(value, Real):

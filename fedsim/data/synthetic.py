@@ -66,7 +66,8 @@ class Synthetic(Source):
         if n is None:
             raise InputError(f"data.kind: {self.kind!r} creates records for every node. Give the number of nodes")
         seed = around.seed if self.seed is None else self.seed
-        # `features` is the beginning of a longer array in `room`, which the problem later uses without a copy.
+        # `room` holds a longer array that begins with `features`. The problem later stores the labels and the weights
+        # of the n nodes behind them, and so need not copy the features.
         features, room = features_with_room(n * self.samples, self.dim, n)
         # `draw_all` fills the features in place.
         labels = self.draw_all(features.reshape(n, self.samples, self.dim), seed)
@@ -119,14 +120,17 @@ class SyntheticRegression(Synthetic):
     shift: NonNegativeFloat = 0.0
 
     def draw_all(self, a: Features, seed: int) -> Labels:
-        # Each node has two vectors: the deviation of its weights, and the shift of its features.
+        """Fill the features `a [n, samples, dim]` in place, and return noisy linear targets `[n, samples]`."""
         node_vectors = np.empty((len(a), 2, self.dim))
-        noise = np.empty((len(a), self.samples))
-        fill_with_normals(seed, self.kind, (node_vectors, a, noise))
-        w = self.shared(seed).standard_normal(self.dim) + self.heterogeneity * node_vectors[:, 0]
+        unit_noise = np.empty((len(a), self.samples))
+        fill_with_normals(seed, self.kind, (node_vectors, a, unit_noise))
+        weight_deviations = node_vectors[:, 0]
+        feature_shifts = node_vectors[:, 1:]  # keeps an axis, which broadcasts over the samples
+        common_weights = self.shared(seed).standard_normal(self.dim)
+        node_weights = common_weights + self.heterogeneity * weight_deviations
         if self.shift:
-            a += self.shift * node_vectors[:, 1:]
-        return _products(a, w) + self.noise * noise
+            a += self.shift * feature_shifts
+        return _products(a, node_weights) + self.noise * unit_noise
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -191,14 +195,20 @@ class TeacherNetwork(Source):
     seed: NonNegativeInt = 12345
 
     def read(self, around: LoadContext) -> Data:
+        """Return normal inputs, with the noisy outputs of a random network as targets, scaled to [0, 1]."""
+        n_hidden = 10
+        noise_level = 0.1
         rng = np.random.default_rng(self.seed)
         x = rng.normal(size=(self.records, self.dim))
-        w = rng.normal(size=(10, self.dim)) / np.sqrt(self.dim)
-        a = rng.normal(size=10)
-        y = np.tanh(x @ w.T) @ a + 0.1 * rng.normal(size=self.records)
+        hidden_weights = rng.normal(size=(n_hidden, self.dim)) / np.sqrt(self.dim)
+        output_weights = rng.normal(size=n_hidden)
+        y = np.tanh(x @ hidden_weights.T) @ output_weights + noise_level * rng.normal(size=self.records)
         y = (y - y.min()) / (y.max() - y.min())
         names = tuple(f"x{j}" for j in range(self.dim))
-        return checked(Data(x, y, {}, self.kind, "regression", (), names))
+        data = Data(
+            features=x, labels=y, columns={}, name=self.kind, task="regression", classes=(), feature_names=names
+        )
+        return checked(data)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -185,6 +185,7 @@ class Presidents(Text, KnownSource):
     )
 
     def sections(self, around: LoadContext) -> Mapping[str, str]:
+        """Return the speeches of each president as one text, by the president's name."""
         (path,) = catalogue.files(self.kind).values()
         speeches: dict[str, str] = {}
         with tarfile.open(fileobj=io.BytesIO(path.read_bytes())) as tar:
@@ -192,5 +193,6 @@ class Presidents(Text, KnownSource):
             for member in sorted(members):
                 stream = tar.extractfile(member)
                 speech = json.loads(stream.read()) if stream else {}
-                speeches[speech["name"]] = speeches.get(speech["name"], "") + speech["text"] + "\n"
+                president = speech["name"]
+                speeches[president] = speeches.get(president, "") + speech["text"] + "\n"
         return speeches

@@ -116,10 +116,15 @@ def _refuse_numbers(key: str, levels: Sequence[str], codes: NDArray[np.int64], n
     word_records = np.flatnonzero((codes >= 0) & ~is_number[codes])
     has_few_words = 0 < len(word_records) <= len(codes) / 10
     # Plain whole numbers among many words are names, such as 1, 2, 3 and G.
-    if most_formatted.isdecimal() and not has_few_words:
+    are_all_plain_integers = most_formatted.isdecimal()  # Even the number with the most formatting has only digits.
+    if are_all_plain_integers and not has_few_words:
         return
     # The error shows the first word, or else the number with the most formatting.
-    record = int(word_records[0] if len(word_records) else np.argmax(codes == levels.index(most_formatted)))
+    if len(word_records):
+        record = int(word_records[0])
+    else:
+        has_that_number = codes == levels.index(most_formatted)
+        record = int(np.argmax(has_that_number))
     raise InputError(
         f"data {name!r}: column {key!r} holds numbers, but {levels[codes[record]]!r} in record {record} is not a"
         " number. Correct it, or drop the column"

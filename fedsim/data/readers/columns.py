@@ -72,11 +72,11 @@ def in_one_pass(
     matrix_column_by_place: dict[int, int] = {}  # for the place of each numeric column, its column in the matrix
     matrix = np.empty((0, 0))
     n_read = 0
-    for number, batch in enumerate(batches):
-        if number == 0:
+    for batch_number, batch in enumerate(batches):
+        if batch_number == 0:
             matrix_column_by_place = _places_in_matrix(batch.schema, names, apart)
-            # `records` is an estimate, so there is some room to spare.
-            matrix = np.empty((records + records // 8 + 1000, len(matrix_column_by_place)))
+            spare_rows = records // 8 + 1000  # The number of records is only an estimate.
+            matrix = np.empty((records + spare_rows, len(matrix_column_by_place)))
         begin = n_read
         n_read += len(batch)
         if n_read > len(matrix):
@@ -118,22 +118,23 @@ def _store_batch(
 
 
 def _joined_columns(
-    pieces_by_place: list[list[Any]], matrix: NDArray[np.float64], matrix_columns: dict[int, int]
+    chunks_by_column: list[list[Any]], matrix: NDArray[np.float64], matrix_columns: dict[int, int]
 ) -> list[Any]:
-    """Return each column of a table, either as a view of the matrix or as one Arrow array of its pieces.
+    """Return each column of a table, either as a view of the float matrix or as one Arrow array of its chunks.
 
-    `matrix_columns` maps a place in the table to a column of the float matrix. Of these columns, only those of integers
-    also have pieces. The pieces preserve the type, and are used unless a cell is missing.
+    `matrix_columns` maps the index of a numeric feature to its column in the matrix. Floats are only stored there.
+    Integers also have chunks, which keep their type and are used unless a cell is missing. All other columns only have
+    chunks.
     """
     import pyarrow
 
     columns = []
-    for place, pieces in enumerate(pieces_by_place):
-        has_complete_pieces = bool(pieces) and not any(piece.null_count for piece in pieces)
-        if place in matrix_columns and not has_complete_pieces:
-            columns.append(matrix[:, matrix_columns[place]])
+    for index, chunks in enumerate(chunks_by_column):
+        has_complete_chunks = bool(chunks) and not any(piece.null_count for piece in chunks)
+        if index in matrix_columns and not has_complete_chunks:
+            columns.append(matrix[:, matrix_columns[index]])
         else:
-            columns.append(pyarrow.chunked_array(pieces))
+            columns.append(pyarrow.chunked_array(chunks))
     return columns
 
 

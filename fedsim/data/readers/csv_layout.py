@@ -137,22 +137,23 @@ def _has_groups_of_numbers(lines: Sequence[str]) -> bool:
 
 
 def _has_regular_words(lines: Sequence[str]) -> bool:
-    """Return whether blanks split the lines into the same number of words, which must be more than one.
+    """Return whether blanks split about 90% of the lines into the same number of words, which is more than one.
 
-    Nine in ten lines must agree, where one line is spared, such as a header. The first line must have several words
-    too, or it would name a single column of texts.
+    The first line must have several words too, or it would name a single column of texts.
     """
     lines_by_width = Counter(len(line.split()) for line in lines)
     usual_width = max(lines_by_width, key=lines_by_width.__getitem__)
     has_several_words = usual_width > 1 and len(lines[0].split()) > 1
-    return has_several_words and 10 * lines_by_width[usual_width] >= 9 * (len(lines) - 1)
+    n_agreeing = lines_by_width[usual_width]
+    n_lines_without_header = len(lines) - 1
+    return has_several_words and 10 * n_agreeing >= 9 * n_lines_without_header
 
 
 def _most_regular_mark(lines: Sequence[str]) -> str:
     """Return the likeliest separator among the characters `MARKS`, or an empty string if most lines have none.
 
-    Each mark is scored by the share of lines in which it occurs equally often. Among the marks within 10% of the best
-    score, the one that has its usual count in more of the first two lines wins.
+    A separator occurs equally often in most lines. If several characters do so about equally well, the first two lines
+    decide, since they include the header.
     """
     shares = dict[str, float]()
     matches_at_top = dict[str, int]()
@@ -163,49 +164,50 @@ def _most_regular_mark(lines: Sequence[str]) -> str:
     if best_share == 0:
         return ""
     candidates = [mark for mark in MARKS if shares[mark] >= 0.9 * best_share]
-    # A mark within the text of every record, as in `A|B`, is missing in the line of names.
+    # A character may occur inside a cell of every record, as in `A|B`. Unlike the separator, it is not in the header.
     return max(candidates, key=matches_at_top.__getitem__)
 
 
-def _regularity(mark: str, lines: Sequence[str]) -> tuple[float, int]:
-    """Return a score for `mark` as the separator, and the most common count of this character in a line.
+def _regularity(separator: str, lines: Sequence[str]) -> tuple[float, int]:
+    """Return `(score, usual_count)` for a possible separator. `usual_count` is its most frequent count per line.
 
-    The score is the share of lines with exactly this count, or 0 if most lines lack the character. The first line
-    counts twice, so the score can exceed 1.
+    The score is the share of lines with exactly this count, or 0 if most lines lack the character. A bonus for the
+    first line can raise it above 1.
     """
-    lines_by_count = Counter(line.count(mark) for line in lines if mark in line)
-    usual_count = max(lines_by_count, key=lambda count: (lines_by_count[count], count), default=0)
-    if 2 * lines_by_count.total() < len(lines):
+    n_lines_by_count = Counter(line.count(separator) for line in lines if separator in line)
+    usual_count = max(n_lines_by_count, key=lambda count: (n_lines_by_count[count], count), default=0)
+    if 2 * n_lines_by_count.total() < len(lines):
         return 0.0, usual_count
-    n_regular = lines_by_count[usual_count]
+    n_regular = n_lines_by_count[usual_count]
     # The first line decides between equally good candidates, because column names rarely contain separators.
-    if lines[0].count(mark) == usual_count:
+    if lines[0].count(separator) == usual_count:
         n_regular += 1
     return n_regular / len(lines), usual_count
 
 
 def _rows(lines: Sequence[str], separator: str, quote: str, whole: bool) -> tuple[list[int], list[list[str]]]:
-    """Parse up to `ROWS` rows. Return the number of lines above each row, and the rows.
+    """Parse up to `ROWS` rows. Return the index of the line at which each row starts, and the rows.
 
     A quoted cell may span lines. The first list has one more entry, for the row that would follow. `whole` is whether
     `lines` are the complete file.
     """
     if separator == " ":
+        # Each line is one row, whose cells are separated by blanks.
         rows = [split_row("", line, None) if line.strip() else [] for line in lines[:ROWS]]
         return list(range(len(rows) + 1)), rows
     reader = csv.reader(lines, delimiter=separator, quotechar=quote, skipinitialspace=True)
-    lines_above = [0]
+    start_lines = [0]
     rows = list[list[str]]()
     for row in reader:
-        lines_above.append(reader.line_num)
+        start_lines.append(reader.line_num)
         rows.append([cell.strip() for cell in row])
         if len(rows) == ROWS:
-            return lines_above, rows
+            return start_lines, rows
     # If the text is only the beginning of the file, its last row may end inside a quoted cell. This row is left out,
     # provided that two rows remain: a header and a record.
     if whole or len(rows) < 3:
-        return lines_above, rows
-    return lines_above[:-1], rows[:-1]
+        return start_lines, rows
+    return start_lines[:-1], rows[:-1]
 
 
 def _names(
@@ -220,20 +222,21 @@ def _names(
     first_row = rows[top]
     below = [row for row in rows[top + 1 :] if len(row) == len(first_row) and any(row)]
     above = next((row for row in reversed(rows[:top]) if any(row)), [])
-    is_record = _is_record(first_row, below)
+    verdict_of_cells = _is_record(first_row, below)
     # A header with fewer cells than the records stands above the first full row.
     has_short_header = len(above) < len(first_row) and sum(map(bool, above)) > 1
     # `header` and `is_record` are None if they leave the question open.
     may_have_header = header is not False
-    may_be_record = is_record is not False
+    may_be_record = verdict_of_cells is not False
     if may_have_header and has_short_header and may_be_record:
         return _padded_names(file, above, [first_row, *below]), top
     must_detect = header is None
-    has_no_header = _is_record_by_label(file, first_row, below, label, is_record) if must_detect else not header
+    has_no_header = _is_record_by_label(file, first_row, below, label, verdict_of_cells) if must_detect else not header
     if has_no_header:
         return tuple(map(str, range(len(first_row)))), top
     if must_detect:
         _refuse_second_header(file, first_row, below)
+    # `numpy.savetxt` writes the header as a comment.
     return tuple(name.removeprefix("# ") for name in first_row), top + 1
 
 
@@ -249,8 +252,8 @@ def _refuse_second_header(file: str, header_row: Sequence[str], below: Sequence[
 def _padded_names(file: str, names: Sequence[str], records: Sequence[Sequence[str]]) -> tuple[str, ...]:
     """Pad a header that has fewer cells than the records with empty names.
 
-    The extra cells are last if they are all empty, because the lines end in a separator. One extra cell is first if its
-    values are unique: these are row labels, as R writes them. Anything else raises an InputError.
+    Add them at the end if the last cells of all records are empty, as in lines that end in a separator. Add one at the
+    start if the first column has unique row labels, as R writes them. Otherwise, raise an InputError.
     """
     width = len(records[0])
     n_unnamed = width - len(names)
@@ -258,7 +261,9 @@ def _padded_names(file: str, names: Sequence[str], records: Sequence[Sequence[st
     if are_last_cells_empty:
         return (*names, *[""] * n_unnamed)
     labels = [row[0] for row in records]
-    if n_unnamed == 1 and names[0] and len(set(labels)) == len(labels):
+    is_first_name_empty = not names[0]  # The header then has a cell for row labels already.
+    has_row_labels = len(set(labels)) == len(labels)
+    if n_unnamed == 1 and not is_first_name_empty and has_row_labels:
         return ("", *names)
     raise InputError(
         f"{file}: row 1 has {width} cells under {len(names)} names. Put double quotes around cells that contain a"
@@ -271,8 +276,9 @@ def _is_record_by_label(
 ) -> bool:
     """Return whether the first row is a record rather than a header, with the column to predict as a clue.
 
-    `label` is the name or the number of that column. `by_cells` is the verdict from the cells alone: True for a record,
-    False for a header, and None if both are possible.
+    `label` is the name or the number of that column. `by_cells` is the verdict from the cells alone, or None if they
+    leave it open. A label name that occurs only in the first row decides first, then `by_cells`, and last whether the
+    label is a name in that row or a column number.
 
     Raises:
         InputError: the row could be either.
@@ -306,26 +312,26 @@ def _is_record(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | N
     """Return whether the first row of a table is a record (True) or has the column names (False). None: either."""
     if not below:
         return False
-    typed_cells = []  # first cells above numbers or dates, each with the pattern `NUMBER` or `DATE` of its column
-    recurs = []  # for each first cell above text, whether it occurs again in its column
+    cells_with_pattern = []  # first cells above numbers or dates, each with its column's pattern, `NUMBER` or `DATE`
+    text_cell_recurs = []  # for each first cell above text, whether it occurs again in its column
     for cell, column in zip(first, zip(*below, strict=True), strict=False):
         pattern = _kind(column)
         if pattern and cell not in MISSING:
-            typed_cells.append((cell, pattern))
+            cells_with_pattern.append((cell, pattern))
         elif not pattern and cell:
-            recurs.append(cell in column)
-    if not typed_cells:
-        return _is_word_row_a_record(recurs, n_rows_below=len(below))
+            text_cell_recurs.append(cell in column)
+    if not cells_with_pattern:
+        return _is_word_row_a_record(text_cell_recurs, n_rows_below=len(below))
     # A word above a column of numbers or dates is a name.
-    if any(not pattern.fullmatch(cell) for cell, pattern in typed_cells):
+    if any(not pattern.fullmatch(cell) for cell, pattern in cells_with_pattern):
         return False
     # Column names do not recur, are distinct, and are no dates.
     has_duplicates = len({*first}) < len(first)
-    has_date = any(pattern is DATE for _, pattern in typed_cells)
-    if any(recurs) or has_duplicates or has_date:
+    has_date = any(pattern is DATE for _, pattern in cells_with_pattern)
+    if any(text_cell_recurs) or has_duplicates or has_date:
         return True
     # Only the numbers can still decide, because columns may be named by indices or years.
-    return _are_values([cell for cell, _ in typed_cells])
+    return _are_values([cell for cell, _ in cells_with_pattern])
 
 
 def _is_word_row_a_record(recurs: Sequence[bool], n_rows_below: int) -> bool:
@@ -349,6 +355,7 @@ def _are_values(numbers: Sequence[str]) -> bool | None:
     # pandas names columns 0, 1, 2 by default, and many tables use years as column names.
     are_years = all(1800 <= float(number) <= 2100 for number in numbers)
     are_evenly_spaced = len(steps) == 1
+    # Any two numbers are evenly spaced, so two only count as indices if they start at 0.
     are_indices = are_evenly_spaced and (len(numbers) > 2 or float(numbers[0]) == 0)
     if are_years or are_indices:
         return False

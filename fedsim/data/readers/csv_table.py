@@ -174,13 +174,15 @@ def _read(file: BinaryIO, form: Layout, non_features: Collection[str]) -> dict[s
     longest_line = max(map(len, start.split(b"\n")))
     block_size = max(CACHED_BLOCK_BYTES, 4 * longest_line)  # Each line must fit into one block.
     reader = _ArrowReader(form, _may_have_quotes(file, form.quote.encode()), block_size=block_size)
-    is_large = len(start) == BYTES_FOR_TYPES
-    if is_large and (columns := _try_streaming(file, start, reader, non_features)) is not None:
-        return columns
+    is_large = len(start) == BYTES_FOR_TYPES  # The file has filled the whole sample.
+    streamed_columns = _try_streaming(file, start, reader, non_features) if is_large else None
+    if streamed_columns is not None:
+        return streamed_columns
+    # The file is small, or streaming has failed, so read it in one piece.
     file.seek(0)
     whole_table = reader.table(_source(file), {})
     whole_table = _with_long_numbers(whole_table, file, reader.table)
-    return _cleaned(whole_table.columns, None, form)
+    return _cleaned(whole_table.columns, matrix=None, form=form)
 
 
 def _try_streaming(
@@ -226,10 +228,11 @@ def _end_of_last_row(content: bytes, quote: bytes) -> int:
 
 
 def _with_long_numbers(table: pyarrow.Table, file: BinaryIO, read: Callable[..., pyarrow.Table]) -> pyarrow.Table:
-    """Return a table in which whole numbers of 64 bits and more are exact, because clients often have such names.
+    """Return a table in which whole numbers of 64 bits and more, such as client ids, are exact.
 
-    Arrow reads them as floating point, in which different names could become equal. So `read(source, types, only)`
-    reads only these columns again, as text. The name of each column is its index, such as "3".
+    Arrow reads them as floating point, in which different ids could become equal. So `read(source, types, only)` reads
+    only these columns again, as text. They become uint64 if they fit, and otherwise stay text. The name of each column
+    is its index, such as "3".
     """
     long_columns = [
         field.name
@@ -301,8 +304,10 @@ def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[st
     `matrix` has the numeric features of a streamed file. The entries of `columns` are replaced, which frees their text.
     """
     names = [name.strip() for name in form.names]
+    decimal_point = form.point
     for place, column in enumerate(columns):
-        columns[place] = _cleaned_column(column, form.point, has_name=bool(names[place]))
+        columns[place] = _cleaned_column(column, decimal_point, has_name=bool(names[place]))
+    # A column that is to be left out has become None.
     kept_places = [place for place, column in enumerate(columns) if column is not None]
     arrays = named_columns([names[place] for place in kept_places], [columns[place] for place in kept_places])
     return _without_empty_rows(arrays, matrix)

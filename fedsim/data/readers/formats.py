@@ -129,7 +129,8 @@ def _without_row_numbers(frame: Any) -> Any:
 def read_by_arrow(path: Path, ending: str) -> Columns:
     """Return the columns of a file whose format stores tables by column.
 
-    pandas would read whole numbers with gaps as floating point, where identifiers above 2**53 become equal.
+    Arrow is used because pandas would read whole numbers with gaps as floats, where identifiers above 2**53 become
+    equal.
 
     Args:
         path: path of the file, which may be compressed.
@@ -210,8 +211,10 @@ def _of_array(path: Path, where: str) -> Columns:
     try:
         table = np.load(path, allow_pickle=False)
     except (ValueError, OSError, EOFError) as error:
-        objects = "it contains Python objects. Save numbers, or a pandas frame as Parquet"
-        raise InputError(f"{where}: {objects if 'pickle' in str(error) else error}.") from None
+        reason = str(error)
+        if "pickle" in reason:
+            reason = "it contains Python objects. Save numbers, or a pandas frame as Parquet"
+        raise InputError(f"{where}: {reason}.") from None
     if table.dtype.names:
         columns = {name: table[name] for name in table.dtype.names}
     elif table.ndim == 2:
@@ -219,7 +222,13 @@ def _of_array(path: Path, where: str) -> Columns:
     else:
         raise InputError(f"{where}: the array has the shape {list(table.shape)}. A table has two axes; for other inputs"
                          " save features and labels in one file (numpy.savez, data.kind: npz).")  # fmt: skip
-    return {name: a.astype(str).astype(object) if a.dtype.kind in "US" else a for name, a in columns.items()}
+    return {name: _with_text_as_objects(column) for name, column in columns.items()}
+
+
+def _with_text_as_objects(column: np.ndarray) -> np.ndarray:
+    """Return a column of NumPy's strings or bytes as Python strings, as tables hold text. Other columns stay."""
+    is_text = column.dtype.kind in "US"
+    return column.astype(str).astype(object) if is_text else column
 
 
 def _as_levels(values: NDArray, declaration: str) -> NDArray:
