@@ -49,10 +49,11 @@ class Pooled(Problem):
         self.n = 1
         self.records = np.array([problem.records.sum()])
         self._copy_properties_of(problem)
-        self._shares = problem.shares / problem.shares.sum()
-        self._ends = np.cumsum(problem.records)
+        self._shares = problem.shares / problem.shares.sum()  # [nodes]: the weight of each node in the objective
+        self._ends = np.cumsum(problem.records)  # [nodes]: the pooled index that follows each node's last record
         # Networks may use statistics of the whole batch, and are much faster on a batch than on single records.
         self._network = problem.on_one_node() if isinstance(problem, ModuleProblem) else None
+        # The weight of each record in the objective, divided by the mean weight.
         self._relative_weights = _relative_record_weights(problem, self._shares)
 
     def _copy_properties_of(self, problem: Problem) -> None:
@@ -69,7 +70,7 @@ class Pooled(Problem):
         self.buffers = problem.buffers
         self.initial_buffers = problem.initial_buffers
         self.skipped_tensors = problem.skipped_tensors
-        self.skips_vary = problem.skips_vary  # whether the skipped tensors get a gradient in some steps
+        self.skips_vary = problem.skips_vary  # whether the set of tensors without a gradient differs between steps
 
     @property
     def dtype(self) -> torch.dtype:
@@ -157,15 +158,16 @@ class Pooled(Problem):
     def _split_by_node(self, indices: Any, weights: Any) -> tuple[Nodes, Any, Minibatch]:
         """Return the nodes whose records a batch contains, the weights of these nodes, and their minibatches.
 
-        The weights within the minibatch of a node add up to 1, so that a penalty in the objective counts only once.
+        `indices` count through the pooled records of all nodes. A node's minibatch counts from its own first record.
         """
-        indices, weights = self._sorted_without_padding(indices, weights)
-        owners = np.searchsorted(self._ends, indices, side="right")
-        nodes, node_begins, counts = np.unique(owners, return_index=True, return_counts=True)
-        node_weights = np.add.reduceat(weights, node_begins) if len(nodes) else np.zeros(0)
-
-        first_records = self._ends[nodes] - self._problem.records[nodes]
-        indices_in_node = indices - np.repeat(first_records, counts)
+        pooled_indices, weights = self._sorted_without_padding(indices, weights)
+        node_of_record = np.searchsorted(self._ends, pooled_indices, side="right")
+        # The batch is sorted, so the records of each node form one stretch of it.
+        nodes, stretch_starts, counts = np.unique(node_of_record, return_index=True, return_counts=True)
+        node_weights = np.add.reduceat(weights, stretch_starts) if len(nodes) else np.zeros(0)  # sums of the stretches
+        first_pooled_index = self._ends[nodes] - self._problem.records[nodes]
+        indices_in_node = pooled_indices - np.repeat(first_pooled_index, counts)
+        # A node adds its whole penalty to any minibatch. With weights that add up to 1, the penalty counts only once.
         weights_in_node = weights / np.repeat(node_weights, counts)
         return nodes, node_weights, _padded_minibatch(indices_in_node, weights_in_node, counts)
 

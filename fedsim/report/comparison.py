@@ -20,13 +20,15 @@ COSTS_BY_PREFERENCE = ("bytes", "queries", "samples", "gradients", "communicatio
 
 def comparisons(result: Result | StudyResult) -> tuple[list[Table], list[str]]:
     """Return tables of the costs to reach a common value and of the values at a common cost, and notes on them."""
-    by_caption: dict[str, Table] = {}
+    by_caption: dict[str, Table] = {}  # A table that both comparisons produce is kept once.
     notes: list[str] = []
-    end = _common_end(result)
-    budgets = [None, end] if end else [None]
-    for at in budgets:
+    # Without a budget, `compare` gives the costs to reach a common value. With one, it gives the values at that cost.
+    budgets: list[tuple[str, float] | None] = [None]
+    if common_budget := _common_end(result):
+        budgets.append(common_budget)
+    for budget in budgets:
         try:
-            frame = compare([result], at=at)
+            frame = compare([result], at=budget)
         except InputError as error:
             notes.append(f"No table: {error}")
             continue

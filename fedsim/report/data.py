@@ -72,14 +72,10 @@ def page_data(answer: Answer, swept: StudyResult | None, select: dict[str, Any])
     """
     runs = observed(answer.result.runs)
     metrics, costs = _menus(answer, runs) if runs else ([], [])
-    columns = {name: _column([run for run in runs if run.has(name)], name) for name in (*metrics, *costs)}
-    if runs:
-        # For the main metric, the question overrides the default direction.
-        higher_is_better = answer.question.highest
-        columns[answer.metric]["higher"] = higher_is_better
+    columns = _columns(answer, runs, names=[*metrics, *costs])
     colour_numbers = _colour_numbers(answer)
     content = _Content(answer, metrics, costs, columns, colour_numbers)
-    views = [content.view(view) for view in answer.views]
+    views = [content.view(view) for view in answer.views]  # Each call adds its arrays to `content.pool`.
     data: dict[str, Any] = {"metrics": metrics, "costs": costs, "columns": columns, "views": views}
     if answer.question.budget is not None:
         data["budget"] = {"cost": answer.cost, "amount": answer.question.budget}
@@ -122,13 +118,15 @@ class _Content:
         return {"title": view.title, "level": view.level, "variants": variants}
 
     def _variant(self, view: View, name: str, place: int) -> dict[str, Any]:
-        """Return the numbers and curves of a variant, which has this `place` in the ranking of its view.
+        """Return the numbers and curves of a variant, which has this `place` in the ranking of its panel (`view`).
 
-        A variant that is ranked low and drawn in grey only gets the main metric and the main cost, which come first.
+        Only the first `N_COLOURS` methods have a colour, and the others are grey. A grey variant that is ranked low
+        only gets the main metric and the main cost, which come first in their lists.
         """
         runs = view.lines[name]
         method = _colour_key(name, runs)
-        colour_number = self.looks[method]
+        colour_by_method = self.looks
+        colour_number = colour_by_method[method]
         has_own_colour = colour_number < N_COLOURS
         is_detailed = place < MAX_DETAILED_VARIANTS or has_own_colour
         metrics = self.metrics if is_detailed else self.metrics[:1]
@@ -144,17 +142,28 @@ class _Content:
         return dict(_curves(runs, metric, costs, self.columns[metric]["log"], points, self.pool))
 
     def _take_graph(self, runs: Sequence[Result], place: int) -> dict[str, Any] | None:
-        """Return the animated graph of a variant, or None. `place` is the variant's rank in its panel (view).
+        """Return the animated graph of a variant, or None if the page or the variant's panel has enough graphs.
 
-        A panel may use half of an equal share of the page's `MAX_GRAPHS` graphs, or three if that is more.
+        `place` is the variant's rank in its panel. Only the best variants get a graph, to keep the page small.
         """
-        most_per_view = max(3, MAX_GRAPHS // len(self.answer.views) // 2)
-        if not self.graphs_left or place >= most_per_view:
+        equal_share_of_panel = MAX_GRAPHS // len(self.answer.views)
+        max_graphs_of_panel = max(3, equal_share_of_panel // 2)
+        if not self.graphs_left or place >= max_graphs_of_panel:
             return None
         graph = _graph(runs, self.answer.cost)
         if graph:
             self.graphs_left -= 1
         return graph
+
+
+def _columns(answer: Answer, runs: Sequence[Result], names: list[str]) -> dict[str, dict[str, Any]]:
+    """Return the label, the direction and the axis of each metric and cost in `names`."""
+    columns = {name: _column([run for run in runs if run.has(name)], name) for name in names}
+    if runs:
+        # For the main metric, the question overrides the default direction.
+        higher_is_better = answer.question.highest
+        columns[answer.metric]["higher"] = higher_is_better
+    return columns
 
 
 def _menus(answer: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]]:
@@ -177,20 +186,28 @@ def _colour_key(name: str, runs: Sequence[Result]) -> str:
 
 
 def _colour_numbers(answer: Answer) -> dict[str, int]:
-    """Return a colour number for each method. Methods with a number of `N_COLOURS` or more are drawn in grey."""
+    """Number the methods from 0. The first `N_COLOURS` get a colour of their own, and the others are grey."""
     # There is a pair (method, first run) for each curve. Each panel (view) lists its best curve first.
     curves = [(_colour_key(name, runs), runs[0]) for view in answer.views for name, runs in view.lines.items()]
-    if len({method for method, _ in curves}) <= N_COLOURS:
-        # Few methods keep the colours that they have in figures, which follow the order of the scenario.
-        place_in_scenario = {id(run): k for k, run in enumerate(answer.result.runs)}
-        places_and_methods = [(place_in_scenario[id(run)], method) for method, run in curves]
-        ordered = [method for _, method in sorted(places_and_methods, key=itemgetter(0))]
-    else:
-        # The user's own methods may take half of the colours. The best of the others get the rest.
-        of_user = own_variants(answer.result)[: N_COLOURS // 2]
-        ordered = [method for method, run in curves if run.variant in of_user]
-        ordered += [method for method, run in curves if run.variant not in of_user]
-    return {method: number for number, method in enumerate(dict.fromkeys(ordered))}
+    n_methods = len({method for method, _ in curves})
+    order_methods = _in_scenario_order if n_methods <= N_COLOURS else _own_methods_first
+    distinct_methods = dict.fromkeys(order_methods(curves, answer.result))
+    return {method: number for number, method in enumerate(distinct_methods)}
+
+
+def _in_scenario_order(curves: list[tuple[str, Result]], result: Result | StudyResult) -> list[str]:
+    """Return the methods of pairs (method, run) in the scenario's order, which the colours of figures follow too."""
+    place_by_run_id = {id(run): place for place, run in enumerate(result.runs)}
+    places_and_methods = [(place_by_run_id[id(run)], method) for method, run in curves]
+    return [method for _, method in sorted(places_and_methods, key=itemgetter(0))]
+
+
+def _own_methods_first(curves: list[tuple[str, Result]], result: Result | StudyResult) -> list[str]:
+    """Return the methods of pairs (method, run), the user's own first. Those may take half of the colours."""
+    of_user = own_variants(result)[: N_COLOURS // 2]
+    own_methods = [method for method, run in curves if run.variant in of_user]
+    other_methods = [method for method, run in curves if run.variant not in of_user]
+    return own_methods + other_methods
 
 
 def _metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
@@ -201,10 +218,15 @@ def _metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
 
 
 def _column(runs: Sequence[Result], name: str) -> dict[str, Any]:
-    """Return the label of a column, its direction, and the scale and limits of its axis."""
+    """Return the label of a column, whether higher is better, and whether its axis is logarithmic.
+
+    A metric or a budget is drawn on the vertical axis, and also gets limits. The others are costs on the horizontal
+    axis.
+    """
     column = column_of(name)
     facts = {"label": column.label, "higher": is_maximised(runs, name)}
-    if column.kind not in ("metric", "budget"):
+    is_cost = column.kind not in ("metric", "budget")
+    if is_cost:
         return {**facts, "log": is_spread_out([run for run in runs if not broke_off(run)], name)}
     has_values = any(not np.isnan(run.column(name)).all() for run in runs)
     is_log = column.kind == "metric" and has_values and is_positive(runs, name)
@@ -283,8 +305,8 @@ def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
 def _graph_of_run(run: Result, frames: Frames, cost: str) -> dict[str, Any]:
     """Return the data with which the page animates the network of a run.
 
-    `frames` are snapshots of the nodes' errors and the edges' traffic. Each is labelled with a time and a counted cost,
-    which both depend on the page's main `cost`.
+    `frames` are snapshots of the nodes' errors and the edges' traffic. Each is labelled with a time and a count, such
+    as the bytes sent so far. The count is the page's main `cost`, or the communications if that cost is no count.
     """
     coordinates = frames.layout()
     arrays = {"places": coordinates, "edges": frames.edges, "errors": frames.log_error, "bytes": frames.bytes}
@@ -297,8 +319,8 @@ def _graph_of_run(run: Result, frames: Frames, cost: str) -> dict[str, Any]:
     return packed | {
         "clock": times.tolist(),
         "unit": time_unit,
-        "cost": column_of(counted_cost).label,
-        "spent": run.column(counted_cost)[metric_rows].tolist(),
+        "cost": column_of(counted_cost).label,  # the name of the count
+        "spent": run.column(counted_cost)[metric_rows].tolist(),  # the count at each frame
         "names": frames.names.tolist(),
         "byzantine": frames.byzantine.tolist(),
         "span": [float(end) for end in frames.span()],  # the ends of the colour scale
@@ -354,8 +376,7 @@ def _tuning(
     the page's metric.
     """
     criterion = Question.stored(select) if select else Question(page_question.metric, page_question.highest)
-    # "cell" has the parameters of the reported runs. If those of the best tuning run differ, "tuned" has them.
-    chosen = [(choice["variant"], choice.get("tuned", choice["cell"])) for choice in select.get("choices", ())]
+    chosen = _chosen_parameters(select)
     cells = []
     for variant_number, (variant, runs_by_cell) in enumerate(cell_runs(swept).items()):
         for trial, runs in enumerate(runs_by_cell, 1):
@@ -370,12 +391,18 @@ def _tuning(
     return {**facts, "cells": cells} if cells else None
 
 
+def _chosen_parameters(select: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+    """Return a pair (variant, swept parameters of its best tuning run) for each choice that a tuning has made."""
+    # "cell" has the parameters of the reported runs. If those of the best tuning run differ, "tuned" has them.
+    return [(choice["variant"], choice.get("tuned", choice["cell"])) for choice in select.get("choices", ())]
+
+
 def _cell_entry(
     variant: str, runs: list[Result], criterion: Question, colour_number: int, trial: int
 ) -> dict[str, Any]:
-    """Describe one combination of swept parameters for the page, given its runs. "value" is its median result."""
+    """Describe one combination of swept parameters, given its runs, with the keys that `page.js` reads."""
     facts = runs[0].facts
-    panel_title = facts.get("reported_as", {}).get("value", "")
+    panel_title = facts.get("reported_as", {}).get("value", "")  # A panel shows one value of the reported setting.
     parameters = {key: v if type(v) in (int, float) else text_of(v) for key, v in facts["cell"].items()}
     return {
         "variant": variant,
@@ -384,6 +411,6 @@ def _cell_entry(
         "view": panel_title,
         "values": parameters,
         "trial": trial,
-        "value": cell_value(criterion, runs),
+        "value": cell_value(criterion, runs),  # the median result of the runs
         "pruned": any(run.status == "pruned" for run in runs),
     }

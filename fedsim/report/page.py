@@ -10,7 +10,7 @@ import hashlib
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
@@ -30,6 +30,14 @@ from fedsim.results.ownership import refuse_traps
 from fedsim.results.result import ENDED_STATUSES, Result, StudyResult, load, with_runs
 
 FILE = "report.html"
+
+
+class _Headline(NamedTuple):
+    """The conclusion of one panel, as the top of the page shows it."""
+
+    panel_title: str
+    sentence: str
+    second_sentence: str = ""
 
 
 def write(folder: str | Path, out: str | Path | None = None) -> Path:
@@ -103,8 +111,7 @@ def _bokeh() -> str:
 def no_data(folder: Path) -> dict[str, Any]:
     """Return the data of a page which says that the folder has no results yet."""
     fragments: Any = _templates().get_template("answer.html").module
-    panel_title = second_sentence = ""
-    headline = (panel_title, f"There are no results in {folder} yet.", second_sentence)
+    headline = _Headline(panel_title="", sentence=f"There are no results in {folder} yet.")
     top_of_page = fragments.top(
         name=folder.name,
         status="waiting",
@@ -114,34 +121,35 @@ def no_data(folder: Path) -> dict[str, Any]:
         standing="",  # no sentence on the progress of the runs
     )
     # The script expects all of these keys. "pool" is the list of the arrays of all curves.
-    nothing = {"metrics": [], "costs": [], "columns": {}, "views": [], "tuning": None, "pool": []}
-    return {**nothing, "name": folder.name, "hasEnded": False, "html": {"top": str(top_of_page)}}
+    empty_numbers = {"metrics": [], "costs": [], "columns": {}, "views": [], "tuning": None, "pool": []}
+    return {**empty_numbers, "name": folder.name, "hasEnded": False, "html": {"top": str(top_of_page)}}
 
 
 def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
     """Return the parts of the page that change while a study runs: its numbers, and sections of HTML.
 
-    `details` is the HTML of the sections that the page shows on request, below everything else.
+    `study_answer` compares the study's final runs, and the HTML describes it. `details` is the HTML of the sections
+    that the page shows on request, below everything else.
     """
     result = study_answer.result
     tuning = result.tuning
     all_runs = [*(tuning.runs if tuning else []), *result.runs]
     has_ended = bool(result.runs) and all(run.status in ENDED_STATUSES for run in all_runs)
 
-    # During a tuning, the page draws the best parameters so far.
-    drawn_answer, notes = _shown_answer(study_answer)
+    # The curves show `study_answer` too. Only during a tuning do they compare the best parameters so far instead.
+    drawn_answer, notes = _drawn_answer(study_answer)
     sweep = _study_with_cells(result)
     numbers = page_data(drawn_answer, sweep, result.facts.get("select") or {})
     sections = {
         "top": _top(study_answer, all_runs, has_ended),
-        **_middle_sections(study_answer, notes, sweep),
+        **_middle_sections(study_answer, notes, has_sweep=bool(sweep)),
         "rest": details,
     }
     html_by_section = {name: str(text) for name, text in sections.items()}
     return {**numbers, "name": _name_of(result), "hasEnded": has_ended, "html": html_by_section}
 
 
-def _middle_sections(study_answer: Answer, notes: list[str], sweep: StudyResult | None) -> dict[str, str]:
+def _middle_sections(study_answer: Answer, notes: list[str], has_sweep: bool) -> dict[str, str]:
     """Return the HTML of the overview, the notes, the warnings and the selected parameters. Some may be empty."""
     macros: Any = _templates().get_template("answer.html").module
     result = study_answer.result
@@ -155,7 +163,7 @@ def _middle_sections(study_answer: Answer, notes: list[str], sweep: StudyResult 
     privacy_lines, privacy_tables = sources.privacy(result)
     sections["warnings"] = macros.warnings(failures_table, privacy_lines, privacy_tables)
     sections["choices"] = ""
-    if sweep and isinstance(result, StudyResult):
+    if has_sweep and isinstance(result, StudyResult):  # Only a study has a sweep. The test is for the type checker.
         choices_table, choices_lines = sweeps.choices(result)
         sections["choices"] = macros.choices(choices_table, choices_lines)
     return sections
@@ -165,7 +173,7 @@ def _name_of(result: Result | StudyResult) -> str:
     return result.facts.get("name") or result.folder.name
 
 
-def _shown_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
+def _drawn_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
     """Return the comparison that the page draws, and notes on it.
 
     A tuned study first tries parameters, and then runs the best ones again. While these final runs have no
@@ -179,7 +187,8 @@ def _shown_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
         seeds = ", ".join(map(str, select["seeds"]))
         note = f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."
         return answer(sweeps.best_so_far(tuning, select)), [note]
-    # The other notes include one about omitted rows, which is wrong for the page. So only the caveats are added.
+    # `notes` is written for the terminal's table, and may say that rows are left out, whereas the page shows all.
+    # So the page only takes the first note, which is about the seeds, and the caveats that limit the conclusion.
     note_on_seeds = study_answer.notes[:1]
     return study_answer, [*note_on_seeds, *study_answer.caveats]
 
@@ -191,16 +200,16 @@ def _top(study_answer: Answer, all_runs: list[Result], has_ended: bool) -> str:
     """
     fragments: Any = _templates().get_template("answer.html").module
     result = study_answer.result
-    status_sentence = _status_sentence(result)
+    progress_sentence = _status_sentence(result)
     _, have_reported_runs_finished = runs.status_summary(result.runs)
-    status = all_runs[0].outcome if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcomes(all_runs)}"
+    short_status = all_runs[0].outcome if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcomes(all_runs)}"
     return fragments.top(
         name=_name_of(result),
-        status=status,
+        status=short_status,
         fine=have_reported_runs_finished,
-        headlines=_headlines(study_answer, has_ended, status_sentence),
+        headlines=_headlines(study_answer, has_ended, progress_sentence),
         claim=_claim(result),
-        standing="" if has_ended else status_sentence,
+        standing="" if has_ended else progress_sentence,
         subject=runs.subject(all_runs),
     )
 
@@ -233,20 +242,21 @@ def _median_text(quartiles_or_reason: Spread) -> str:
     return median_text
 
 
-def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> list[tuple[str, str, str]]:
-    """Return (title, headline, second sentence) for each panel of the page, or a single line about the status."""
+def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> list[_Headline]:
+    """Return a headline for each panel that has a conclusion, or else a single one about the status."""
     headlines = []
-    for view in study_answer.views:
-        if view.verdict:
-            headline, second_sentence = _verdict_sentences(view.verdict, study_answer.cost)
-            headlines.append((view.title, headline, second_sentence))
+    for panel in study_answer.views:
+        if panel.verdict:
+            sentence, second_sentence = _verdict_sentences(panel.verdict, study_answer.cost)
+            headlines.append(_Headline(panel.title, sentence, second_sentence))
         elif has_ended:
-            # After the end, only a panel with a single variant has no verdict.
-            name, its_runs = next(iter(view.lines.items()))
-            headlines.append((view.title, f"{_single_answer(study_answer, name, its_runs)}.", ""))
+            # A verdict compares variants. After the end, only a panel with a single variant has none.
+            variant, its_runs = next(iter(panel.lines.items()))
+            headlines.append(_Headline(panel.title, f"{_single_answer(study_answer, variant, its_runs)}."))
     if headlines:
         return headlines
-    return [("", status_sentence if has_ended else "There is no answer until all runs have ended.", "")]
+    sentence = status_sentence if has_ended else "There is no answer until all runs have ended."
+    return [_Headline(panel_title="", sentence=sentence)]
 
 
 def _verdict_sentences(verdict: Verdict, cost: str) -> tuple[str, str]:
@@ -278,8 +288,8 @@ def contents(study_answer: Answer, with_figures: bool = True) -> dict[str, Any]:
     result.
     """
     result = study_answer.result
-    tuning = study_answer.result.tuning
-    swept = _study_with_cells(study_answer.result)
+    tuning = result.tuning
+    swept = _study_with_cells(result)
     all_runs = [*result.runs, *(tuning.runs if tuning else [])]
     first_runs = runs.first_run_by_variant(result)
     if result.runs:
@@ -289,12 +299,12 @@ def contents(study_answer: Answer, with_figures: bool = True) -> dict[str, Any]:
     graphs, graph_notes = pictures.topologies(first_runs) if with_figures else ([], [])
     return {
         "sentence": _status_sentence(result),
-        "figures": with_figures and pictures.expert_figures(result),
+        "figures": pictures.expert_figures(result) if with_figures else False,
         "compared": compared,
         "compared_notes": compared_notes,
         "costs": runs.costs(result),
-        "axes": swept and sweeps.axes(swept),
-        "left_out": sweeps.left_out(result),
+        "axes": sweeps.axes(swept) if swept else None,  # the swept values
+        "left_out": sweeps.left_out(result),  # the methods that do not apply
         "unfinished_cells": tuning and runs.not_finished(tuning.runs, "Tuning runs that did not finish"),
         "settings": runs.settings(first_runs),
         "graphs": graphs,
@@ -303,7 +313,7 @@ def contents(study_answer: Answer, with_figures: bool = True) -> dict[str, Any]:
         "constants": runs.constants(result),
         "sources": sources.sources(result),
         "machine": runs.machine(all_runs),
-        "listed": runs.listed(all_runs),
+        "listed": runs.listed(all_runs),  # the table of all runs
         "digest": result.digest,
         "tuning_digest": tuning.digest if tuning else None,
         "is_study": len(all_runs) > 1,

@@ -124,8 +124,9 @@ def number(value: float) -> str:
         return "–"
     if math.isinf(value):
         return "∞" if value > 0 else "-∞"
-    is_whole = 1000 <= abs(value) < 1e15 or (abs(value) < 1000 and float(value).is_integer())
-    if is_whole:
+    is_small_integer = abs(value) < 1000 and float(value).is_integer()
+    has_4_to_15_digits = 1000 <= abs(value) < 1e15  # Longer numbers are written with an exponent.
+    if is_small_integer or has_4_to_15_digits:
         return f"{value:,.0f}"
     return f"{value:.4g}"
 

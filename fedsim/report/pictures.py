@@ -36,7 +36,7 @@ def embedded(draw: Callable[[Path], object], alt: str, caption: str, wide: bool 
 def expert_figures(result: Result | StudyResult) -> list[Picture]:
     """Return figures of the loads and biases of a mixture of experts, if they were recorded.
 
-    A family is such a metric, with one column for each expert. The names of its columns are numbered from 0.
+    Each of these metrics is a family of columns, one for each expert: `NAME.0`, `NAME.1` and so on.
     """
     runs = [run for run in result.runs if run.observations > 1]
     recorded = [family for family in PER_EXPERT_METRICS if runs and runs[0].has(f"{family}.0")]
@@ -46,7 +46,8 @@ def expert_figures(result: Result | StudyResult) -> list[Picture]:
     from fedsim.results.plots import best_of
 
     # Of many variants, a figure only has room for the user's own and the best ones.
-    shown = best_of(Subset(result.folder, tuple(runs), result))
+    study_of_these_runs = Subset(result.folder, tuple(runs), result)
+    shown = best_of(study_of_these_runs)
     drawable = [family for family in recorded if experts.can_draw(shown, family)]
     pictures = []
     for name in drawable:
@@ -64,22 +65,30 @@ def partitions(runs: dict[str, Result]) -> list[dict[str, Any]]:
 
 
 def _partition(facts: dict[str, Any]) -> dict[str, Any]:
-    """Return the caption and bars of a partition. Its columns are the node, its records, and those of each class."""
+    """Return the caption of a partition, and a bar (name, records, lengths of its segments) for each node."""
     # The page draws these bars itself, since importing matplotlib takes as long as reading a thousand runs.
-    table = np.array(facts["counts"], dtype=np.int64)
+    table = np.array(facts["counts"], dtype=np.int64)  # columns: node, records, and the records of each class
     classes = facts["header"][2:]
     records = table[:, 1]
-    low, middle, high = (number(float(value)) for value in np.quantile(records, [0, 0.5, 1]))
-    caption = f"{len(table)} nodes hold {records.sum():,} records: from {low} to {high} each"
-    caption += f", with a median of {middle}"
-    if classes:
-        caption += f"; {len(classes)} classes"
+    records_by_class = table[:, 2:]
+    caption = _partition_caption(records, n_classes=len(classes))
     names = facts.get("names") or range(len(table))
-    counts = table[:, 2:] if classes else table[:, 1:]
+    segments = records_by_class if classes else table[:, 1:]  # Without classes, a bar is one segment.
     bars = []
     if len(table) <= MAX_NODES_WITH_BARS:
-        bars = [*zip(names, records.tolist(), counts.tolist(), strict=True)]
-    return {"caption": caption, "bars": bars, "most": records.max(), "classes": classes, "colours": CLASS_COLOURS}
+        bars = [*zip(names, records.tolist(), segments.tolist(), strict=True)]
+    longest_bar = records.max()
+    return {"caption": caption, "bars": bars, "most": longest_bar, "classes": classes, "colours": CLASS_COLOURS}
+
+
+def _partition_caption(records: np.ndarray, n_classes: int) -> str:
+    """Say how many records the nodes hold, given the number of each node."""
+    low, middle, high = (number(float(value)) for value in np.quantile(records, [0, 0.5, 1]))
+    caption = f"{len(records)} nodes hold {records.sum():,} records: from {low} to {high} each"
+    caption += f", with a median of {middle}"
+    if n_classes:
+        caption += f"; {n_classes} classes"
+    return caption
 
 
 def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:

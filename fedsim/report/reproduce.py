@@ -35,18 +35,18 @@ class Again:
 
 
 def instructions(result: Result | StudyResult) -> Again:
-    """Return commands, notes and scenarios for a folder of a run or a study."""
+    """Return the commands, notes and scenario files with which a reader can reproduce a run or a study."""
     runs = result.runs
     commands = [] if isinstance(result, Result) else _study_commands(result)
-    live = [run for run in runs if _is_live(run)]
-    virtual = [run for run in runs if run not in live]
-    if virtual:
-        in_one_process = _commands_for_runs(result, virtual, "fedsim run")
-        with_mpi = _commands_for_runs(result, virtual, "mpirun -n 4 fedsim run")
+    real_time_runs = [run for run in runs if _is_live(run)]
+    simulated_runs = [run for run in runs if run not in real_time_runs]
+    if simulated_runs:
+        in_one_process = _commands_for_runs(result, simulated_runs, "fedsim run")
+        with_mpi = _commands_for_runs(result, simulated_runs, "mpirun -n 4 fedsim run")
         commands.append(("Each run separately, in one process", in_one_process))
         commands.append(("With four MPI processes, which gives the same digests", with_mpi))
-    if live:
-        replays = [f"fedsim replay {_quoted(run.folder)}" for run in live]
+    if real_time_runs:
+        replays = [f"fedsim replay {_quoted(run.folder)}" for run in real_time_runs]
         commands.append(
             ("Live runs depend on real time. Their recorded traces reproduce the results bit for bit", replays)
         )
@@ -105,10 +105,14 @@ def _stored_scenario(study: StudyResult) -> Any:
 
 
 def _commands_for_runs(result: Result | StudyResult, runs: list[Result], command: str) -> list[str]:
-    """Return a shell command for each run, or one loop over all folders if there are many runs."""
+    """Return shell lines that repeat the runs: one for each run, or one loop if there are many.
+
+    Each repetition writes to `again/NAME`, where NAME is the name of the original run's folder.
+    """
     if len(runs) > MAX_LISTED_COMMANDS:
         root = _quoted(result.folder)
-        loop = f'for s in {root}/*/{SCENARIO}; do {command} "$s" --folder "again/$(basename "$(dirname "$s")")"; done'
+        run_folder_name = '$(basename "$(dirname "$s")")'  # The shell variable s is the path of a run's scenario.
+        loop = f'for s in {root}/*/{SCENARIO}; do {command} "$s" --folder "again/{run_folder_name}"; done'
         return [loop]
     return [
         f"{command} {_quoted(run.folder / SCENARIO)} --folder {_quoted(Path('again') / run.folder.name)}"

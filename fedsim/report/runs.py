@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import few
@@ -212,10 +213,11 @@ def machine(runs: list[Result]) -> Table | None:
     """Return the versions and the machine. If runs differ, all values are listed."""
     rows = []
     for section in ("versions", "machine"):
-        facts = [run.facts[section] for run in runs if section in run.facts]
-        for key in dict.fromkeys(key for of_run in facts for key in of_run):
-            values = dict.fromkeys(text_of(of_run.get(key)) for of_run in facts)
-            rows.append([key, " / ".join(values)])
+        facts_by_run = [run.facts[section] for run in runs if section in run.facts]
+        distinct_keys = dict.fromkeys(chain.from_iterable(facts_by_run))
+        for key in distinct_keys:
+            distinct_values = dict.fromkeys(text_of(facts.get(key)) for facts in facts_by_run)
+            rows.append([key, " / ".join(distinct_values)])
     if not rows:
         return None
     return Table("Versions and machine", ["what", "value"], rows, prose=True)

@@ -39,17 +39,21 @@ def _belongs_to(run: Result, variant: str) -> bool:
 
 
 def choices(study: StudyResult) -> tuple[Table | None, list[str]]:
-    """Return a table of the cell selected for each variant, and lines about the criterion and its limits."""
+    """Return a table of the parameters that a tuning selected for each variant, and lines of explanation.
+
+    A "cell" is one combination of swept values. The lines give the criterion, and warn of unequal numbers of cells, of
+    optima at the edge of the swept range, and of ties.
+    """
     select = study.facts.get("select")
     if not select:
         return None, []
-    picked = select.get("choices", [])
-    tie_notes = filter(None, map(tie_note, picked))
+    selections = select.get("choices", [])
+    tie_notes = filter(None, map(tie_note, selections))
     lines = [_criterion_line(select), *_effort_lines(study), *edge_notes(study), *tie_notes]
-    if not picked:
+    if not selections:
         return None, [*lines, "No cell has been selected yet, because the tuning has not finished."]
     columns = ["variant", "cell", "value on tuning seeds", "cells", "failed runs", "at the edge"]
-    rows = [_choice_row(choice, select["metric"]) for choice in picked]
+    rows = [_choice_row(choice, select["metric"]) for choice in selections]
     return Table("Selected cells", columns, rows), lines
 
 
@@ -65,10 +69,10 @@ def _criterion_line(select: dict[str, Any]) -> str:
 
 
 def _effort_lines(study: StudyResult) -> list[str]:
-    """Return a line if the variants were tuned with different effort, that is, different numbers of cells.
+    """Return at most one line on how many combinations of parameters ("cells") the tuning tried.
 
-    A cell is one combination of swept values. An open search chooses its cells as it runs, and may stop early.
-    `select["unequal"]` is the reason that the scenario gives for different numbers.
+    A search that chooses its cells as it runs always gets a line with its limit. Any other sweep gets one if its
+    variants had different numbers of cells, or if the scenario gives a reason for that under "unequal".
     """
     select = study.facts["select"]
     is_open_search = study.facts.get("sweep", {}).get("open")
@@ -114,7 +118,11 @@ def label_of(question: Question) -> str:
 
 
 def method_of(run: Result) -> str:
-    """Return the name of the method to which a run of a sweep belongs, without its cell and its panel."""
+    """Return the bare name of a run's method, without the values of swept parameters.
+
+    If a study compares its methods at each value of a setting, such as the number of nodes, the name of a variant
+    includes that value too. The bare name is then stored under "reported_as".
+    """
     facts = run.facts
     if "reported_as" in facts:
         return facts["reported_as"]["method"]

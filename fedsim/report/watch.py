@@ -85,7 +85,7 @@ class Watch:
             pass
 
     def _update(self) -> None:
-        """Compute the data again if files have changed. Runs whose files are unchanged are not read again."""
+        """Read the folder, and compute `_page_data` again if a file or the status of a run has changed."""
         if not any((self.folder / name).exists() for name in (RUN, STUDY)):
             self._show_no_results()
             return
@@ -93,12 +93,12 @@ class Watch:
         statuses = [run.status for run in runs]
         if snapshot == self._folder_snapshot:
             return
-        outcome = answer(result)
-        details = self._details(outcome, statuses)
-        self._page_data = live_data(outcome, details)
+        study_answer = answer(result)
+        details_html = self._details(study_answer, statuses)
+        self._page_data = live_data(study_answer, details_html)
         self._folder_snapshot = snapshot
-        # The slow details are reused while these statuses stay the same.
-        self._details_html = details
+        # The details take long to write, so `_details` reuses their HTML while the statuses stay the same.
+        self._details_html = details_html
         self._statuses = statuses
 
     def _read_folder(self) -> tuple[Result | StudyResult, list[Result], Any]:
@@ -106,8 +106,9 @@ class Watch:
         # `with_runs` passes every run through `_cached_run`, which brings its entry in `_run_cache` up to date.
         result = with_runs(load(self.folder), choose=self._cached_run)
         runs = [*result.runs, *(result.tuning.runs if result.tuning else ())]
-        entries = [self._run_cache[run.folder] for run in runs]
-        snapshot = (result.facts, [(entry.files, entry.status) for entry in entries])
+        cache_entries = [self._run_cache[run.folder] for run in runs]
+        file_stamps_and_statuses = [(entry.files, entry.status) for entry in cache_entries]
+        snapshot = (result.facts, file_stamps_and_statuses)
         return result, runs, snapshot
 
     def _show_no_results(self) -> None:
@@ -118,9 +119,10 @@ class Watch:
             self._statuses = None
 
     def _details(self, outcome: Answer, statuses: list[str]) -> str:
-        """Return the HTML of the details. It is slow to write, so it is reused until the status of a run changes.
+        """Return the HTML of the page's details, which is slow to write.
 
-        Once all runs have ended, it is always written again, and includes the figures.
+        The HTML that `_update` stored last time is reused if the runs had the same statuses then. Once all runs have
+        ended, it is always written again, and includes the figures.
         """
         has_ended = all(status in ENDED_STATUSES for status in statuses)
         if statuses == self._statuses and not has_ended:
@@ -132,7 +134,7 @@ class Watch:
         files = _file_stamps(run.folder)
         cached = self._run_cache.get(run.folder)
         current = cached.result if cached and cached.files == files else run
-        # A run whose process was killed changes its status, but no file.
+        # `_read_folder` puts the status into its snapshot, since a killed run changes its status, but no file.
         self._run_cache[run.folder] = _CachedRun(current, files, current.status)
         return current
 
@@ -174,7 +176,13 @@ class Watch:
         script_output = display(Javascript(""), display_id=True)
 
         def follow(shown: dict[str, Any]) -> None:
-            while script_output and not shown["hasEnded"] and not self._closed.wait(SECONDS_BETWEEN_UPDATES):
+            """Send new data to the displayed page at intervals, until all runs have ended or `close` is called."""
+            if not script_output:
+                return
+            while not shown["hasEnded"]:
+                was_closed = self._closed.wait(SECONDS_BETWEEN_UPDATES)
+                if was_closed:
+                    return
                 latest = self.data()
                 if latest is not shown:
                     shown = latest

@@ -51,12 +51,17 @@ class PlainRecords:
 
 
 def _stack_leaves(batches: list[Any]) -> tuple[list[torch.Tensor | None], Any]:
-    """Stack the corresponding tensors of nested batches. Return the stacks and the structure that all batches have."""
-    leaves_by_batch, structures = zip(*map(tree_flatten, batches), strict=True)
+    """Stack the corresponding tensors of nested batches, each of which has one record.
+
+    Return a stack for each position in the nesting, and the structure of the nesting, which all batches must share.
+    """
+    flattened = [tree_flatten(batch) for batch in batches]
+    leaves_by_batch, structures = zip(*flattened, strict=True)
     are_tensors = all(isinstance(leaf, torch.Tensor | None) for leaves in leaves_by_batch for leaf in leaves)
     if not are_tensors or any(structure != structures[0] for structure in structures):
         raise ValueError("the records have different forms")
-    stacks = [None if leaves[0] is None else torch.stack(leaves) for leaves in zip(*leaves_by_batch, strict=True)]
+    leaves_by_position = zip(*leaves_by_batch, strict=True)
+    stacks = [None if to_stack[0] is None else torch.stack(to_stack) for to_stack in leaves_by_position]
     return stacks, structures[0]
 
 
@@ -78,7 +83,8 @@ class MappedRecords(PlainRecords):
             ValueError: the records do not consist of tensors of the same shapes.
         """
         loop = self.loop
-        stacks, structure = _stack_leaves([loop.feed(place) for place in places.split(1)])
+        batches_of_one = [loop.feed(record_number) for record_number in places.split(1)]
+        stacks, structure = _stack_leaves(batches_of_one)
 
         def loss(point: torch.Tensor, leaves: list[Any]) -> torch.Tensor:
             inputs, labels = tree_unflatten(leaves, structure)
@@ -124,8 +130,10 @@ def is_mean_of_records(loop: Loop, places: torch.Tensor) -> bool:
         )
         # `gradient_of_record` has loaded x into the model. The empty state gives the model its initial attributes.
         with loop.in_state({}):
+            # Equal weights leave the batch's loss as it is, and only scale it by their sum, the total weight.
             mean_weight = float(weights.sum()) / len(places)
-            loop.write_gradient(places, weights=x.new_full(places.shape, mean_weight), out=batch_gradient)
+            equal_weights = x.new_full(places.shape, mean_weight)
+            loop.write_gradient(places, weights=equal_weights, out=batch_gradient)
     # The results must share 40% of the digits of the model's least precise type, but never more than four digits.
     tolerance = max(1e-4, loop.effects.epsilon**0.4)
     return close(batch_gradient, torch.as_tensor(weighted_sum), tolerance)
@@ -136,25 +144,33 @@ def first_that_agrees(
 ) -> RecordGradients:
     """Return the first faster method whose gradients of single records agree with `plain`, or else `plain`.
 
-    They are compared on two records at two points. `records` has the number of records of each node. The tolerance is
-    the square root of the model's rounding error.
+    They are compared on two records, at the initial model and after one gradient step. `records` has the number of
+    records of each node.
     """
-    trial_records = np.array([0, records[0] - 1])  # the first and the last record of node 0
+    n_records_of_node_0 = records[0]
+    trial_records = np.array([0, n_records_of_node_0 - 1])
     expected = _reference_results(plain, trial_records)
-    tolerance = plain.loop.effects.epsilon**0.5
+    rounding_error = plain.loop.effects.epsilon
+    tolerance = rounding_error**0.5
     for shortcut in shortcuts:
         try:
             with warnings.catch_warnings(action="ignore"):  # torch warns that recurrent layers are slow with vmap
                 if isinstance(shortcut, MappedRecords):
-                    # This probe raises an error if vmap fails. In normal use, the shortcut would hide the failure: it
-                    # would try vmap in every call, and then fall back on the slow loop.
-                    shortcut.vmapped_gradients(plain.table.of(0)[trial_records], expected[0].x)
+                    _raise_if_vmap_fails(shortcut, plain.table.of(0)[trial_records], expected[0].x)
                 actual = [_result_at(shortcut, trial_records, reference.x) for reference in expected]
         except FAILURES:
             continue
         if all(one.agrees_with(other, tolerance) for one, other in zip(expected, actual, strict=True)):
             return shortcut
     return plain
+
+
+def _raise_if_vmap_fails(shortcut: MappedRecords, record_numbers: torch.Tensor, x: torch.Tensor) -> None:
+    """Compute some gradients by vmap alone, so that a failure shows as an error.
+
+    In normal use, the shortcut would hide the failure: it would try vmap in every call, and then use the slow loop.
+    """
+    shortcut.vmapped_gradients(record_numbers, x)
 
 
 class _TrialResult(NamedTuple):

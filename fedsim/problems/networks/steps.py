@@ -124,12 +124,15 @@ class CustomStep(Step):
     def __init__(self, model: torch.nn.Module, function: Callable[..., Any], precision: torch.dtype | None) -> None:
         super().__init__(model, function)
         device = next(model.parameters()).device.type
-        self._precision = partial(torch.autocast, device, precision, cache_enabled=False) if precision else nullcontext
+        # Without its cache, autocast converts the current parameters at every use.
+        self._autocast_context = (
+            partial(torch.autocast, device, precision, cache_enabled=False) if precision else nullcontext
+        )
         self._differentiable = differentiable(model)
 
     def __call__(self, inputs: Any, labels: Any) -> Outcome:
         try:
-            with self._precision(), self._differentiable():
+            with self._autocast_context(), self._differentiable():
                 result = self.function(self.model, inputs)
         except RuntimeError as error:
             needs_gradients = not torch.is_grad_enabled() and "does not require grad" in str(error)
@@ -168,26 +171,29 @@ class DefaultStep(Step):
         self.needs_pass = bool(model_computes_loss or model_adds_term or loss_reads_whole_model_result)
 
     def __call__(self, inputs: Any, labels: Any) -> Outcome:
-        """Pass a batch through the model, and return its loss, scores and labels, and its weight in an evaluation."""
-        weight = None  # stands for the number of records
-        ignores_some_labels = self.loss.skips_ignored_labels
-        if ignores_some_labels:
+        """Pass a batch through the model, and return its loss, scores and labels.
+
+        `count` is the weight of the batch in an evaluation. None stands for its number of records.
+        """
+        count = None
+        if self.loss.skips_ignored_labels:
             labelled_share_by_record = self.loss.amounts(labels)
-            weight = labelled_share_by_record.sum()
-        model_computes_loss = self.loss.is_computed_by_model
-        if model_computes_loss:
-            value, scores = self._models_own_loss(inputs, labels)
+            count = labelled_share_by_record.sum()
+        if self.loss.is_computed_by_model:
+            loss, scores = self._models_own_loss(inputs, labels)
         else:
             model_result = self.read.result(inputs)
-            value, scores = self._loss_of_result(model_result, labels)
-        return Outcome(value, scores, labels, count=weight)
+            loss, scores = self._loss_of_result(model_result, labels)
+        return Outcome(loss, scores, labels, count=count)
 
     def _models_own_loss(self, inputs: Any, labels: Any) -> tuple[torch.Tensor, Any]:
         """Call the model, and return the mean of the loss that it computes itself, and its scores.
 
         `if_labelled` replaces the loss by 0 if all labels of the batch are ignored.
         """
-        result = self.read.result(inputs, labels if self.read.label_argument else None)
+        call_model = self.read.result
+        model_takes_labels = bool(self.read.label_argument)
+        result = call_model(inputs, labels if model_takes_labels else None)
         value, scores = loss_and_scores_in(result)
         assert value is not None
         return self.loss.if_labelled(value.mean(), labels), scores
@@ -229,12 +235,14 @@ class DefaultStep(Step):
             # The backward pass repeats this call, and needs the same dropout and the same records.
             with seeded(seed):
                 inputs, labels = fetch(part)
-                return self.read(inputs), labels
+                model_outputs = self.read(inputs)
+                return model_outputs, labels
 
         # To save memory, `checkpoint` drops the activations of a part, and computes them again in the backward pass.
         forward_part: Any = partial(checkpoint, forward, use_reentrant=False) if torch.is_grad_enabled() else forward
         seeds = torch.randint(1 << 31, (len(parts),)).tolist()
-        outputs_by_part, labels_by_part = zip(*map(forward_part, parts, seeds), strict=True)
+        result_by_part = (forward_part(part, seed) for part, seed in zip(parts, seeds, strict=True))
+        outputs_by_part, labels_by_part = zip(*result_by_part, strict=True)
         outputs = torch.cat(outputs_by_part)
         labels = torch.cat(labels_by_part)
         del outputs_by_part, labels_by_part  # frees their memory before the loss is computed

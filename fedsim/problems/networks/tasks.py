@@ -37,15 +37,17 @@ class Task:
 
     @property
     def output_kinds(self) -> tuple[str, ...]:
-        """The kinds of answers that metrics can use: `classes`, `scores` and `numbers`, or else only `loss`.
+        """The kinds of outputs that metrics can use: `classes`, `scores` and `numbers`, or else only `loss`.
 
-        A `rule` turns outputs into classes. The outputs are also scores of the classes, unless the user's own function
-        `predict` interprets them. `numbers` are predictions of real values.
+        A classifier has a `rule` that turns its outputs into predicted classes. `scores` are outputs that rate each
+        class, and `numbers` are predictions of real values.
         """
         kinds = []
         if self.rule is not None:
             kinds.append("classes")
-            if self.rule.predict is None:
+            # Outputs that the user's own function must interpret need not be scores.
+            has_custom_predict = self.rule.predict is not None
+            if not has_custom_predict:
                 kinds.append("scores")
         if self.predicts_numbers:
             kinds.append("numbers")
@@ -161,11 +163,13 @@ class Answers:
         outputs, labels = prepare_for_scores(outcome.outputs, outcome.labels)
         predicts_classes = self._task.rule is not None
         keeps_predictions = predicts_classes or self._with_outputs
+        # Only a tensor with axes can have a label for each record. A custom step may return no labels at all.
         if keeps_predictions and _has_axes(labels):
             self._keep_answers(outputs, labels)
+        self._add_loss(float(outcome.loss), weight=float(outcome.count), labels=labels)
 
-        loss = float(outcome.loss)
-        weight = float(outcome.count)
+    def _add_loss(self, loss: float, weight: float, labels: Any) -> None:
+        """Add the loss of a batch to the weighted mean, unless the batch has no weight or no label."""
         # The mean over no label is nan in torch. Such a batch has no loss, but its model has not diverged.
         is_undefined = math.isnan(loss) and self._task.has_no_label(labels)
         if weight and not is_undefined:
@@ -187,20 +191,23 @@ class Answers:
         return self._weighted_loss_sum / self._total_weight if self._total_weight else 0.0
 
     def predictions(self) -> Predictions:
-        """Return the outputs, labels, predicted classes and losses of all batches together.
-
-        If the task has classes, its `rule` also turns the outputs into a score for each class. If no labels were kept,
-        one dummy record carries the loss.
-        """
+        """Return the outputs, labels, predicted classes, scores of the classes, and losses of all batches together."""
+        # If no labels were kept, one dummy record carries the loss.
         labels = _joined(self._labels) if self._labels else torch.zeros(1)
         outputs = _joined(self._outputs) if self._outputs else None
-        rule = self._task.rule
-        scores = None if rule is None or outputs is None else rule.scores(outputs, labels)
-        # Only the mean loss is known, so every record gets it, with an equal share of the total weight.
-        losses = torch.full((len(labels),), self.loss, dtype=torch.float64)
-        weights = torch.full_like(losses, self._total_weight / max(len(labels), 1))
-        classes = _joined(self._predicted_classes) if self._predicted_classes else None
-        return Predictions(outputs, labels, classes, scores, losses, weights)
+        classification_rule = self._task.rule
+        scores = None
+        if classification_rule is not None and outputs is not None:
+            scores = classification_rule.scores(outputs, labels)
+        losses, weights = self._equal_losses_and_weights(n_records=len(labels))
+        predicted_classes = _joined(self._predicted_classes) if self._predicted_classes else None
+        return Predictions(outputs, labels, predicted_classes, scores, losses, weights)
+
+    def _equal_losses_and_weights(self, n_records: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """Give each record the mean loss, which alone is known, and an equal share of the total weight."""
+        losses = torch.full((n_records,), self.loss, dtype=torch.float64)
+        weights = torch.full_like(losses, self._total_weight / max(n_records, 1))
+        return losses, weights
 
 
 def _has_axes(value: Any) -> bool:
