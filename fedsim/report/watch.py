@@ -118,7 +118,7 @@ class Watch:
             self._folder_snapshot = NO_RESULTS
             self._statuses = None
 
-    def _details(self, outcome: Answer, statuses: list[str]) -> str:
+    def _details(self, study_answer: Answer, statuses: list[str]) -> str:
         """Return the HTML of the page's details, which is slow to write.
 
         The HTML that `_update` stored last time is reused if the runs had the same statuses then. Once all runs have
@@ -127,7 +127,7 @@ class Watch:
         has_ended = all(status in ENDED_STATUSES for status in statuses)
         if statuses == self._statuses and not has_ended:
             return self._details_html
-        return details_of(outcome, with_figures=has_ended)
+        return details_of(study_answer, with_figures=has_ended)
 
     def _cached_run(self, run: Result) -> Result:
         """Return the cached result of a run if its files are unchanged, and otherwise cache and return `run`."""

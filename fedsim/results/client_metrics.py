@@ -22,28 +22,31 @@ HELD_OUT = "held out "  # prefix of the arrays with the numbers of the clients' 
 
 
 def write_clients(folder: Path, columns: Mapping[str, NDArray[Any]], data: Any = None) -> None:
-    """Write the final metrics of each client, `[n]` each, and the indices of its held-out records in `data`.
+    """Write the final metrics of the n clients, and the indices of their held-out records in the original data set.
 
-    The indices refer to the data set before any records were removed (`data.places` has their new indices). Those of
-    all clients are concatenated, and the array "ends" `[n + 1]` delimits the part of each client.
+    `data` may have removed records and renumbered the rest, which is undone here. The indices of all clients are
+    concatenated: client i has those from `ends[i]` to `ends[i + 1]`.
     """
     arrays = dict(columns)
-    for split, parts in (("test", "own_tests"), ("validation", "own_validation")):
-        if len(getattr(data, parts, ())):
-            lists = RecordLists.of(getattr(data, parts))
-            arrays[f"{HELD_OUT}{split}"] = _original_indices(lists.records, data.places)
-            arrays[f"{HELD_OUT}{split} ends"] = lists.ends
+    for split, attribute_name in (("test", "own_tests"), ("validation", "own_validation")):
+        if len(getattr(data, attribute_name, ())):
+            records_of_clients = RecordLists.of(getattr(data, attribute_name))
+            arrays[f"{HELD_OUT}{split}"] = _original_indices(records_of_clients.records, data.places)
+            arrays[f"{HELD_OUT}{split} ends"] = records_of_clients.ends
     with whole(folder / CLIENTS) as file:
         np.savez_compressed(file, **arrays)  # type: ignore[arg-type]
 
 
-def _original_indices(records: NDArray[np.int64], places: NDArray[np.int64] | None) -> NDArray[np.int64]:
-    """Return the numbers that records had before some were removed. `places` has the new number of each, or -1."""
-    if places is None:
-        return records
-    old_numbers = np.flatnonzero(places >= 0)
-    old_by_new = old_numbers[np.argsort(places[old_numbers])]
-    return old_by_new[records]
+def _original_indices(new_indices: NDArray[np.int64], new_by_old: NDArray[np.int64] | None) -> NDArray[np.int64]:
+    """Return the indices that records had before some were removed from the data set.
+
+    `new_by_old` is -1 for a removed record. It is None if the records were not renumbered.
+    """
+    if new_by_old is None:
+        return new_indices
+    kept_old_indices = np.flatnonzero(new_by_old >= 0)
+    old_by_new = kept_old_indices[np.argsort(new_by_old[kept_old_indices])]
+    return old_by_new[new_indices]
 
 
 def held_out_arrays(folder: Path) -> dict[str, NDArray[np.int64]]:

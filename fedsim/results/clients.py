@@ -32,8 +32,8 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
 
     Args:
         folders: of runs and studies, with a variant of `algorithm.kind: local_only`.
-        metric: one of each client's own held-out records. The default is that of `select`, else `own_test_accuracy`,
-            else `own_test_loss`.
+        metric: a metric that each client measures on its own held-out records. The default is that of `select`, else
+            `own_test_accuracy`, else `own_test_loss`.
 
     Returns:
         A frame with a row for each client.
@@ -65,9 +65,30 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     values = {name: _values_by_seed(tables, metric_name) for name, tables in client_tables.items()}
 
     # Compare each variant with its baseline.
-    columns: dict[str, Any] = {"records": first_table["records"], "tests": first_table["tests"]}
+    record_counts: dict[str, Any] = {"records": first_table["records"], "tests": first_table["tests"]}
     baseline_of = _baselines(finished, algorithms, default_baseline)
     sizes = _sample_sizes(finished[default_baseline][0], metric_name)
+    columns, benefits = _compare_with_baselines(values, baseline_of, finished, metric_name, n_held_out=sizes)
+    frame = pd.DataFrame(record_counts | columns, index=first_table.index)
+    frame.attrs = {"metric": metric_name, "alone": default_baseline, "baselines": baseline_of, "benefits": benefits}
+    conclusions = [_conclusion(name, count, len(frame), baseline_of[name]) for name, count in benefits.items()]
+    frame.attrs["notes"] = [*_caveats(runs_by_variant, metric_name), *conclusions]
+    return frame
+
+
+def _compare_with_baselines(
+    values: Mapping[str, Mapping[int, Values]],
+    baseline_of: Mapping[str, str],
+    runs_by_variant: Lines,
+    metric: str,
+    n_held_out: NDArray[np.int64],
+) -> tuple[dict[str, Any], dict[str, dict[str, int]]]:
+    """Return the columns of all variants, and for each federated variant the counts of clients that gain or lose.
+
+    `values` has the clients' metric by variant and seed. A variant's columns are its mean over the seeds, its mean
+    difference to its baseline (`NAME_vs`), and the standard error of that difference.
+    """
+    columns: dict[str, Any] = {}
     benefits = {}
     for name, values_by_seed in values.items():
         columns[name] = np.mean(list(values_by_seed.values()), axis=0)
@@ -79,16 +100,12 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         mean_difference, error = _mean_with_error(np.stack(differences))
         columns[f"{name}_vs"] = mean_difference
         columns[f"{name}_vs_error"] = error
-        is_federated = algorithms[name] not in (ALONE, CENTRAL)
+        runs = runs_by_variant[name]
+        is_federated = runs[0].facts.get("algorithm") not in (ALONE, CENTRAL)
         if is_federated:
-            gain = mean_difference if is_maximised(finished[name], metric_name) else -mean_difference
-            benefits[name] = _count_benefits(metric_name, gain, error, sizes, n_seeds=len(differences))
-
-    frame = pd.DataFrame(columns, index=first_table.index)
-    frame.attrs = {"metric": metric_name, "alone": default_baseline, "baselines": baseline_of, "benefits": benefits}
-    conclusions = [_conclusion(name, count, len(frame), baseline_of[name]) for name, count in benefits.items()]
-    frame.attrs["notes"] = [*_caveats(runs_by_variant, metric_name), *conclusions]
-    return frame
+            gain = mean_difference if is_maximised(runs, metric) else -mean_difference
+            benefits[name] = _count_benefits(metric, gain, error, n_held_out, n_seeds=len(differences))
+    return columns, benefits
 
 
 def _differences_on_common_seeds(variant: Mapping[int, Values], baseline: Mapping[int, Values]) -> list[Values]:
@@ -139,8 +156,8 @@ def _caveats(groups: Lines, metric: str) -> list[str]:
             "the held-out records of a client differ between the runs, so a row may mix different clients. Set"
             " problem.partition.seed, so that a client has the same records in all runs"
         )
-    # `_count_benefits` allows for the chance in the choice of held-out records only for accuracies. For other metrics,
-    # its margin only covers the variation between seeds.
+    # The error margin of an accuracy includes the sampling error of the held-out records. That of any other metric
+    # only includes the variation between seeds.
     if not metric.endswith("accuracy"):
         notes.append(f"for {metric}, chance only covers the seeds, and not the choice of the held-out records")
     return notes
@@ -165,12 +182,13 @@ def _mean_with_error(differences: Values) -> tuple[Values, Values]:
 
 
 def _client_metric(metric: str | None, clients: pd.DataFrame, results: Sequence[Any]) -> str:
-    """Return the metric to compare, by default that of the study's question."""
-    recorded = [name for name in clients.columns if name not in ("records", "tests")]
-    asked = stated_question(results)
-    if metric is None and asked and asked.metric in recorded:
-        metric = asked.metric
-    return _checked_metric(metric, recorded)
+    """Return the metric to compare, by default the one by which the study ranks its variants."""
+    record_count_columns = ("records", "tests")
+    recorded_metrics = [name for name in clients.columns if name not in record_count_columns]
+    study_criterion = stated_question(results)
+    if metric is None and study_criterion and study_criterion.metric in recorded_metrics:
+        metric = study_criterion.metric
+    return _checked_metric(metric, recorded_metrics)
 
 
 def _first_local_variant(kinds: Mapping[str, Any]) -> str:
@@ -225,6 +243,7 @@ def _margin_of_chance(
     # If d more of m test records are correct, the standard error of d is about sqrt(d). That of the difference in
     # accuracy, d / m, is then `sqrt(d) / m = sqrt(difference / m)`. The margin is `N_STANDARD_ERRORS` standard errors.
     margin_of_records = N_STANDARD_ERRORS * np.sqrt(np.abs(difference) / np.maximum(n_held_out, 1))
+    # With one seed, an accuracy still has the margin of its records, so the unknown part counts as 0.
     return np.hypot(np.nan_to_num(margin_of_seeds), margin_of_records)
 
 
@@ -239,14 +258,14 @@ def _refuse_other_clients(first: pd.DataFrame, by_seed: Mapping[str, Mapping[int
                 )
 
 
-def _conclusion(name: str, count: Mapping[str, int], clients: int, alone: str) -> str:
-    if count["seeds"] > 1:
-        seeds = f"{count['seeds']} seeds"
-    else:
-        seeds = "a single seed"
+def _conclusion(name: str, counts: Mapping[str, int], n_clients: int, baseline_name: str) -> str:
+    """Say how many clients do better and worse in a variant than in its baseline, where they train alone."""
+    n_seeds = counts["seeds"]
+    n_undecided = counts["open"]
+    seeds = f"{n_seeds} seeds" if n_seeds > 1 else "a single seed"
     return (
-        f"{name}: {count['gain']} of {clients} clients benefit, compared with {alone}; {count['lose']} do worse; for"
-        f" {count['open']}, the difference may be due to chance ({seeds})"
+        f"{name}: {counts['gain']} of {n_clients} clients benefit, compared with {baseline_name};"
+        f" {counts['lose']} do worse; for {n_undecided}, the difference may be due to chance ({seeds})"
     )
 
 
@@ -269,11 +288,13 @@ def written(frame: pd.DataFrame, format: str = "markdown") -> str:
 
 def _headings(frame: pd.DataFrame) -> list[str]:
     """Return the headings of the table of clients. A variant is followed by its difference from its baseline."""
-    headings = ["client", "records", "tests"]
-    for name, baseline in frame.attrs["baselines"].items():
-        headings.append(name)
-        if f"{name}_vs" in frame.columns:
-            headings.append(f"{name} - {baseline}")
+    headings = ["client", "records", "tests"]  # The last two count the records for training and for tests.
+    baseline_by_variant = frame.attrs["baselines"]
+    for variant, baseline in baseline_by_variant.items():
+        headings.append(variant)
+        has_difference_column = f"{variant}_vs" in frame.columns
+        if has_difference_column:
+            headings.append(f"{variant} - {baseline}")
     return headings
 
 

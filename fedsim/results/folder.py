@@ -67,6 +67,7 @@ class RunFolder:
             file.write(scenario.to_yaml().encode())
             file.flush()
             os.fsync(file.fileno())
+            # `whole` writes to a temporary file, and renames it when this block ends. `run.json` must come before.
             self.write_run({"status": "waiting", **scenario.identity(), **scenario.resume_fingerprints(), **facts})
 
     def finish_pending(self) -> None:
@@ -91,13 +92,17 @@ class RunFolder:
         return read_facts(file, ("status",))
 
     def save_checkpoint(self, arrays: dict[str, np.ndarray], facts: dict[str, Any]) -> None:
-        """Write a new checkpoint. It becomes valid when its manifest is renamed. The previous checkpoint is kept."""
+        """Write a new checkpoint, and keep the previous one.
+
+        The arrays are written first. The checkpoint only becomes valid when the manifest, which lists the checkpoints,
+        is replaced in one atomic step.
+        """
         root = self.path / CHECKPOINT
         root.mkdir(exist_ok=True)
-        existing = self.checkpoints()
-        number = _unused_number(root, existing)
+        newest_first = self.checkpoints()
+        number = _unused_number(root, newest_first)
         # At most one old checkpoint is kept: the one that the run was just resumed from, or else the newest.
-        previous = self._resumed_from or next(iter(existing), None)
+        previous = self._resumed_from or next(iter(newest_first), None)
         # Arrays that only grow are appended to the files of the previous checkpoint, which its entry "grown" lists.
         appendable_files = previous.get("grown", {}) if previous else {}
         file_names_and_hashes = _write_arrays(root, number, arrays, appendable_files)
@@ -163,8 +168,10 @@ class RunFolder:
         if not manifest.exists():
             return []
         try:
-            facts = json.loads(manifest.read_text(encoding="utf-8"))
-            entries = [facts, *facts.pop("before", [])]
+            # The manifest is the entry of the newest checkpoint, with a list of the older ones under "before".
+            newest = json.loads(manifest.read_text(encoding="utf-8"))
+            older = newest.pop("before", [])
+            entries = [newest, *older]
             if all(map(_is_valid_entry, entries)):
                 return entries
         except (ValueError, KeyError, TypeError, AttributeError):
@@ -176,7 +183,8 @@ def _manifest_entries(newest: dict[str, Any], previous: Mapping[str, Any] | None
     """Return the descriptions of the checkpoints that a manifest lists, the newest first."""
     if previous is None:
         return [newest]
-    # The manifest stores "parameters" only once. Both checkpoints have the same, and there may be one per client.
+    # "parameters" are the algorithm's settings. They are equal in both checkpoints, and can be large if they have a
+    # value for each client. So only the newest entry keeps them.
     return [newest, {name: fact for name, fact in previous.items() if name != "parameters"}]
 
 

@@ -77,9 +77,13 @@ class Frames:
         known = errors[np.isfinite(errors)]
         if not len(known):
             return 0.0, 1.0
-        start = next(frame[np.isfinite(frame)].max() for frame in errors if np.isfinite(frame).any())
+        first_frame = next(frame for frame in errors if np.isfinite(frame).any())
+        initial_log_error = first_frame[np.isfinite(first_frame)].max()
+        lowest_without_outliers = float(np.quantile(known, 0.005))
         # The scale spans at most 24 decades below the largest error of the start, and 6 above it.
-        return max(float(np.quantile(known, 0.005)), start - 24), min(known.max(), start + 6)
+        low = max(lowest_without_outliers, initial_log_error - 24)
+        high = min(known.max(), initial_log_error + 6)
+        return low, high
 
 
 def read_frames(folder: Path) -> Frames | None:

@@ -24,7 +24,7 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
     """Write arrays to files in a folder, and return the facts that `load` needs, by name.
 
     If an array begins with the values of the previous checkpoint, only the rest is appended to its file. The previous
-    checkpoint stays valid, since it contains the length of its part.
+    checkpoint stays valid, since its facts say how many bytes of the file belong to it.
 
     Args:
         root: the folder.
@@ -36,14 +36,15 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
 
     facts: Facts = {}
     for name, array in arrays.items():
-        content = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+        content = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data  # the array's raw bytes
         old = before.get(name)
         sha256, extends_old = _hash_and_compare(content, old)
         if old is not None and extends_old:
             file = root / old["file"]
             bytes_in_file = _size(old) if file.exists() else 0
         else:
-            file = root / f"grown-{number:08d}-{name.rpartition('.')[2]}.bin"
+            _, _, short_name = name.rpartition(".")  # "values" for "cluster.record.values"
+            file = root / f"grown-{number:08d}-{short_name}.bin"
             bytes_in_file = 0
         _write_rest(file, content, bytes_in_file)
         facts[name] = {"file": file.name, "type": array.dtype.str, "shape": array.shape, "sha256": sha256}

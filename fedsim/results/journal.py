@@ -41,9 +41,10 @@ class Journal:
     """
 
     def __init__(self, root: Path, scenario: Scenario, again: bool, inputs: Mapping[str, str]) -> None:
-        """Create and lock the folder of a run, and write its first files.
+        """Create and lock the folder of a run. For a new run, write `scenario.yaml` and `run.json`.
 
-        With `again`, a resumed run has them already.
+        `again` is true if an interrupted run continues in its folder. `inputs` has the hashes of further inputs, which
+        a checkpoint must match.
         """
         self._inputs = {"scenario": scenario.digest(), **inputs}
         self._files = _create_folder(root)
@@ -55,7 +56,7 @@ class Journal:
         # Checkpoints that the scenario has not asked for are removed at the end. A sweep may have thousands of runs.
         self._drops_checkpoints = scenario.checkpoint is None
         self._folder_lock = _lock_folder(root)
-        is_new_run = not again  # An interrupted run that is started again already has its files.
+        is_new_run = not again
         if is_new_run:
             # Write the first files at once, so that the run can be read and resumed even if this process is killed.
             try:
@@ -179,7 +180,11 @@ class Journal:
 
 
 def note_lost_writer(folder: Path, facts: Mapping[str, Any]) -> None:
-    """Write the status of a run whose rank 0 is lost, if the folder is accessible and has no final status."""
+    """Record the failure of a run in `run.json` from another rank, after rank 0, which normally writes it, has died.
+
+    `facts` has the new status and its details. Nothing is written if the file is not accessible from here, or if the
+    run already has a final status.
+    """
     if (folder / RUN).exists():
         files = RunFolder(folder)
         before = files.read_run()

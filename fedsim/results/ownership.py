@@ -86,7 +86,9 @@ def reason_unsafe(folder: str | Path, plays: bool = False, allowed: Iterable[Cod
         return ""
     links = list(_links(results.folder))
     if plays:
-        unapproved_code = sorted(set(_code(results)) - {name for name, _ in allowed})
+        code_in_folder = set(_code(results))
+        allowed_names = {name for name, _base_folder in allowed}
+        unapproved_code = sorted(code_in_folder - allowed_names)
     else:
         unapproved_code = []
     if links:
@@ -145,20 +147,20 @@ def objects_needed_again(
     """
     from fedsim.scenario.provided_objects import objects_in
 
-    sections_by_variant = objects_of(found)
-    objects_by_variant = {variant: {**given, **variants.get(str(variant), {})} for variant in sections_by_variant}
+    needed_by_variant = objects_of(found)
+    passed_by_variant = {variant: {**given, **variants.get(str(variant), {})} for variant in needed_by_variant}
 
     def lacks_object(variant: str | None) -> bool:
-        passed_sections = objects_in(objects_by_variant[variant], found.folder).names
-        return not set(sections_by_variant[variant]) <= set(passed_sections)
+        passed_sections = objects_in(passed_by_variant[variant], found.folder).names
+        return not set(needed_by_variant[variant]) <= set(passed_sections)
 
-    has_missing = any(map(lacks_object, sections_by_variant))
-    if complaint := _complaint_about_objects(sections_by_variant, given, variants, has_missing):
-        correct_call = resuming(repr(str(found.folder)), sections_by_variant)
+    has_missing = any(map(lacks_object, needed_by_variant))
+    if complaint := _complaint_about_objects(needed_by_variant, given, variants, has_missing):
+        correct_call = resuming(repr(str(found.folder)), needed_by_variant)
         raise InputError(f"{found.folder}: {complaint}. To resume, call {correct_call}")
     return {
-        variant: {section: objects_by_variant[variant][section] for section in sections}
-        for variant, sections in sections_by_variant.items()
+        variant: {section: passed_by_variant[variant][section] for section in sections}
+        for variant, sections in needed_by_variant.items()
     }
 
 
@@ -168,7 +170,11 @@ def _complaint_about_objects(
     by_variant: Mapping[str, Mapping[str, Any]],
     has_missing: bool,
 ) -> str:
-    """Say why the objects that the user passes do not fit the sections that need one. The text is empty if they fit."""
+    """Say why the Python objects that the user passes to resume a run do not fit. The text is empty if they fit.
+
+    `sections_by_variant` has the sections of the scenario that were objects in the original run. `has_missing` says
+    that the user has not passed one of them again.
+    """
     needed = list(dict.fromkeys(section for sections in sections_by_variant.values() for section in sections))
     passed = {*for_all, *(section for objects in by_variant.values() for section in objects)}
     unneeded = passed - set(needed)
@@ -177,7 +183,9 @@ def _complaint_about_objects(
     unknown_variants = by_variant.keys() - set(map(str, sections_by_variant))
     if not (has_missing or unknown_variants):
         return ""
-    return f"{_objects(needed)}, which the folder does not contain" if needed else "no section was an object"
+    if not needed:
+        return "no section was an object"
+    return f"{_objects(needed)}, which the folder does not contain"
 
 
 def resuming(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:
@@ -223,8 +231,10 @@ def _links(folder: Path) -> Iterator[Path]:
 def _code(found: Result | StudyResult) -> Iterator[str]:
     """Yield the texts in a folder's scenarios that look like code: `file.py:name`, `module:name`, apps, commands."""
     if isinstance(found, StudyResult) and "source" in found.facts:
-        source = found.facts["source"]
-        yield from (name for part in ("source", "overrides") for name in _in_sections(source.get(part)))
+        # A study stores how it was started, as `{"source": scenario, "overrides": ...}`.
+        study_arguments = found.facts["source"]
+        yield from _in_sections(study_arguments.get("source"))
+        yield from _in_sections(study_arguments.get("overrides"))
     for run in (*found.runs, *(found.tuning.runs if found.tuning else ())):
         yield from _in_sections(run.settings)
 

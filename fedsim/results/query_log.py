@@ -41,12 +41,15 @@ def write_queries(folder: Path, columns: dict[str, NDArray], layout: Layout) -> 
         in_order = values[order]
         table[name] = pa.array(list(in_order) if in_order.ndim > 1 else in_order)
     with whole(folder / FILE) as file:
-        # This mark tells readers that `x` needs no conversion. Files of earlier versions lack it.
-        pq.write_table(pa.table(table, metadata={UNITS_KEY: "of the user"}), file)
+        # Earlier versions wrote `x` relative to the search box. This entry tells readers not to convert it from there.
+        in_user_coordinates = {UNITS_KEY: "of the user"}
+        pq.write_table(pa.table(table, metadata=in_user_coordinates), file)
 
 
 def read_queries(folder: Path) -> pd.DataFrame:
-    """Return the log as a data frame: node, number, round, value, and for short points x in the user's units.
+    """Return the log of function evaluations as a data frame with the columns node, number, round and value.
+
+    `number` counts the evaluations of a node. In low dimensions, the column x has the point in the user's units.
 
     Raises:
         InputError: the run has no log, because its problem is not a black box.
@@ -57,7 +60,8 @@ def read_queries(folder: Path) -> pd.DataFrame:
         raise InputError(f"{folder}: this run has no log of function values, because its problem is not a black box")
     table = pq.read_table(folder / FILE)
     log = table.to_pandas()
-    # Logs without this metadata are from earlier versions, which saved the points relative to the box.
-    if "x" in log and len(log) and UNITS_KEY.encode() not in (table.schema.metadata or {}):
+    metadata = table.schema.metadata or {}
+    is_of_earlier_version = UNITS_KEY.encode() not in metadata  # Those saved the points relative to the search box.
+    if "x" in log and len(log) and is_of_earlier_version:
         log["x"] = list(from_unit_box(folder, np.stack(log["x"].to_list())))
     return log

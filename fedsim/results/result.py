@@ -89,7 +89,7 @@ class Result(_Folder):
         """
         frame = self._table.to_pandas(use_threads=False)
         # Columns such as `gradients_per_node` are not in the file, and only exist once `has` was asked for them.
-        # Before this frame exists, `has` stores them in `_arrays`. Afterwards, it adds them to the frame.
+        # Until this property is first read and cached, `has` stores them in `_arrays`, so they are copied from there.
         derived_names = [name for name in self._arrays if name not in frame]
         for name in derived_names:
             frame[name] = self._arrays[name]
@@ -134,16 +134,19 @@ class Result(_Folder):
 
         Derived columns are `tokens`, and counts per node such as `gradients_per_node`.
         """
+        if column not in self._columns:
+            self._add_if_derivable(column)
+        return column in self._columns
+
+    def _add_if_derivable(self, column: str) -> None:
+        """Add a missing column if it is a recorded count divided by the number of nodes, or the number of tokens."""
         columns = self._columns
-        if column not in columns:
-            total_name = count_of(str(column))  # `gradients` for `gradients_per_node`, or None
-            if total_name in columns:
-                columns[column] = columns[total_name] / self.facts["topology"]["n"]
-        lacks_tokens = column == "tokens" and "tokens" not in columns
-        if lacks_tokens and "tokens" in self.facts.get("problem", ()):
+        total_name = count_of(str(column))  # `gradients` for `gradients_per_node`, or None
+        if total_name in columns:
+            columns[column] = columns[total_name] / self.facts["topology"]["n"]
+        elif column == "tokens" and "tokens" in self.facts.get("problem", ()):
             tokens_per_sample = self.facts["problem"]["tokens"]
             columns["tokens"] = columns["samples"] * tokens_per_sample
-        return column in columns
 
     @property
     def status(self) -> str:
@@ -153,13 +156,15 @@ class Result(_Folder):
         the process of an active run on this host no longer exists, the run counts as interrupted.
         """
         status = self.facts["status"]
-        is_here = status == "running" and self.facts.get("machine", {}).get("host") == platform.node()
-        if is_here and is_abandoned(self.folder):
-            # The run may also have ended normally since its facts were cached. It is then not interrupted. The result
-            # stays "running" in that case, in agreement with the cached `facts`, which lack the final entries.
-            latest = RunFolder(self.folder).read_run()["status"]
-            return "interrupted" if latest == "running" else status
-        return status
+        if status != "running":
+            return status
+        is_on_this_host = self.facts.get("machine", {}).get("host") == platform.node()
+        has_lost_process = is_on_this_host and is_abandoned(self.folder)
+        if not has_lost_process:
+            return "running"
+        # A run that has ended normally in the meantime stays "running", since the cached `facts` lack its results.
+        has_ended_since_caching = RunFolder(self.folder).read_run()["status"] != "running"
+        return "running" if has_ended_since_caching else "interrupted"
 
     @property
     def outcome(self) -> str:
@@ -384,19 +389,20 @@ class Subset(StudyResult):
 def with_runs(
     result: Result | StudyResult, choose: Callable[[Result], Result] = lambda run: run
 ) -> Result | StudyResult:
-    """Return a view of a result that keeps all its runs and tuning runs, so that their files are read only once.
+    """Return the same result with cached runs and tuning runs, so that their files are read only once.
 
-    `choose` maps each run to the object that is kept: the run itself, or a cached one that has already read its files.
+    `choose` may replace each run by an equal one that has already read its files. No run is left out.
     """
     if isinstance(result, Result):
         return choose(result)
 
-    def keeping_all_runs(study: StudyResult, tuning: StudyResult | None = None) -> Subset:
+    def with_cached_runs(study: StudyResult, tuning: StudyResult | None = None) -> Subset:
         # A `Subset` is a study with a fixed list of runs. Here, none is left out.
         return Subset(study.folder, chosen=tuple(map(choose, study.runs)), whole=study, tuned_by=tuning)
 
     tuning = result.tuning
-    return keeping_all_runs(result, keeping_all_runs(tuning) if tuning else None)
+    cached_tuning = with_cached_runs(tuning) if tuning else None
+    return with_cached_runs(result, cached_tuning)
 
 
 Folder = str | os.PathLike[str]

@@ -74,10 +74,11 @@ def _seconds_between_checkpoints(minutes: float | None, every: float) -> float:
 
 
 def _next_multiple(every: float, now: float) -> float:
-    """Return the first multiple of `every` after `now`; the quotient may be rounded to either side of a multiple."""
+    """Return the first multiple of `every` after `now`."""
     if every == math.inf:
         return math.inf
     count = math.floor(now / every) + 1
     if count * every > now:
         return count * every
+    # `now / every` was rounded to just below a whole number, which made `count` one too small.
     return (count + 1) * every

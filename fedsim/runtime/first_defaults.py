@@ -31,14 +31,14 @@ def _is_lead_with_changed_defaults(scenario: Sections, facts: Sections) -> bool:
 
 
 def _is_gossip_method_with_coarse_compressor(scenario: Sections, facts: Sections) -> bool:
-    """Return whether an old run of CHOCO-SGD, BEER or CDProxSGT has a compressor whose defaults have changed.
+    """Return whether a run of CHOCO-SGD, BEER or CDProxSGT uses a compressor with a high variance (a coarse one).
 
-    omega is the relative variance of an unbiased compressor. Above a threshold, which is lower for `random_k`, these
-    methods scale the compressor down, which version 0.1.0 did not do.
+    These methods now scale such a compressor down, which version 0.1.0 did not do. The run's constants named "omega..."
+    give the relative variance. The threshold is lower for `random_k`.
     """
     algorithm = scenario["algorithm"]
     if algorithm["kind"] not in ("choco_sgd", "beer", "cdproxsgt"):
         return False
-    omegas = [constant["value"] for constant in facts["constants"] if constant["name"].startswith("omega")]
-    threshold = 0.65 if algorithm["compress"]["kind"] == "random_k" else 1.6
-    return max(omegas, default=0.0) > threshold
+    relative_variances = [constant["value"] for constant in facts["constants"] if constant["name"].startswith("omega")]
+    max_unscaled_variance = 0.65 if algorithm["compress"]["kind"] == "random_k" else 1.6
+    return max(relative_variances, default=0.0) > max_unscaled_variance

@@ -162,12 +162,17 @@ def quartiles(values: Sequence[float]) -> tuple[float, float, float]:
         return tuple(np.quantile(values, [0.25, 0.5, 0.75], method="nearest").tolist())
     # This is `np.quantile`, bit for bit, whose overhead would dominate the tables of a large study.
     ordered = sorted(values)
-    ends = []
-    for quarter in (1, 2, 3):
-        place, share = divmod((len(values) - 1) * quarter / 4, 1)
-        low, high = ordered[int(place) : int(place) + 2]
-        ends.append(low + (high - low) * share if share < 0.5 else high - (high - low) * (1 - share))
-    return ends[0], ends[1], ends[2]
+    return _quartile(ordered, 1), _quartile(ordered, 2), _quartile(ordered, 3)
+
+
+def _quartile(ordered: Sequence[float], quarter: int) -> float:
+    """Return the first, second or third quartile of sorted values, by linear interpolation."""
+    index, fraction = divmod((len(ordered) - 1) * quarter / 4, 1)
+    low, high = ordered[int(index) : int(index) + 2]
+    # Like numpy, start from the nearer of the two values.
+    if fraction < 0.5:
+        return low + (high - low) * fraction
+    return high - (high - low) * (1 - fraction)
 
 
 def final_value(runs: Sequence[Result], column: str) -> Spread:
@@ -236,22 +241,23 @@ def grid_edges_by_variant(result: Result | StudyResult) -> dict[str, list[str]]:
 def edge_notes(result: Result | StudyResult) -> list[str]:
     """Return footnotes on the tuned variants whose best parameters may lie outside those that were tried.
 
-    Each note begins with the dagger (`EDGE_MARK`) that marks these variants in tables and figures. If a study reports
-    several values of an axis, each method has one note for all of them.
+    Either a selected value is at an edge of the tried range, or a search had not converged ("unsettled"). Each note
+    begins with the dagger that marks the variant in tables. A method that was tuned once for each panel, such as `n =
+    8` and `n = 16`, lists these titles in one note.
     """
     space = "range" if result.facts.get("select", {}).get("trials") else "grid"
     notes = []
-    unsettled = []
-    for doubt, panel_titles in _panels_by_doubt(result).items():
-        label = f"{doubt.method} ({'; '.join(panel_titles)})" if any(panel_titles) else doubt.method
+    unconverged = []
+    for reasons, panel_titles in _panels_by_doubt(result).items():
+        label = f"{reasons.method} ({'; '.join(panel_titles)})" if any(panel_titles) else reasons.method
         # The searches that had not settled share one note, at the end.
-        if doubt.is_unsettled:
-            unsettled.append(label)
-        if doubt.edges:
-            notes.append(f"{EDGE_MARK} {label}: {', '.join(doubt.edges)} of its {space}; the best may lie beyond")
-    if unsettled:
+        if reasons.is_unsettled:
+            unconverged.append(label)
+        if reasons.edges:
+            notes.append(f"{EDGE_MARK} {label}: {', '.join(reasons.edges)} of its {space}; the best may lie beyond")
+    if unconverged:
         notes.append(
-            f"{EDGE_MARK} {', '.join(unsettled)}: {UNSETTLED_CAVEAT}; more select.trials may find a better cell"
+            f"{EDGE_MARK} {', '.join(unconverged)}: {UNSETTLED_CAVEAT}; more select.trials may find a better cell"
         )
     return notes
 
@@ -271,10 +277,10 @@ class _TuningDoubt(NamedTuple):
 
 
 def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[str]]:
-    """Return each doubt about a method's tuning, with the titles of the panels in which it arises.
+    """Return the titles of the panels in which a method may have better parameters, by method and reasons.
 
-    A study may tune a method separately for several values of a key. Each value has a panel, with a title such as
-    `n = 8`. Without such a key, the only title is empty.
+    A reason is that a best value lies at an edge of the searched range, or that the search had not converged
+    ("unsettled"). A study may tune a method once for each panel, such as `n = 8`. Otherwise, the only title is empty.
     """
     reported_as = {run.variant: run.facts.get("reported_as") for run in result.runs}
     panel_titles: dict[_TuningDoubt, list[str]] = {}
@@ -287,11 +293,16 @@ def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[st
 
 
 def tie_note(choice: dict[str, Any]) -> str:
-    """Return a note on cells that were as good as the selected one, and on what decided between them, if any."""
-    ties = [", ".join(f"{key}={value}" for key, value in cell.items()) for cell in choice.get("ties", ())]
-    if not ties:
+    """Return a note on the parameters that were as good as those that a tuning selected, or an empty text.
+
+    An example is `SGD: step=0.1; step=0.2 gave the same value; mean over seeds decided`.
+    """
+    tied_parameters = choice.get("ties", ())
+    tie_texts = [", ".join(f"{key}={value}" for key, value in parameters.items()) for parameters in tied_parameters]
+    if not tie_texts:
         return ""
-    return f"{choice['variant']}: {'; '.join(ties)} gave the same value; {choice['decided']} decided"
+    tie_breaker = choice["decided"]
+    return f"{choice['variant']}: {'; '.join(tie_texts)} gave the same value; {tie_breaker} decided"
 
 
 def default_goal(runs: list[Result], metric: str) -> float | None:
@@ -318,10 +329,10 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
 
 
 def _error_goal(runs: list[Result], metric: str, best_start: float, worst_end: float) -> float | None:
-    """Round the worst final error up to a goal. Return None unless this error is positive and finite.
+    """Round `worst_end`, the largest final error, up to a goal. Return None unless it is positive and finite.
 
-    The goal is a power of ten above the floating-point noise of the runs. If a run already starts at or below this
-    power, the error is rounded up to two significant digits instead.
+    The goal is the next power of ten that covers both this error and the runs' floating-point noise. It must lie below
+    `best_start`, the smallest initial error. If it does not, the error is rounded up to two significant digits instead.
     """
     if not 0 < worst_end < np.inf:
         return None

@@ -53,12 +53,7 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
     if by is None:
         return {"": _runs_by_name(all_variants)}
     if by == FOLDER:
-        titles = path_titles([result.folder for result in results])
-        groups = {
-            titles[result.folder]: [variant for variant in all_variants if variant.source is result]
-            for result in results
-        }
-        return _named_groups(groups)
+        return _by_folder(results, all_variants)
     # A study may name a key by which its results are split (`reported_axis`). Each run then records the title of its
     # group and its method under "reported_as".
     if by == reported_axis(results) and all("reported_as" in variant.runs[0].facts for variant in all_variants):
@@ -66,21 +61,30 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
     return _by_key(command, all_variants, by)
 
 
+def _by_folder(results: Sequence[Result | StudyResult], all_variants: Sequence[_Variant]) -> dict[str, Lines]:
+    """Group variants by the folder of their result, and return `{title: {variant: runs}}`."""
+    titles = path_titles([result.folder for result in results])
+    groups = {
+        titles[result.folder]: [variant for variant in all_variants if variant.source is result] for result in results
+    }
+    return _named_groups(groups)
+
+
 def _by_key(command: str, all_variants: Sequence[_Variant], by: str) -> dict[str, Lines]:
     """Group variants by the value of the scenario key `by`, and return `{title: {variant: runs}}`.
 
-    The key may be a section of the scenario, so each run has a dictionary of settings.
+    The key may be a section of the scenario, so each run has a dictionary of settings. An error begins with `command`.
     """
-    settings_by_run = {run.folder: value_of(run, by) for variant in all_variants for run in variant.runs}
-    if not any(settings_by_run.values()):
+    settings_by_folder = {run.folder: value_of(run, by) for variant in all_variants for run in variant.runs}
+    if not any(settings_by_folder.values()):
         raise _unknown_key(command, all_variants, by)
-    title_by_run = _titles(by, settings_by_run)
-    groups = _split_by_title(all_variants, title_by_run)
+    title_by_folder = _titles(by, settings_by_folder)
+    groups = _split_by_title(all_variants, title_by_folder)
     # The names of the variants need not repeat the values that the title of their group shows.
-    values_by_title = {
-        title_by_run[folder]: [*map(_text, settings.values())] for folder, settings in settings_by_run.items()
+    values_shown_in_title = {
+        title_by_folder[folder]: [*map(_text, settings.values())] for folder, settings in settings_by_folder.items()
     }
-    return _named_groups(_shorten_names(groups, values_by_title))
+    return _named_groups(_shorten_names(groups, values_shown_in_title))
 
 
 def _unknown_key(command: str, all_variants: Sequence[_Variant], by: str) -> InputError:
@@ -102,16 +106,17 @@ def _split_by_title(all_variants: Sequence[_Variant], title_by_run: Mapping[Path
     return groups
 
 
-def _by_reported_value(lines: Sequence[_Variant]) -> dict[str, Lines]:
+def _by_reported_value(all_variants: Sequence[_Variant]) -> dict[str, Lines]:
     """Group variants as their study reports them, and return `{title: {method: runs}}`.
 
-    A study may report each method for several values of a key. The entry `reported_as` in `run.json` then has the title
-    of the run's value and the name of its method. A tuning run also keeps the tried parameters (its cell) in its name.
+    A run records its group under `reported_as`, for example `{"value": "n = 8", "method": "EXTRA"}`.
     """
     groups: dict[str, list[_Variant]] = {}
-    for line in lines:
-        names = line.runs[0].facts["reported_as"]
-        groups.setdefault(names["value"], []).append(replace(line, name=names["method"] + _cell_of(line)))
+    for variant in all_variants:
+        reported_as = variant.runs[0].facts["reported_as"]
+        title = reported_as["value"]
+        tried_parameters = _cell_of(variant)  # empty, except for the runs of a tuning
+        groups.setdefault(title, []).append(replace(variant, name=reported_as["method"] + tried_parameters))
     return _named_groups(groups)
 
 
@@ -128,10 +133,11 @@ def _named_groups(groups: Mapping[str, Sequence[_Variant]]) -> dict[str, Lines]:
     to a footnote. If one group needs the dagger, all get it, so that the method has one row in a table and one colour
     in a figure.
     """
-    at_any_edge = {line.name for lines in groups.values() for line in lines if line.at_edge}
+    at_any_edge = {variant.name for group in groups.values() for variant in group if variant.at_edge}
     named = {}
-    for title, lines in groups.items():
-        marked = [replace(line, at_edge=line.name in at_any_edge) for line in lines]
+    for title, group in groups.items():
+        marked = [replace(variant, at_edge=variant.name in at_any_edge) for variant in group]
+        # All groups are passed, since a name that occurs twice in any of them adds the folder to every name.
         named[title] = _runs_by_name(marked, groups=[*groups.values()])
     return named
 
@@ -207,12 +213,16 @@ def nested(section: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, A
             yield from nested(value, f"{above}{key}.")
 
 
-def _titles(by: str, values: Mapping[Path, Leaves]) -> dict[Path, str]:
-    """Return a title for each run from the settings that differ between the runs, or from all if none differs."""
-    names = list(dict.fromkeys(name for leaves in values.values() for name in leaves))
-    differing = [name for name in names if len({repr(leaves.get(name)) for leaves in values.values()}) > 1]
-    shown = differing or names
-    return {folder: _title(leaves, shown) or f"no {by}" for folder, leaves in values.items()}
+def _titles(grouping_key: str, settings_by_folder: Mapping[Path, Leaves]) -> dict[Path, str]:
+    """Return a title for each run's folder from the settings that differ between the runs, or from all if none does.
+
+    The settings are those under `grouping_key`, such as `topology`. A run without them gets the title "no topology".
+    """
+    all_settings = settings_by_folder.values()
+    keys = list(dict.fromkeys(key for settings in all_settings for key in settings))
+    differing = [key for key in keys if len({repr(settings.get(key)) for settings in all_settings}) > 1]
+    shown = differing or keys
+    return {folder: _title(settings, shown) or f"no {grouping_key}" for folder, settings in settings_by_folder.items()}
 
 
 def _title(settings: Leaves, shown_keys: Sequence[str]) -> str:
@@ -246,10 +256,11 @@ def _shorten_names(
     `EXTRA, n=16` in another group.
     """
     shorter = {}
-    for title, lines in groups.items():
+    for title, group in groups.items():
+        # A part that other groups have too belongs to the method, even if it contains this group's value.
         parts_unique_to_group = _parts_only_in(title, groups)
         redundant = {part for part in parts_unique_to_group if _mentions(part, values_by_title[title])}
-        shorter[title] = [replace(line, name=_without(line.name, redundant)) for line in lines]
+        shorter[title] = [replace(variant, name=_without(variant.name, redundant)) for variant in group]
     return shorter
 
 
@@ -272,10 +283,12 @@ def _mentions(text: str, values: Sequence[str]) -> bool:
 
 
 def _without(name: str, redundant: set[str]) -> str:
-    """Return a name without some of its parts and their separators, unless nothing would remain."""
-    pieces = SEPARATOR.split(name)  # texts, with a separator between two
-    kept_places = [place for place in range(0, len(pieces), 2) if pieces[place] not in redundant]
-    if not kept_places:
+    """Remove parts from a name, unless nothing would remain: `EXTRA, n=8` without `n=8` is `EXTRA`."""
+    pieces = SEPARATOR.split(name)  # such as ["EXTRA", ", ", "n=8"]
+    parts = pieces[::2]
+    separators_before = ["", *pieces[1::2]]
+    kept = [(before, part) for before, part in zip(separators_before, parts, strict=True) if part not in redundant]
+    if not kept:
         return name
-    first, *later = kept_places
-    return pieces[first] + "".join(pieces[place - 1] + pieces[place] for place in later)
+    (_, first_part), *later = kept
+    return first_part + "".join(before + part for before, part in later)

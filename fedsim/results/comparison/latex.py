@@ -98,10 +98,13 @@ def escaped(text: str) -> str:
     """Return LaTeX code that prints a text literally in text mode. Line breaks become spaces."""
     text = unicodedata.normalize("NFC", " ".join(text.split()))
     text = "".join(c if c.isascii() and c not in SPECIAL else _character(c) for c in text)
-    if not re.search(r"--|,,|[?!]`", text):
+    # TeX joins some pairs of characters into one (a ligature), such as two hyphens into a dash.
+    has_ligature = re.search(r"--|,,|[?!]`", text)
+    if not has_ligature:
         return text
-    # Empty braces prevent ligatures, such as a dash for two hyphens.
-    return re.sub(r"(?<=[-,?!'])(?=[-,`'])", "{}", text)
+    # Empty braces separate the pairs. The pattern matches further pairs of punctuation, which are separated too.
+    between_punctuation_marks = r"(?<=[-,?!'])(?=[-,`'])"
+    return re.sub(between_punctuation_marks, "{}", text)
 
 
 def _character(c: str) -> str:
@@ -147,10 +150,10 @@ def _greek(name: str, capital: bool, final: bool) -> str:
 
 
 def tabular(section: Section) -> list[str]:
-    """Return the lines of a table in small type, as narrow as its cells allow."""
-    head = [_lines(lines) for lines in _headings(section)]
+    """Return the LaTeX lines of a table, with headings that are wrapped to the width of their cells."""
+    head = [_stacked_heading(heading_lines) for heading_lines in _headings(section)]
     alignments = "l" + "r" * (len(head) - 1)
-    top = [rf"\begin{{tabular}}{{@{{}}{alignments}@{{}}}}", r"\toprule"]
+    top = [r"\begin{tabular}{@{}" + alignments + "@{}}", r"\toprule"]  # `@{}` removes the outer padding.
     if section.spans:
         top += _spanning_headings(section.spans)
     body = [_row([row_name(name), *_cells(cells)]) for name, *cells in section.rows]
@@ -161,10 +164,12 @@ def _spanning_headings(spans: Sequence[tuple[str, int]]) -> list[str]:
     """Return a row of headings that each span several columns, and a line with the rules below them."""
     column = 2  # LaTeX counts columns from 1, and the first one has the names.
     rules = []
-    for _, width in spans:
-        rules.append(rf"\cmidrule(lr){{{column}-{column + width - 1}}}")
-        column += width
-    headings = [rf"\multicolumn{{{width}}}{{c}}{{{escaped(text)}}}" for text, width in spans]
+    for _, n_columns in spans:
+        last_column = column + n_columns - 1
+        rules.append(rf"\cmidrule(lr){{{column}-{last_column}}}")  # such as \cmidrule(lr){2-4}
+        column += n_columns
+    # The span ("bytes", 3) gives \multicolumn{3}{c}{bytes}.
+    headings = [rf"\multicolumn{{{n_columns}}}{{c}}{{{escaped(text)}}}" for text, n_columns in spans]
     return [_row(["", *headings]), "".join(rules)]
 
 
@@ -181,15 +186,24 @@ def framed(comment: str, lines: Sequence[str]) -> str:
 
 def heading(text: str, width: float, below: Sequence[str] = ()) -> str:
     """Return the heading of a column that is `width` points wide, with further lines of LaTeX `below` it."""
+    latex_lines = [_stacked_heading([line]) for line in _wrapped_heading(text, width)]
+    latex_lines += below
+    if len(latex_lines) < 2:
+        return "".join(latex_lines)
+    return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\{}".join(latex_lines), r"\end{tabular}"])
+
+
+def _wrapped_heading(text: str, width: float) -> list[str]:
+    """Break a text into lines of about `width` points: after commas if possible, and never inside `n = 8`."""
     longest_word = max(map(len, text.split()), default=0)
-    letters = max(int(width / 4.2), longest_word, 8)  # A letter takes about 4.2 points.
-    # A line ends after a comma if possible, and never inside `n = 8`.
-    parts = [text] if len(text) <= letters else re.split(r"(?<=,) ", text.replace(" = ", "\0"))
-    wrapped = [line for part in parts for line in textwrap.wrap(part, letters, break_long_words=False)]
-    lines = [*(_lines([line.replace("\0", " = ")]) for line in wrapped), *below]
-    if len(lines) < 2:
-        return "".join(lines)
-    return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\{}".join(lines), r"\end{tabular}"])
+    letters_per_line = max(int(width / 4.2), longest_word, 8)  # A letter takes about 4.2 points.
+    unbreakable_equals = "\0"  # stands in for " = " while the text is wrapped
+    parts = [text]
+    if len(text) > letters_per_line:
+        space_after_comma = r"(?<=,) "
+        parts = re.split(space_after_comma, text.replace(" = ", unbreakable_equals))
+    lines = [line for part in parts for line in textwrap.wrap(part, letters_per_line, break_long_words=False)]
+    return [line.replace(unbreakable_equals, " = ") for line in lines]
 
 
 def fitted(section: Section) -> Section:
@@ -249,7 +263,7 @@ def _headings(section: Section) -> list[list[str]]:
     return headings
 
 
-def _lines(lines: Sequence[str]) -> str:
+def _stacked_heading(lines: Sequence[str]) -> str:
     if len(lines) == 1:
         return VARIABLE_WITH_VALUE.sub(r"$\1 = \2$", escaped(lines[0]))
     return "".join([r"\begin{tabular}[b]{@{}r@{}}", r"\\".join(map(escaped, lines)), r"\end{tabular}"])

@@ -33,10 +33,10 @@ TERMS = {"gap": "D(p) - OPT", "benefit": "rise: switching benefits", "penalty": 
 
 
 def can_draw(result: Result | StudyResult, metric: str) -> bool:
-    """Return whether this module has a special plot for `metric` that the result has the columns for.
+    """Return whether `metric` has a special plot for experts, and the result has recorded the columns for it.
 
-    There are such plots for the regret, for the Lagrangian (whose terms include the column `benefit`), and for a family
-    of columns with a common prefix, such as `load.0.3` for `load`.
+    The plot of the Lagrangian needs its term `benefit`. A metric with one value for each expert, such as `load`, needs
+    columns such as `load.0.3`.
     """
     columns = result.runs[0].columns
     if metric == "lagrangian":
@@ -120,7 +120,7 @@ def _label_outer_panels(axes: Any, n_panels: int, metric: str) -> None:
             axis.set_ylabel("")
         if is_lowest:
             axis.set_xlabel("round")
-            if metric != "regret":
+            if metric != "regret":  # The regret has a logarithmic axis, which keeps its own ticks.
                 axis.xaxis.set_major_locator(MaxNLocator(5, integer=True))
             axis.tick_params(which="both", labelbottom=True)
     for axis in axes.flat[n_panels:]:
@@ -153,31 +153,34 @@ def _draw_heat_map(axis: Axes, frame: pd.DataFrame) -> Any:
 
 
 def _draw_family(axis: Axes, frame: pd.DataFrame, name: str) -> None:
-    """Plot every column of a family, such as the bias of each expert, against the round."""
-    family = _family(frame, name)
-    shades = np.linspace(0.15, 0.9, max(2, family.shape[1]))
+    """Plot a metric that has one column for each expert, such as the bias, as one line per expert."""
     import matplotlib
 
+    expert_columns = _family(frame, name)
+    shades = np.linspace(0.15, 0.9, max(2, expert_columns.shape[1]))
     colours = matplotlib.colormaps["viridis"](shades)
-    for place, column in enumerate(family):
-        axis.plot(frame["round"], family[column], color=colours[place], linewidth=0.9)
+    for place, column_name in enumerate(expert_columns):
+        axis.plot(frame["round"], expert_columns[column_name], color=colours[place], linewidth=0.9)
     axis.set_ylabel(column_of(name).label)
     axis.grid(True, alpha=0.25, linewidth=0.6)
 
 
 def _draw_regret(axis: Axes, runs: list[Result]) -> None:
-    """Plot median and range of the regret over seeds, and its predicted growth after a tenth of the horizon."""
+    """Plot the median and the range of the regret over seeds, and the growth that theory predicts.
+
+    The predicted curve starts on the measured median, after the first tenth of the observations.
+    """
     steps = runs[0].column("round") + 1
     values = np.array([run.column("regret") for run in runs])
-    middle = np.median(values, axis=0)
-    axis.plot(steps, middle, color=COLOURS[0], label="measured (median, range over seeds)")
+    median = np.median(values, axis=0)
+    axis.plot(steps, median, color=COLOURS[0], label="measured (median, range over seeds)")
     if len(runs) > 1:
         axis.fill_between(steps, values.min(axis=0), values.max(axis=0), color=COLOURS[0], alpha=0.18, linewidth=0)
-    law = next((c for c in runs[0].constants if c["name"] == "regret"), None)
-    if law:
-        first = len(steps) // 10
-        growth = predicted_regret_curve(law, steps[first:], middle[first])
-        axis.plot(steps[first:], growth, "--", color=COLOURS[1], label="predicted")
+    growth_law = next((c for c in runs[0].constants if c["name"] == "regret"), None)
+    if growth_law:
+        anchor_row = len(steps) // 10
+        predicted = predicted_regret_curve(growth_law, steps[anchor_row:], median[anchor_row])
+        axis.plot(steps[anchor_row:], predicted, "--", color=COLOURS[1], label="predicted")
     axis.set_ylabel("regret")
     axis.set_xscale("log")
     axis.grid(True, alpha=0.25, linewidth=0.6)
@@ -191,9 +194,12 @@ def predicted_regret_curve(law: dict[str, Any], steps: np.ndarray, start: float)
     """
     shape = law["formula"].removeprefix("predicted growth per ")
     if shape == "N^power":
-        return start * (steps / steps[0]) ** law["value"]
-    grown = {"ln N": np.log, "sqrt N": np.sqrt, "N": np.asarray}[shape](steps)
-    return start + law["value"] * (grown - grown[0])
+        exponent = law["value"]
+        return start * (steps / steps[0]) ** exponent
+    factor = law["value"]
+    function_by_shape = {"ln N": np.log, "sqrt N": np.sqrt, "N": np.asarray}  # The last one is the identity.
+    shape_values = function_by_shape[shape](steps)
+    return start + factor * (shape_values - shape_values[0])
 
 
 def _draw_terms(axis: Axes, frame: pd.DataFrame) -> None:

@@ -141,16 +141,16 @@ def _draw(
         axes_by_variant = axes.T if is_one_row else axes
         # `_panel` returns a function that updates the panel. Each variant has one such function for each time.
         updates_by_variant = [
-            [_panel(axis, name, *graphs[name], scale, panel_inches) for axis in its_axes]
-            for name, its_axes in zip(graphs, axes_by_variant, strict=True)
+            [_panel(axis, name, frames, unit, scale, panel_inches) for axis in its_axes]
+            for (name, (frames, unit)), its_axes in zip(graphs.items(), axes_by_variant, strict=True)
         ]
 
         def show(shown_times: Sequence[float]) -> None:
-            """Draw the graphs at these times, with a common scale for the edges of each column."""
-            for column, shown_time in enumerate(shown_times):
+            """Draw the graphs at these times, with a common scale for the edges at each time."""
+            for time_index, shown_time in enumerate(shown_times):
                 widest = _bytes_of_widest_edge(all_frames, shown_time)
                 for updates in updates_by_variant:
-                    updates[column](shown_time, widest)
+                    updates[time_index](shown_time, widest)
 
         show(times)
         _add_colour_bar(figure, axes, scale, all_frames)
@@ -204,29 +204,43 @@ def _panel(
     from matplotlib.collections import LineCollection
     from matplotlib.ticker import EngFormatter
 
-    places = frames.layout()
-    size = float(np.clip(inches * 19 / np.sqrt(len(places)), 1.5, 11))  # diameter of a node in points
-    lines = LineCollection(list(places[frames.edges]), colors="#566274", alpha=0.6, capstyle="round")
-    axis.add_collection(lines)
-    style = {"edgecolors": "#2b3440", "linewidths": size / 20, "zorder": 2}
-    dots = axis.scatter(*places.T, s=size**2, c=np.ones(len(places)), cmap=COLOUR_MAP, norm=scale, **style)
-    axis.scatter(*places[frames.byzantine].T, s=(1.5 * size) ** 2, marker="X", c="black", edgecolors="white", zorder=3)
+    positions = frames.layout()
+    node_diameter = float(np.clip(inches * 19 / np.sqrt(len(positions)), 1.5, 11))  # diameter of a node in points
+    edge_lines = LineCollection(list(positions[frames.edges]), colors="#566274", alpha=0.6, capstyle="round")
+    axis.add_collection(edge_lines)
+    style = {"edgecolors": "#2b3440", "linewidths": node_diameter / 20, "zorder": 2}
+    dots = axis.scatter(
+        *positions.T, s=node_diameter**2, c=np.ones(len(positions)), cmap=COLOUR_MAP, norm=scale, **style
+    )
+    # A black cross marks each Byzantine node.
+    axis.scatter(
+        *positions[frames.byzantine].T,
+        s=(1.5 * node_diameter) ** 2,
+        marker="X",
+        c="black",
+        edgecolors="white",
+        zorder=3,
+    )
     axis.set_aspect("equal", adjustable="datalim")
     axis.axis("off")
 
     def show(clock: float, widest_bytes: float) -> None:
         """Show the frame at a round or time. An edge that has carried `widest_bytes` gets the largest width."""
         k = frames.at(clock)
-        # A node whose error is NaN gets the colour of the largest error.
-        log_errors = np.nan_to_num(frames.log_error[k].astype(float), nan=np.inf)
-        dots.set_array(10 ** np.clip(log_errors, np.log10(scale.vmin), np.log10(scale.vmax)))
+        dots.set_array(_errors_within(scale, frames.log_error[k]))
         idle_width = 0.08  # points, for an edge without traffic
-        largest_extra_width = 0.45 * size  # almost half the diameter of a node
-        lines.set_linewidth(list(idle_width + largest_extra_width * frames.bytes[k] / max(widest_bytes, 1)))
+        largest_extra_width = 0.45 * node_diameter  # almost half the diameter of a node
+        edge_lines.set_linewidth(list(idle_width + largest_extra_width * frames.bytes[k] / max(widest_bytes, 1)))
         sent = EngFormatter("B", places=1)(float(frames.bytes[k].sum(dtype=float)))
         axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[k]:g}, {sent} on edges")
 
     return show
+
+
+def _errors_within(colour_scale: Any, log_errors: np.ndarray) -> np.ndarray:
+    """Return the errors with these decimal logarithms, clipped to a colour scale. NaN counts as the largest error."""
+    without_nan = np.nan_to_num(log_errors.astype(float), nan=np.inf)
+    return 10 ** np.clip(without_nan, np.log10(colour_scale.vmin), np.log10(colour_scale.vmax))
 
 
 def _animate(figure: Any, show: Callable[..., None], graphs: dict[str, tuple[Frames, str]], file: Path) -> Drawing:
@@ -235,16 +249,18 @@ def _animate(figure: Any, show: Callable[..., None], graphs: dict[str, tuple[Fra
 
     from fedsim.results.figures.fonts import use_fonts, without_glyph_warnings
 
-    clocks = max((frames.clock for frames, _ in graphs.values()), key=lambda clock: clock[-1])
-    writer = PillowWriter(fps=8)
+    times_by_run = [frames.clock for frames, _unit in graphs.values()]
+    frame_times = max(times_by_run, key=lambda times: times[-1])
+    frames_per_second = 8
+    pause_of_one_second = [frame_times[-1]] * frames_per_second
+    writer = PillowWriter(fps=frames_per_second)
     use_fonts(figure)
     with writing(file), without_glyph_warnings():
         file.parent.mkdir(parents=True, exist_ok=True)
         figure.draw_without_rendering()
         figure.set_layout_engine("none")  # The panels must not move between frames.
         with writer.saving(figure, file, dpi=110):
-            # Eight repetitions of the last frame are a pause of one second.
-            for clock in [*clocks, *[clocks[-1]] * 8]:
-                show([clock])
+            for frame_time in [*frame_times, *pause_of_one_second]:
+                show([frame_time])
                 writer.grab_frame()
     return Drawing([file], figure)

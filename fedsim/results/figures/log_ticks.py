@@ -21,15 +21,21 @@ class FewDecades(LogLocator):
         super().__init__(numticks=6)
 
     def tick_values(self, vmin: float, vmax: float) -> Any:
+        """Return the ticks of a logarithmic axis, by the ratio of its ends.
+
+        Below 5, they are evenly spaced. Below 30, they are at 1, 2 and 5 times a power of ten, and below 100 at 1 and 3
+        times. A longer axis gets the usual powers of ten.
+        """
         low, high = sorted((vmin, vmax))
-        if not 0 < low < high < 100 * low:
+        spans_under_two_decades = 0 < low < high < 100 * low
+        if not spans_under_two_decades:
             return super().tick_values(vmin, vmax)
         if high < 5 * low:
             ticks = np.asarray(MaxNLocator(5, steps=[1, 2, 2.5, 5, 10]).tick_values(low, high))
             return ticks[ticks > 0]
-        steps = [1, 2, 5] if high < 30 * low else [1, 3]
-        decades = 10.0 ** np.arange(math.floor(math.log10(low)), math.floor(math.log10(high)) + 1)
-        return np.outer(decades, steps).ravel()
+        factors = [1, 2, 5] if high < 30 * low else [1, 3]
+        powers_of_ten = 10.0 ** np.arange(math.floor(math.log10(low)), math.floor(math.log10(high)) + 1)
+        return np.outer(powers_of_ten, factors).ravel()
 
 
 class Numbers(Formatter):

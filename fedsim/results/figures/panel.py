@@ -220,21 +220,23 @@ def _draw_broken_off(axis: Axes, run: Result, metric: str, cost: str, look: Look
 
 
 def guarantee(runs: Sequence[Result], metric: str, cost: str, colour: str) -> Reference | None:
-    """Return the theoretical bound as a dashed line. If its assumptions are violated, return only its slope, dotted.
+    """Return the theoretical bound `prefactor * initial value * exp(-rate * time)` as a dashed line.
 
-    If the runs have different data and therefore different bounds, the weakest one is used, which holds for all.
+    If its assumptions are violated, the line is dotted and has no prefactor, so that it only shows the slope. If the
+    runs have different data and therefore different bounds, the weakest one is used, which holds for all.
     """
     guarantees = [run.facts.get("guarantee") for run in runs]
     bounds = [bound for bound in guarantees if bound and bound["metric"] == metric]
     if len(bounds) < len(runs):
         return None
-    time = runs[0].column(next(filter(runs[0].has, CLOCKS)))
-    first = max(float(run.column(metric)[0]) for run in runs)
-    holds = not any(bound["broken"] for bound in bounds)
+    time_column = next(filter(runs[0].has, CLOCKS))  # "round" or "time"
+    time = runs[0].column(time_column)
+    initial_value = max(float(run.column(metric)[0]) for run in runs)
+    violates_assumptions = any(bound["broken"] for bound in bounds)
     prefactor = max(bound["prefactor"] for bound in bounds)
     rate = min(bound["rate"] for bound in bounds)
     costs = runs[0].column(cost)
-    values = (prefactor if holds else 1.0) * first * np.exp(-rate * time)
-    if holds:
-        return Reference("guarantee", "--", colour, costs, values)
-    return Reference("theoretical rate", ":", colour, costs, values)
+    decay = np.exp(-rate * time)
+    if violates_assumptions:
+        return Reference("theoretical rate", ":", colour, costs, initial_value * decay)
+    return Reference("guarantee", "--", colour, costs, prefactor * initial_value * decay)

@@ -30,15 +30,22 @@ class CustomScore:
 
     def __call__(self, outputs: torch.Tensor, labels: torch.Tensor) -> float:
         """Return the score. The function gets copies, which it may change."""
-        if len(labels) == 1 or labels.dim() != 1 or outputs.shape != (len(labels), 1):
-            return self._value(outputs.clone(), labels.clone())
-        # Outputs `[N, 1]` and labels `[N]` may broadcast to `[N, N]`. If they do, the labels become a column.
-        watched = labels.clone()
-        with _Broadcasts(watched) as watch:
-            value = self._value(outputs.clone(), watched)
-        if watch.has_broadcast:
+        may_broadcast = len(labels) != 1 and labels.dim() == 1 and outputs.shape == (len(labels), 1)
+        if may_broadcast:
+            return self._value_without_broadcast(outputs, labels)
+        return self._value(outputs.clone(), labels.clone())
+
+    def _value_without_broadcast(self, outputs: torch.Tensor, labels: torch.Tensor) -> float:
+        """Return the score of outputs `[N, 1]` and labels `[N]`, which the function may broadcast to `[N, N]`.
+
+        If it does, it is called again with labels `[N, 1]`. Operations in NumPy cannot be watched, so they get a note.
+        """
+        labels_copy = labels.clone()
+        with _Broadcasts(labels_copy) as detector:
+            value = self._value(outputs.clone(), labels_copy)
+        if detector.has_broadcast:
             return self._value(outputs.clone(), labels[:, None].clone())
-        if watch.has_left_torch:
+        if detector.has_left_torch:
             self.note = (
                 f"record.scores.{self._name}: it converts outputs [N, 1] to NumPy, and the labels are [N]. Flatten the "
                 "outputs first, so that NumPy does not compare every output with every label"
@@ -68,21 +75,24 @@ class _Broadcasts(TorchFunctionMode):
         self.has_left_torch = False  # whether outputs were converted to NumPy, where operations cannot be watched
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Call a function of torch, and note if it compares outputs `[m, 1]` with labels `[m]`, or leaves torch."""
+        """Call a function of torch, and note if it pairs every output `[m, 1]` with every label `[m]`.
+
+        A conversion of the outputs to NumPy is noted too, since the same mistake cannot be seen there.
+        """
         result = func(*args, **(kwargs or {}))
         name = getattr(func, "__name__", "")
-        flat, column = (self._count,), (self._count, 1)
+        vector_shape, column_shape = (self._count,), (self._count, 1)
         label_shapes, other_shapes = self._shapes_of_labels_and_others((args, kwargs))
         result_shape = result.shape if isinstance(result, torch.Tensor) else None
 
-        reads_output_column = column in other_shapes
-        if reads_output_column and flat in label_shapes and self._pairs_all_records(name, result_shape):
+        reads_output_column = column_shape in other_shapes
+        if reads_output_column and vector_shape in label_shapes and self._pairs_all_records(name, result_shape):
             self.has_broadcast = True
         if reads_output_column and name in ("numpy", "__array__"):
             self.has_left_torch = True
 
         # Results that are computed from the labels count as labels, too.
-        if label_shapes and result_shape in (flat, column):
+        if label_shapes and result_shape in (vector_shape, column_shape):
             self._label_tensors_by_id[id(result)] = result
         return result
 

@@ -34,14 +34,15 @@ class DivergenceTracker:
     """
 
     def __init__(self, p: Prepared, names: Sequence[str]) -> None:
+        """Choose the metric to watch for divergence: the first of the recorded `names` for which lower is better."""
         self._prepared = p
-        errors = [name for name in names if not p.scenario.higher_is_better(name)]
+        minimised = [name for name in names if not p.scenario.higher_is_better(name)]
         # The consensus error starts at 0 if the nodes start together, and so it also grows in healthy runs.
-        preferred = [name for name in errors if name != "consensus"] or errors
+        preferred = [name for name in minimised if name != "consensus"] or minimised
         self._metric = preferred[0] if preferred else ""
-        self._first_value = math.nan
+        self._first_value = math.nan  # until the first observation
         self._lowest_value = math.inf
-        self._clock_of_lowest = 0.0
+        self._clock_of_lowest = 0.0  # A clock is a round, or a simulated time.
         self._last_clock = 0.0
         self._growth_sentence = ""
 
@@ -54,9 +55,11 @@ class DivergenceTracker:
         value = row.get(self._metric)
         if value is None:
             return
-        if math.isnan(self._first_value):
+        is_first_observation = math.isnan(self._first_value)
+        if is_first_observation:
             self._first_value = value
-        self._last_clock = row[self._prepared.kind.clock]
+        time_column = self._prepared.kind.clock  # "round" or "time"
+        self._last_clock = row[time_column]
         has_recovered = value <= self._first_value
         if has_recovered:
             self._growth_sentence = ""
@@ -72,11 +75,16 @@ class DivergenceTracker:
         return not value <= threshold
 
     def _describe_growth(self, x: Models, value: float) -> str:
-        """Return a sentence about the metric's last value, with the layer and the node of the largest parameter."""
+        """Return a sentence such as "At round 20, it was 1e+06, and the largest parameter was on node 3."
+
+        "It" is the metric that is watched for divergence, which the message has named before, and `value` is its value.
+        """
         p = self._prepared
         opening = f"At {p.kind.clock} {self._last_clock:g}, it was {value:.3g}"
         # The guarantee of a private run does not cover single nodes.
-        if p.setting.privacy is not None or not p.kind.has_models or not math.isfinite(value):
+        is_private = p.setting.privacy is not None
+        can_name_parameter = not is_private and p.kind.has_models and math.isfinite(value)
+        if not can_name_parameter:
             return f"{opening}."
         node, index = _largest_parameter(p, x)
         place = _describe_place(p, node, index)
@@ -100,6 +108,17 @@ class DivergenceTracker:
 
 def _largest_parameter(p: Prepared, x: Models) -> tuple[int, int]:
     """Return the node and the index of the parameter of largest magnitude on any rank. The lowest node wins a tie."""
+    magnitude, node, index = _largest_parameter_of_rank(p, x)
+    # Each rank sends (magnitude, -node, index) as three floats. The largest such tuple has the largest magnitude,
+    # and among equal ones the lowest node.
+    own_candidate = np.array([magnitude, -node, index], float)
+    candidates = p.layout.transport.all_gather(as_bytes(own_candidate))
+    _, negated_node, index = max(tuple(candidate.view(np.float64)) for candidate in candidates)
+    return int(-negated_node), int(index)
+
+
+def _largest_parameter_of_rank(p: Prepared, x: Models) -> tuple[float, int, int]:
+    """Return the magnitude, the node and the index of the largest parameter on this rank. NaN counts as infinite."""
     dim = p.problem.dim
     nodes = p.layout.nodes
 
@@ -109,14 +128,10 @@ def _largest_parameter(p: Prepared, x: Models) -> tuple[int, int]:
     magnitudes = in_blocks(x).of_each_row(largest_magnitudes)
     magnitudes[np.isnan(magnitudes)] = math.inf
     tied_rows = np.flatnonzero(magnitudes == magnitudes.max())
-    row = int(tied_rows[nodes[tied_rows].argmin()])
-
-    # Each rank sends (magnitude, -node, index) as three floats. The largest such tuple has the largest magnitude,
-    # and among equal ones the lowest node.
-    own_candidate = np.array([magnitudes[row], -nodes[row], int(x[row][:dim].abs().argmax())], float)
-    of_ranks = p.layout.transport.all_gather(as_bytes(own_candidate))
-    _, negated_node, index = max(tuple(candidate.view(np.float64)) for candidate in of_ranks)
-    return int(-negated_node), int(index)
+    tied_nodes = nodes[tied_rows]
+    row = int(tied_rows[tied_nodes.argmin()])  # The lowest node wins a tie.
+    index = int(x[row][:dim].abs().argmax())
+    return float(magnitudes[row]), int(nodes[row]), index
 
 
 def _describe_place(p: Prepared, node: int, index: int) -> str:

@@ -31,19 +31,21 @@ TRAFFIC = "frames.traffic"  # name in checkpoints
 def most_frames(p: Prepared) -> int:
     """Return the largest number of frames of a run, or 0 if it has none.
 
-    A frame is a snapshot of each node's error and each edge's traffic. A run has at most `MOST_FRAMES` frames, with at
-    most `MOST_FRAME_VALUES` numbers in all, and none if fewer than three fit. A method that pools all records on one
-    node uses no graph.
-
-    Private runs have none: the guarantee does not cover single nodes, and traffic can reveal a random sample.
+    A frame is a snapshot of each node's error and each edge's traffic, for drawings of the graph. The frames of a run
+    are limited in their number and in their total size.
     """
-    is_wanted = p.scenario.engine.get("frames", True) and not p.scenario.is_tuning and p.setting.privacy is None
-    has_graph = p.kind.has_models and not p.topology.is_server and p.topology.m > 0 and not p.algorithm.pools_records
-    if not is_wanted or not has_graph:
+    if not p.scenario.engine.get("frames", True) or p.scenario.is_tuning:
         return 0
-    values_per_frame = p.topology.n + p.topology.m
+    # A guarantee of privacy does not cover single nodes, and traffic can reveal a random sample.
+    if p.setting.privacy is not None:
+        return 0
+    has_models_on_graph = p.kind.has_models and not p.topology.is_server and p.topology.m > 0
+    # A method that pools all records on one node does not use its graph.
+    if not has_models_on_graph or p.algorithm.pools_records:
+        return 0
+    values_per_frame = p.topology.n + p.topology.m  # one for each node and each edge
     limit = min(MOST_FRAMES, MOST_FRAME_VALUES // values_per_frame)
-    return limit if limit > 2 else 0
+    return limit if limit >= 3 else 0
 
 
 def _planned_observations(p: Prepared, every: float) -> float:
@@ -97,25 +99,25 @@ class Framer:
         self._written_at = time.monotonic()
         # By the number of the observation: its round or time, the logarithms of the errors, and the traffic.
         self._frame_by_observation: dict[int, tuple[float, NDArray[Any], NDArray[Any]]] = {}
-        self._traffic_offset = np.zeros(1)
+        self._traffic_offset = np.zeros(1)  # added to the bytes of every edge; a resumed run has one value per edge
         self._last_stored_stride = 0  # the stride of the last stored frame, which may lag behind `_stride`
         self._n_planned = _planned_observations(p, every)
         if self._max_frames and traffic is not None:
             self._resume(done, traffic)
 
     def _resume(self, n_observed: int, traffic: NDArray) -> None:
-        """Continue from a checkpoint: take over its traffic, and the frames of the observations before it.
-
-        A frame has the round or time, the nodes' errors and the edges' bytes. Its row is the number of its observation.
-        """
+        """Continue from a checkpoint: take over its traffic, and the snapshots (frames) taken before it."""
         # This offset makes `_traffic()` continue from the saved totals, whatever the runner has counted so far.
         self._traffic_offset = traffic - self._traffic()
         saved = read_frames(self._folder) if self._p.layout.rank == 0 else None
         if not saved:
             return
-        frames = zip(saved.rows, saved.clock, saved.log_error, saved.bytes, strict=True)
+        observation_numbers = saved.rows
+        snapshots = zip(saved.clock, saved.log_error, saved.bytes, strict=True)
         self._frame_by_observation = {
-            int(row): (clock, error, sent) for row, clock, error, sent in frames if row < n_observed
+            int(number): snapshot
+            for number, snapshot in zip(observation_numbers, snapshots, strict=True)
+            if number < n_observed
         }
 
     def take(self, x: Models, clock: float) -> Frame | None:
@@ -185,8 +187,13 @@ class Framer:
         with np.errstate(all="ignore"):
             log_error = np.log10(errors[self._p.topology.position]).astype(np.float16)
             short_traffic = traffic.astype(np.float32)
-        latest_row = self._n_observed - 1
-        return Frame(latest_row, self._stride, self._last_clock, log_error, short_traffic)
+        return Frame(
+            row=self._n_observed - 1,  # the number of the observation
+            stride=self._stride,  # the observations between two frames
+            clock=self._last_clock,  # the round or time
+            log_error=log_error,
+            traffic=short_traffic,
+        )
 
     def write(self) -> None:
         """Replace the file of the frames. This needs no other rank.
@@ -199,15 +206,19 @@ class Framer:
         if not self._frame_by_observation:
             return
         clocks, log_errors, traffic = zip(*self._frame_by_observation.values(), strict=True)
+        observation_numbers = list(self._frame_by_observation)
+        node_coordinates = [] if topology.layout is None else topology.layout
+        node_names = [str(name) for name in topology.labels or ()]
+        is_byzantine = attack.bad(topology.n) if attack else []
         frames = Frames(
-            rows=np.array([*self._frame_by_observation]),
+            rows=np.array(observation_numbers),
             clock=np.array(clocks).astype(float),
             log_error=np.array(log_errors),
             bytes=np.array(traffic),
             edges=topology.edges.astype(np.int32),
-            places=np.array([] if topology.layout is None else topology.layout, np.float32),
-            names=np.array([str(name) for name in topology.labels or ()], str),
-            byzantine=np.flatnonzero(attack.bad(topology.n) if attack else []),
+            places=np.array(node_coordinates, np.float32),
+            names=np.array(node_names, str),
+            byzantine=np.flatnonzero(is_byzantine),
             metric="consensus" if self._observer.optimum is None else "distance",
         )
         with suppress(OSError, RunError):

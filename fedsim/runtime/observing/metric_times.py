@@ -85,10 +85,14 @@ class MetricTimes:
         )
 
     def _slow_metrics(self) -> list[str]:
-        """Return the metrics that take at least a quarter of the time of the slowest one, and their accuracies."""
+        """Return the metrics that the user is advised to record less often.
+
+        They are those that take at least a quarter of the time of the slowest one, and the accuracies that share their
+        forward pass with such a loss.
+        """
         slowest = max(self.seconds.values())
         slow = [name for name, seconds in self.seconds.items() if seconds >= slowest / 4]
-        # `test_accuracy` looks fast, since it reuses the forward pass of `test_loss`. Both must become rarer together.
+        # `test_accuracy` looks fast, since it reuses the forward pass of `test_loss`. On its own, it would be slow.
         fast = [name for name in self.seconds if name not in slow]
         accuracies_of_slow_losses = [name for name in fast if name.replace("accuracy", "loss") in slow]
         return [*slow, *accuracies_of_slow_losses]

@@ -128,8 +128,8 @@ class Observer:
         self._layout = layout
         self._is_builtin = comes_with_fedsim(problem)
         self.optimum = _optimum_for(problem, None if names is None else (*names, tuned_on))
-        self._goal = goal_of(problem)
-        self._private_dim = private_dim(problem)
+        self._goal = goal_of(problem)  # "minimum", "equilibrium" or "bilevel"
+        self._private_dim = private_dim(problem)  # how many last coordinates have a solution per node
         if self.optimum is not None and self._private_dim:
             self.optimum = self.optimum[layout.nodes]  # Each node has its own row of the solution.
         self._notes: list[str] = []
@@ -144,7 +144,7 @@ class Observer:
         self.times = MetricTimes(self.names, intervals={}, every=1.0)  # A run replaces it with its own intervals.
 
     def _choose_counted_nodes(self, attack: Attack | None) -> None:
-        """Decide which nodes count in the metrics: all but the Byzantine ones and the unseen clients.
+        """Leave the Byzantine nodes and the unseen clients out of the metrics, and out of the objective and its optimum.
 
         Unseen clients never train, and have the last node numbers.
         """
@@ -156,7 +156,7 @@ class Observer:
 
         self._left_out = is_unseen if attack is None else is_unseen | attack.bad(n)  # a mask of all n nodes
         self._n_counted = int((~self._left_out).sum())
-        self._is_row_left_out = None  # the mask for this rank's nodes, or None without an attack and unseen clients
+        self._is_row_left_out = None  # a mask `[rows, 1]` of this rank's nodes, or None if all nodes count
         if attack is not None or n_unseen:
             self._is_row_left_out = torch.from_numpy(self._left_out[self._layout.nodes])[:, None]
             self.optimum = self._optimum_without(self._left_out)
@@ -173,9 +173,7 @@ class Observer:
             self._mean_model_metrics = of_algorithm
             self._node_model_metrics = {}
             self.client_metrics = {}
-        # A note warns if a metric counts higher values as better only because of its name.
-        names = dict.fromkeys([*self._mean_model_metrics, *self._node_model_metrics])
-        self._notes += filter(None, map(direction_note, names))
+        self._note_guessed_directions()
         # `Scores` computes those of type `TestScore`, together with all other scores of the same predictions.
         all_metrics = {**self._mean_model_metrics, **self._node_model_metrics, **self.client_metrics}
         self._delegated_to_scores = {name for name, metric in all_metrics.items() if isinstance(metric, TestScore)}
@@ -183,23 +181,30 @@ class Observer:
         for name, metric in self.client_metrics.items():
             self._node_model_metrics[name] = partial(_of_nodes, metric, self._layout.nodes)
 
+    def _note_guessed_directions(self) -> None:
+        """Add a note for each metric that counts higher values as better only because of its name."""
+        names = dict.fromkeys([*self._mean_model_metrics, *self._node_model_metrics])
+        self._notes += filter(None, map(direction_note, names))
+
     def _recorded_names(self, requested: Sequence[str] | None, tuned_on: str) -> tuple[str, ...]:
         """Return the requested metrics or the default ones, followed by those that tuning needs.
 
         A requested `NAME.*` is expanded to all metrics with that prefix. `tuned_on` is the metric by which a study
-        selects its best run. Its variant for the worst clients is only added if the user has not listed the metrics.
+        selects its best run. If the user has listed no metrics, the score of the worst clients may be added too, as in
+        `own_test_f1.worst`.
         """
         if requested is None:
             chosen = self._default_names()
         else:
-            of_nodes = (f"{name}.{node}" for name in self._node_model_metrics for node in range(self._layout.n))
-            chosen = _expanded(requested, [*self._mean_model_metrics, *of_nodes])
+            per_node_names = (f"{name}.{node}" for name in self._node_model_metrics for node in range(self._layout.n))
+            chosen = _expanded(requested, [*self._mean_model_metrics, *per_node_names])
         for_tuning = self._scores_needed_for_tuning(tuned_on, with_worst=requested is None)
         return tuple(dict.fromkeys((*chosen, *for_tuning)))
 
     def _note_unrecorded_scores(self) -> None:
         """Add a note for each custom score that no recorded metric uses."""
-        recorded = {score["score"] for score in map(score_in, self.names) if score}
+        parsed_names = filter(None, map(score_in, self.names))
+        recorded = {name_parts["score"] for name_parts in parsed_names}  # "f1" for the metric `own_test_f1`
         self._notes += [
             f"record.scores: {name} has no column. It needs held-out records, and test_{name} among the metrics"
             for name in self._scores.custom_names
@@ -213,25 +218,30 @@ class Observer:
                 "record.step: only the metric stationarity uses it. Add stationarity to record.metrics, "
                 "or remove the step"
             )
-        if step is None and any(self._model_and_metric(name)[1] == "stationarity" for name in self.names):
+        # The default step also serves the stationarity of other models, such as `server.stationarity`.
+        if step is None and "stationarity" in self._metrics_without_model_prefix():
             return _default_step(self._problem)
         return step
+
+    def _metrics_without_model_prefix(self) -> list[str]:
+        """Return the recorded names without the model that they may begin with: `loss` for `server.loss`."""
+        return [metric for _model, metric in map(self._model_and_metric, self.names)]
 
     def _default_names(self) -> list[str]:
         """Return the metrics of a run that names none.
 
-        A metric with a dot is one member of a group, such as `load.3`, and is only recorded on request. A problem that
-        `only_ranks` can compare points, but has no loss.
+        Members of a group of the mean model's metrics, such as `load.3`, are left out. If the algorithm has its own
+        metrics, they replace all others. A problem that `only_ranks` can compare points, but has no loss.
         """
-        without_dot = [name for name in self._mean_model_metrics if "." not in name]
+        ungrouped = [name for name in self._mean_model_metrics if "." not in name]
         if self._uses_algorithm_metrics:
-            return without_dot
+            return ungrouped
         names = ["consensus"] if self.optimum is None else ["distance", "consensus"]
         if not self._problem.only_ranks:
             names += ["stationarity" if self._goal == "equilibrium" else "loss"]
         for name in self.client_metrics:
             names += [name, *(f"{name}.{statistic}" for statistic in OVER_NODES)]
-        return [*names, *without_dot, *self._default_scores()]
+        return [*names, *ungrouped, *self._default_scores()]
 
     def _default_scores(self) -> list[str]:
         """Return the names of the scores on held-out records that a run records by default."""
@@ -274,7 +284,9 @@ class Observer:
         makes_predictions = bool(self._problem.answer_kinds())
         if not makes_predictions:
             return []
-        prefix, suffix = name_parts["scope"], name_parts["over"]
+        prefix = name_parts["scope"]
+        suffix = name_parts["over"]  # a summary of the clients, such as "worst"
+        # Both use the records that the clients hold out: each client separately, or all of them together.
         uses_own_records = prefix in ("own_", "pooled_")
         if not self._problem.has_records("test", own=uses_own_records):
             return [tuned_on]
@@ -315,10 +327,12 @@ class Observer:
         """
         values: dict[str, float | None] = dict.fromkeys(self.names)
         if self._problem.node_states is not None:
+            # Nodes may have changed Python attributes of their modules. The ranks exchange them before an evaluation.
             self._problem.node_states.share(self._layout)
         names = [name for name in self.names if name not in skipped]
         if names:
-            values |= self._values(names, x, self.common(x))
+            server_or_mean_model = self.common(x)
+            values |= self._values(names, x, server_or_mean_model)
         return values
 
     def _values(self, names: Sequence[str], x: Models, common: torch.Tensor) -> dict[str, float | None]:
@@ -339,14 +353,15 @@ class Observer:
     def _predictor_by_node(self, function: Callable[..., Any]) -> Callable[[int | None], Callable[..., torch.Tensor]]:
         """Bind the algorithm's `function(model, inputs, *other_models)` to the current values of these other models.
 
-        The result maps a node's row to a function `(model, inputs) -> outputs` with the other models of that node. For
-        None, it uses their means over the nodes.
+        They are further vectors that each node keeps, such as a personal model, and the function names them by its
+        arguments. The result maps a node's index on this rank to a function `(model, inputs) -> outputs`.
         """
         other_models = [self._rows_of(name) for name in self._prediction_model_names]
         means = [self.mean_of(rows)[0] for rows in other_models]  # each `[dim]`
 
         def of_row(row: int | None) -> Callable[..., torch.Tensor]:
-            vectors = means if row is None else [rows[row] for rows in other_models]
+            """Return `predict(model, inputs)` with the other models of the node in `row`, or for None their means."""
+            vectors = means if row is None else [model_by_row[row] for model_by_row in other_models]
 
             def predict(model: Any, inputs: Any) -> torch.Tensor:
                 copies = [vector.to(model.device, copy=True) for vector in vectors]
@@ -374,17 +389,12 @@ class Observer:
     def metrics_of_observations(
         self, xs: Sequence[torch.Tensor], names: Sequence[str]
     ) -> list[dict[str, float | None]]:
-        """Return these metrics for each of several observations, if `can_postpone_metrics`.
+        """Return these metrics for each of several observations. The caller must have checked `can_postpone_metrics`.
 
-        `xs` has the models `[rows, width]` of each observation. They are stacked to `[rows, observations, width]`, so
-        that the default metrics take one call each. Sums over nodes run along the first axis, so the values are those
-        of single observations, bit for bit.
+        `xs` has the models `[nodes, width]` of each observation. They are stacked, so that the default metrics take one
+        call each. The values equal those of single observations, bit for bit.
         """
-        first = xs[0]
-        if alike(first):  # All nodes share one stored row, and so does the stack.
-            stack = repeated(torch.stack([x[:1] for x in xs], 1), len(first))
-        else:
-            stack = torch.stack([*xs], 1)
+        stack = _stack_observations(xs)
         means = self.mean_of(stack.flatten(1)).reshape(len(xs), -1)
         batched = self._batched_metrics(names, stack, means)
         results = [{name: values[index] for name, values in batched.items()} for index in range(len(xs))]
@@ -398,9 +408,10 @@ class Observer:
     def _batched_metrics(
         self, names: Sequence[str], stack: torch.Tensor, means: torch.Tensor
     ) -> dict[str, list[float | None]]:
-        """Return a value for each observation, for those of the metrics that one call can compute for all.
+        """Compute distance, consensus and loss for all observations at once, as far as `names` asks for them.
 
-        `stack` has the models `[rows, observations, width]`, and `means` their means `[observations, width]`.
+        `stack` has the models `[nodes, observations, width]`, and `means` their means `[observations, width]`. `timed`
+        calls each function and counts its seconds.
         """
         compute: dict[str, Callable[[], NDArray]] = {
             "distance": partial(self._mean_squares, stack, cast("torch.Tensor", self.optimum)),
@@ -424,7 +435,7 @@ class Observer:
         """
         model, _, metric = name.partition(".")
         begins_with_model = metric and model in ("server", *self._model_names)
-        # A problem or an algorithm may define a metric whose whole name only looks like that.
+        # A problem or an algorithm may have a metric of its own that is called, say, `server.loss`. It is not split.
         if begins_with_model and name not in self._mean_model_metrics:
             return (model, metric)
         return (USUAL_MODEL, name)
@@ -432,7 +443,8 @@ class Observer:
     def _cached_model(self, model_name: str, cache: dict[str, _Models]) -> _Models:
         """Return all nodes' versions of a named model, and compute them only once for an observation.
 
-        The cache already has `USUAL_MODEL`. Its field `common` is the server's model, or else the mean of the nodes.
+        The cache must already have the models that the nodes train, under the name `USUAL_MODEL`. The `common` model of
+        that entry is the server's, or else the mean of the nodes.
         """
         if model_name in cache:
             return cache[model_name]
@@ -453,12 +465,14 @@ class Observer:
         if metric == "test_perplexity":
             return _perplexity(self._test_loss(model))
         # x has the nodes' versions of the model, and `common` is the server's version or their mean.
-        x, common, predictions = model
-        is_score_of_predictions = not self._is_computed_without_scores(metric)  # such as `test_f1`
-        if is_score_of_predictions:
-            return self._scores(metric, x, common, self._left_out, predictions)
+        x = model.rows
+        common = model.common
+        if self._is_score_of_predictions(metric):
+            uncounted_nodes = self._left_out  # Byzantine nodes, and clients that never train
+            return self._scores(metric, x, common, uncounted_nodes, model.predictions)
         # `common` may be the server's model, but consensus refers to the mean of these models.
-        if metric == "consensus" and self._model_names:
+        algorithm_names_models = bool(self._model_names)
+        if metric == "consensus" and algorithm_names_models:
             return self._metric(metric, x, self.mean_of(x))
         return self._metric(metric, x, common)
 
@@ -468,8 +482,15 @@ class Observer:
             return self._scores("test_loss", model.rows, model.common, self._left_out, model.predictions)
         return self._mean_model_metrics["test_loss"](model.common)
 
+    def _is_score_of_predictions(self, name: str) -> bool:
+        """Return whether a metric, such as `test_f1`, is left to the object `Scores`. So is any unknown name."""
+        return not self._is_computed_without_scores(name)
+
     def _is_computed_without_scores(self, name: str) -> bool:
-        """Return whether the observer, the problem or the algorithm computes this metric, and not `Scores`."""
+        """Return whether a metric is built in, or has a function of the problem or the algorithm.
+
+        All other metrics are computed from the models' predictions by the object `Scores`.
+        """
         without_suffix = name.partition(".")[0]  # A suffix is a node's number, or a summary such as `worst`.
         if without_suffix in self._delegated_to_scores:
             return False
@@ -502,13 +523,13 @@ class Observer:
     def _add_own_scores(self, columns: dict[str, torch.Tensor], x: Models, cache: Cache) -> None:
         """Add to `columns` each node's value `[rows]` of the recorded scores on its own records. Existing ones stay."""
         models_by_name: dict[str, _Models] = {}
-        for column, model, score in self._recorded_own_scores():
+        for column, model_name, score in self._recorded_own_scores():
             if column in columns:
                 continue
             if not models_by_name:  # The common model is only computed if some score needs to be added.
                 models_by_name[USUAL_MODEL] = _Models(x, self.common(x), cache)
-            chosen = self._cached_model(model, models_by_name)
-            columns[column] = self._scores.of_nodes(score, chosen.rows, chosen.predictions)
+            node_models = self._cached_model(model_name, models_by_name)
+            columns[column] = self._scores.of_nodes(score, node_models.rows, node_models.predictions)
 
     def _recorded_own_scores(self) -> Iterator[tuple[str, str, str]]:
         """Yield `(column, model, score)` for each recorded score of the nodes on their own records.
@@ -552,7 +573,11 @@ class Observer:
         return None if is_missing else value
 
     def _with_private_variables(self, mean: torch.Tensor, rows: Models) -> torch.Tensor:
-        """Return the mean `[1, dim]`, or, if nodes have private variables, the mean with those of each row."""
+        """Return the mean `[1, dim]`, or with private variables a copy `[nodes, dim]` of it for each node.
+
+        Private variables are the last `_private_dim` coordinates. In its copy, a node keeps its own values from `rows`
+        there.
+        """
         if not self._private_dim:
             return mean
         private = as_tensor(rows)[:, -self._private_dim :]
@@ -561,7 +586,8 @@ class Observer:
     def _local_metric(self, name: str, suffix: str, x: Models) -> float | None:
         """Evaluate a metric on each node's model, and reduce the values to one number.
 
-        `suffix` says how: empty for the mean, "worst" or "spread" (`OVER_NODES`), or the number of a single node.
+        An empty `suffix` gives their mean. The suffixes "worst" and "spread" (`OVER_NODES`) give these summaries. A
+        number gives the value of that node.
         """
         values = self._node_model_metrics[name](as_tensor(x)).double()
         if suffix in OVER_NODES:
@@ -586,8 +612,12 @@ class Observer:
         """
         if self._private_dim:
             values = self._problem.loss(mean, self._layout.nodes) + self._problem.composite(mean)
-            return float(self.mean_of(values[:, None])[0, 0])
+            return self._mean_over_nodes(values)
         return float(self._objectives(mean)[0])
+
+    def _mean_over_nodes(self, values: torch.Tensor) -> float:
+        """Return the mean of one number per node, without the Byzantine nodes and the clients that never train."""
+        return float(self.mean_of(values[:, None])[0, 0])
 
     def _objectives(self, points: torch.Tensor) -> NDArray:
         """Return the objective `(1/n) sum_i f_i + r` at each of the `points [count, dim]`.
@@ -595,24 +625,30 @@ class Observer:
         f_i is the loss of node i, and r is the composite term, such as an L1 penalty.
         """
         problem = self._problem
-        nodes = self._layout.nodes
-        count = len(points)
-        if count == 1:
-            losses = problem.loss(points, nodes)
-        else:
-            # Every node has one row for each point.
-            tiled_points = torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
-            losses = problem.loss(tiled_points, nodes.repeat(count))
-        losses_by_node = losses.numpy(force=True).reshape(-1, count)
-        smooth = self._mean_row(losses_by_node)  # the mean over the nodes, `[count]`
-        if problem.unseen_clients:
-            # The mean leaves out the clients that never train. The weights of the others must again have the mean 1.
-            smooth = smooth / self._mean_scale
+        mean_losses = self._mean_losses(points)
         # A custom problem may define r although `has_composite` is false.
         may_have_composite_term = not self._is_builtin or problem.has_composite
         if not may_have_composite_term:
-            return smooth
-        return smooth + torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
+            return mean_losses
+        return mean_losses + torch.cat([problem.composite(point) for point in points.split(1)]).numpy(force=True)
+
+    def _mean_losses(self, points: torch.Tensor) -> NDArray:
+        """Return the mean of the nodes' losses at each of the `points [count, dim]`."""
+        nodes = self._layout.nodes
+        count = len(points)
+        if count == 1:
+            losses = self._problem.loss(points, nodes)
+        else:
+            # Every node has one row for each point.
+            tiled_points = torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
+            losses = self._problem.loss(tiled_points, nodes.repeat(count))
+        losses_by_node = losses.numpy(force=True).reshape(-1, count)
+        mean_losses = self._mean_row(losses_by_node)
+        if not self._problem.unseen_clients:
+            return mean_losses
+        # Each loss includes its node's weight. Without the clients that never train, their mean is no longer 1.
+        mean_weight_of_training_clients = self._mean_scale
+        return mean_losses / mean_weight_of_training_clients
 
     def own_loss(self, x: Models, parameters: torch.Tensor | None = None) -> float:
         """Return the mean over honest nodes of `f_i(x_i)`, the loss of every node's own model on its own data.
@@ -621,27 +657,34 @@ class Observer:
             parameters: `[rows, dim]`, which replace those in x. The buffers stay.
         """
         losses = []
-        for rows, models in in_blocks(x).pieces():
+        for node_block, models in in_blocks(x).pieces():
             if parameters is not None:
-                models = torch.cat([parameters[rows].to(models.device), models[:, self._problem.dim :]], dim=1)
-            losses.append(self._problem.loss(models.cpu(), self._layout.nodes[rows]))
-        return float(self.mean_of(torch.cat(losses)[:, None])[0, 0])
+                models = torch.cat([parameters[node_block].to(models.device), models[:, self._problem.dim :]], dim=1)
+            losses.append(self._problem.loss(models.cpu(), self._layout.nodes[node_block]))
+        return self._mean_over_nodes(torch.cat(losses))
 
     def suboptimality(self, mean: torch.Tensor) -> float:
-        """Return the objective at one point minus its minimum. A negative rounding error becomes 0."""
+        """Return the objective at the model `mean` minus its minimum.
+
+        A negative rounding error becomes 0. A clearly negative value stays, and adds a note for the user.
+        """
         assert self.optimum is not None
         if self._optimal_loss is None:
             self._optimal_loss = self.objective(self.optimum[None])
         gap = self.objective(mean) - self._optimal_loss
         rounding = ROUNDING * torch.finfo(self._problem.dtype).eps * max(abs(self._optimal_loss), 1.0)
-        is_clearly_negative = gap < -rounding
-        if not is_clearly_negative:
-            return 0.0 if gap < 0 else gap
-        self._notes = [note for note in self._notes if not note.startswith("suboptimality")] + [
+        if gap < -rounding:
+            self._note_negative_suboptimality(gap)
+            return gap
+        return 0.0 if gap < 0 else gap
+
+    def _note_negative_suboptimality(self, gap: float) -> None:
+        """Tell the user that the problem's optimum is wrong. The note replaces an earlier one of its kind."""
+        self._notes = [note for note in self._notes if not note.startswith("suboptimality")]
+        self._notes.append(
             f"suboptimality is negative ({gap:.3g}), so the problem's optimum() is not its minimiser. Correct it, or"
             ' set goal = "equilibrium" if it is a saddle point'
-        ]
-        return gap
+        )
 
     def relative_error(self, x: Models) -> float:
         """Return `sqrt(sum_i ||x_i - x*||^2 / (n ||x*||^2))`."""
@@ -655,12 +698,13 @@ class Observer:
         a row for each node, gradients are not averaged in these coordinates, and the result is the mean over the nodes.
         """
         gradients = self._problem.gradient(mean.expand(self._layout.rows, -1).contiguous(), self._layout.nodes)
-        g = self._with_private_variables(self.mean_of(gradients), gradients)
+        mean_gradient = self._with_private_variables(self.mean_of(gradients), gradients)
         assert self._step is not None
-        mean = mean[:, : self._problem.dim]
-        mapping = (mean - self._problem.prox(mean - self._step * g, self._step)) / self._step
+        point = mean[:, : self._problem.dim]  # without the buffers
+        mapping = (point - self._problem.prox(point - self._step * mean_gradient, self._step)) / self._step
         if self._private_dim:
-            return float(self.mean_of(squares(mapping)[:, None]))
+            squared_norm_by_node = squares(mapping)
+            return self._mean_over_nodes(squared_norm_by_node)
         return float((mapping**2).sum())
 
     def mean_of(self, values: Models) -> torch.Tensor:
@@ -669,12 +713,16 @@ class Observer:
         The rows are stored in blocks, or as one row that all nodes share (`alike`), or as a plain tensor.
         """
         if isinstance(values, RowBlocks):
-            honest = values if self._is_row_left_out is None else values.without(self._is_row_left_out.numpy()[:, 0])
-            return torch.from_numpy(honest.total(self._layout)[None] / self._n_counted)
+            counted = values
+            if self._is_row_left_out is not None:
+                is_left_out = self._is_row_left_out.numpy()[:, 0]  # The mask is stored as a column.
+                counted = values.without(is_left_out)
+            return torch.from_numpy(counted.total(self._layout)[None] / self._n_counted)
         if alike(values):
             # Summing and dividing gives the same rounding as if every row were stored.
             return (total_of_equal(values[0], self._n_counted) / self._n_counted)[None]
-        return torch.from_numpy(self._mean_row(values.numpy(force=True))[None])
+        mean_of_counted = self._mean_row(values.numpy(force=True))  # `_mean_row` applies the mask itself.
+        return torch.from_numpy(mean_of_counted[None])
 
     def _mean_row(self, values: NDArray) -> NDArray:
         """Return the mean over honest nodes `[d]`. For small arrays, NumPy needs a fraction of the time of torch."""
@@ -697,15 +745,19 @@ class Observer:
         """
         rows = stack.numpy(force=True)
         width = stack.shape[2]
-        centres = points.numpy(force=True).reshape(-1, points.shape[-1])[:, : self._problem.dim]
+        centres = points.numpy(force=True).reshape(-1, points.shape[-1])[:, : self._problem.dim]  # without buffers
         if alike(stack):  # All nodes have the same model, so the first one gives the mean.
             return squared_distances(rows[0], centres)
-        return self._mean_row(squared_distances(rows.reshape(-1, width), centres).reshape(len(rows), -1))
+        # The flattened rows repeat the observations for each node, and `squared_distances` repeats the centres alike.
+        flat_distances = squared_distances(rows.reshape(-1, width), centres)
+        distances_by_node = flat_distances.reshape(len(rows), -1)  # `[nodes, observations]`
+        return self._mean_row(distances_by_node)
 
     def errors(self, x: Models) -> NDArray[np.float64]:
-        """Return the squared distance `[rows]` of each node's model from the optimum, or else from the mean model.
+        """Return the squared distance `[rows]` of each node's model from the optimum.
 
-        The mean model keeps each node's own values in the coordinates that are private to the nodes.
+        If no optimum is known, the distance is from the mean model, and coordinates that are private to a node do not
+        count.
         """
         if self.optimum is None:
             point = self._with_private_variables(self.mean_of(x), x)
@@ -719,11 +771,13 @@ class Observer:
         If some coordinates are private to the nodes, `point` has a separate row for each row of x.
         """
         dim = self._problem.dim
+        # The columns after the first `dim` are buffers, such as the statistics of batch norm, and do not count.
         points = point.detach().reshape(-1, point.shape[-1])[:, :dim]
         if self._private_dim:
             return squares(as_tensor(x)[:, :dim] - points).numpy(force=True)
         blocks = in_blocks(x)
-        return blocks.of_each_row(partial(_squares_from, points.to(blocks[0].device, torch.float64)))
+        point_on_device = points.to(blocks[0].device, torch.float64)
+        return blocks.of_each_row(partial(_squares_from, point_on_device))
 
     def _is_node_metric_with_suffix(self, name: str) -> bool:
         """Return whether a name is `METRIC.SUFFIX`, for a metric that is evaluated on each node's model.
@@ -742,8 +796,7 @@ class Observer:
         for full_name in self.names:
             _, name = self._model_and_metric(full_name)
             # A score of predictions, such as `test_f1`, is not in `allowed`. `Scores.knows` checks it instead.
-            may_be_score = not self._is_computed_without_scores(name)
-            if may_be_score and self._scores.knows(name):
+            if self._is_score_of_predictions(name) and self._scores.knows(name):
                 continue
             self._check_metric(name, allowed, meaningless)
 
@@ -788,12 +841,12 @@ class Observer:
 
     def _refuse_undefined(self) -> None:
         """Raise an error if a metric needs an optimum or a step size that this run does not have."""
-        metrics = [self._model_and_metric(name)[1] for name in self.names]
-        lacking = [name for name in METRICS_NEEDING_OPTIMUM if name in metrics]
-        if lacking and self.optimum is None:
+        metrics = self._metrics_without_model_prefix()
+        needing_optimum = [name for name in METRICS_NEEDING_OPTIMUM if name in metrics]
+        if needing_optimum and self.optimum is None:
             kind = self._problem.kind
             raise InputError(
-                f"record.metrics: {lacking[0]!r} needs a unique optimum, which problem {kind!r} does "
+                f"record.metrics: {needing_optimum[0]!r} needs a unique optimum, which problem {kind!r} does "
                 "not have here (mu = 0, or not convex). Remove it, or add l2"
             )
         if "relative_error" in metrics and self.optimum is not None and not self.optimum.any():
@@ -821,15 +874,29 @@ def _models_of_prediction(prediction: Callable[..., Any] | None, models: Sequenc
 def _optimum_for(problem: Problem, names: Sequence[str] | None) -> torch.Tensor | None:
     """Return the problem's optimum, or None if it has none or it is not worth computing.
 
-    The optimum of a large problem can take longer than the run, so it is only computed if one of the metrics `names`
-    needs it. `names=None` stands for the default metrics, which do.
+    A small problem always computes its optimum. For a large one, this can take longer than the run, so one of the
+    metrics `names` must need it. `names=None` stands for the default metrics, which do.
     """
-    if problem.dim * int(problem.records.sum()) <= SMALL_PROBLEM_SIZE:
+    is_small = problem.dim * int(problem.records.sum()) <= SMALL_PROBLEM_SIZE
+    if is_small:
         return problem.optimum()
-    if names is not None and not any(name.rpartition(".")[2] in METRICS_NEEDING_OPTIMUM for name in names):
+    # A name may begin with that of a model, as in `server.distance`.
+    needs_optimum = names is None or any(name.rpartition(".")[2] in METRICS_NEEDING_OPTIMUM for name in names)
+    if not needs_optimum:
         return None
     with explained("the optimum, for the metric distance", "set record.metrics: [loss, consensus]"):
         return problem.optimum()
+
+
+def _stack_observations(xs: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Stack the models `[nodes, width]` of several observations to `[nodes, observations, width]`.
+
+    The nodes stay on the first axis, so that sums over them round as they do for a single observation.
+    """
+    first = xs[0]
+    if alike(first):  # All nodes share one stored row, and so does the stack.
+        return repeated(torch.stack([x[:1] for x in xs], 1), len(first))
+    return torch.stack([*xs], 1)
 
 
 def _hint_for(name: str, allowed: Sequence[str]) -> str:
