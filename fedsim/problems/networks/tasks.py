@@ -201,7 +201,7 @@ class Answers:
             scores = classification_rule.scores(outputs, labels)
         losses, weights = self._equal_losses_and_weights(n_records=len(labels))
         predicted_classes = _joined(self._predicted_classes) if self._predicted_classes else None
-        return Predictions(outputs, labels, predicted_classes, scores, losses, weights)
+        return Predictions(outputs, labels, classes=predicted_classes, scores=scores, losses=losses, weights=weights)
 
     def _equal_losses_and_weights(self, n_records: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Give each record the mean loss, which alone is known, and an equal share of the total weight."""

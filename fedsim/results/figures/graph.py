@@ -205,7 +205,7 @@ def _panel(
     from matplotlib.ticker import EngFormatter
 
     positions = frames.layout()
-    node_diameter = float(np.clip(inches * 19 / np.sqrt(len(positions)), 1.5, 11))  # diameter of a node in points
+    node_diameter = float(np.clip(inches * 19 / np.sqrt(len(positions)), 1.5, 11))  # in points
     edge_lines = LineCollection(list(positions[frames.edges]), colors="#566274", alpha=0.6, capstyle="round")
     axis.add_collection(edge_lines)
     style = {"edgecolors": "#2b3440", "linewidths": node_diameter / 20, "zorder": 2}
@@ -229,7 +229,7 @@ def _panel(
         k = frames.at(clock)
         dots.set_array(_errors_within(scale, frames.log_error[k]))
         idle_width = 0.08  # points, for an edge without traffic
-        largest_extra_width = 0.45 * node_diameter  # almost half the diameter of a node
+        largest_extra_width = 0.45 * node_diameter  # points
         edge_lines.set_linewidth(list(idle_width + largest_extra_width * frames.bytes[k] / max(widest_bytes, 1)))
         sent = EngFormatter("B", places=1)(float(frames.bytes[k].sum(dtype=float)))
         axis.set_title(f"{as_label(name)}\n{unit} {frames.clock[k]:g}, {sent} on edges")

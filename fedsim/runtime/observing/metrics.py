@@ -144,7 +144,7 @@ class Observer:
         self.times = MetricTimes(self.names, intervals={}, every=1.0)  # A run replaces it with its own intervals.
 
     def _choose_counted_nodes(self, attack: Attack | None) -> None:
-        """Leave the Byzantine nodes and the unseen clients out of the metrics, and out of the objective and its optimum.
+        """Leave the Byzantine nodes and the unseen clients out of the metrics, the objective and its optimum.
 
         Unseen clients never train, and have the last node numbers.
         """
