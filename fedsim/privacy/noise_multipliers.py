@@ -30,7 +30,11 @@ def multipliers(privacy: Privacy, plan: Sequence[Planned]) -> dict[str, float]:
 
 
 def _given(values: dict[str, float], plan: Sequence[Planned]) -> dict[str, float]:
-    """Return the user's noise multipliers, if they name exactly the releases of the algorithm."""
+    """Return the noise multipliers that the user has set, after checking their names.
+
+    `plan` lists the kinds of noisy messages ("releases") that the algorithm sends. Every name must be one of these
+    kinds. Every kind needs a multiplier, unless it is never sent (`count` is 0).
+    """
     names = [kind.name for kind in plan]
     for name in values:
         if name not in names:
@@ -63,7 +67,11 @@ def _calibrated(
 
 
 def _first_guess(kind: Planned, share: float, mu: float) -> float:
-    """Return the noise multiplier with which these releases use about the given share of `mu^2`."""
+    """Return the noise multiplier z with which one kind of noisy message uses about `share` of the budget.
+
+    The budget is `mu^2`, where mu is the parameter of Gaussian differential privacy. The message is sent `kind.count`
+    times, each time with the sampling rate `kind.rate`. The rate 1 means no subsampling.
+    """
     if kind.rate == 1:
         return math.sqrt(kind.count / share) / mu
     # In the central limit, mu^2 of `count` subsampled Gaussian releases is count rate^2 (exp(z^-2) - 1).
@@ -71,27 +79,32 @@ def _first_guess(kind: Planned, share: float, mu: float) -> float:
 
 
 def _fitting(epsilon: float, delta: float, relation: str, plan: tuple[Planned, ...], z: dict[str, float]) -> float:
-    """Return the common factor for all noise multipliers at which the total cost is epsilon, and never more.
+    """Return the factor for the guessed noise multipliers `z` at which the plan spends epsilon, and never more.
 
     Raises:
         InputError: the sampling rate is so small that delta alone covers the releases, without noise.
     """
     _check_noise_is_needed(delta, plan)
 
-    def excess(log_factor: float) -> float:
+    def log_of_spent_over_budget(log_factor: float) -> float:
         events = tuple((math.exp(log_factor) * z[kind.name], kind.rate, kind.count) for kind in plan)
-        # The epsilon is 0 if delta alone covers all releases.
-        return math.log(max(epsilon_of_events(events, delta, relation) / epsilon, 1e-9))
+        spent_epsilon = epsilon_of_events(events, delta, relation)
+        smallest_ratio = 1e-9  # avoids log(0): the spent epsilon is 0 if delta alone covers all releases
+        return math.log(max(spent_epsilon / epsilon, smallest_ratio))
 
-    return math.exp(_safe_root(excess))
+    return math.exp(_safe_root(log_of_spent_over_budget))
 
 
 def _check_noise_is_needed(delta: float, plan: Sequence[Planned]) -> None:
-    """Raise an error if a unit is so rarely sampled that delta alone covers all releases."""
-    sampling_probability = 1 - math.prod((1 - kind.rate) ** kind.count for kind in plan)
-    if sampling_probability <= delta:
+    """Raise an error if the privacy guarantee would hold without any noise.
+
+    The guarantee may fail with probability delta. So it needs no noise if the protected record or client (the "unit")
+    is used at all with at most that probability.
+    """
+    chance_ever_sampled = 1 - math.prod((1 - kind.rate) ** kind.count for kind in plan)
+    if chance_ever_sampled <= delta:
         raise InputError(
-            f"privacy.delta: got {delta:g}, but a unit is sampled only with probability {sampling_probability:.2g}, "
+            f"privacy.delta: got {delta:g}, but a unit is sampled only with probability {chance_ever_sampled:.2g}, "
             "so no noise would be needed. Use a value far below 1 divided by the number of units"
         )
 
@@ -111,11 +124,11 @@ def _safe_root(decreasing: Callable[[float], float]) -> float:
 
 
 def promised(z: dict[str, float], plan: Sequence[Planned]) -> Events:
-    """Return the planned noisy releases as events for the accountant: (noise multiplier, sampling rate, count).
+    """Return the planned noisy messages as events for the accountant: (noise multiplier, sampling rate, count).
 
-    `z` has the noise multiplier of each kind of release. It holds for the record or client with the least protection,
-    so the events bound the privacy loss of all. Gaussian releases without sampling compose to a single one, whose noise
-    multiplier is `1 / sqrt(sum count / z^2)`.
+    `plan` has one entry per kind of message, and `z` the noise multiplier of each kind. Both describe the least
+    protected record or client, so the events bound the privacy loss of all. Gaussian messages without sampling compose
+    to a single one, whose noise multiplier is `1 / sqrt(sum count / z^2)`.
     """
     occurring = [kind for kind in plan if kind.count]
     sum_of_inverse_squares = sum(kind.count / z[kind.name] ** 2 for kind in occurring if kind.rate == 1)
@@ -150,6 +163,7 @@ def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, fl
         return {full_gradient_kind: math.sqrt(alpha * rounds / epsilon)}
     rounds_per_refresh = rounds / counts["refresh"]
     inverse_share = 1 / next(kind.share for kind in plan if kind.name == "refresh")
+    # This is the formula above: `rounds / rounds_per_refresh` is the count, and differences get the remaining share.
     return {
         "refresh": math.sqrt(inverse_share * alpha * rounds / (rounds_per_refresh * epsilon)),
         "difference": math.sqrt(inverse_share / (inverse_share - 1) * alpha * rounds / epsilon),

@@ -70,17 +70,19 @@ class DenseSignals(Gradients):
         return torch.stack([_square(p.s) * (_square(p.a) + layer.bias) for layer, p in pairs], dim=1)
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
-        """Return the sum `[dim]` of the records' gradients, with `weights [m, layers]`.
+        """Return the sum `[dim]` of the records' gradients, with `weights [records, layers]`.
 
-        A record's gradient in a layer is `s a'`, for the output gradients `s [m, outputs]` and the inputs `a [m,
-        inputs]`. The sum is therefore one matrix product per layer.
+        A record's gradient in a layer is the outer product of the gradient of the layer's output and the layer's input.
+        The sum is therefore one matrix product per layer.
         """
         sums = []
         for layer_index, (layer, signals) in enumerate(zip(self.layers, self.parts, strict=True)):
-            s = signals.s * weights[:, layer_index, None].to(signals.s.dtype)
-            sums.append((s.T @ signals.a).reshape(-1))
+            inputs = signals.a  # [records, inputs]
+            output_gradients = signals.s  # [records, outputs]
+            weighted_gradients = output_gradients * weights[:, layer_index, None].to(output_gradients.dtype)
+            sums.append((weighted_gradients.T @ inputs).reshape(-1))
             if layer.bias:
-                sums.append(s.sum(dim=0))
+                sums.append(weighted_gradients.sum(dim=0))
         return torch.cat(sums)
 
     def scaled(self, factors: torch.Tensor) -> DenseSignals:
@@ -105,16 +107,18 @@ class _LayerDifference(NamedTuple):
         The difference is `outer(signal_change, new_input) + outer(old_signal, input_change)`, where a signal is the
         gradient of the layer's output. A bias counts as a further input of 1.
         """
-        first = _square(self.signal_change) * (_square(self.new_input) + has_bias)
+        first_squared = _square(self.signal_change) * (_square(self.new_input) + has_bias)
         if self.input_change is None:
-            return first  # A single term has nothing to cancel against, so it needs no allowance for rounding.
-        second = _square(self.old_signal) * _square(self.input_change)
-        mixed = 2 * _inner(self.signal_change, self.old_signal) * _inner(self.new_input, self.input_change)
-        # The mixed term can cancel the others, so the bound allows for two errors in proportion to their sizes.
-        error_of_float64_sum = SUMMATION_ERROR * (first + second)
-        square = first + second + mixed + error_of_float64_sum
-        error_of_entries = ROUNDING * torch.finfo(self.signal_change.dtype).eps * (first.sqrt() + second.sqrt())
-        return (square.clamp(min=0).sqrt() + error_of_entries).square()
+            return first_squared  # A single term has nothing to cancel against, so it needs no allowance for rounding.
+        second_squared = _square(self.old_signal) * _square(self.input_change)
+        cross_term = 2 * _inner(self.signal_change, self.old_signal) * _inner(self.new_input, self.input_change)
+        # The cross term can cancel the others, so the bound allows for two errors in proportion to their sizes.
+        error_of_float64_sum = SUMMATION_ERROR * (first_squared + second_squared)
+        squared_norm = first_squared + second_squared + cross_term + error_of_float64_sum
+        error_of_entries = (
+            ROUNDING * torch.finfo(self.signal_change.dtype).eps * (first_squared.sqrt() + second_squared.sqrt())
+        )
+        return (squared_norm.clamp(min=0).sqrt() + error_of_entries).square()
 
 
 class DenseDifference(Signals):
@@ -181,6 +185,11 @@ class DenseRecords:
         output_gradient: OutputGradient,
         records: Callable[[int, NDArray[np.int64]], tuple[torch.Tensor, torch.Tensor]],
     ) -> None:
+        """Store the description of a network of linear layers.
+
+        `output_gradient(outputs, labels)` differentiates each record's loss with respect to the network's outputs.
+        `records(node, record_numbers)` returns the features and labels of some records of a node.
+        """
         self.layers = tuple(layers)
         self._activation, self._activation_derivative = ACTIVATIONS[activation]
         self._output_gradient = output_gradient

@@ -47,10 +47,11 @@ class GameParameters(Parameters):
     phase: Finite = 0.0
 
     def problem(self, n: int, seed: int, base: Path) -> Problem:
-        """Return the problem for n nodes."""
+        """Return the game of n nodes: the minimum over x and maximum over y of `(l2/2)(x'x - y'y) + x'a y + b'x - c'y`."""
         d = self.dim
         l2 = self.l2
-        # Each node has a coupling matrix a, and the linear terms b of x and c of y.
+        # `waves` gives reproducible irregular numbers `[n, d, d + 2]`, and `phase` acts as their seed.
+        # A node's first d columns give its matrix a, and the last two its vectors b and c.
         w = torch.from_numpy(waves(self.phase, n, d, d + 2))
         a = torch.eye(d, dtype=w.dtype) + w[..., :d] / 2
         b = w[..., d]
@@ -90,14 +91,15 @@ class AllocationParameters(Parameters):
         irregular = torch.from_numpy(waves(self.phase, n, self.dim, 2))
         cost_factors = 2 + irregular[..., 0]
         demand = 1 + irregular[..., 1]
-        # The multiplier y of the constraint is a price. The amounts `-price / cost_factors` meet the total demand.
+        # The Lagrangian is least at `x = -y / cost_factors`. These amounts meet the total demand at this negative y.
         price = -demand.sum(0) / (1 / cost_factors).sum(0)
 
-        def value(i: int, y: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+        def lagrangian(i: int, y: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
             return cost_factors[i] @ x**2 / 2 + y @ (x - demand[i])
 
         parts = {"y": self.dim, "x": self.dim}
         solution = torch.cat([price.expand_as(cost_factors), -price / cost_factors], 1)
-        allocation = Formula(value, n, parts, maximised=["y"], private=True, solution=solution)
+        # `private` applies to the last of the parts, x.
+        allocation = Formula(lagrangian, n, parts, maximised=["y"], private=True, solution=solution)
         allocation.kind = "allocation"
         return allocation

@@ -18,9 +18,9 @@ MAX_ITERATIONS = 200_000
 def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | None = None) -> torch.Tensor | None:
     """Return the minimiser `[dim]` of the mean of these nodes' `f_i` plus the composite term, or None.
 
-    The method needs gradients, a known L, and a known mu > 0. It stops when x no longer changes in double precision.
-    The result is None if this needs more than `MAX_ITERATIONS` steps, or if it never happens because the user has
-    specified a too small L.
+    Nesterov's accelerated proximal gradient method runs until x no longer changes in double precision. The result is
+    None without gradients, a known L and a known mu > 0. It is also None if `MAX_ITERATIONS` steps are not enough, for
+    example because the user has specified a too small L.
 
     Args:
         pooled: a faster function for the mean gradient of these nodes, on NumPy arrays `[dim]`. With it, the momentum
@@ -45,7 +45,11 @@ def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | Non
 def _mean_gradient_function(
     problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | None
 ) -> Callable[[torch.Tensor], torch.Tensor]:
-    """Return a function from a point `[1, dim]` to the mean gradient of these nodes. It uses `pooled` if given."""
+    """Return a function from a point `[1, dim]` to the mean gradient of these nodes.
+
+    `pooled` is an optional faster function for the mean gradient of the same nodes. It takes and returns NumPy arrays
+    `[dim]`.
+    """
     if pooled is not None:
         return lambda x: torch.from_numpy(pooled(x[0].numpy()))[None]
 

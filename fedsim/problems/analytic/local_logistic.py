@@ -27,13 +27,18 @@ def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vecto
     """
     from scipy.special import expit
 
-    def gradient(x: Vector) -> tuple[Vector, Vector]:
+    def gradient_and_curvature(x: Vector) -> tuple[Vector, Vector]:
         """Return the gradient, and the curvature of each record's loss."""
         error_chances = expit(-signs * (a @ x))
         g = ridge * x - linear - weight * (a.T @ (signs * error_chances))
         return g, weight * error_chances * (1 - error_chances)
 
-    return _newton(gradient, partial(newton_step, a, ridge=ridge), lambda step: a @ step, len(linear))
+    return _newton(
+        gradient_and_curvature,
+        step_for=partial(newton_step, a, ridge=ridge),
+        margins=lambda step: a @ step,
+        dim=len(linear),
+    )
 
 
 def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: Vector, linear: Vector) -> Vector:
@@ -44,15 +49,16 @@ def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: V
     """
     from scipy.special import softmax
 
-    def gradient(x: Vector) -> tuple[Vector, Vector]:
+    def gradient_and_curvature(x: Vector) -> tuple[Vector, Vector]:
         """Return the gradient, and the probabilities `[records, classes]`, which determine the curvature.
 
         The objective is `weight sum_j cross_entropy_j + x' diag(ridge) x / 2 - linear'x`, for the records a.
         """
-        chances = softmax(_logits(a, x), axis=1)
-        one_hot = labels[:, None] == np.arange(chances.shape[1])
-        errors = chances - one_hot
-        return ridge * x - linear + weight * (a.T @ errors).T.ravel(), chances
+        probabilities = softmax(_logits(a, x), axis=1)
+        one_hot = labels[:, None] == np.arange(probabilities.shape[1])
+        errors = probabilities - one_hot
+        loss_gradient = (a.T @ errors).T  # `[classes, features]`, which is the layout of the flat x
+        return ridge * x - linear + weight * loss_gradient.ravel(), probabilities
 
     def logit_spread(step: Vector) -> Vector:
         """Return for each record the most by which a step changes a difference between two of its logits.
@@ -61,7 +67,12 @@ def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: V
         """
         return np.ptp(_logits(a, step), axis=1)
 
-    return _newton(gradient, partial(_softmax_step, a, weight=weight, ridge=ridge), logit_spread, len(linear))
+    return _newton(
+        gradient_and_curvature,
+        step_for=partial(_softmax_step, a, weight=weight, ridge=ridge),
+        margins=logit_spread,
+        dim=len(linear),
+    )
 
 
 def _logits(a: Any, x: Vector) -> Vector:
@@ -69,30 +80,39 @@ def _logits(a: Any, x: Vector) -> Vector:
     return a @ x.reshape(-1, a.shape[1]).T
 
 
-def _softmax_step(a: Any, chances: Vector, weight: float, ridge: Vector, g: Vector) -> Vector:
-    """Return Newton's step of softmax regression for the gradient g. Only small dense problems form the Hessian."""
-    if isinstance(a, np.ndarray) and len(g) <= MAX_DIM_FOR_HESSIAN:
-        return np.linalg.solve(weight * _softmax_hessian(a, chances) + np.diag(ridge), g)
+def _softmax_step(features: Any, probabilities: Vector, weight: float, ridge: Vector, g: Vector) -> Vector:
+    """Return Newton's step of softmax regression, the solution of `H step = g` for the gradient g.
+
+    `H = weight * sum_j (diag(p_j) - p_j p_j') kron (a_j a_j') + diag(ridge)`. Only small dense problems form H.
+    a_j is a row of `features [records, d]`, and p_j one of `probabilities [records, classes]`.
+    """
+    if isinstance(features, np.ndarray) and len(g) <= MAX_DIM_FOR_HESSIAN:
+        return np.linalg.solve(weight * _softmax_hessian(features, probabilities) + np.diag(ridge), g)
 
     def hessian_times(v: Vector) -> Vector:
-        changes = _logits(a, v)
-        curved = chances * (changes - (chances * changes).sum(axis=1, keepdims=True))
-        return weight * (a.T @ curved).T.ravel() + ridge * v
+        logit_changes = _logits(features, v)
+        mean_change = (probabilities * logit_changes).sum(axis=1, keepdims=True)
+        probability_changes = probabilities * (logit_changes - mean_change)
+        return weight * (features.T @ probability_changes).T.ravel() + ridge * v
 
     return conjugate_gradients(hessian_times, g, tolerance=1e-8 * float(np.linalg.norm(g)))
 
 
-def _softmax_hessian(a: Vector, chances: Vector) -> Vector:
-    """Return the sum of `(diag(p) - p p') kron (a a')` over the records a and their class probabilities p."""
+def _softmax_hessian(features: Vector, probabilities: Vector) -> Vector:
+    """Return `sum_j (diag(p_j) - p_j p_j') kron (a_j a_j')`, the Hessian of the summed cross-entropy.
+
+    a_j is a row of the matrix `features [records, d]`, and p_j one of `probabilities [records, classes]`.
+    """
     from scipy.linalg import block_diag
 
-    p_kron_a = (chances[:, :, None] * a[:, None, :]).reshape(len(a), -1)
-    blocks = np.split(p_kron_a.T @ a, chances.shape[1])
-    return block_diag(*blocks) - p_kron_a.T @ p_kron_a
+    p_kron_a = (probabilities[:, :, None] * features[:, None, :]).reshape(len(features), -1)  # [records, classes * d]
+    # The term with diag(p_j) is block diagonal, with the block `sum_j p_jk a_j a_j'` for each class k.
+    class_blocks = np.split(p_kron_a.T @ features, probabilities.shape[1])
+    return block_diag(*class_blocks) - p_kron_a.T @ p_kron_a  # The second term is that with p_j p_j'.
 
 
 def _newton(
-    gradient: Callable[[Vector], tuple[Vector, Vector]],
+    gradient_and_curvature: Callable[[Vector], tuple[Vector, Vector]],
     step_for: Callable[..., Vector],
     margins: Callable[[Vector], Vector],
     dim: int,
@@ -102,7 +122,7 @@ def _newton(
     A record's margin is the linear function of x on which its loss depends, such as `a'x`.
 
     Args:
-        gradient: function from x to the gradient, and to the curvature of the records.
+        gradient_and_curvature: function from x to the gradient, and to the curvature of the records.
         step_for: function from this `curvature` and the gradient `g` to the step, which is subtracted from x.
         margins: function from a step to the changes of the records' margins.
         dim: length of x.
@@ -110,22 +130,22 @@ def _newton(
     x = np.zeros(dim)
     # A diverging method passes huge numbers, and reports them itself.
     with np.errstate(all="ignore"):
-        g, curvature = gradient(x)
+        g, curvature = gradient_and_curvature(x)
         for _ in range(MOST_STEPS):
             # A gradient that is 0 or not finite serves as the step itself. It keeps x, or makes x not finite too.
             has_direction = np.isfinite(g).all() and g.any()
             step = step_for(curvature, g=g) if has_direction else g
             # If no margin changes by more than 1e-8, the loss is quadratic up to rounding, and this step is the last.
             change = float(np.abs(margins(step)).max(initial=0.0))
-            if not change > 1e-8:  # also true for nan
+            if change <= 1e-8 or np.isnan(change):
                 return x - step
-            size, g, curvature = _halve_until_descent(gradient, x, step, margin_change=change)
+            size, g, curvature = _halve_until_descent(gradient_and_curvature, x, step, margin_change=change)
             x = x - size * step
     return x
 
 
 def _halve_until_descent(
-    gradient: Callable[[Vector], tuple[Vector, Vector]], x: Vector, step: Vector, margin_change: float
+    gradient_and_curvature: Callable[[Vector], tuple[Vector, Vector]], x: Vector, step: Vector, margin_change: float
 ) -> tuple[float, Vector, Vector]:
     """Return a size at which `x - size * step` is sure to descend, and the gradient and curvature at that point.
 
@@ -134,11 +154,12 @@ def _halve_until_descent(
     they pass the minimum along their line, because the function is convex.
     """
     size = 1.0
-    g, curvature = gradient(x - step)
+    g, curvature = gradient_and_curvature(x - step)
     # x moves along `-step`, so `g @ step < 0` means a positive slope: the step has passed the minimum.
-    while size * margin_change > 0.5 and g @ step < 0:
+    always_safe_change = 0.5
+    while size * margin_change > always_safe_change and g @ step < 0:
         size /= 2
-        g, curvature = gradient(x - size * step)
+        g, curvature = gradient_and_curvature(x - size * step)
     return size, g, curvature
 
 

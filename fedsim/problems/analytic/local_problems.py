@@ -56,7 +56,8 @@ class LocallySolved(RecordsProblem):
         hard = np.flatnonzero(is_hard).tolist()
         easy = np.flatnonzero(~is_hard).tolist()
         x = torch.empty_like(v)
-        x[hard] = self._minimisers(v[hard] / step[hard], ridges[hard], nodes[hard])
+        # Up to a constant, `|x - v|^2 / (2 step)` is `ridge |x|^2 / 2 - linear'x`.
+        x[hard] = self._minimisers(linear=v[hard] / step[hard], ridges=ridges[hard], nodes=nodes[hard])
         if easy:
             x[easy] = super().local_prox(v[easy], step[easy], nodes[easy])
         return x

@@ -39,9 +39,10 @@ def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: 
 
 @njit(LOSS, cache=True)
 def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
-    """Return `(x - b)' A (x - b) / 2` for the matrix A and centre b of one node. `slot` is the caller's index of it.
+    """Return `(x - b)' A (x - b) / 2` for the matrix A and centre b of one node.
 
-    `reals` has the matrices of all n nodes, and then their centres. A diagonal matrix only stores its d diagonal
+    `slot` is the node's position in the caller's list of nodes. `ints` is `[d, n, entries per matrix, node of slot 0,
+    ...]`. `reals` has the matrices of all n nodes, and then their centres. A diagonal matrix only stores its d diagonal
     entries. `scratch` holds `x - b`.
     """
     d = ints[0]
@@ -150,7 +151,8 @@ class Quadratic(CompiledProblem):
         """Raise an InputError if a number is not finite, or if a matrix is not symmetric."""
         for name, values in (("curvature", curvature), ("centre", centre)):
             if not np.isfinite(values).all():
-                node = int(np.argmin(np.isfinite(values).reshape(self.n, -1).all(axis=1)))
+                is_finite_by_node = np.isfinite(values).reshape(self.n, -1).all(axis=1)
+                node = int(np.flatnonzero(~is_finite_by_node)[0])
                 raise InputError(f"problem {self.kind}: the {name} of node {node} contains NaN or infinity")
         if not self.diagonal:
             asymmetry = np.abs(curvature - curvature.transpose(0, 2, 1)).max(axis=(1, 2))
@@ -177,14 +179,19 @@ class Quadratic(CompiledProblem):
         return centre + (inverse * s[:, None, :]).sum(dim=2)
 
     def local_prox(self, v: torch.Tensor, step: torch.Tensor, nodes: Nodes) -> torch.Tensor:
-        """Return `b_i + (I + step A_i)^{-1} (v_i - b_i)`."""
+        """Return each node's proximal point `b + (I + step A)^{-1} (v - b)`, for its centre b and curvature A."""
         curvatures = self._curvature[nodes]
         centre = torch.from_numpy(self._centre[nodes])
         if self.diagonal:
             return centre + (v - centre) / (1 + step * torch.from_numpy(curvatures))
-        sizes = step.numpy()[:, 0]
-        inverse = np.stack([np.linalg.inv(np.eye(self.dim) + s * a) for s, a in zip(sizes, curvatures, strict=True)])
-        return centre + (torch.from_numpy(inverse) * (v - centre)[:, None, :]).sum(dim=2)
+        step_sizes = step.numpy()[:, 0]
+        inverses = np.stack(
+            [
+                np.linalg.inv(np.eye(self.dim) + size * matrix)
+                for size, matrix in zip(step_sizes, curvatures, strict=True)
+            ]
+        )
+        return centre + (torch.from_numpy(inverses) * (v - centre)[:, None, :]).sum(dim=2)
 
     def start(self, nodes: Nodes) -> torch.Tensor | None:
         """Return the minimiser of each node's objective, `[rows, dim]`."""
@@ -197,7 +204,8 @@ class Consensus(Quadratic):
     kind = "consensus"
 
     def __init__(self, values: NDArray[np.float64]) -> None:
-        # One buffer has the diagonal curvatures and the centres, so that `Quadratic` need not copy them.
+        """Set up `f_i(x) = |x - values[i]|^2 / 2`, a quadratic with curvature 1 and centre `values[i]`."""
+        # `Quadratic` keeps curvatures and centres in one array. Given that array as `numbers`, it need not copy them.
         buffer = np.empty((2, *values.shape))
         curvature = buffer[0]
         centre = buffer[1]
@@ -234,9 +242,9 @@ def _continue_shuffle(values, last, draws):  # pragma: no cover - compiled
 def shuffle(values: NDArray[np.float64], rng: np.random.Generator) -> None:
     """Do the same as `rng.shuffle(values)`, but several times as fast if the values do not fit into the cache.
 
-    This is a Fisher-Yates shuffle from the end, and `values[: last + 1]` is still unshuffled. `_continue_shuffle` gets
-    a batch of `VALUES_IN_CACHE` random words, each of which places at most one value. NumPy shuffles the rest once
-    it fits into the cache.
+    This is a Fisher-Yates shuffle from the end, and `values[: last + 1]` is still unshuffled. Random integers are drawn
+    in batches. Each gives one swap, unless it is rejected as too large for an index. NumPy shuffles the rest once it
+    fits into the cache.
     """
     last = len(values) - 1
     while last > VALUES_IN_CACHE:

@@ -62,7 +62,7 @@ class BlackBox(Problem):
         self.dim = dim
         self.noise = noise
         self.records = np.zeros(n, dtype=np.int64)
-        # For each client: whether it has ever returned a value, and how many of its evaluations had none.
+        # Both arrays have one entry per client.
         self._has_returned_value = np.zeros(n, dtype=bool)
         self._n_failures = np.zeros(n, dtype=np.int64)
 
@@ -107,11 +107,12 @@ class BlackBox(Problem):
         Raises:
             RunError: the function of a client has failed many times and never returned a value.
         """
-        query_seeds = self._seeds  # the random seeds of the current query, if any
+        # `values` reads the random seeds of the current query from `_seeds`. Retries overwrite them, so keep them here.
+        query_seeds = self._seeds
         values = self.values(points, nodes)
         # Infinite points come from a diverging method, not from a broken function.
         is_finite_point = points.isfinite().all(dim=2)
-        n_failed = self._retry_failures(values, points, nodes, is_finite_point, query_seeds)
+        n_failed = self._retry_failures(values, points, nodes, is_finite_point, query_seeds)  # updates `values`
         self._seeds = None  # The seeds only serve one query.
         self._refuse_broken(values.isnan() & is_finite_point, nodes)
         if self.failures.penalty is not None:
@@ -148,22 +149,26 @@ class BlackBox(Problem):
     def _retry(
         self, points: torch.Tensor, nodes: Nodes, query_seeds: NDArray[np.uint64] | None, retries_left: int
     ) -> torch.Tensor:
-        """Evaluate failed points `[count, dim]` again, each on its node."""
+        """Evaluate failed points `[count, dim]` again, each on its node, and return the values `[count]`.
+
+        `values` expects several points per node, so each point becomes a row of length 1. It reads its seeds from
+        `_seeds`.
+        """
         if query_seeds is not None:
             # A retry gets another seed, because the same seed could repeat the failure.
             self._seeds = query_seeds[:, None] + np.uint64(retries_left)
         return self.values(points[:, None], nodes)[:, 0]
 
-    def _refuse_broken(self, missing: torch.Tensor, nodes: Nodes) -> None:
-        """Raise a RunError for a client that has failed `MAX_FAILURES_WITHOUT_VALUE` times and never gave a value.
+    def _refuse_broken(self, has_failed: torch.Tensor, nodes: Nodes) -> None:
+        """Add a call's failures to each client's totals, and raise a RunError if a client only ever fails.
 
-        `missing [rows, count]` marks the failures of this call. They are added to each client's total in `_n_failures`.
-        `_has_returned_value` tells whether a client has ever returned a value.
+        `has_failed [rows, count]` marks the failed evaluations, with one row for each of the `nodes`.
         """
-        has_value = ~missing.all(dim=1).numpy()
+        has_value = ~has_failed.all(dim=1).numpy()
         self._has_returned_value[nodes[has_value]] = True
-        np.add.at(self._n_failures, nodes, missing.sum(dim=1).numpy())
-        broken = nodes[~self._has_returned_value[nodes] & (self._n_failures[nodes] >= MAX_FAILURES_WITHOUT_VALUE)]
+        np.add.at(self._n_failures, nodes, has_failed.sum(dim=1).numpy())
+        has_failed_often = self._n_failures[nodes] >= MAX_FAILURES_WITHOUT_VALUE
+        broken = nodes[has_failed_often & ~self._has_returned_value[nodes]]
         if len(broken):
             raise RunError(
                 f"client {broken[0]} returned no value in {self._n_failures[broken[0]]} evaluations. The "

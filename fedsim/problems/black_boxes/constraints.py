@@ -105,8 +105,9 @@ class Polytope:
     def _nearest(self, point: Reals) -> Reals | None:
         """Return the nearest feasible point, or None if the constraints contradict each other.
 
-        The shortest step with `sides step >= needed` follows from a non-negative least squares problem (least distance
-        programming, Lawson and Hanson).
+        A point z is feasible if `_sides @ z >= _bounds`. So the task is the shortest step with `_sides @ step >=
+        needed`. Lawson and Hanson's least distance programming finds it from the residual r of a non-negative least
+        squares problem: `step = -r[:-1] / r[-1]`. A residual of zero means that there is no such step.
         """
         from scipy.optimize import nnls
 
@@ -145,19 +146,23 @@ class OwnProjection:
         self._box = box
 
     def __call__(self, points: Reals) -> Reals:
-        """Return the projected points, `[count, dim]`."""
-        with seeded():
+        """Return the projected points `[count, dim]`. Arguments and results are in coordinates of the unit cube."""
+        with seeded():  # restores the global random generators, which `_project` seeds for each point
             if not len(points):
                 return points
-            return np.stack([self._project(x) for x in self._box.real(points)])
+            points_in_user_units = self._box.real(points)
+            return np.stack([self._project(x) for x in points_in_user_units])
 
     def _project(self, x: Reals) -> Reals:
-        """Project a point in the user's units, and return the result in the unit cube."""
+        """Call the user's projection at x, and return the checked result in coordinates of the unit cube.
+
+        x and the function's result are in the user's units, but optimisation methods work in the unit cube.
+        """
         follow(seed_at(x))  # seed the global generators from x, so that a random projection is reproducible
-        moved = np.asarray(self._function(x.copy()), dtype=np.float64)
-        if moved.shape != x.shape or not np.isfinite(moved).all():
-            raise RunError(f"{self._name} returned {moved!r} for x = {x!r}. Return {len(x)} finite numbers")
-        return self._box.unit(moved).clip(0.0, 1.0)
+        projected = np.asarray(self._function(x.copy()), dtype=np.float64)
+        if projected.shape != x.shape or not np.isfinite(projected).all():
+            raise RunError(f"{self._name} returned {projected!r} for x = {x!r}. Return {len(x)} finite numbers")
+        return self._box.unit(projected).clip(0.0, 1.0)
 
 
 Constraints = Annotated[Linear | Projection, Field(discriminator="kind")]

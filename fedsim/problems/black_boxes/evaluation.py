@@ -163,13 +163,14 @@ def serve(name: str, base: str) -> None:
     """Evaluate a function for the parent process, through standard input and output, until the parent exits."""
     questions, answers = pipes_to_parent()
     evaluate = InThisProcess(registry.find("problem", name, Path(base)), name)
-    send(answers, True)
+    is_ready = True
+    send(answers, is_ready)  # The parent waits for this message before it asks anything.
     with suppress(EOFError, OSError):
         while True:
-            question = pickle.load(questions)
+            x, node, seed = pickle.load(questions)
             try:
                 # An answer is a value and the reason of a failure, which is empty after a success.
-                answer = evaluate(*question), ""
+                answer = evaluate(x, node, seed), ""
             except Failed as error:
                 answer = math.nan, str(error)
             send(answers, answer)

@@ -71,10 +71,10 @@ class SyntheticQuadratic(BlackBox):
         self._start = torch.from_numpy(rng.uniform(0.0, 1.0, dim))
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
-        u = 20.0 * points - 10.0
-        return ((self._square_factors[node] * u + self._linear_factors[node]) * u).sum(dim=1).add(1.0) / (
-            10.0 * self.dim
-        )
+        """Return `(sum_j (square_j u_j^2 + linear_j u_j) + 1) / (10 dim)` at each point, with the node's factors."""
+        u = 20.0 * points - 10.0  # maps the unit cube to [-10, 10]
+        terms = (self._square_factors[node] * u + self._linear_factors[node]) * u
+        return terms.sum(dim=1).add(1.0) / (10.0 * self.dim)
 
     def optimum(self) -> torch.Tensor:
         """Return the minimiser of the mean."""
@@ -186,12 +186,15 @@ class ShiftedFunction(BlackBox):
         return low + (high - low) * self.inside(x.double())
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
+        """Return the node's shifted and rotated test function at `points [count, dim]` of the unit cube."""
         low, high = self._standard.box
-        # v is relative to the node's minimiser. The reflections rotate it around this point.
-        v = low + (high - low) * points - self._standard.best - self._shifts[node]
+        unshifted_minimiser = self._standard.best
+        points_in_box = low + (high - low) * points
+        # The offsets are relative to the node's minimiser. The reflections rotate them around this point.
+        offsets = points_in_box - unshifted_minimiser - self._shifts[node]
         for normal in self._normals[node]:
-            v = v - 2.0 * (v * normal).sum(dim=1, keepdim=True) * normal
-        return self._standard.function(v + self._standard.best)
+            offsets = offsets - 2.0 * (offsets * normal).sum(dim=1, keepdim=True) * normal
+        return self._standard.function(offsets + unshifted_minimiser)
 
     def facts(self) -> dict[str, Any]:
         return {"function": self._p.function, "real_box": list(self._standard.box)}

@@ -59,15 +59,19 @@ class Attack(BlackBox):
     kind = "attack"
 
     def __init__(self, p: AttackParameters, data: Data, parts: Parts, image: int) -> None:
-        """Train a classifier for each client, and choose the attacked image by its index `image`."""
+        """Train a classifier for each client, and choose the image to attack.
+
+        `p` has the settings, and `parts` the record numbers of each client. `image` is an index among the images that
+        the clients classify correctly on average.
+        """
         super().__init__(len(parts), data.features.shape[1], p.noise)
         if data.task == "regression":
             raise InputError(f"problem attack: data {data.name!r} has numbers as labels. Use images with classes")
         self._p = p
-        self._widths = (self.dim, *p.hidden, len(data.classes))
-        self._low = float(data.features.min())
-        self._high = float(data.features.max())
-        pixels = (data.features - self._low) / (self._high - self._low)
+        self._layer_widths = (self.dim, *p.hidden, len(data.classes))
+        self._lowest_pixel = float(data.features.min())
+        self._highest_pixel = float(data.features.max())
+        pixels = (data.features - self._lowest_pixel) / (self._highest_pixel - self._lowest_pixel)
         labels = np.asarray(data.labels, dtype=np.int64)
         self._models = [self._train_classifier(node, pixels[part], labels[part]) for node, part in enumerate(parts)]
         self._classes_by_client = [sorted({data.classes[c] for c in labels[part]}) for part in parts]
@@ -75,7 +79,7 @@ class Attack(BlackBox):
 
     def _train_classifier(self, node: int, pixels: np.ndarray, labels: np.ndarray) -> torch.Tensor:
         rng = generator(self._p.seed, "classifier", node)
-        return tanh_network.trained(self._widths, pixels, labels, rng, 1e-4, 60)
+        return tanh_network.trained(self._layer_widths, pixels, labels, rng, 1e-4, 60)
 
     def _choose_image(self, pixels: np.ndarray, labels: np.ndarray, image: int) -> tuple[torch.Tensor, int]:
         """Return the pixels and the label of the attacked image, and store its record number in `_record`.
@@ -87,7 +91,7 @@ class Attack(BlackBox):
         inputs = torch.from_numpy(np.ascontiguousarray(pixels))
         true_labels = torch.from_numpy(labels)
         margins = torch.stack(
-            [_margins(tanh_network.logits(model, self._widths, inputs), true_labels) for model in self._models]
+            [_margins(tanh_network.logits(model, self._layer_widths, inputs), true_labels) for model in self._models]
         )
         correct_records = np.flatnonzero(margins.mean(dim=0).numpy() > 0)
         if not len(correct_records):
@@ -100,7 +104,7 @@ class Attack(BlackBox):
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         """Return the margins `[count]` of one classifier."""
         changed = (self._image_pixels + self._p.epsilon * (2.0 * points - 1.0)).clamp(0.0, 1.0)
-        outputs = tanh_network.logits(self._models[node], self._widths, changed)
+        outputs = tanh_network.logits(self._models[node], self._layer_widths, changed)
         return _margins(outputs, torch.full((len(points),), self._true_label))
 
     def metrics(self) -> dict[str, Callable[[torch.Tensor], float]]:

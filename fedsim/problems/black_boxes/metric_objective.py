@@ -55,6 +55,10 @@ class MetricOptimisation(BlackBox):
     kind = "metric_optimisation"
 
     def __init__(self, p: MetricParameters, data: Data, parts: Parts) -> None:
+        """Train a common network, whose weights x then changes to improve a metric on each node's records.
+
+        `parts` has the record numbers of each node. Those at even positions train the network, and the others score it.
+        """
         if data.task == "regression":
             raise InputError(f"problem metric_optimisation: data {data.name!r} has numbers as labels. Use classes")
         widths = (data.features.shape[1], *p.hidden, len(data.classes))
@@ -66,17 +70,18 @@ class MetricOptimisation(BlackBox):
         self._p = p
         self._widths = widths
         labels = np.asarray(data.labels, dtype=np.int64)
-        # The even records of all nodes train the network, and each node scores it on its odd ones.
-        pool = np.concatenate([part[::2] for part in parts])
-        rng = generator(p.seed, "model")
-        self._weights = tanh_network.trained(
-            widths, data.features[pool], labels[pool], rng, l2=1e-5, iterations=p.iterations
-        )
+        training_records = np.concatenate([part[::2] for part in parts])
+        self._weights = self._trained_weights(data.features[training_records], labels[training_records])
         self._inputs_and_labels: list[tuple[torch.Tensor, np.ndarray]] = []
         for part in parts:
-            odd_records = part[1::2]
-            inputs = torch.from_numpy(np.ascontiguousarray(data.features[odd_records]))
-            self._inputs_and_labels.append((inputs, labels[odd_records]))
+            scoring_records = part[1::2]
+            inputs = torch.from_numpy(np.ascontiguousarray(data.features[scoring_records]))
+            self._inputs_and_labels.append((inputs, labels[scoring_records]))
+
+    def _trained_weights(self, features: np.ndarray, labels: np.ndarray) -> torch.Tensor:
+        """Return the weights of the initial network, trained on these records."""
+        rng = generator(self._p.seed, "model")
+        return tanh_network.trained(self._widths, features, labels, rng, l2=1e-5, iterations=self._p.iterations)
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         """Return `1 - metric` `[count]` on one client's records."""

@@ -179,10 +179,10 @@ class OwnBlackBox(BlackBox):
     own_start = True
 
     def __init__(self, p: OwnParameters, n: int, base: Path, evaluate: Evaluate, named: dict[str, str]) -> None:
-        """Set up the user's box, constraints and starting point.
+        """Set up the bounds, constraints and starting point from the user's settings `p`.
 
-        `named` is the entry of `facts` that names the function or command. `failures` are the settings for retries,
-        penalty and timeout.
+        Methods work in the unit cube, which `_user_box` maps to the user's bounds. `evaluate` runs the user's code, and
+        `named` describes that code in reports, as in `{"function": "f.py:loss"}`.
         """
         super().__init__(n, p.dim, p.noise)
         self._p = p
@@ -191,7 +191,7 @@ class OwnBlackBox(BlackBox):
         self.failures = p.failures
         self._user_box = self._checked_box(p)
         self._feasible = None if p.constraints is None else p.constraints.within(self._user_box, base)
-        self._start = torch.from_numpy(self._unit_start(p.start))
+        self._start = torch.from_numpy(self._start_in_unit_cube(p.start))
         self._pool: ThreadPoolExecutor | None = None
 
     def _checked_box(self, p: OwnParameters) -> Box:
@@ -215,7 +215,7 @@ class OwnBlackBox(BlackBox):
             )
         return np.broadcast_to(corner, (self.dim,))
 
-    def _unit_start(self, given: list[float] | None) -> NDArray[np.float64]:
+    def _start_in_unit_cube(self, given: list[float] | None) -> NDArray[np.float64]:
         """Return the feasible starting point in the unit cube. By default, it is the projection of the centre.
 
         `given` is in the user's units, and `real` converts back to these units.
@@ -258,11 +258,12 @@ class OwnBlackBox(BlackBox):
 
     def _tasks_for(self, points: torch.Tensor, nodes: Nodes) -> list[tuple[NDArray[np.float64], int, int]]:
         """Return `(x, node, seed)` for each of the points `[rows, count, dim]`, with x in the user's units."""
-        inside = self.inside(points.double())
-        real_points = self.real(inside.numpy())
-        seeds = self.seeds_of(inside, nodes).tolist()
+        feasible_points = self.inside(points.double())  # projected onto the unit cube and the constraints
+        points_in_user_units = self.real(feasible_points.numpy())
+        # A seed may depend on its point. Points with the same projection must then get the same seed.
+        seeds = self.seeds_of(feasible_points, nodes).tolist()
         tasks = []
-        for node_points, node, node_seeds in zip(real_points, nodes, seeds, strict=True):
+        for node_points, node, node_seeds in zip(points_in_user_units, nodes, seeds, strict=True):
             tasks += [(x, int(node), seed) for x, seed in zip(node_points, node_seeds, strict=True)]
         return tasks
 

@@ -34,11 +34,13 @@ def mlp(
 
 def _linear_layer(inputs: int, outputs: int, initial: str, generator: torch.Generator) -> torch.nn.Linear:
     """Return a float64 layer whose `normal` or `uniform` initial parameters come from the generator."""
-    # The meta device draws no random numbers. `to_empty` would import much of torch's compiler.
+    # On the meta device, the layer draws no random numbers and has no values. The loop replaces its parameters, because
+    # allocating them with `layer.to_empty` would import much of torch's compiler.
     layer = torch.nn.Linear(inputs, outputs, device="meta", dtype=torch.float64)
     scale = inputs**-0.5
     for name, p in list(layer.named_parameters()):
         if initial == "normal":
+            # Biases start at 0. Their draws still advance the generator, so later weights depend on them.
             deviation = scale if name == "weight" else 0.0
             values = torch.randn(p.shape, generator=generator, dtype=p.dtype) * deviation
         else:  # torch's default

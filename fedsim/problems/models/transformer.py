@@ -17,11 +17,10 @@ class Block(nn.Module):
         self._heads = heads
         self.norm1 = nn.LayerNorm(width)
         self.norm2 = nn.LayerNorm(width)
-        # `mixed` gives the queries, keys and values, and `joined` combines the heads.
-        self.mixed = nn.Linear(width, 3 * width)
-        self.joined = nn.Linear(width, width)
-        self.wide = nn.Linear(width, 4 * width)
-        self.narrow = nn.Linear(4 * width, width)
+        self.mixed = nn.Linear(width, 3 * width)  # attention: the queries, keys and values
+        self.joined = nn.Linear(width, width)  # attention: the output projection, which combines the heads
+        self.wide = nn.Linear(width, 4 * width)  # feed-forward network: the hidden layer
+        self.narrow = nn.Linear(4 * width, width)  # feed-forward network: the output layer
         self.gelu = Gelu()
 
     def forward(self, x: torch.Tensor, later: torch.Tensor) -> torch.Tensor:

@@ -34,7 +34,11 @@ class Classes:
     note: str = ""
 
     def __call__(self, output: Any, label: torch.Tensor) -> torch.Tensor:
-        """Return the predicted classes, in the shape of the labels."""
+        """Return the predicted classes, in the shape of the labels.
+
+        The user's function `predict` decides, if given. Otherwise the largest score along the class `axis` wins. A
+        binary model has no such axis, and predicts class 1 if its single score exceeds `threshold`.
+        """
         if self.predict is not None:
             return torch.as_tensor(self.predict(output), device=label.device).reshape(label.shape).long()
         if self.axis is None:
@@ -122,7 +126,11 @@ def _rule_of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss)
 
 
 def _rule_of_best_axis(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
-    """Return the rule with the axis on which right answers lower the loss most."""
+    """Choose which of the candidate `axes` of the output has the class scores, and return a predictor that uses it.
+
+    Made-up scores are placed along each axis. The best axis is that on which scores for the true class lower the loss
+    most. If they lower it on none, the last axis is taken.
+    """
     if len(axes) == 1:
         return Classes(axis=axes[0])
     gains = _gains_of_right_answers(axes, output, label, loss)
@@ -140,7 +148,12 @@ def _rule_of_best_axis(axes: list[int], output: torch.Tensor, label: torch.Tenso
 
 
 def _gains_of_right_answers(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> dict[int, float]:
-    """Return, for each axis, by how much the loss falls if made-up scores on it are right instead of wrong."""
+    """Test which of the candidate `axes` the loss reads as class scores. Return a gain for each axis.
+
+    The gain is the loss of made-up scores that favour a wrong class, minus that of scores that favour the true class.
+    The favoured class gets 0.9 and the others little, so that the scores serve as logits or as probabilities. The first
+    candidate gives the number of classes.
+    """
     n_classes = output.shape[axes[0]]
     answers = torch.randint(n_classes, label.shape, generator=torch.Generator().manual_seed(0))
     wrong_answers = (answers + 1) % n_classes

@@ -5,6 +5,8 @@ The passes are fixed ranges of all records, so that the loss of a node does not 
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -32,9 +34,10 @@ class CommonPasses:
     def __init__(
         self, rows: RowGradients, task: Task, lists: RecordLists, x: torch.Tensor, buffers: torch.Tensor
     ) -> None:
-        """Prepare to evaluate the model `(x, buffers)` in forward passes over fixed ranges of all records.
+        """Prepare to evaluate one model on the records of all nodes, in chunks of one forward pass each.
 
-        `rows` is the object that runs the network. `_is_known` marks the passes that are already computed.
+        `rows` runs the network, whose parameters are `x`. `lists` has the record numbers of each node. `_is_known`
+        marks the passes that are already computed.
         """
         self._evaluator = rows
         self._task = task
@@ -77,20 +80,25 @@ class CommonPasses:
 
     @torch.no_grad()
     def _compute(self, is_wanted: NDArray[np.bool_]) -> None:
-        """Run the forward passes that `is_wanted [passes]` marks, unless they are known already.
+        """Evaluate the chunks of records that the mask `is_wanted` selects, unless they are known already.
 
-        Pass k evaluates the k-th range of records. It stores their losses, and counts the correct predictions.
+        A chunk has `_pass_size` records, and takes one forward pass. Their losses are stored, and the correct
+        predictions are counted.
         """
         for k in np.flatnonzero(is_wanted & ~self._is_known):
-            part = slice(k * self._pass_size, (k + 1) * self._pass_size)
+            chunk = slice(k * self._pass_size, (k + 1) * self._pass_size)
             with self._evaluator.evaluating(self._parameters, self._buffers, None):
-                records = torch.from_numpy(self._node_records.records[part]).to(self._parameters.device)
+                records = torch.from_numpy(self._node_records.records[chunk]).to(self._parameters.device)
                 losses, outputs, labels = self._evaluator.evaluate_records(records)
-            self._record_losses[part] = losses.numpy(force=True)
+            self._record_losses[chunk] = losses.numpy(force=True)
             if self._task.has_accuracy:
-                answers = Answers(self._task)
-                answers.add(Outcome(losses.mean(), outputs, labels, len(losses)))
-                n_correct, n_labels = hits_of(answers.predictions())
-                self._n_correct += n_correct
-                self._n_labels += n_labels
+                self._count_correct(losses, outputs, labels)
             self._is_known[k] = True
+
+    def _count_correct(self, losses: torch.Tensor, outputs: Any, labels: Any) -> None:
+        """Add the correct predictions and the labels of one chunk of records to the running totals."""
+        answers = Answers(self._task)
+        answers.add(Outcome(losses.mean(), outputs, labels, len(losses)))
+        n_correct, n_labels = hits_of(answers.predictions())
+        self._n_correct += n_correct
+        self._n_labels += n_labels

@@ -43,10 +43,12 @@ def samples_of(parts: Parts, labels: torch.Tensor) -> Samples:
     # The candidates are random records with about a million labels in total.
     n_candidates = max(n_random, (1 << 20) // labels[0].numel())
     candidates = np.random.default_rng(0).permutation(len(labels))[:n_candidates]
-    # These are two small batches of different lengths.
+    # `batches`: two small training batches of different lengths.
     of_first_node = _evenly_spaced(parts[0], count=4)
     of_last_node = _evenly_spaced(parts[len(parts) - 1], count=3)
+    # `random_records`: a sample of the whole data set.
     random_records = np.resize(candidates, n_random)  # repeats records if there are too few
+    # `labels`: records among which many different labels occur, including any padding.
     records_with_many_labels = np.r_[_covering_the_labels(candidates, labels), candidates[:n_random_besides_covering]]
     return Samples(
         batches=(on_device(of_first_node), on_device(of_last_node)),
@@ -67,8 +69,12 @@ def _covering_the_labels(records: np.ndarray, labels: torch.Tensor) -> np.ndarra
     """
     _, first_places, counts = np.unique(labels[records].numpy(force=True), return_index=True, return_counts=True)
     # Padding usually has the smallest, the largest or the most frequent label.
-    padding_places = first_places[[0, -1, counts.argmax()]]
-    places = np.r_[padding_places, first_places[:60]]  # in the flattened labels
+    of_smallest = first_places[0]
+    of_largest = first_places[-1]
+    of_most_frequent = first_places[counts.argmax()]
+    n_covered_labels = 60
+    # These are positions in the flattened `labels[records]`. They may repeat.
+    places = np.r_[of_smallest, of_largest, of_most_frequent, first_places[:n_covered_labels]]
     labels_per_record = labels[0].numel()
     return records[places // labels_per_record]
 
@@ -99,13 +105,18 @@ def close(expected: torch.Tensor, actual: torch.Tensor, tolerance: float, floor:
 
 
 def difference(expected: Sequence[Summary], actual: Sequence[Summary], tolerance: float) -> str | None:
-    """Describe a difference beyond rounding between two summaries of the same steps, or return None."""
-    for plain, other in zip(expected, actual, strict=True):
-        if not close(plain.gradient, other.gradient, tolerance) or _any_differs(plain.norms, other.norms, tolerance):
+    """Describe a difference beyond rounding between two summaries of the same steps, or return None.
+
+    A summary has some entries of the gradient, and the `norms` of the gradient of each parameter tensor. The
+    tolerance is relative. `floor` keeps it from becoming too strict for a loss near 0.
+    """
+    for expected_step, actual_step in zip(expected, actual, strict=True):
+        entries_agree = close(expected_step.gradient, actual_step.gradient, tolerance)
+        if not entries_agree or _any_differs(expected_step.norms, actual_step.norms, tolerance):
             return "other gradients"
-        if not close(plain.buffers, other.buffers, tolerance):
+        if not close(expected_step.buffers, actual_step.buffers, tolerance):
             return "other buffers"
-        if not close(plain.loss, other.loss, tolerance, floor=0.1):
+        if not close(expected_step.loss, actual_step.loss, tolerance, floor=0.1):
             return "another loss"
     return None
 

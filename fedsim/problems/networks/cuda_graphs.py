@@ -32,11 +32,12 @@ class Recorded:
     _owner_reference: ClassVar[weakref.ref[Recorded] | None] = None  # the function whose graphs currently use memory
 
     def __init__(self, function: Function) -> None:
+        """Wrap a function, so that frequent calls can be replayed as CUDA graphs."""
         self._function = function
-        self._calls: Counter[Any] = Counter()
-        self._graphs: dict[Any, Function] = {}
-        self._pool: Any = None
-        self._refused = False
+        self._calls: Counter[Any] = Counter()  # by the shapes of the arguments
+        self._graphs: dict[Any, Function] = {}  # by the shapes of the arguments
+        self._pool: Any = None  # the GPU memory that the graphs share
+        self._refused = False  # whether torch has failed to record the function
 
     def __call__(self, *arguments: torch.Tensor) -> torch.Tensor:
         """Return the function's value."""

@@ -38,7 +38,11 @@ class DenseRows:
         self._records = a.contiguous().numpy(force=True), b.numpy(force=True)
 
     def __call__(self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
-        """Return the gradients at `x [rows, dim]` for the record numbers `places` and their `weights`, `[rows, m]`."""
+        """Return the gradients `[rows, dim]` of the networks whose parameters are the rows of `x [rows, dim]`.
+
+        `places [rows, batch size]` has the record numbers of each network's batch. `weights` has the same shape, and
+        gives each record's factor in the loss.
+        """
         widths, is_tanh = self._network
         records, labels = self._records
         g = empty_rows(x)
@@ -55,13 +59,23 @@ _part: Any = partial(cast(Any, njit), no_cpython_wrapper=True, no_cfunc_wrapper=
 
 @njit(cache=True)
 def _gradients(widths, tanh, records, labels, x, places, weights, out):  # pragma: no cover - compiled
-    """Write the gradients of all rows to `out [rows, dim]`."""
+    """Write the gradient of each network, whose parameters are a row of `x [rows, dim]`, to that row of `out`.
+
+    Args:
+        widths: the number of features, and then the number of outputs of each layer.
+        tanh: whether the activation is tanh instead of ReLU.
+        records, labels: the whole data set, `[N, features]` and `[N]`.
+        places: the record numbers of each network's batch, `[rows, batch size]`.
+        weights: the factors of these records in the loss, in the same shape.
+    """
     for row in range(len(x)):
-        m = places.shape[1]
-        while m and weights[row, m - 1] == 0:  # skip the padding of rows with fewer records
-            m -= 1
-        if m:
-            _gradient(widths, tanh, records, labels, x[row], places[row, :m], weights[row, :m], out[row])
+        n_records = places.shape[1]
+        while n_records and weights[row, n_records - 1] == 0:  # skip the padding of rows with fewer records
+            n_records -= 1
+        if n_records:
+            _gradient(
+                widths, tanh, records, labels, x[row], places[row, :n_records], weights[row, :n_records], out[row]
+            )
         else:
             for c in range(out.shape[1]):
                 out[row, c] = 0
@@ -77,10 +91,10 @@ def _gradient(widths, uses_tanh, records, labels, parameters, batch, weights, ou
     """
     m = len(batch)
     has_few_records = m <= FEW_RECORDS
-    # Plain constants have types of their own, for which numba would compile `_layer` again.
+    # Without `np.int64`, numba would compile `_layer` once more for each literal argument.
     start = np.int64(0)
     first_layer = np.int64(1)
-    n_copied = 0 if has_few_records else m
+    n_copied = 0 if has_few_records else m  # An unused copy is empty, since numba needs an array in both cases.
     copied_inputs = _copy_of_records(records, batch, n_copied)
 
     # Forward pass
@@ -98,27 +112,31 @@ def _gradient(widths, uses_tanh, records, labels, parameters, batch, weights, ou
     slopes = _back_through_later_layers(widths, uses_tanh, parameters, activations, outputs, out)
     matrix_gradient, bias_gradient = _layer(out, start, widths, first_layer)
     if has_few_records:
-        _write_sums(slopes, records, batch, matrix_gradient)
+        _write_matrix_gradient(slopes, records, batch, matrix_gradient)
     else:
         np.dot(slopes, copied_inputs, matrix_gradient)
     _sum_records(slopes, bias_gradient)
 
 
 @njit(inline="always")
-def _forward_through_later_layers(widths, tanh, x, first_outputs):  # pragma: no cover - compiled
-    """Return the outputs of the last layer, and the list of the hidden activations, from those of the first layer."""
-    z = first_outputs
+def _forward_through_later_layers(widths, uses_tanh, parameters, first_outputs):  # pragma: no cover - compiled
+    """Return the outputs of the last layer, and the list of the hidden activations, from those of the first layer.
+
+    Layers count from 1. A layer has `widths[layer]` outputs, each with `widths[layer - 1]` weights and a bias.
+    """
+    outputs = first_outputs
     activations = []
-    begin = np.int64(0)  # the start of the current layer's parameters in x
+    begin = np.int64(0)  # the start of the current layer in `parameters`
     for layer in range(1, len(widths) - 1):
-        _activate(z, tanh)
-        activations.append(z)
+        _activate(outputs, uses_tanh)
+        activations.append(outputs)
+        # Skip this layer's parameters, and apply the next layer to the activations just stored.
         begin += (widths[layer - 1] + 1) * widths[layer]
-        w, bias = _layer(x, begin, widths, layer + 1)
-        z = np.empty((len(w), first_outputs.shape[1]), x.dtype)
-        np.dot(w, activations[layer - 1], z)
-        _add_bias(z, bias)
-    return z, activations
+        matrix, bias = _layer(parameters, begin, widths, layer + 1)
+        outputs = np.empty((len(matrix), first_outputs.shape[1]), parameters.dtype)
+        np.dot(matrix, activations[layer - 1], outputs)
+        _add_bias(outputs, bias)
+    return outputs, activations
 
 
 @njit(inline="always")
@@ -127,8 +145,8 @@ def _back_through_later_layers(
 ):  # pragma: no cover - compiled
     """Write the gradients of all layers after the first to `out`. Return the slopes of the first layer's outputs.
 
-    Slopes `[outputs, m]` are the gradients of the loss with respect to a layer's outputs. Layers count from 1, and a
-    layer maps `widths[layer - 1]` inputs to `widths[layer]` outputs. The activation is tanh, or otherwise ReLU.
+    Slopes `[outputs, records]` are the gradients of the loss with respect to a layer's outputs. Layers count from 1,
+    and a layer maps `widths[layer - 1]` inputs to `widths[layer]` outputs. The activation is tanh, or otherwise ReLU.
     """
     slopes = last_slopes
     begin = len(parameters)  # moves back to the start of each layer's weights and biases
@@ -174,13 +192,13 @@ def _add_bias(z, bias):  # pragma: no cover - compiled
 
 
 @_part
-def _sum_records(s, out):  # pragma: no cover - compiled
-    """Write the sum over the records, which is the gradient with respect to the biases."""
-    for o in range(s.shape[0]):
-        total = s.dtype.type(0)
-        for j in range(s.shape[1]):
-            total += s[o, j]
-        out[o] = total
+def _sum_records(output_gradients, out):  # pragma: no cover - compiled
+    """Sum `output_gradients [outputs, records]` over the records. The result `out` is the gradient of the biases."""
+    for output in range(output_gradients.shape[0]):
+        total = output_gradients.dtype.type(0)
+        for record in range(output_gradients.shape[1]):
+            total += output_gradients[output, record]
+        out[output] = total
 
 
 @_part
@@ -263,29 +281,29 @@ def _dots_four_by_two(w0, w1, w2, w3, u, v):  # pragma: no cover - compiled
 
 
 @_part
-def _write_sums(s, records, which, dw):  # pragma: no cover - compiled
-    """Write the gradient of a weight matrix, `dw = s @ records[which]`, for a few records, five at a time.
+def _write_matrix_gradient(output_gradients, records, batch, out):  # pragma: no cover - compiled
+    """Write the gradient of a weight matrix, `out = output_gradients @ records[batch]`, for a small batch.
 
-    `s [outputs, m]` are the gradients with respect to the layer's outputs. The first five records overwrite `dw`, and
-    later ones add to it.
+    Adding five records at a time saves passes over `out`. The first five overwrite it, and later ones add to it.
     """
-    m = len(which)
-    factors = np.empty(5, s.dtype)
+    m = len(batch)
+    factors = np.empty(5, output_gradients.dtype)
     for begin in range(0, m, 5):
         # Beyond the last record, it is repeated with the factor 0.
-        second = which[min(begin + 1, m - 1)]
-        third = which[min(begin + 2, m - 1)]
-        fourth = which[min(begin + 3, m - 1)]
-        fifth = which[min(begin + 4, m - 1)]
-        a0 = records[which[begin]]
-        a1 = records[second]
-        a2 = records[third]
-        a3 = records[fourth]
-        a4 = records[fifth]
-        for output in range(len(s)):
+        number1 = batch[min(begin + 1, m - 1)]
+        number2 = batch[min(begin + 2, m - 1)]
+        number3 = batch[min(begin + 3, m - 1)]
+        number4 = batch[min(begin + 4, m - 1)]
+        record0 = records[batch[begin]]
+        record1 = records[number1]
+        record2 = records[number2]
+        record3 = records[number3]
+        record4 = records[number4]
+        for output in range(len(output_gradients)):
             for j in range(5):
-                factors[j] = s[output, begin + j] if begin + j < m else 0
-            _add_five(dw[output], factors, a0, a1, a2, a3, a4, begin == 0)
+                factors[j] = output_gradients[output, begin + j] if begin + j < m else 0
+            # The last argument says whether to overwrite.
+            _add_five(out[output], factors, record0, record1, record2, record3, record4, begin == 0)
 
 
 @_part(fastmath={"contract"})

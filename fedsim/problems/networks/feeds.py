@@ -136,16 +136,22 @@ class AsGiven(Feed):
     """
 
     def __init__(self, data: Data, collate: Collate | None, dtype: torch.dtype, device: torch.device) -> None:
+        """Prepare batches of `data` for a custom training step. `collate` makes a batch from a list of records.
+
+        The user's own record objects (`Originals`) stay as they are. Only other data, such as files and frames, need
+        `_converted`, which reads them as tensors and keeps the shape and values of their labels.
+        """
         self._records = data.features
         self._collate = collate
         self._device = device
         # A custom step finds its labels in the batch. These zeros are placeholders, one for each record.
         self.labels = torch.zeros(len(data), dtype=torch.int64, device=device)
-        # `Originals` are the user's own records, and need no conversion. Others are converted to tensors first.
-        # A custom `collate` gets them on the CPU, as in a DataLoader.
+
         if not isinstance(self._records, Originals):
             form = LabelForm(has_axis=data.has_label_axis, values=data.label_values)
-            self._converted = Converted(data, form, dtype, device if collate is None else torch.device("cpu"))
+            # A custom `collate` gets the records on the CPU, as in a DataLoader.
+            conversion_device = device if collate is None else torch.device("cpu")
+            self._converted = Converted(data, form, dtype, conversion_device)
 
     def __call__(self, places: torch.Tensor) -> tuple[Any, Any]:
         """Return a batch on the device, and its labels, or None if they cannot be found."""
@@ -196,6 +202,6 @@ class AsGiven(Feed):
         if isinstance(value, Mapping):
             return {key: self._to_device(part) for key, part in value.items()}
         if isinstance(value, list | tuple):
-            # A named tuple is rebuilt with `_make`.
-            return getattr(value, "_make", type(value))(map(self._to_device, value))
+            from_items = getattr(value, "_make", type(value))  # A named tuple needs `_make` to take an iterable.
+            return from_items(map(self._to_device, value))
         return value

@@ -44,7 +44,11 @@ class Custom(NamedTuple):
 
 
 def _class_names_of(data: Data) -> tuple[Any, ...]:
-    """Return the names of the classes by their number, or an empty tuple if the labels are just numbers."""
+    """Return the names of the classes by their number, or an empty tuple if the labels are just numbers.
+
+    `data.class_names` has names that the data set states explicitly. Without them, the distinct labels (`data.classes`)
+    serve as names. `data.label_values` is only set for a pandas frame with integer labels, which are no names.
+    """
     explicit_names = data.class_names
     if explicit_names:
         return explicit_names
@@ -81,9 +85,10 @@ class Form(ABC):
     task: Task
 
     def __init__(self, model: torch.nn.Module, data: Data, precision: torch.dtype | None) -> None:
+        """Store the data and the number types from which a subclass makes the training step and its batches."""
         self._data = data
-        self._precision = precision
-        self._dtype = next(p.dtype.to_real() for p in model.parameters() if p.requires_grad)
+        self._precision = precision  # the lower type for mixed precision, or None
+        self._dtype = next(p.dtype.to_real() for p in model.parameters() if p.requires_grad)  # the type of the inputs
         self.class_names = _class_names_of(data)
         self.notes: list[str] = []
 
@@ -115,6 +120,7 @@ class CustomForm(Form):
     """The user's step on the batches of a DataLoader."""
 
     def __init__(self, model: torch.nn.Module, custom: Custom, data: Data, precision: torch.dtype | None) -> None:
+        """Store the settings of the user's training step, and run the step once if lazy layers need their sizes."""
         super().__init__(model, data, precision)
         self._collate = custom.collate
         self.task = TASK_BY_NAME[custom.task]  # the task that the user has named
@@ -122,14 +128,14 @@ class CustomForm(Form):
         if not isinstance(data.features, Originals):
             self.notes += _renumbering_notes(data)
         # Four records suffice to show lazy layers their sizes. A smaller data set repeats its records.
-        places = torch.arange(4) % len(data)
+        record_numbers = torch.arange(4) % len(data)
+        self._create_lazy_layers(model, lambda: self._run_step(model, custom.step, record_numbers))
 
-        def run_one_step() -> Any:
-            step = self.step(model, custom.step)
-            feed = self.feed(data, CPU)
-            return step(*feed(places))
-
-        self._create_lazy_layers(model, run_one_step)
+    def _run_step(self, model: torch.nn.Module, users_step: Callable[..., Any], record_numbers: torch.Tensor) -> Any:
+        """Run the user's step on one batch of training records, on the CPU."""
+        run = self.step(model, users_step)
+        read_batch = self.feed(self._data, CPU)
+        return run(*read_batch(record_numbers))
 
     def step(self, model: torch.nn.Module, function: Any) -> Step:
         return CustomStep(model, function, self._precision)
@@ -170,7 +176,7 @@ class ShortForm(Form):
         """
         super().__init__(model, data, precision)
         self._users_loss_argument = asked
-        self._names = data.features.names if isinstance(data.features, Batches) else ()
+        self._input_names = data.features.names if isinstance(data.features, Batches) else ()
         self._loss = Loss(function, data)
         self._label_form = LabelForm(self._loss.ignored, are_numbers=asked == "mean_square")
         self._trial_records = torch.arange(4) % len(data)
@@ -185,11 +191,12 @@ class ShortForm(Form):
         self._add_notes(model, renumbers)
         self._joins_parts = self._may_join_parts(model, function) and isinstance(output, torch.Tensor)
 
-    def _add_notes(self, model: torch.nn.Module, renumbers: bool) -> None:
+    def _add_notes(self, model: torch.nn.Module, is_renumbering_expected: bool) -> None:
         """Note the parts of the model that need attention, and labels that are renumbered unexpectedly."""
         self.notes += self._notes_on_aux_loss()
         self.notes += self._notes_on_unused_inputs(model)
-        if self._loss.is_of_user or not renumbers:
+        # The user's own loss may rely on the original label values, so it always gets the note.
+        if self._loss.is_of_user or not is_renumbering_expected:
             self.notes += _renumbering_notes(self._data)
 
     def _trial_outputs(self, model: torch.nn.Module) -> Any:
@@ -232,7 +239,7 @@ class ShortForm(Form):
         return max(EVALUATION_BATCH, fitting)
 
     def _reader(self, model: torch.nn.Module) -> Reader:
-        return Reader(model, self._names, self._precision)
+        return Reader(model, self._input_names, self._precision)
 
     def _choose_label_numbers(self, model: torch.nn.Module, values: Any, always_renumber: bool) -> None:
         """Decide whether the loss gets the integer labels of a pandas frame as they are, or renumbered as 0, 1, ...
@@ -244,83 +251,102 @@ class ShortForm(Form):
         counted_values = values[~is_ignored]
         # The rank of a label is its place among the labels that count. The ignored label stays as it is.
         ranks = np.where(is_ignored, values, np.searchsorted(counted_values, values))
-        self._label_form = self._label_form._replace(values=values)  # the default, also for the test of the outputs
-        would_change = not np.array_equal(ranks, values)
-        if would_change and (always_renumber or self._exceeds_outputs(model, counted_values)):
+        # Start with the original labels, because `_exceeds_outputs` runs the model on a batch with them.
+        self._label_form = self._label_form._replace(values=values)
+        if np.array_equal(ranks, values):
+            return
+        if always_renumber or self._exceeds_outputs(model, counted_values):
             self._label_form = self._label_form._replace(values=ranks)
             self.class_names = tuple(compress(self._data.classes, ~is_ignored))
-            # The targets of `mean_square` change with the labels. "step" is the argument for a custom training step.
-            may_surprise_user = not always_renumber or self._loss.function is mean_square
-            if may_surprise_user:
-                self.notes.append(
-                    f"the labels {few(map(str, counted_values))} count as classes, so the loss gets the numbers 0 to "
-                    f"{len(counted_values) - 1} in their place. To keep them, use step"
-                )
+            self._note_renumbering(counted_values, is_expected=always_renumber)
+
+    def _note_renumbering(self, labels: Any, is_expected: bool) -> None:
+        """Tell the user that the labels have become 0, 1, ..., if that is unexpected or changes regression targets.
+
+        The note advises `step`, the argument for a custom training function.
+        """
+        if not is_expected or self._loss.function is mean_square:
+            self.notes.append(
+                f"the labels {few(map(str, labels))} count as classes, so the loss gets the numbers 0 to "
+                f"{len(labels) - 1} in their place. To keep them, use step"
+            )
 
     def _exceeds_outputs(self, model: torch.nn.Module, labels: Any) -> bool:
-        """Return whether some label is no valid index into the model's outputs, or True if the model fails.
-
-        A single output predicts the label itself, so any label fits. Binary cross-entropy needs labels in [0, 1].
-        """
+        """Return whether some label is outside the range that the model's outputs can predict."""
         if _is_binary_cross_entropy(self._loss.function):
             return bool(labels.min() < 0 or labels.max() > 1)
-        with torch.no_grad(), suppress(*FAILURES):
-            twin, _ = copied(model, share_frozen=True)
-            n_outputs = self._trial_outputs(twin.eval())[0].numel()  # those of the first record
-            return n_outputs > 1 and bool(labels.min() < 0 or labels.max() >= n_outputs)
-        return True
+        try:
+            with torch.no_grad():
+                model_copy, _ = copied(model, share_frozen=True)
+                n_outputs = self._trial_outputs(model_copy.eval())[0].numel()  # those of the first record
+                # A single output predicts the label itself, so any label fits. Otherwise a label indexes the outputs.
+                return n_outputs > 1 and bool(labels.min() < 0 or labels.max() >= n_outputs)
+        except FAILURES:
+            return True  # The model cannot run, so the labels are not known to fit.
 
     def _choose_loss(self, model: torch.nn.Module, candidate_loss: Any) -> tuple[Any, torch.Tensor]:
-        """Choose between the candidate and a loss that the model computes itself, and choose the shape of the labels.
+        """Store the loss to train with and the shape of its labels. Return the scores and labels of the trial records.
 
-        Labels `[N, 1]` keep their axis if a loss of the user or of the model accepts it. The choices are stored. Return
-        the scores and labels `[m, ...]` of the trial records.
+        The loss is either the candidate, or one that the model computes itself. Labels `[N, 1]` keep their axis if a
+        loss of the user or of the model accepts it. Otherwise they become `[N]`.
         """
-        has_named_no_loss = self._users_loss_argument is None
-        may_use_models_loss = self._users_loss_argument == OF_MODEL or (
-            has_named_no_loss and self._reader(model).label_argument
-        )
-        prefers_axis = self._data.has_label_axis and (self._loss.is_of_user or may_use_models_loss)
-        if prefers_axis:
+        may_use_models_loss = self._may_use_models_loss(model)
+        tries_axis = self._data.has_label_axis and (self._loss.is_of_user or may_use_models_loss)
+        if tries_axis:
             scores_and_labels = self._choose_loss_with_label_axis(model, candidate_loss)
             if scores_and_labels is not None:
                 return scores_and_labels
-        return self._choose_loss_without_label_axis(model, candidate_loss, has_tried_axis=bool(prefers_axis))
+        return self._choose_loss_without_label_axis(model, candidate_loss, has_tried_axis=bool(tries_axis))
+
+    def _may_use_models_loss(self, model: torch.nn.Module) -> bool:
+        """Return whether the user asks for the model's own loss, or names no loss for a model that takes labels."""
+        if self._users_loss_argument is None:
+            return bool(self._reader(model).label_argument)
+        return self._users_loss_argument == OF_MODEL
 
     def _choose_loss_without_label_axis(
         self, model: torch.nn.Module, candidate_loss: Any, has_tried_axis: bool
     ) -> tuple[Any, torch.Tensor]:
-        """Choose and store the loss for labels without an added axis. Return the trial records' scores and labels."""
+        """Choose and store the loss for labels `[N]` instead of `[N, 1]`. Return the trial records' scores and labels.
+
+        The loss is the candidate, or one that the model computes itself. `has_tried_axis` means that labels `[N, 1]`
+        have already been tried without success, which the user should know.
+        """
         self._label_form = self._label_form._replace(has_axis=False)
-        step, feed = self._prepare_trial(model, candidate_loss)
+        trial_step, read_batch = self._prepare_trial(model, candidate_loss)
         # `settle_loss` runs the model, and records in `step.loss` which loss to use.
-        scores, notes = settle_loss(step.read, step.loss, self._users_loss_argument, feed, self._trial_records)
-        self._loss = step.loss
+        scores, notes = settle_loss(
+            trial_step.read, trial_step.loss, self._users_loss_argument, read_batch, self._trial_records
+        )
+        self._loss = trial_step.loss
         self.notes += notes
-        if has_tried_axis and (step.loss.is_of_user or step.loss.is_computed_by_model):
+        if has_tried_axis and (trial_step.loss.is_of_user or trial_step.loss.is_computed_by_model):
             self.notes.append("the loss does not fit labels [N, 1], so it gets labels [N]. To keep the axis, use step")
-        _, labels = feed(self._trial_records)
+        _, labels = read_batch(self._trial_records)
         return scores, labels
 
     def _choose_loss_with_label_axis(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor] | None:
-        """Try the loss with labels `[m, 1]`. Return the scores and labels `[m]` of the trial records, or None.
+        """Try the loss `function` with labels `[m, 1]`. Return the trial records' scores and labels `[m]`, or None.
 
-        `settle_loss` runs the model, and decides on the loss. If the loss fits such labels, this method stores it in
-        `_loss` and adds to `notes`.
+        `settle_loss` runs the model, and records in `trial_step.loss` whether to use `function` or the model's own
+        loss. On success, this method stores that loss in `_loss` and adds to `notes`. On failure, the caller must reset
+        `_label_form`.
         """
         self._label_form = self._label_form._replace(has_axis=True)
-        step, feed = self._prepare_trial(model, function)
+        trial_step, read_batch = self._prepare_trial(model, function)
         try:
-            output, notes = settle_loss(step.read, step.loss, self._users_loss_argument, feed, self._trial_records)
+            output, notes = settle_loss(
+                trial_step.read, trial_step.loss, self._users_loss_argument, read_batch, self._trial_records
+            )
         except InputError:
             return None
         # Only a loss of the user or the model keeps the label axis, and only if it does not broadcast it.
-        is_of_user_or_model = step.loss.is_of_user or step.loss.is_computed_by_model
-        if not is_of_user_or_model or _broadcasts(step, feed):
+        is_of_user_or_model = trial_step.loss.is_of_user or trial_step.loss.is_computed_by_model
+        if not is_of_user_or_model or _broadcasts(trial_step, read_batch):
             return None
-        self._loss = step.loss
+        self._loss = trial_step.loss
         self.notes += notes
-        _, labels = feed(self._trial_records)
+        _, labels = read_batch(self._trial_records)
         return output, labels[:, 0]
 
     def _prepare_trial(self, model: torch.nn.Module, loss_function: Any) -> tuple[DefaultStep, Feed]:
@@ -330,15 +356,18 @@ class ShortForm(Form):
         step = DefaultStep(self._reader(model_copy), Loss(loss_copy, self._data), joins_parts=False)
         return step, self.feed(self._data, CPU)
 
-    def _task_of(self, output: Any, labels: torch.Tensor, predict: Predict | None, model_name: str) -> Task:
-        """Check the model's trial `output`, find the label that the loss ignores, and return the prediction task."""
-        loss = self._loss
-        all_labels = self.feed(self._data, CPU).labels
-        check_output_width(output, labels, self._data, model_name, loss)
-        if not loss.is_computed_by_model:
-            stride = 1 + all_labels.numel() // 2**20  # About a million labels suffice.
-            loss.find_ignored(output, all_labels[::stride])
-        return self._infer_task(output, labels, all_labels, predict)
+    def _task_of(self, output: Any, trial_labels: torch.Tensor, predict: Predict | None, model_name: str) -> Task:
+        """Check the model's output for the trial records, complete the loss, and return the prediction task."""
+        training_labels = self.feed(self._data, CPU).labels
+        check_output_width(output, trial_labels, self._data, model_name, self._loss)
+        self._detect_ignored_label(output, training_labels)
+        return self._infer_task(output, trial_labels, training_labels, predict)
+
+    def _detect_ignored_label(self, output: Any, training_labels: torch.Tensor) -> None:
+        """Let the loss find and store the padding label that it skips. A loss inside the model cannot be probed."""
+        if not self._loss.is_computed_by_model:
+            stride = 1 + training_labels.numel() // 2**20  # About a million labels suffice.
+            self._loss.find_ignored(output, training_labels[::stride])
 
     def _infer_task(self, output: Any, labels: torch.Tensor, all_labels: torch.Tensor, predict: Predict | None) -> Task:
         """Return the rule by which outputs predict labels: one-hot labels, classes, or real-valued targets.
@@ -347,27 +376,36 @@ class ShortForm(Form):
         """
         has_one_output_per_label = isinstance(output, torch.Tensor) and output.numel() == labels.numel()
         predicts_zero_or_one = has_one_output_per_label and _are_zero_or_one(all_labels, self._loss.ignored)
+        # Case 1: one-hot labels.
         if predicts_zero_or_one and predict is None and self._has_one_hot(output, labels, all_labels):
             return Task(_with_class_numbers, Classes(axis=1), has_accuracy=not labels.is_floating_point())
         is_real_valued = labels.is_floating_point() or (has_one_output_per_label and not predicts_zero_or_one)
-        if not is_real_valued or predict is not None:
+        # Case 2: classes, provided that `predict` or the loss shows how to read them from the outputs.
+        if predict is not None or not is_real_valued:
             task = self._task_with_accuracy(output, labels, predict, is_real_valued)
             if task is not None:
                 return task
-        # Losses of torch need two classes as the numbers 0.0 and 1.0. They get a rule for scores such as the AUC.
-        rule = classes_of(output, labels.long(), self._loss, predict=None) if predicts_zero_or_one else None
-        return Task(self._with_targets, rule, predicts_numbers=is_real_valued)
+        # Case 3: no accuracy. Labels 0.0 and 1.0 may still be two classes, as torch's binary losses need real numbers.
+        # So they get a mapping to classes, for scores such as the AUC.
+        outputs_to_classes = (
+            classes_of(output, labels.long(), self._loss, predict=None) if predicts_zero_or_one else None
+        )
+        return Task(self._with_targets, outputs_to_classes, predicts_numbers=is_real_valued)
 
     def _task_with_accuracy(
         self, output: Any, labels: torch.Tensor, predict: Predict | None, is_real_valued: bool
     ) -> Task | None:
-        """Return the task of predicting classes, or None if neither `predict` nor the loss gives a rule for them."""
-        rule = classes_of(output, self._loss.targets(labels), self._loss, predict)
-        if rule is None:
+        """Return a classification task, or None if neither `predict` nor the loss shows how outputs map to classes.
+
+        `_with_targets` pairs the outputs with the labels that they predict. If the labels are real numbers
+        (`is_real_valued`), the scores of regression apply as well.
+        """
+        outputs_to_classes = classes_of(output, self._loss.targets(labels), self._loss, predict)
+        if outputs_to_classes is None:
             return None
-        if rule.note:
-            self.notes.append(rule.note)
-        return Task(self._with_targets, rule, has_accuracy=True, predicts_numbers=is_real_valued)
+        if outputs_to_classes.note:
+            self.notes.append(outputs_to_classes.note)
+        return Task(self._with_targets, outputs_to_classes, has_accuracy=True, predicts_numbers=is_real_valued)
 
     def _with_targets(self, outputs: Any, labels: torch.Tensor) -> tuple[Any, torch.Tensor]:
         """Return the outputs, and the labels that the loss compares them with."""
@@ -402,9 +440,11 @@ class ShortForm(Form):
 
 def _is_independent_of_model(loss_function: Any, model: torch.nn.Module) -> bool:
     """Return whether a loss has no reference to the model."""
+    # A loss module lists its submodules, so it can be asked directly.
     if isinstance(loss_function, torch.nn.Module) and model not in loss_function.modules():
         return True
-    # `copied` only copies a loss that refers to the model, and returns any other loss as it is.
+    # Other references are found by `copied`: it copies a loss that refers to the model, and returns any other as it is.
+    # `share_frozen` only saves memory.
     _, loss_for_copy = copied(model, loss_function, share_frozen=True)
     return loss_for_copy is loss_function
 
@@ -418,16 +458,20 @@ def _with_class_numbers(outputs: Any, one_hot_labels: torch.Tensor) -> tuple[Any
 
 
 def _renumbering_notes(data: Data) -> list[str]:
-    """Return a note if the labels of a file are numbers, and the user's code gets other ones."""
+    """Return a note if a file's numeric labels, such as 3 and 7, reach the loss renumbered as 0, 1, ...
+
+    `data.classes` has the original labels as text.
+    """
     has_label_column = bool(data.label)
     keeps_original_numbers = data.label_values is not None  # as for a pandas frame, which gets its own note
     if keeps_original_numbers or not has_label_column:
         return []
     try:
         values = [float(name) for name in data.classes]
-    except ValueError:
+    except ValueError:  # The labels are names.
         return []
-    if values == list(range(len(values))):
+    is_numbered_from_zero = values == list(range(len(values)))
+    if is_numbered_from_zero:
         return []
     return [
         f"the labels {few(data.classes)} count as classes, so the loss gets the numbers 0 to {len(values) - 1} in "

@@ -31,7 +31,9 @@ def _supports(x: torch.Tensor, *other_arguments: Any) -> bool:
 
     It needs padded sequences x, biases, no active dropout, and float32 or float64 on the CPU.
     """
-    # For packed sequences, the initial state is in the place of the list of parameters.
+    # `torch.gru` has two signatures, which differ in the second argument after x:
+    # padded: x, initial_state, parameters, has_biases, n_layers, dropout, is_training, bidirectional, batch_first
+    # packed: x, batch_sizes, initial_state, parameters, has_biases, n_layers, dropout, is_training, bidirectional
     is_padded_call = len(other_arguments) == 8 and isinstance(other_arguments[1], Sequence)
     if not is_padded_call:
         return False
@@ -87,13 +89,19 @@ class _Recurrence(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, inputs: torch.Tensor, start: torch.Tensor, w: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
+        """Return the states `[steps, batch, hidden]` of a GRU layer, from the initial state `start [batch, hidden]`.
+
+        `inputs [steps, batch, 3 hidden]` are already multiplied by the input weights. w and b are the recurrent weights
+        and biases.
+        """
         steps = len(inputs)
         batch, hidden = start.shape
         states = inputs.new_empty(steps + 1, batch, hidden)
-        # For each step, `gates` has r, z, n and the recurrent part of n side by side.
+        # `backward` needs each step's reset gate, update gate, candidate state, and the candidate's recurrent part.
         gates = inputs.new_empty(steps, batch, 4 * hidden)
         states[0] = start
-        _forward(*(part.detach().numpy() for part in (inputs.contiguous(), w.contiguous(), b, states, gates)))
+        arguments = (inputs.contiguous(), w.contiguous(), b, states, gates)
+        _forward(*(tensor.detach().numpy() for tensor in arguments))  # fills `states[1:]` and `gates`
         ctx.save_for_backward(inputs, start, w, b, states, gates)
         # Modules may change the output in place, for example by `nn.ReLU(inplace=True)`.
         return states[1:].clone()
@@ -148,8 +156,9 @@ def _differentiable_gradients(
 def _forward(inputs, w, b, states, gates):  # pragma: no cover - compiled
     """Run a GRU layer, and write its `states [steps + 1, batch, hidden]` and its `gates`.
 
-    `inputs [steps, batch, 3 hidden]` are already multiplied by the input weights. They, w and b have three blocks:
-    reset gate r, update gate z and candidate n. `gates` has r, z, n, and the recurrent part of n as a fourth.
+    `inputs [steps, batch, 3 hidden]` are already multiplied by the input weights. They, the recurrent weights w and the
+    recurrent biases b have three blocks of length `hidden`: reset gate r, update gate z and candidate n. `gates` has r,
+    z, n, and the recurrent part q of n as a fourth.
     """
     steps, batch, three_hidden = inputs.shape
     hidden = three_hidden // 3
@@ -165,7 +174,7 @@ def _forward(inputs, w, b, states, gates):  # pragma: no cover - compiled
             # The gates r and z.
             for i in range(2 * hidden):
                 gate[i] = 1.0 / (1.0 + math.exp(-(from_input[i] + from_state[i] + b[i])))
-            # The candidate n, with its recurrent part q, and the new state.
+            # `n = tanh(input + r q)`, and `after = n + z (before - n)`. r is `gate[i]`, and z is `gate[hidden + i]`.
             for i in range(hidden):
                 q = from_state[2 * hidden + i] + b[2 * hidden + i]
                 gate[3 * hidden + i] = q
@@ -175,27 +184,30 @@ def _forward(inputs, w, b, states, gates):  # pragma: no cover - compiled
 
 
 @njit(cache=True, error_model="numpy")
-def _backward(slopes, w, states, gates, grad_inputs, grad_products, grad_state):  # pragma: no cover - compiled
-    """Backpropagate the gradients `slopes [steps, batch, hidden]` of the states through a GRU layer.
+def _backward(grad_outputs, w, states, gates, grad_inputs, grad_products, grad_state):  # pragma: no cover - compiled
+    """Backpropagate through a GRU layer with the recurrent weights w, and write the last three arguments.
 
-    w are the recurrent weights. It writes `grad_inputs` and `grad_products` (for `state @ w.T + b`), both `[steps,
-    batch, 3 hidden]`. `grad_state [batch, hidden]` starts at 0, and ends as the first state's gradient.
+    Args:
+        grad_outputs: the gradients that reach the states from outside the layer, `[steps, batch, hidden]`.
+        states, gates: the values that the forward pass has saved.
+        grad_inputs, grad_products: the gradients for the inputs and for `state @ w.T + b`, `[steps, batch, 3 hidden]`.
+        grad_state: the gradient that each step passes to the one before, `[batch, hidden]`. It starts at 0, and ends
+            as that of the initial state.
     """
-    steps, batch, hidden = slopes.shape
-    # `grad_state` carries the gradient with respect to the state from each step to the one before.
-    grad_recurrence = np.empty((batch, hidden), slopes.dtype)
+    steps, batch, hidden = grad_outputs.shape
+    grad_through_weights = np.empty((batch, hidden), grad_outputs.dtype)
     for t in range(steps - 1, -1, -1):
         for row in range(batch):
             _backward_through_gates(
                 gates[t, row],
                 states[t, row],
-                slopes[t, row],
+                grad_outputs[t, row],
                 grad_inputs[t, row],
                 grad_products[t, row],
                 grad_state[row],
             )
-        np.dot(grad_products[t], w, grad_recurrence)
-        grad_state += grad_recurrence
+        np.dot(grad_products[t], w, grad_through_weights)  # writes to its third argument
+        grad_state += grad_through_weights
 
 
 @njit(cache=True, error_model="numpy", inline="always")
