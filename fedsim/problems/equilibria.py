@@ -47,7 +47,7 @@ class GameParameters(Parameters):
     phase: Finite = 0.0
 
     def problem(self, n: int, seed: int, base: Path) -> Problem:
-        """Return the game of n nodes: the minimum over x and maximum over y of `(l2/2)(x'x - y'y) + x'a y + b'x - c'y`."""
+        """Return the game of n nodes: minimise `(l2/2)(x'x - y'y) + x'a y + b'x - c'y` over x, maximise over y."""
         d = self.dim
         l2 = self.l2
         # `waves` gives reproducible irregular numbers `[n, d, d + 2]`, and `phase` acts as their seed.

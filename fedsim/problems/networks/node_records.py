@@ -45,13 +45,13 @@ class NodeRecords:
         sizes = self._sizes[nodes, None]
         indices = self._columns if batch is None else batch.indices
         exists = indices < sizes
-        # `ends` starts with 0, so `ends[node]` is where the records of a node begin.
-        begins = self.lists.ends[nodes, None]
-        places = self.lists.records[begins + indices * exists]  # Padding gets the index 0 within its node.
+        offsets = self.lists.ends  # Node i has the entries from `offsets[i]` to `offsets[i + 1]`.
+        indices_or_first = indices * exists  # Padding gets the index 0 within its node.
+        record_numbers = self.lists.records[offsets[nodes, None] + indices_or_first]
         weights = exists / sizes if batch is None else batch.weights
         if self.shares is None or not by_labels:
-            return places, weights
-        return places, _by_labels(weights, self.shares[places])
+            return record_numbers, weights
+        return record_numbers, _by_labels(weights, self.shares[record_numbers])
 
 
 def _by_labels(weights: NDArray[np.float64], shares: NDArray[np.float64]) -> NDArray[np.float64]:
