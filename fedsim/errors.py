@@ -95,9 +95,10 @@ def refusal(mistakes: Sequence[Mistake]) -> InputError:
 def did_you_mean(given: str, allowed: Iterable[str]) -> str:
     """Return `" (did you mean 'x'?)"` for the closest allowed name, or an empty string."""
     names = list(allowed)
+    # Among names that differ only in case, the first one wins, because it is inserted last.
     by_lower_case = {name.lower(): name for name in reversed(names)}
     matches = difflib.get_close_matches(given, names, n=1, cutoff=0.6)
-    if not matches:
+    if not matches:  # Try again, and ignore the case.
         matches = difflib.get_close_matches(given.lower(), by_lower_case, n=1, cutoff=0.6)
     if not matches:
         return ""

@@ -123,7 +123,10 @@ def cache_folder() -> Path:
 
 @cache
 def _temporary() -> Path:
-    """Return a temporary folder that no other user can have created, because fedsim runs the kernels in it."""
+    """Return a temporary cache folder that belongs to this user.
+
+    fedsim loads compiled code from the cache. A folder that another user has created could contain harmful code.
+    """
     place = Path(tempfile.gettempdir()) / f"fedsim-{user()}"
     if usable(place) and place.stat().st_uid == user():
         return place

@@ -115,13 +115,15 @@ class RowBlocks:
         """Return these rows with zeros for those in the mask `[rows]`."""
         zeros = torch.zeros_like(self.between(0, 1))
         mask_changes = np.flatnonzero(np.diff(is_left_out)) + 1
-        ends = np.union1d(self.ends, mask_changes).tolist()
+        # Cut the rows into ranges that each lie in one stored block, and have one value of the mask.
+        cuts = np.union1d(self.ends, mask_changes).tolist()  # from 0 to the number of rows
         parts = []
-        for begin, end in pairwise(ends):
+        for begin, end in pairwise(cuts):
             if is_left_out[begin]:
                 parts.append(repeated(zeros, end - begin))
             else:
-                parts.append(self._parts(begin, end)[0])
+                only_part = self._parts(begin, end)[0]
+                parts.append(only_part)
         return RowBlocks(parts)
 
     def total(self, layout: Layout) -> NDArray:
@@ -142,13 +144,14 @@ class RowBlocks:
         return over_ranks(own_sums, n_subtrees_by_rank, add_up_to_root, layout.transport)
 
     def _subtree_sums(self, subtrees: list[tuple[int, int]], first_position: int) -> NDArray:
-        """Return the sum of the rows in each of the consecutive subtrees that cover them, `[subtrees, d]`.
+        """Return one sum of rows for each subtree, `[subtrees, d]`. The subtrees cover all rows, in their order.
 
         A subtree `(height, index)` of the binary tree over all nodes begins at node position `index * 2^height`. Row 0
         is at `first_position`.
         """
         first_rows = [index * 2**height - first_position for height, index in subtrees]
-        cached_sums: dict[tuple[int, int], torch.Tensor] = {}  # so that repetitions of one row are only summed once
+        # Sums of a repeated row, by the row's memory address and the number of repetitions.
+        cached_sums: dict[tuple[int, int], torch.Tensor] = {}
         sums = [self._sum(begin, end, cached_sums) for begin, end in pairwise([*first_rows, len(self)])]
         return np.stack([subtree_sum.numpy(force=True) for subtree_sum in sums])
 
@@ -190,10 +193,11 @@ def deferred(own: Sequence[torch.Tensor], whole: Callable[[torch.Tensor], torch.
     blocks: list[Block] = []
     model_by_address: dict[int, torch.Tensor] = {}
     for rows in filter(len, own):
-        if not alike(rows):
+        repeats_one_row = alike(rows)
+        if not repeats_one_row:
             blocks += [Deferred(piece, whole) for piece in rows.cpu().split(rows_of_piece(row_bytes))]
             continue
-        # Shared rows are recognised by their address, so they must stay in memory.
+        # Blocks that repeat the same row share one model. `own` keeps the rows alive, so no address is reused.
         if rows.data_ptr() not in model_by_address:
             model_by_address[rows.data_ptr()] = whole(rows[:1].cpu())
         blocks.append(repeated(model_by_address[rows.data_ptr()], len(rows)))

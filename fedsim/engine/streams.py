@@ -56,7 +56,11 @@ def philox(c0, c1, c2, c3, k0, k1):  # pragma: no cover - compiled
 
 @njit(inline="always")
 def pair(seed, what, node, step, draw):  # pragma: no cover - compiled
-    """Return two independent uniforms in [0, 1) with 53 bits each for one counter."""
+    """Return pair number `draw` of a random stream: two independent uniforms in [0, 1), with 53 bits each.
+
+    The purpose, the node and the step select the stream. Together with `draw`, they are the counter of the Philox
+    generator. Its key is the low and the high 32 bits of the seed.
+    """
     a, b, c, d = philox(draw, step, node, what, uint64(seed) & _LOW, uint64(seed) >> _32)
     # Each number takes 32 bits of one word and 21 of the next.
     first = (uint64(a) << uint64(21)) ^ (uint64(b) >> uint64(11))
@@ -89,7 +93,10 @@ def normal(seed, what, node, step, draw):  # pragma: no cover - compiled
 
 @njit(cache=True)
 def _fill(seed, what, nodes, step, normal, out):  # pragma: no cover - compiled
-    """Write the first draws of every node's stream `[rows, count]`, uniform or standard normal."""
+    """Fill each row of `out [rows, count]` with uniform or standard normal numbers for one of the `nodes`.
+
+    The seed, the purpose, the node and the step (such as a round) select the random stream.
+    """
     count = out.shape[1]
     for row in range(out.shape[0]):
         for draw in range((count + 1) // 2):
@@ -175,11 +182,12 @@ class RoundDraws:
         self.step = step
         self._device = device
         self._dtype = dtype
-        # A draw such as `normal(3)` names no random stream, so it gets a generated name: "round, request 2, rows 1".
+        # Each random stream has a name. A call such as `normal(3)` gives none, so a name is generated. For example,
+        # "round, request 2, rows 1" is the first draw for the nodes' rows after the second request to the network.
         self._scope = scope  # the prefix of generated names
         self._n_requests = 0  # the algorithm's requests to the network so far in this round
         self._n_generated_names: dict[tuple[str, int, str], int] = {}  # by (prefix, number of requests, kind of draw)
-        self._n_fresh_calls: dict[str, int] = {}  # by name: how many numbered variants of it `fresh` has returned
+        self._n_fresh_calls: dict[str, int] = {}  # `fresh("noise")` counts here: "noise, call 1", "noise, call 2"
         self._used_names: set[tuple[str, bool]] = set()  # (name of a stream, whether all nodes share it)
 
     def uniform(self, purpose: Any = None, count: Any = None, *, dtype: torch.dtype | None = None) -> torch.Tensor:
@@ -217,10 +225,10 @@ class RoundDraws:
 
     @contextmanager
     def section(self) -> Iterator[None]:
-        """Give the unnamed draws inside this context their own counter, so that they do not affect later draws.
+        """Number the unnamed draws inside this context separately, so that they do not affect later draws.
 
-        A draw that names no random stream gets a generated name, which consists of the prefix `_scope` and counters.
-        Each prefix has its own counters.
+        An unnamed draw uses a random stream with a generated name, such as "round, request 0, rows 1". Inside a
+        section, the prefix "round" becomes "round, request 0, section 1", and the numbers start again.
         """
         outer = self._scope
         self._scope = self._next_numbered_name("section")

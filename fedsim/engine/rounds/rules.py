@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -69,25 +69,25 @@ class CheckedPlayer(Player):
 
     def __init__(self, run: Run, streams: Streams) -> None:
         super().__init__(run, streams)
-        self.violations: dict[str, str] = {}  # for each broken rule and subject, the note for the user
+        self.violations: dict[str, str] = {}  # notes for the user, by a key such as "rows of x" that prevents repeats
         self._watched: list[_Watched] = []  # tensors that the algorithm must not change in place
         self._when = ""  # for messages, such as "in round 3"
-        # The settings that some round must read, each with the advice to give if none does.
-        self._advice_by_option = dict(run.algorithm.options_to_apply)
+        # The algorithm's options that some round must read, each with the advice to give if none does.
+        self._options_to_check = dict(run.algorithm.options_to_apply)
         self._options_read: set[str] = set()
         self._has_played_round = False
-        self._downloads: Downloads | None = None
+        self._download_checker: Downloads | None = None
 
     def for_round(self, k: int) -> SyncAlgorithm:
         algorithm = super().for_round(k)
-        return algorithm.derived(_read_options=self._options_read) if self._advice_by_option else algorithm
+        return algorithm.derived(_read_options=self._options_read) if self._options_to_check else algorithm
 
     def refuse_ignored_options(self) -> None:
         """Reject options that no round has read. An option may only be needed in some rounds, or on some ranks."""
-        if not self._advice_by_option:
+        if not self._options_to_check:
             return
-        were_read = self._run.total(np.array([int(name in self._options_read) for name in self._advice_by_option]))
-        for (name, advice), was_read in zip(self._advice_by_option.items(), were_read, strict=True):
+        were_read = self._run.total(np.array([int(name in self._options_read) for name in self._options_to_check]))
+        for (name, advice), was_read in zip(self._options_to_check.items(), were_read, strict=True):
             if self._has_played_round and not was_read:
                 error = InputError(
                     f"algorithm.{name}: the rounds of {self._run.algorithm.called} have ignored this setting. Remove"
@@ -104,26 +104,30 @@ class CheckedPlayer(Player):
 
         Args:
             step: the number of the round, or `START`.
-            begin: the algorithm's start or round, which returns the coroutine of a block.
+            begin: the algorithm's start or round, which returns the coroutine of a block of nodes.
             given: each block's state or initial models. The algorithm must not change them in place.
         """
         self._begin_watching(step, given, oracles)
         try:
-            recording_of_read_fields = self._downloads.watching() if self._downloads else nullcontext()
-            with recording_of_read_fields:
+            with self._recording_read_fields():
                 states = super().play(step, begin, given, oracles)
         except RuntimeError as error:
             self._raise_if_field_type_is_cause(error)
             raise
         else:
-            self._look_for_changes()
+            self._look_for_changes()  # Report tensors that the algorithm has changed in place.
         finally:
             self._watched = []
+
         self._check_new_states(states, oracles, is_start=step == START)
         self._has_played_round = step != START
         # Watch the new states until the next round, because observations could change them in place.
         self._watch_given(states)
         return states
+
+    def _recording_read_fields(self) -> AbstractContextManager[Any]:
+        """Return a context that records which shared fields the clients read, if their downloads are checked."""
+        return self._download_checker.watching() if self._download_checker else nullcontext()
 
     def _check_new_states(self, states: list[Any], oracles: Sequence[BlockOracle], is_start: bool) -> None:
         """Check the types of the fields, and that shared fields were sent to the clients and are equal everywhere."""
@@ -143,7 +147,7 @@ class CheckedPlayer(Player):
         for oracle in oracles:
             oracle.remark = self._note  # Through this callback, code that has the oracle can report a violation.
         self._watch_weights(oracles)
-        self._downloads = self._downloads_of(given[0], oracles[0])
+        self._download_checker = self._make_download_checker(given[0], oracles[0])
 
     def _raise_if_field_type_is_cause(self, error: RuntimeError) -> None:
         """If a field has had the wrong type, raise a RunError that names it as the likely cause of an error."""
@@ -176,42 +180,46 @@ class CheckedPlayer(Player):
         answers = self._answer_with_downloads(requests)
         if calls_server:
             self._look_for_changes(by_server=True)
-        message = getattr(first, "v", None)  # Not every request sends values.
-        self._check_message(request_name, message)
-        # `Attacked` only lets an adversary forge values. It returns the algorithm's own tensors, which it may change.
+        self._check_message(request_name, _sent_values(first))
+        # The answer to `Attacked` consists of the algorithm's own tensors, so the algorithm may change them in place.
         returns_own_message = isinstance(first, Attacked)
         if not returns_own_message:
             self._watch(f"the answer to {request_name}", [list(_tensors(answer)) for answer in answers])
         return answers
 
-    def _downloads_of(self, state: Any, f: BlockOracle) -> Downloads | None:
-        """Return a tracker of whether clients read shared fields that they were not sent, or None if needless."""
+    def _make_download_checker(self, state: Any, f: BlockOracle) -> Downloads | None:
+        """Return a checker that finds shared fields which sampled clients read without downloading them.
+
+        Return None if no clients are sampled, or if such a field has already been reported.
+        """
         all_clients_take_part = f.cohort is None
         is_already_reported = "unsent fields" in self.violations
         if all_clients_take_part or is_already_reported:
             return None
         problem = self._run.problem
-        # With robust aggregation, fedsim's own round reads the last aggregate, the field `change`, only for the server.
+        # Robust aggregation keeps its last result in the field `change`. Only the server reads that field.
         server_only_fields = ("change",) if self._run.algorithm.aggregates_robustly else ()
         return Downloads(state, model_size=problem.dim - problem.local_dim, server_only_fields=server_only_fields)
 
     def _answer_with_downloads(self, requests: list[Any]) -> list[Any]:
-        """Answer the requests, and record how much the clients download with the answer."""
+        """Answer the requests of all blocks of nodes, and record how much a client downloads with the answer."""
         first = requests[0]
-        sends_nothing = isinstance(first, Attacked)
-        if self._downloads is None or sends_nothing:
+        sends_nothing = isinstance(first, Attacked)  # This request only lets an adversary forge local values.
+        if self._download_checker is None or sends_nothing:
             return super().answer(requests)
-        message = getattr(first, "v", None)
-        with self._downloads.answering(is_upload=message is not None):
+
+        is_upload = _sent_values(first) is not None
+        with self._download_checker.answering(is_upload=is_upload):
             answers = super().answer(requests)
-        downloaded = answers[0]
+        downloaded = answers[0]  # All blocks make the same request, so the first block stands for all.
         if isinstance(first, Serve):
             downloaded, _server_memory = downloaded
-        self._downloads.receive(downloaded)
+        self._download_checker.receive(downloaded)
         return answers
 
     def _check_downloads(self, state: Any) -> None:
-        if self._downloads is not None and (names := self._downloads.unsent(state)):
+        """Warn of shared fields of the state that clients have read, although no counted download contains them."""
+        if self._download_checker is not None and (names := self._download_checker.unsent(state)):
             fields = " and ".join(f"{type(state).__name__}.{name}" for name in names)
             self._note(
                 "unsent fields",
@@ -227,21 +235,25 @@ class CheckedPlayer(Player):
     def _note(self, key: str, text: str) -> None:
         self.violations.setdefault(key, text)
 
-    def _note_repeated_name(self, name: str) -> None:
+    def _note_repeated_name(self, stream_name: str) -> None:
+        """Warn that the algorithm has drawn twice from the same named random stream in one round."""
         self._note(
-            f"name {name}",
-            f"rng got the name {name!r} twice {self._when}, and returned the same random numbers. For new numbers,"
-            " leave out the name, as in rng.normal(count)",
+            key=f"name {stream_name}",  # Each key gets only one note.
+            text=f"rng got the name {stream_name!r} twice {self._when}, and returned the same random numbers. For new"
+            " numbers, leave out the name, as in rng.normal(count)",
         )
 
-    def _watch_given(self, given: Sequence[Any]) -> None:
-        """Watch the start points, or the tensors in the states, of all blocks for changes in place."""
-        if isinstance(given[0], torch.Tensor):
-            self._watch("x0", [[x0] for x0 in given])
+    def _watch_given(self, inputs_by_block: Sequence[Any]) -> None:
+        """Watch the inputs of a step for changes in place: each block's initial models, or each block's state."""
+        first = inputs_by_block[0]
+        # `_watch` takes a list of tensors for each block. Here, each list has a single tensor.
+        if isinstance(first, torch.Tensor):
+            self._watch("x0", by_block=[[initial_models] for initial_models in inputs_by_block])
             return
-        for name, value, _ in parts_of(given[0]):
+        for field_name, value, _is_per_node in parts_of(first):
             if isinstance(value, torch.Tensor):
-                self._watch(f"{type(given[0]).__name__}.{name}", [[getattr(state, name)] for state in given])
+                tensors_by_block = [[getattr(state, field_name)] for state in inputs_by_block]
+                self._watch(f"{type(first).__name__}.{field_name}", by_block=tensors_by_block)
 
     def _watch_weights(self, oracles: Sequence[BlockOracle]) -> None:
         self._watch("f.scale", [[f.scale] for f in oracles])
@@ -249,14 +261,19 @@ class CheckedPlayer(Player):
             self._watch("f.weights", [[f.weights] for f in oracles if f.weights is not None])
 
     def _watch(self, name: str, by_block: Sequence[Sequence[torch.Tensor]]) -> None:
-        """Start to watch tensors for changes in place. `by_block` lists corresponding tensors for each block."""
+        """Start to watch tensors for changes in place, which torch counts in each tensor's `_version`.
+
+        `by_block` has a list of tensors for each block of nodes, all in the same order. A tensor whose memory is common
+        to all blocks is watched only once.
+        """
         for one_per_block in zip(*by_block, strict=True):
             is_common = _share_memory(one_per_block)
             distinct_tensors = one_per_block[:1] if is_common else one_per_block
             for tensor in distinct_tensors:
                 if not tensor.is_inference():  # torch does not count the changes of inference tensors.
                     handle = _version_handle(tensor)
-                    self._watched.append(_Watched(name, handle, handle._version, is_common))
+                    watched = _Watched(name, handle, last_seen_version=handle._version, is_common=is_common)
+                    self._watched.append(watched)
 
     def _look_for_changes(self, by_server: bool = False) -> None:
         """Report watched tensors that were changed in place since the last look.
@@ -321,7 +338,7 @@ class CheckedPlayer(Player):
     def _check_same_in_all_blocks(self, states: Sequence[Any], name: str, is_start: bool) -> None:
         """Raise BrokenRule if a shared field differs between the states of blocks. At the start, only note it."""
         value = getattr(states[0], name)
-        if all(_is_same(value, getattr(state, name)) for state in states[1:]):
+        if all(_equal_up_to_rounding(value, getattr(state, name)) for state in states[1:]):
             return
         field = f"{type(states[0]).__name__}.{name}"
         if not is_start:
@@ -332,16 +349,15 @@ class CheckedPlayer(Player):
         self._note(f"start of {name}", f"{field} differs between nodes at the start, and all use the first one")
 
     def _note_rows_in_shared_field(self, states: Sequence[Any], name: str, first_oracle: BlockOracle) -> None:
-        """Note a field that is declared as shared by all nodes, but seems to hold one row for each node."""
+        """Note a field that is declared as shared by all nodes, but seems to hold one row for each node.
+
+        `states` has one state for each block, which is a group of nodes that are computed together.
+        """
         n_rows = _rows_in(getattr(states[0], name))
+        if n_rows <= 1:
+            return
         is_model = name == "x"  # A shared model must be a single row.
-        # Other fields may be a server's table of all n clients. A table of just the block's nodes is suspicious.
-        n_nodes_in_block = len(first_oracle.nodes)
-        block_lacks_some_nodes = n_nodes_in_block < first_oracle.n
-        is_table_of_block = block_lacks_some_nodes and n_rows == n_nodes_in_block
-        # With several blocks, such rows would differ between the blocks, which another check has already reported.
-        is_only_block = len(states) == 1
-        if n_rows > 1 and (is_model or (is_only_block and is_table_of_block)):
+        if is_model or _looks_like_rows_of_block(n_rows, first_oracle, n_blocks=len(states)):
             field = f"{type(states[0]).__name__}.{name}"
             text = f"{field} has {n_rows} rows {self._when}, which only works with a single block of nodes"
             self._note(f"rows of {name}", f"{text}. {self._advice_on_shared_field}")
@@ -373,7 +389,7 @@ class CheckedPlayer(Player):
     def _check_same_on_all_ranks(self, field: str, value: Any) -> None:
         """Raise BrokenRule on all ranks if their values of a shared field differ by more than rounding."""
         first, *others = self._run.layout.transport.gather_objects(_one_row(value))
-        if not all(_is_same(first, other) for other in others):
+        if not all(_equal_up_to_rounding(first, other) for other in others):
             error = BrokenRule(
                 f"algorithm: {field} differs between processes {self._when}. {self._advice_on_shared_field}"
             )
@@ -397,18 +413,32 @@ class CheckedPlayer(Player):
         return list(self.violations.values())
 
     def save(self) -> dict[str, NDArray]:
-        record = {"violations": self.violations, "read": sorted(self._options_read & self._advice_by_option.keys())}
+        record = {"violations": self.violations, "read": sorted(self._options_read & self._options_to_check.keys())}
         return {CHECKPOINT_KEY: np.frombuffer(json.dumps(record).encode(), np.uint8)}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
         """Restore the violations, and the options that rounds have read, from a checkpoint."""
         if CHECKPOINT_KEY not in saved:
             # An older checkpoint does not say which options were read. Check none, so that none is wrongly rejected.
-            self._advice_by_option = {}
+            self._options_to_check = {}
             return
         record = json.loads(saved[CHECKPOINT_KEY].tobytes())
         self.violations = record["violations"]
         self._options_read.update(record["read"])
+
+
+def _sent_values(request: Any) -> Any:
+    """Return the values that a request sends, which are its field `v`, or None if it sends none."""
+    return getattr(request, "v", None)
+
+
+def _looks_like_rows_of_block(n_rows: int, oracle: BlockOracle, n_blocks: int) -> bool:
+    """Return whether a shared table seems to have a row for each node of the only block, instead of all n nodes."""
+    if n_blocks > 1:
+        return False  # Such rows would differ between the blocks, which another check reports.
+    n_nodes_in_block = len(oracle.nodes)
+    # A server may well keep a table of all n clients.
+    return n_rows == n_nodes_in_block and n_nodes_in_block < oracle.n
 
 
 def _share_memory(one_per_block: Sequence[torch.Tensor]) -> bool:
@@ -435,8 +465,8 @@ def _tensors(answer: Any) -> Iterator[torch.Tensor]:
             yield from _tensors(part)
 
 
-def _is_same(first: Any, other: Any) -> bool:
-    """Return whether two blocks have the same shared value, apart from rounding and from repetitions of one row."""
+def _equal_up_to_rounding(first: Any, other: Any) -> bool:
+    """Return whether two values are equal. Tensors may differ by rounding, and by broadcasting of one row."""
     if first is other:
         return True
     if isinstance(first, torch.Tensor) and isinstance(other, torch.Tensor):

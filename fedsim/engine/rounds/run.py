@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -101,8 +101,8 @@ class Rounds(Runner):
         by_cohort = algorithm.plays_in_cohorts
         self._blocks = self._make_blocks(problem, block)
         self._network = self._make_network(matrices, links, problem.dtype)
-        nodes = [layout.nodes[rows] for rows in self._blocks]
-        self._oracles = [oracle(problem, part, self._streams, self._costs) for part in nodes]
+        nodes_by_block = [layout.nodes[rows] for rows in self._blocks]
+        self._oracles = [oracle(problem, block_nodes, self._streams, self._costs) for block_nodes in nodes_by_block]
         self._run = Run(
             algorithm, problem, layout, self.counts, self._costs, self._network, self._oracles, x0, stop or {}
         )
@@ -116,9 +116,9 @@ class Rounds(Runner):
         self._states: list[Any] = []
         self._round = 0
         self._open_contexts: ExitStack | None = None  # the features' contexts, between `open` and `close`
-        # Small runs of a sweep (siblings) may be computed together, as further rows of one run (a stack).
+        # Small runs of a sweep (siblings) may be computed together, as further rows of one larger run (the stack).
         self._siblings: Siblings | None = None
-        self._n_stacked_cells = 0
+        self._n_runs_in_stack = 0
         self._has_adopted_a_round = False
         self._is_known_finite = False
         if self._is_stackable(problem, block, links) and siblings:
@@ -129,11 +129,15 @@ class Rounds(Runner):
 
         Neither the problem, nor the algorithm, nor any of its parameters may contain code of a user.
         """
-        is_one_cpu_process = self._layout.size == 1 and links is None
+        is_on_cpu = links is None  # Links connect devices.
+        if self._layout.size > 1 or not is_on_cpu:
+            return False
         has_default_blocks = not self._algorithm.plays_in_cohorts and block == "auto"
-        is_small = is_one_cpu_process and has_default_blocks and self._x0.numel() <= SMALL
-        is_plain = comes_with_fedsim(problem) and problem.is_compiled and WITH_STACKS.issuperset(self._features.names)
-        return is_small and is_plain and is_built_in(self._algorithm)
+        if not has_default_blocks or self._x0.numel() > SMALL:
+            return False
+        has_compiled_built_in_problem = comes_with_fedsim(problem) and problem.is_compiled
+        has_only_supported_features = WITH_STACKS.issuperset(self._features.names)
+        return has_compiled_built_in_problem and has_only_supported_features and is_built_in(self._algorithm)
 
     def _join_stack(self, siblings: Siblings, problem: Problem, matrices: dict[str, Any], seed: int) -> None:
         """Share rounds with the other runs of a sweep. The first run creates the stack, which computes them all."""
@@ -175,9 +179,11 @@ class Rounds(Runner):
 
         A field of the state has its bare name in results, and the prefix "state." in checkpoints.
         """
-        names = [name for name, is_rows in states.state_fields(type(self._states[0])).items() if is_rows]
-        # Checkpoints leave out the clients that never participated, so those arrays lack a row for each node.
-        if self._clients:
+        is_per_node_by_field = states.state_fields(type(self._states[0]))
+        names = [name for name, is_per_node in is_per_node_by_field.items() if is_per_node]
+        # With a server, checkpoints only have rows for the clients that have participated.
+        has_server = bool(self._clients)
+        if has_server:
             checkpoint_names = []
         else:
             checkpoint_names = [f"state.{name}" for name in names]
@@ -223,6 +229,10 @@ class Rounds(Runner):
         self.spent = None if bound is None else bound.name
 
     def _start_states(self) -> list[Any]:
+        """Run the algorithm's start, and return the first state of each block of nodes.
+
+        With a server (`_clients`), a single state holds all clients. `START` stands in for the number of the round.
+        """
         algorithm = self._algorithm.in_round(0)
         if self._clients:
             return [self._clients.start(algorithm, START)]
@@ -235,18 +245,23 @@ class Rounds(Runner):
         Raises:
             Diverged: a row is no longer finite.
         """
-        are_contexts_open = self._open_contexts is not None  # `open` enters the features' contexts for the whole run
-        with nullcontext() if are_contexts_open else self._features.advancing():
+        with self._features_active():
             while self._round + 1 <= until and not self.spent:
                 self._next_round()
-        # A round that several runs of a sweep share may have been checked already, when it was computed.
+        # A state that was copied from a joint computation of several runs may already be known to be finite.
         if not self._is_known_finite:
             self._refuse_divergence()
 
+    def _features_active(self) -> AbstractContextManager[Any]:
+        """Return the context that the features need around rounds, unless `open` has entered it for the whole run."""
+        is_already_entered = self._open_contexts is not None
+        return nullcontext() if is_already_entered else self._features.advancing()
+
     def _refuse_divergence(self) -> None:
         """Raise Diverged if a value of the state is not finite. With a server, check the last round's clients only."""
-        if self._clients:
-            block_states, nodes_by_block = self._clients.played
+        clients_of_server = self._clients
+        if clients_of_server:
+            block_states, nodes_by_block = clients_of_server.played  # those of the last round
         else:
             block_states = self._states
             nodes_by_block = [oracle.nodes for oracle in self._oracles]
@@ -275,30 +290,35 @@ class Rounds(Runner):
             accept()
 
     def _try_round(self, k: int) -> bool:
-        """Run round k, and return whether the bounds of the run allow it.
+        """Run round k, and return whether it stays within the limits of the run, such as a budget of bytes.
 
-        A bound can interrupt the round by raising `Spent`. Or the check after the round finds a bound exceeded, and
-        restores the old state.
+        Some limits interrupt the round by raising `Spent`. Others are checked afterwards, and undo the round.
         """
         checks_after_round = bool(self._hooks.check_bounds)
         # States are never modified, only replaced, so a reference is enough to undo the round.
-        before = self._states if checks_after_round else []
+        states_for_undo = self._states if checks_after_round else []
         try:
             self._copy_or_play_round(k)
         except Spent as interruption:
-            self._features.call("discard_steps")
-            # The interrupted round may also have exceeded one of the bounds that are checked afterwards.
-            self._undo_if_exceeded(before)
-            self.spent = interruption.bound
-            self.reason = interruption.reason
+            self._stop_after_interruption(interruption, states_for_undo)
             return False
-        is_undone = checks_after_round and self._undo_if_exceeded(before)
+
+        is_undone = checks_after_round and self._undo_if_exceeded(states_for_undo)
         return not is_undone
 
-    def _copy_or_play_round(self, k: int) -> None:
-        """Copy round k from the stack, which computes several runs of a sweep at once, or else compute it alone.
+    def _stop_after_interruption(self, interruption: Spent, states_for_undo: list[Any]) -> None:
+        """Discard a round that a limit has interrupted, and record that limit as the reason for the end of the run."""
+        self._features.call("discard_steps")
+        # The interrupted round may also have exceeded one of the limits that are checked afterwards.
+        self._undo_if_exceeded(states_for_undo)
+        self.spent = interruption.bound
+        self.reason = interruption.reason
 
-        The first `N_TRIAL_ROUNDS` are always computed alone, so that the run can compare its state with the stack's.
+    def _copy_or_play_round(self, k: int) -> None:
+        """Compute round k, or copy its result from a joint computation with other runs of a sweep (`_siblings`).
+
+        The first `N_TRIAL_ROUNDS` are always computed alone. Before the first copy, their result is used to verify the
+        joint computation.
         """
         if self._siblings is not None and k >= N_TRIAL_ROUNDS:
             was_copied = self._copy_round_from_stack(k, self._siblings)
@@ -308,9 +328,10 @@ class Rounds(Runner):
             self._play_round(k)
 
     def _copy_round_from_stack(self, k: int, siblings: Siblings) -> bool:
-        """Copy round k from the stack, which computes several runs of a sweep at once.
+        """Copy the result of round k from the stack, which computes several runs of a sweep (siblings) at once.
 
-        Return False if this run must continue alone.
+        Return False if this run must continue alone: the stack cannot compute the round, or is not trusted because its
+        earlier results differ from this run's own.
         """
         stack = siblings.stack
         assert stack is not None
@@ -323,8 +344,8 @@ class Rounds(Runner):
             return False
         self._adopt_round(result, run_index)
         # The run is charged its share of the stack's time, instead of the time that this call took.
-        seconds_adjustment = result.seconds - (time.perf_counter() - begun)
-        self.shared_seconds += seconds_adjustment
+        elapsed_seconds = time.perf_counter() - begun
+        self.shared_seconds += result.seconds - elapsed_seconds
         return True
 
     def _can_trust_stack(self, stack: Stack, run_index: int, k: int) -> bool:
@@ -345,9 +366,9 @@ class Rounds(Runner):
         """Take over this run's state, costs and messages from a round that was computed for several runs at once."""
         (oracle,) = self._oracles
         self._states = [result.states[run_index]]
-        oracle.draws = result.draws  # the number of minibatches so far, from which this run could continue alone
+        oracle.draws = result.draws  # This count of minibatches determines the next one, if the run must draw it.
         self._has_adopted_a_round = True
-        self._n_stacked_cells = len(result.states)  # the number of runs computed together, which `facts` reports
+        self._n_runs_in_stack = len(result.states)
         self._is_known_finite = result.is_finite
         self._costs.charge(**result.costs)
         for record_exchange in self._hooks.exchanged:
@@ -357,15 +378,21 @@ class Rounds(Runner):
     def _play_round(self, k: int) -> None:
         """Run round k with the nodes that are available. The others keep their state."""
         algorithm = self.player.for_round(k)
-        is_present = self._features.present() if self._hooks.present else None
-        # The old state is needed again if the round exceeds a limit, or is interrupted: by a feature that answers
-        # requests, such as the privacy guard, or by the end of the budget of queries.
-        can_be_undone = bool(self._hooks.check_bounds or self._hooks.answer) or "queries" in self._run.stop
-        needs_old_state = can_be_undone or is_present is not None
+        may_lack_nodes = bool(self._hooks.present)
+        is_present = self._features.present() if may_lack_nodes else None
+        needs_old_state = self._may_undo_round() or is_present is not None
+
         if self._clients:
             self._states = [self._clients.round(algorithm, self._states[0], k, is_present, needs_old_state)]
         else:
             self._play_blocks(algorithm, k, is_present, needs_old_state)
+
+    def _may_undo_round(self) -> bool:
+        """Return whether a round may exceed a limit or be interrupted, so that the old state is needed again."""
+        checks_limits_afterwards = bool(self._hooks.check_bounds)
+        feature_may_interrupt = bool(self._hooks.answer)  # Such a feature answers requests, as the privacy guard does.
+        has_query_budget = "queries" in self._run.stop
+        return checks_limits_afterwards or feature_may_interrupt or has_query_budget
 
     def _play_blocks(
         self, algorithm: SyncAlgorithm, k: int, present: NDArray[np.bool_] | None, needs_old_state: bool
@@ -375,10 +402,9 @@ class Rounds(Runner):
         With `needs_old_state`, the old states stay intact. The caller always sets it if there is a mask, because absent
         nodes keep their old rows.
         """
-        # Algorithms may delete fields of the state that they get, to free memory.
         if needs_old_state:
             old_states = self._states
-            inputs = states.copies(old_states, of_tensor=self.player.kept_safe)  # clones tensors for custom algorithms
+            inputs = self._copy_states()
         else:
             old_states = []
             inputs = self._release_states()
@@ -389,6 +415,11 @@ class Rounds(Runner):
         self._let_take_part(None)
         if present is not None:
             self._restore_absent_nodes(old_states, present)
+
+    def _copy_states(self) -> list[Any]:
+        """Return copies of the states for an algorithm, which may delete their fields to free memory."""
+        clone_for_custom_algorithm = self.player.kept_safe
+        return states.copies(self._states, of_tensor=clone_for_custom_algorithm)
 
     def _release_states(self) -> list[Any]:
         """Return the states and forget them, so that they are freed as soon as the algorithm drops them."""
@@ -407,10 +438,10 @@ class Rounds(Runner):
             part.here = here
 
     def _undo_if_exceeded(self, state: list[Any]) -> bool:
-        """If the round has exceeded a limit of the run, restore `state`, the state before it. Return whether it has.
+        """Restore `old_states` if the round has exceeded a limit of the run. Return whether the round was undone.
 
-        A limit that is reached exactly leaves the round valid. In both cases, `self.spent` gets the name of the limit,
-        which ends the run.
+        A limit that is reached exactly leaves the round valid. `self.spent` gets the name of any reached or exceeded
+        limit, which ends the run.
         """
         bound = self._features.reached_bound()
         self.spent = None if bound is None else bound.name
@@ -453,7 +484,7 @@ class Rounds(Runner):
 
     def facts(self) -> dict[str, Any]:
         return self._features.merged("facts") | (
-            {"stacked_cells": self._n_stacked_cells} if self._n_stacked_cells else {}
+            {"stacked_cells": self._n_runs_in_stack} if self._n_runs_in_stack else {}
         )
 
     local_facts = facts
@@ -477,6 +508,7 @@ class Rounds(Runner):
     def close(self) -> None:
         contexts = self._open_contexts
         self._open_contexts = None
+        # `open` has entered the contexts. The `with` only exits them, even if closing a feature fails.
         with contexts or nullcontext():
             self._features.call("close")
 
@@ -509,17 +541,17 @@ class Rounds(Runner):
         return fields_in_blocks(self._states, self._layout.rows) | self._features.merged("fields")
 
     def save(self) -> dict[str, NDArray]:
-        """Return the arrays of a checkpoint. All ranks call this.
+        """Return the arrays of a checkpoint. All ranks call this."""
+        gather_clients = partial(states.clients_of_all_ranks, layout=self._layout)
+        saved = states.saved_fields(self.fields(), state=self._states[0], saved_clients=gather_clients)
+        n_minibatches = self._oracles[0].draws
+        saved["round"] = np.array([self._round, n_minibatches])  # Both counts share one entry.
 
-        They hold the state, the data of the features and of the rule checks (`player`), and the counts of all ranks.
-        The entry "round" has two numbers: the round, and the minibatches drawn so far.
-        """
-        saved_clients = partial(states.clients_of_all_ranks, layout=self._layout)
-        saved = states.saved_fields(self.fields(), self.first_state, saved_clients)
-        saved["round"] = np.array([self._round, self._oracles[0].draws])
-        saved |= self._features.save() | self.player.save()
-        counts = reduce_counts(self.counts.as_dict(), self._layout)
-        return saved | {f"count.{name}": np.array(count) for name, count in counts.items()}
+        feature_data = self._features.save()
+        findings_of_rule_checks = self.player.save()
+        saved |= feature_data | findings_of_rule_checks
+        counts_of_all_ranks = reduce_counts(self.counts.as_dict(), self._layout)
+        return saved | {f"count.{name}": np.array(count) for name, count in counts_of_all_ranks.items()}
 
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the arrays of a checkpoint."""
@@ -531,11 +563,17 @@ class Rounds(Runner):
         self.counts.restore(counts if self._layout.rank == 0 else {})
         for oracle in self._oracles:
             oracle.draws = n_minibatches
-        blocks = zip(self._states, self._blocks, strict=True)
-        self._states = [states.restored(state, saved, rows, self._layout, self._x0.device) for state, rows in blocks]
+        self._load_states(saved)
         self._features.load(saved)
         self.player.load(saved)
         self._stop_if_limit_reached()
+
+    def _load_states(self, saved: dict[str, NDArray]) -> None:
+        """Replace the initial state of each block of nodes by its state in a checkpoint."""
+        self._states = [
+            states.restored(initial_state, saved, rows, self._layout, self._x0.device)
+            for initial_state, rows in zip(self._states, self._blocks, strict=True)
+        ]
 
     def _stop_if_limit_reached(self) -> None:
         """If a limit of the run is used up, store its name in `self.spent`, which prevents further rounds.

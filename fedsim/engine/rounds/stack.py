@@ -153,40 +153,40 @@ def play_together(
     `algorithms()` returns the algorithm of each run of a sweep, and every node has one row for each run. See `Rounds`
     for the other arguments. The caller keeps all results, so the rounds end when these would need too much memory.
     """
-    runs = algorithms()
-    n_runs = len(runs)
-    counts = Counts()
+    algorithm_by_run = algorithms()
+    n_runs = len(algorithm_by_run)
+    joint_counts = Counts()
     streams = Streams(seed)
-    f = _StackedOracle(problem, layout.nodes.repeat(n_runs), streams, counts)
-    network = _StackedNetwork(layout, matrices, counts, n_runs)
-    sent = _record_exchanges(network, n_runs)
+    oracle = _StackedOracle(problem, layout.nodes.repeat(n_runs), streams, joint_counts)
+    network = _StackedNetwork(layout, matrices, joint_counts, n_runs)
+    exchanges_of_round = _record_exchanges(network, n_runs)
 
-    algorithm = merged([run.in_round(0) for run in runs], layout.n)
+    algorithm = merged([algorithm_of_run.in_round(0) for algorithm_of_run in algorithm_by_run], layout.n)
     x0 = x0.repeat_interleave(n_runs, dim=0)
-    state = drive_one(algorithm.start(x0, f, RoundDraws(streams, f.nodes, START)), network)
-    has_schedules = any(run._changing for run in runs)
+    state = drive_one(algorithm.start(x0, oracle, RoundDraws(streams, oracle.nodes, START)), network)
+    has_schedules = any(algorithm_of_run._changing for algorithm_of_run in algorithm_by_run)
     free_bytes = _memory_budget()
-    totals = _of_one_cell(counts, n_runs)
+    totals = _counts_of_one_run(joint_counts, n_runs)
     for k in itertools.count():
         begun = time.perf_counter()
         if has_schedules:
-            algorithm = merged([run.in_round(k) for run in runs], layout.n)
-        sent.clear()
+            algorithm = merged([algorithm_of_run.in_round(k) for algorithm_of_run in algorithm_by_run], layout.n)
+        exchanges_of_round.clear()
         network.at_round(k)
-        state = drive_one(algorithm.round(state, k, f, RoundDraws(streams, f.nodes, k)), network)
-        state_by_run, stored = _split_by_run(state, n_runs, layout.n)
-        free_bytes -= _bytes_to_keep(stored, n_runs)
+        state = drive_one(algorithm.round(state, k, oracle, RoundDraws(streams, oracle.nodes, k)), network)
+        state_by_run, stored_tensors = _split_by_run(state, n_runs, layout.n)
+        free_bytes -= _bytes_to_keep(stored_tensors, n_runs)
         if free_bytes < 0:
             return
         totals_before = totals
-        totals = _of_one_cell(counts, n_runs)
+        totals = _counts_of_one_run(joint_counts, n_runs)
         yield Played(
             states=state_by_run,
             counts=totals,
             costs=_increases(totals_before, totals),
-            draws=f.draws,
-            exchanges=[*sent],
-            is_finite=all(map(states.is_finite, stored)),
+            draws=oracle.draws,
+            exchanges=[*exchanges_of_round],
+            is_finite=all(map(states.is_finite, stored_tensors)),
             seconds=(time.perf_counter() - begun) / n_runs,
         )
 
@@ -223,12 +223,12 @@ def _record_exchanges(network: LocalNetwork, n_runs: int) -> list[tuple[Any, Any
     return exchanges
 
 
-def _of_one_cell(counts: Counts, cells: int) -> dict[str, int]:
+def _counts_of_one_run(counts: Counts, cells: int) -> dict[str, int]:
     return {name: count if name in PER_EXCHANGE else count // cells for name, count in vars(counts).items()}
 
 
-def _split_by_run(state: Any, n_runs: int, n: int) -> tuple[list[Any], list[torch.Tensor]]:
-    """Split the joint state of several runs of a sweep, with n nodes each, into one state for each run.
+def _split_by_run(state: Any, n_runs: int, n_nodes: int) -> tuple[list[Any], list[torch.Tensor]]:
+    """Split the joint state of several runs of a sweep into one state for each run.
 
     The new states are views of copies, which no later round can change. These copies are returned too, so that the
     caller can measure their memory and check their values.
@@ -236,35 +236,30 @@ def _split_by_run(state: Any, n_runs: int, n: int) -> tuple[list[Any], list[torc
     run_states = [object.__new__(type(state)) for _ in range(n_runs)]
     copies = []
     views_by_tensor_id = dict[int, Sequence[torch.Tensor]]()  # so that fields that are the same tensor remain so
-
-    def view_of_each_run(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
-        """Return each run's rows of a tensor, as views of one copy that is made at the first call."""
-        if id(tensor) not in views_by_tensor_id:
-            copy = _copy_by_cell(tensor, n_runs, n)
-            copies.append(copy)
-            views_by_tensor_id[id(tensor)] = copy.unbind()
-        return views_by_tensor_id[id(tensor)]
-
     for name, value, is_per_node in states.parts_of(state):
         if isinstance(value, torch.Tensor) and is_per_node:
-            value_by_run = view_of_each_run(value)
+            if id(value) not in views_by_tensor_id:
+                copy = _copy_by_run(value, n_runs, n_nodes)
+                copies.append(copy)
+                views_by_tensor_id[id(value)] = copy.unbind()
+            value_by_run = views_by_tensor_id[id(value)]
         else:
-            value_by_run = _shared_value_by_cell(value, n_runs)
+            value_by_run = _shared_value_by_run(value, n_runs)
         for run_state, value_of_run in zip(run_states, value_by_run, strict=True):
             object.__setattr__(run_state, name, value_of_run)
     return run_states, copies
 
 
-def _copy_by_cell(rows: torch.Tensor, cells: int, n: int) -> torch.Tensor:
+def _copy_by_run(rows: torch.Tensor, cells: int, n: int) -> torch.Tensor:
     """Return a copy `[cells, n, ...]` of rows that are ordered by node and then by cell."""
     return rows.unflatten(0, (n, cells)).transpose(0, 1).clone(memory_format=torch.contiguous_format)
 
 
-def _shared_value_by_cell(value: Any, cells: int) -> Sequence[Any]:
-    """Return the value of a state's shared field in each of `cells` stacked runs.
+def _shared_value_by_run(value: Any, cells: int) -> Sequence[Any]:
+    """Return each run's value of a field that the nodes of a run share, but that may differ between runs.
 
-    A `PerCell` has a separate number for each run. A plain number or None is the same in all. Anything else raises a
-    TypeError.
+    A `PerCell` has a separate number for each run. A plain number or None is the same in all runs. Anything else raises
+    a TypeError.
     """
     if isinstance(value, PerCell):
         return value.values

@@ -18,7 +18,10 @@ from fedsim.engine.row_blocks import RowBlocks, are_large, rows_of_piece
 
 
 def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Kept | RowBlocks]:
-    """Return the fields of a state by name. Small ones become single arrays, and large ones are not copied.
+    """Return the fields of a state by name, without copying the large ones.
+
+    A large field stays in its blocks of rows (`RowBlocks`). A small one becomes a single array, or a `Kept` if it only
+    stores the rows of those clients that have participated.
 
     Args:
         blocks: the state of each block of nodes.
@@ -32,6 +35,7 @@ def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Ke
         elif is_per_node and isinstance(value, torch.Tensor) and are_large(rows, value[:1].nbytes):
             # Each block's state has a tensor with its own rows.
             large[name] = RowBlocks([getattr(state, name) for state in blocks])
+    # `fields_of` copies every field that is not None, so hide the large fields from it.
     without_large = [replace(state, **dict.fromkeys(large, None)) for state in blocks]
     return states.fields_of(without_large) | large
 
@@ -39,23 +43,26 @@ def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Ke
 def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> Iterator[tuple[slice, Any]]:
     """Yield consecutive ranges of clients with their state, so that a caller never needs all models at once.
 
-    The first range is the first client alone. It often shows that all clients have the server's model, and the caller
-    then needs no others.
+    The first range is a lazy view of the first client alone. It often shows that all clients have the server's model,
+    and the caller then needs no others.
 
     Args:
         rows: the number of clients.
         row_bytes: the size of a model.
-        copies: whether to copy the rows, because the caller may write to them. The first range is a lazy view of the
-            state in either case.
+        copies: whether to copy the rows of the later ranges, because the caller may write to them.
     """
     yield slice(0, 1), states.View(state, np.arange(1))
+    yield from _ranges_after_first_client(state, n_clients=rows, row_bytes=row_bytes, copies=copies)
+
+
+def _ranges_after_first_client(state: Any, n_clients: int, row_bytes: int, copies: bool) -> Iterator[tuple[slice, Any]]:
+    """Yield ranges of the clients from 1 on, each with a state that has only their rows, or copies of these rows."""
     client_fields = {name: value for name, value, _ in states.parts_of(state) if isinstance(value, ClientRows)}
-    stored_blocks = {name: RowBlocks(field.blocks()) for name, field in client_fields.items()}
-    borders = _borders_after_first_client(list(stored_blocks.values()), rows, row_bytes)
-    for begin, end in pairwise(borders):
+    stored_rows = {name: RowBlocks(field.blocks()) for name, field in client_fields.items()}
+    range_borders = _borders_after_first_client(list(stored_rows.values()), n_clients, row_bytes)
+    for begin, end in pairwise(range_borders):
         rows_by_field = {
-            name: moved(blocks.between(begin, end), client_fields[name].device)
-            for name, blocks in stored_blocks.items()
+            name: moved(rows.between(begin, end), client_fields[name].device) for name, rows in stored_rows.items()
         }
         if copies:
             rows_by_field = {name: _copy_of(value) for name, value in rows_by_field.items()}
