@@ -50,19 +50,30 @@ class AppFolder:
     def advice(self, error: str) -> str:
         """Return advice for errors about a missing package, file or data set, and an empty text for others.
 
+        The advice begins with ". ", so that it can be appended to the error.
+
         Args:
             error: type and message of the exception.
         """
-        if re.match(r"(ModuleNotFound|Import|Attribute)Error: .*(named|from|module) 'flwr\b", error):
+        # For example: ImportError: cannot import name 'Grid' from 'flwr.server'
+        lacks_flwr_name = re.match(r"(ModuleNotFound|Import|Attribute)Error: .*(named|from|module) 'flwr\b", error)
+        if lacks_flwr_name:
             return f". The installed flwr lacks this name. Install the oldest flwr that {self.path / PROJECT} allows"
         if error.startswith("ModuleNotFoundError: "):
             return f". Install the dependencies that {self.path / PROJECT} lists"
-        file = re.search(r"'([^']+)'$", error)
-        if error.startswith("FileNotFoundError: ") and file and (self.path / file[1]).exists():
+        if self._has_missing_file(error):
             return f". The app uses relative paths. Start fedsim in {self.path}"
-        if " on the Hub" in error:
+        is_about_hugging_face_hub = " on the Hub" in error
+        if is_about_hugging_face_hub:
             return ". Without a network, save the data set in a folder of the same name"
         return ""
+
+    def _has_missing_file(self, error: str) -> bool:
+        """Return whether the app's folder has the file of an error such as `FileNotFoundError: ...: 'data.csv'`."""
+        quoted_path = re.search(r"'([^']+)'$", error)
+        if quoted_path is None or not error.startswith("FileNotFoundError: "):
+            return False
+        return (self.path / quoted_path.group(1)).exists()
 
 
 def read(path: Path, changes: Mapping[str, Any]) -> AppFolder:
@@ -125,10 +136,12 @@ def _checked_value(key: str, value: Any, default_type: type) -> Any:
     """Return a new value of the configuration. Refuse a type that Flower lacks, and warn of an unexpected one."""
     if default_type is float and type(value) is int:
         return float(value)
-    if type(value) is default_type or (default_type is int and type(value) is float):
+    is_float_for_int = default_type is int and type(value) is float  # Both are numbers, so there is no warning.
+    if type(value) is default_type or is_float_for_int:
         return value
     expected = ALLOWED_TYPE_DESCRIPTIONS.get(default_type, default_type.__name__)
-    if type(value) not in ALLOWED_TYPE_DESCRIPTIONS:
+    is_flower_type = type(value) in ALLOWED_TYPE_DESCRIPTIONS
+    if not is_flower_type:
         raise InputError(f"problem.config.{key}: got {quoted(value)}. Use {expected}")
     warnings.warn(f"problem.config.{key}: got {quoted(value)}, but the default is {expected}", stacklevel=3)
     return value

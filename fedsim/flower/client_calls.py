@@ -156,11 +156,11 @@ class FirstCalls:
         rehearsals = []
         # A position counts the messages that this client had received before.
         current_position = call.n_earlier_messages
-        first_position_by_kind = call.first_position_by_kind
-        for kind, first_position in first_position_by_kind.items():
+        for kind, first_position in call.first_position_by_kind.items():
             client_and_kind = call.client, kind
             was_missed = first_position < current_position and client_and_kind not in self._made_client_kinds
-            if was_missed and client_and_kind not in unanswered and kind in template_by_kind:
+            can_be_rehearsed = client_and_kind not in unanswered and kind in template_by_kind
+            if was_missed and can_be_rehearsed:
                 rehearsals.append(_rehearsal(template_by_kind[kind], call, first_position))
             self._made_client_kinds.add(client_and_kind)
         return rehearsals
@@ -169,7 +169,7 @@ class FirstCalls:
 def _first_answered_by_kind(calls: Sequence[Call], unanswered: Container[tuple[int, str]]) -> dict[str, Call]:
     """Return the earliest call of each kind whose pair (client, kind) is not in `unanswered`.
 
-    The kinds are ordered by the last such call of each.
+    A process repeats the calls in the order of the result. Each kind has the place of its last such call in `calls`.
     """
     earliest: dict[str, Call] = {}
     for call in calls:
@@ -234,11 +234,13 @@ class ClientCalls(Caller):
 
     def reply(self, call: Call) -> tuple[Reply, str]:
         """Return the reply to a call, and the traceback of a client that has failed."""
+        # A warm-up repeats a past call, so it must not change the client's files a second time.
         file_protection = writing_to_copies() if call.is_warm_up else nullcontext()
         with self._component.active(), file_protection:
             start_time = time.perf_counter()
             reply = self._reply(call)
-            return reply._replace(seconds=time.perf_counter() - start_time), self._failure_traceback
+            timed_reply = reply._replace(seconds=time.perf_counter() - start_time)
+            return timed_reply, self._failure_traceback  # `_reply` has stored the traceback, or an empty text.
 
     def _reply(self, call: Call) -> Reply:
         """Run the ClientApp on one message. If it fails, the reply contains the error.
@@ -255,7 +257,7 @@ class ClientCalls(Caller):
         internals.act_as(FIRST_NODE_ID + call.client)
         try:
             with seeded(seed_of(self._seed, "client", call.client, call.n_earlier_messages)):
-                reply = self._component.app(message, context)
+                reply_message = self._component.app(message, context)
                 state = internals.packed(context.state)
         except _Rehearsed:
             # The call was only meant to load the client's data, so `_count_step` has ended it. The reply is not used.
@@ -264,11 +266,16 @@ class ClientCalls(Caller):
             # The error becomes the reply. Flower passes it to the strategy, which continues without this client.
             error = f"{type(failure).__name__}: {failure}"
             self._failure_traceback = traceback.format_exc()
-            reply = internals.decoded(internals.failure(message, error))
+            reply_message = internals.decoded(internals.failure(message, error))
         finally:
             internals.act_as(internals.SERVER)
-        size, samples = _bytes_and_examples(reply)
-        return Reply(internals.encoded(reply), state, size, self._steps, samples, error)
+        return self._encode_reply(reply_message, state, error)
+
+    def _encode_reply(self, message: Any, state: bytes, error: str) -> Reply:
+        """Return the client's reply `message` in encoded form, with its size and the work that it took."""
+        size, samples = _bytes_and_examples(message)
+        encoded = internals.encoded(message)
+        return Reply(message=encoded, state=state, size=size, steps=self._steps, samples=samples, error=error)
 
     def _reset_for(self, call: Call) -> None:
         """Forget the last call's optimiser steps and failure, and note whether `call` ends at its first step."""

@@ -15,6 +15,18 @@ from fedsim.flower.client_calls import Reply
 from fedsim.flower.grid import Exchange
 
 
+def _end_of_round() -> Step:
+    """Return the step that separates two rounds. It involves no nodes."""
+    nothing = np.zeros(0, np.int64)
+    return Step(ROUND, nodes=nothing, count=nothing, size=nothing)
+
+
+def _transfer(direction: int, clients: NDArray[np.int64], n_bytes: NDArray[np.int64]) -> Step:
+    """Return the step in which each client sends (`UP`) or receives (`DOWN`) its bytes, and computes nothing."""
+    no_gradients = np.zeros(0, np.int64)
+    return Step(direction, nodes=clients, count=no_gradients, size=n_bytes)
+
+
 class AppClock:
     """Moves the clocks of the clients and the server with every exchange.
 
@@ -46,10 +58,12 @@ class AppClock:
 
         The app continues without the late replies.
         """
+        # Exchanges that the app has sent together all begin at one time, so the server's clock may be rewound here.
         server_time_before = self._clocks.server_time
         self._set_server_to_sending_time(was_sent_with_previous=exchange.is_sent_with_previous)
         arrivals = self._simulate(exchange, replies)
         is_late = self._apply_timeout(arrivals, exchange.timeout)
+        # The server continues when the slowest of these exchanges has ended.
         self._clocks.server_time = max(self._clocks.server_time, server_time_before)
         if exchange.is_polled:
             # The app could use an early reply at once, but it gets all replies together. A note reports this.
@@ -89,13 +103,12 @@ class AppClock:
         if exchange.trains and not has_work.any():
             self.has_trained_in_no_time = True  # A note tells the user that the training took no simulated time.
 
-        unused = np.zeros(0, np.int64)
-        self._clocks.play(Step(ROUND, nodes=unused, count=unused, size=unused))
-        self._clocks.play(Step(DOWN, nodes=ascending, count=unused, size=download_bytes))
+        self._clocks.play(_end_of_round())
+        self._clocks.play(_transfer(DOWN, ascending, download_bytes))
         if has_work.any():
-            n_gradients = np.maximum(steps, 1)
+            n_gradients = np.maximum(steps, 1)  # A client may report samples without any step of an optimiser.
             self._clocks.play(
                 Step(COMPUTE, nodes=ascending[has_work], count=n_gradients[has_work], size=samples[has_work])
             )
-        self._clocks.play(Step(UP, nodes=ascending, count=unused, size=upload_bytes))
+        self._clocks.play(_transfer(UP, ascending, upload_bytes))
         return self._clocks.now[clients]

@@ -48,13 +48,15 @@ class Component:
     @staticmethod
     def _explained(app: AppFolder, name: str, error: BaseException) -> str:
         """Return the message for a component that cannot be imported."""
-        line = own_line(error)
-        text = f"{type(error).__name__}: {error}"
-        if str(app.path) not in line:  # The module, or the object in it, does not exist.
-            text += f". Correct this entry in {app.path / PROJECT}"
+        location = own_line(error)  # "FILE, line N"
+        cause = f"{type(error).__name__}: {error}"
+        failed_inside_app = str(app.path) in location
+        if failed_inside_app:
+            details = f"{cause} in {location}{app.advice(cause)}"
         else:
-            text = f"{text} in {line}{app.advice(text)}"
-        return f"problem.app: {name} = {app.components[name]!r} cannot be imported. {text}"
+            # The app's code was never reached, so the module, or the object in it, does not exist.
+            details = f"{cause}. Correct this entry in {app.path / PROJECT}"
+        return f"problem.app: {name} = {app.components[name]!r} cannot be imported. {details}"
 
     @contextmanager
     def active(self) -> Iterator[None]:

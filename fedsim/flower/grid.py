@@ -187,11 +187,12 @@ class SimulatedGrid(internals.Grid):
         """Wait for the messages of all threads of the server, send them together, and return the replies to these."""
         with self._batch_condition:
             self._batch += messages
-            is_last_thread = len(self._batch) == self._batch_size
-            if is_last_thread:
+            is_batch_complete = len(self._batch) == self._batch_size
+            if is_batch_complete:
                 self._flush_batch()
             else:
-                self._batch_condition.wait_for(lambda: not self._batch_size)
+                # The thread that completes the batch sends it, and then resets the size to 0.
+                self._batch_condition.wait_for(lambda: self._batch_size == 0)
         nodes = [message.metadata.dst_node_id for message in messages]
         return [self._batch_replies[node] for node in nodes if node in self._batch_replies]
 
@@ -227,10 +228,11 @@ class SimulatedGrid(internals.Grid):
         """Send at most one message to each client, and return the replies that come in time, by the id of the message.
 
         Args:
-            is_sent_with_previous: whether the app has sent these messages together with those of the previous call.
+            is_sent_with_previous: whether these messages are a later part of one list that the app has sent. Such a
+                list is split if it has several messages for one client.
             is_polled: whether the app fetches the replies later instead of waiting for them.
         """
-        calls, sizes = self._prepare_calls(messages)
+        calls, sizes = self._prepare_calls(messages)  # This also adds the messages to `_full_hash`.
         message_type = messages[0].metadata.message_type
         hash_of_all_messages = self._full_hash.hexdigest()  # A resumed run recognises the messages by this hash.
         exchange = Exchange(
@@ -255,7 +257,7 @@ class SimulatedGrid(internals.Grid):
         return int(self._app_round_label) if self._app_round_label.isdigit() else self._round
 
     def _prepare_calls(self, messages: list[Any]) -> tuple[list[Call], list[int]]:
-        """Address, hash and count the messages. Return their calls, and the bytes of their contents."""
+        """Address and hash the messages. Return their calls, and the sizes of their contents in bytes."""
         calls = []
         sizes = []
         for number, message in enumerate(messages):
@@ -264,23 +266,25 @@ class SimulatedGrid(internals.Grid):
             kind = message.metadata.message_type
             content_bytes = internals.packed(message.content)
             self._add_to_hashes(f"{client} {kind}", message, content_bytes)
-
-            # The position of a message is the number of messages that its client has received before.
-            position = self._n_received[client]
-            first_position_by_kind = self._first_position_by_kind[client]
-            first_position_by_kind.setdefault(kind, position)
-            call = Call(
-                client=client,
-                kind=kind,
-                n_earlier_messages=position,
-                first_position_by_kind=first_position_by_kind,
-                message=internals.encoded(message),  # the content with its metadata
-                state=self._states[client],
-            )
-            calls.append(call)
+            calls.append(self._next_call_of(client, kind, message))
             sizes.append(len(content_bytes))
-            self._n_received[client] += 1
         return calls, sizes
+
+    def _next_call_of(self, client: int, kind: str, message: Any) -> Call:
+        """Return the call that delivers a message to a client, and count the message as received."""
+        n_earlier_messages = self._n_received[client]
+        first_position_by_kind = self._first_position_by_kind[client]
+        first_position_by_kind.setdefault(kind, n_earlier_messages)
+        call = Call(
+            client=client,
+            kind=kind,
+            n_earlier_messages=n_earlier_messages,
+            first_position_by_kind=first_position_by_kind,
+            message=internals.encoded(message),  # the content with its metadata
+            state=self._states[client],
+        )
+        self._n_received[client] += 1
+        return call
 
     def _accept_replies(self, requests: list[Any], calls: Sequence[Call], replies: Sequence[Reply]) -> dict[str, Any]:
         """Store each client's new state, and return the punctual replies by the id of the server's request."""
@@ -332,9 +336,9 @@ class SimulatedGrid(internals.Grid):
         Strategies label their messages with the number of the round. Without a label, every training starts a round.
         A strategy that is started again counts from 1 again.
         """
-        # Every start of a strategy creates one result.
-        has_new_strategy = self._n_started_strategies < len(self._strategy_results)
-        self._n_started_strategies = len(self._strategy_results)
+        n_strategies_at_last_message = self._n_started_strategies
+        self._n_started_strategies = len(self._strategy_results)  # Every start of a strategy creates one result.
+        has_new_strategy = self._n_started_strategies > n_strategies_at_last_message
 
         label = _round_label(message)
         if label:

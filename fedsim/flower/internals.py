@@ -195,21 +195,28 @@ def refuse_too_few(needed: int | None, clients: int) -> None:
 
 @contextmanager
 def collected_results(results: list[Any]) -> Iterator[None]:
-    """Append the objects in which strategies collect their metrics: `Result`, or `History` in the older API."""
+    """Append to `results` every `Result` or `History` of Flower that is created within the context.
 
-    def collecting(kind: Any) -> AbstractContextManager[Any]:
-        original = kind.__init__
-
-        @wraps(original)
-        def init(self: Any, *values: Any, **options: Any) -> None:
-            original(self, *values, **options)
-            results.append(self)
-
-        return patch.object(kind, "__init__", init)
-
-    history = _first("flwr.server.history:History", "flwr.server:History")
-    with collecting(history), collecting(_first("flwr.serverapp.strategy:Result")):
+    Strategies collect their metrics in these objects. The older API uses `History`.
+    """
+    history_class = _first("flwr.server.history:History", "flwr.server:History")  # Its module depends on the version.
+    with (
+        _recording_instances(history_class, results),
+        _recording_instances(_first("flwr.serverapp.strategy:Result"), results),
+    ):
         yield
+
+
+def _recording_instances(cls: Any, instances: list[Any]) -> AbstractContextManager[Any]:
+    """Return a patch of a class's constructor, which appends every new instance to `instances`."""
+    original = cls.__init__
+
+    @wraps(original)
+    def init(self: Any, *values: Any, **options: Any) -> None:
+        original(self, *values, **options)
+        instances.append(self)
+
+    return patch.object(cls, "__init__", init)
 
 
 def metrics_of(result: Any, k: int) -> dict[str, Any]:
@@ -232,7 +239,17 @@ def _metrics_in_result(result: Any, k: int) -> dict[str, Any]:
 def _metrics_in_history(history: Any, k: int) -> dict[str, Any]:
     """Return the metrics of round k in Flower's `History`, which has lists of (round, value) by name."""
     curves = [("evaluate.loss", history.losses_distributed), ("server.loss", history.losses_centralized)]
-    parts = history.metrics_distributed_fit, history.metrics_distributed, history.metrics_centralized
-    for prefix, by_name in zip(METRIC_PREFIXES, parts, strict=True):
-        curves += [(f"{prefix}.{name}", curve) for name, curve in by_name.items()]
-    return {column: value for column, curve in curves for number, value in curve if number == k}
+    metrics_by_prefix = {
+        "train": history.metrics_distributed_fit,
+        "evaluate": history.metrics_distributed,
+        "server": history.metrics_centralized,
+    }
+    for prefix, curve_by_name in metrics_by_prefix.items():
+        curves += [(f"{prefix}.{name}", curve) for name, curve in curve_by_name.items()]
+
+    metrics = {}
+    for column, curve in curves:
+        for round_number, value in curve:
+            if round_number == k:
+                metrics[column] = value
+    return metrics

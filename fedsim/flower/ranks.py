@@ -23,7 +23,7 @@ class _CallsAnnouncement(NamedTuple):
     """Announces messages of rank 0: their length for each rank, and the first calls of the run if they have changed."""
 
     lengths: list[int]
-    openers: list[Call] | None
+    new_warm_up_calls: list[Call] | None
 
 
 class Ranks(Caller):
@@ -64,11 +64,15 @@ class Ranks(Caller):
         """Send each other rank its calls, after announcing their lengths in bytes and any new warm-up calls."""
         pickled_calls = {rank: pickled(calls_by_rank[rank]) for rank in range(1, self._transport.size)}
         bytes_by_rank = [0, *map(len, pickled_calls.values())]  # Rank 0 sends nothing to itself.
-        self.tell(_CallsAnnouncement(lengths=bytes_by_rank, openers=self._store_if_changed(warm_up_calls)))
+        new_warm_up_calls = self._store_if_changed(warm_up_calls)  # None if the other ranks already have them
+        self.tell(_CallsAnnouncement(lengths=bytes_by_rank, new_warm_up_calls=new_warm_up_calls))
         self._transport.exchange(sends=pickled_calls, receives={})
 
     def _store_if_changed(self, warm_up_calls: Sequence[Call]) -> list[Call] | None:
-        """Store and return the calls that every process makes first. Return None if all ranks know them already."""
+        """Store the warm-up calls, and return them for a broadcast. Return None if they were broadcast before.
+
+        Warm-up calls are past calls that every process repeats, so that the app loads its data.
+        """
         # Comparing identities avoids comparing the long messages.
         if [id(call) for call in warm_up_calls] == [id(call) for call in self._warm_up_calls]:
             return None
@@ -97,16 +101,24 @@ class Ranks(Caller):
             if not isinstance(content, _CallsAnnouncement):
                 return content
 
-            # The openers are the run's first calls of each kind. Rank 0 only sends them when they change.
-            if content.openers is not None:
-                self._warm_up_calls = content.openers
-            pickled_calls = np.empty(content.lengths[self._transport.rank], np.uint8)
-            self._transport.exchange(sends={}, receives={0: pickled_calls})
+            # Every process repeats these past calls, so that the app loads its data.
+            if content.new_warm_up_calls is not None:
+                self._warm_up_calls = content.new_warm_up_calls
+            calls = self._receive_calls(n_bytes=content.lengths[self._transport.rank])
+            self._send_answer(self._replies_or_error(calls, self._warm_up_calls))
 
-            replies = pickled(self._replies_or_error(pickle.loads(pickled_calls.data), self._warm_up_calls))
-            # Only rank 0 uses the gathered lengths, to allocate its buffers.
-            self._transport.gather_objects(len(replies))
-            self._transport.exchange(sends={0: replies}, receives={})
+    def _receive_calls(self, n_bytes: int) -> list[Call]:
+        """Receive this rank's calls from rank 0."""
+        pickled_calls = np.empty(n_bytes, np.uint8)
+        self._transport.exchange(sends={}, receives={0: pickled_calls})
+        return pickle.loads(pickled_calls.data)
+
+    def _send_answer(self, answer: list[ReplyAndTraceback] | FedsimError) -> None:
+        """Send this rank's replies, or its error, to rank 0."""
+        pickled_answer = pickled(answer)
+        # Only rank 0 uses the gathered lengths, to allocate its buffers.
+        self._transport.gather_objects(len(pickled_answer))
+        self._transport.exchange(sends={0: pickled_answer}, receives={})
 
     def _replies_or_error(
         self, calls: Sequence[Call], warm_up_calls: Sequence[Call]

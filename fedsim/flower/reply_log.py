@@ -30,34 +30,33 @@ class ReplyLog:
     """
 
     def __init__(self, folder: Path, app_fingerprint: str, is_resumed: bool) -> None:
-        """Open the log for appending. If the run is resumed (`is_resumed`), first read its complete entries.
-
-        `app_fingerprint` is the fingerprint of the app's code, which must be the same as when the run started.
-        """
+        """Open the log for appending. If the run is resumed, first read its complete entries."""
         self._path = folder / REPLIES
         self._n_replayed = 0
-        if is_resumed and self._path.exists():
-            data = self._path.read_bytes()
-        else:
-            data = b""
-        self._logged_entries, length = _entries(data)
-        # The first entry has the fingerprint of the app instead of a hash of messages.
+        data = self._path.read_bytes() if is_resumed and self._path.exists() else b""
+        self._logged_entries, n_valid_bytes = _entries(data)
         if self._logged_entries:
-            fingerprint, _ = self._logged_entries.pop(0)
-            if fingerprint != app_fingerprint:
-                raise InputError(
-                    f"{folder}: the code of the app has changed since this run started. Restore it, or start a new run"
-                )
+            self._take_header(app_fingerprint)
+
         self._file = self._path.open("r+b" if data else "wb")
         # The process may have been killed while it wrote the last entry.
-        self._file.truncate(length)
-        self._file.seek(length)
-        if not length:
-            # A new log starts with the entry for the fingerprint, which has no replies.
+        self._file.truncate(n_valid_bytes)
+        self._file.seek(n_valid_bytes)
+        if not n_valid_bytes:
+            # The header is an entry without replies, whose hash is that of the app's code.
             self.append(request_hash=app_fingerprint, replies=[])
 
+    def _take_header(self, app_fingerprint: str) -> None:
+        """Remove the first entry, which has the hash of the app's code. Raise an InputError if the code has changed."""
+        logged_fingerprint, _ = self._logged_entries.pop(0)
+        if logged_fingerprint != app_fingerprint:
+            folder = self._path.parent
+            raise InputError(
+                f"{folder}: the code of the app has changed since this run started. Restore it, or start a new run"
+            )
+
     def replay_next(self, request_hash: str) -> list[Reply] | None:
-        """Return the replies to the next messages, or None if the run was interrupted before.
+        """Consume the next entry of the log, and return its replies. Return None if no entry is left.
 
         Args:
             request_hash: hash of these and all earlier messages.

@@ -155,12 +155,12 @@ class AppRunner(Runner):
         """
         import_seed = seed_of(self._data_seed, "import")
         setup = Setup(self._app, import_seed=import_seed, seed=self._seed, clients=self._layout.n, log=folder / LOG)
-        # This is the log file, and the byte at which the messages of this start begin.
-        self._log_file_and_offset = setup.log, setup.log.stat().st_size if setup.log.exists() else 0
+        log_offset = setup.log.stat().st_size if setup.log.exists() else 0  # New log messages begin at this byte.
+        self._log_file_and_offset = setup.log, log_offset
         # All ranks learn of an error on rank 0. Otherwise, they would wait for a server that could not start.
         compute_on_root(lambda: self._prepare_server(setup, folder, again), self._layout.transport)
         self._prepare_clients(setup)
-        if self._thread is not None:
+        if self._thread is not None:  # Only rank 0 has a thread for the server.
             self._thread.start()
 
         start_time = time.perf_counter()
@@ -199,6 +199,7 @@ class AppRunner(Runner):
         self._resources.callback(self._calls.close)
 
     def advance(self, until: float) -> None:
+        """Run rounds up to number `until`, or until the run has a `reason` to stop, such as the app's end."""
         while self._round < until and self.reason is None:
             self._round += 1
             with interruptible():
@@ -221,7 +222,9 @@ class AppRunner(Runner):
         return {"messages": np.frombuffer(self._grid.public.digest(), np.uint8)}
 
     def logs(self, finished: bool) -> Mapping[str, Mapping[str, np.ndarray]]:
-        """Return no tables, since an app has none. Through `finished`, the engine also reports the end of the run.
+        """Record whether the run has `finished`, and return no tables, since an app has none.
+
+        The engine asks every runner for its tables, and reports the end of the run through this call.
 
         Raises:
             RunError: the run has finished without any result of a client.
@@ -339,7 +342,11 @@ class AppRunner(Runner):
         return received
 
     def _call(self, exchange: Exchange) -> list[Reply]:
-        """Return the replies of the clients, or those that they gave before an interruption."""
+        """Return the clients' replies to an exchange, count their costs, and mark those that come too late.
+
+        A resumed run takes the replies from the log, where the hash of the server's messages identifies them.
+        Otherwise, the clients are called.
+        """
         assert self._log is not None
         replies = self._log.replay_next(exchange.request_hash)
         if replies is None:
@@ -388,28 +395,28 @@ class AppRunner(Runner):
 
     def _charge_exchange(self, exchange: Exchange, replies: Sequence[Reply]) -> None:
         """Count the messages, bytes, steps and failures of an exchange."""
-        sent_bytes = sum(exchange.sizes)
-        received_bytes = sum(reply.size for reply in replies)
-        self.counts.charge_sum(len(replies), len(replies), received_bytes, sent_bytes)
+        download_bytes = sum(exchange.sizes)
+        upload_bytes = sum(reply.size for reply in replies)
+        n_uploads = n_downloads = len(replies)  # Each client gets one message and sends one reply.
+        self.counts.charge_sum(n_uploads, n_downloads, upload_bytes, download_bytes)
         self.counts.exchanges += 2  # one in each direction
         self.counts.gradients += sum(reply.steps for reply in replies)
         self.counts.failures += sum(bool(reply.error) for reply in replies)
 
     def _warm_up_candidates(self, calls: Sequence[Call]) -> list[Call]:
-        """Return the candidates for the openers: the run's first answered call of each kind of message.
+        """Return the calls from which each process chooses its warm-up calls.
 
-        Every process repeats the openers to load the app's data, and discards their replies. For a new kind, all its
-        `calls` are candidates, because it is not yet known which client will reply.
+        A warm-up call repeats the run's first answered call of a kind of message, so that the app loads its data. For a
+        new kind, it is not yet known which client will answer, so all its `calls` are candidates.
         """
-        openers = list(self._first_call_by_kind.values())
+        candidates = list(self._first_call_by_kind.values())
         first_messages: dict[str, bytes] = {}
         for call in calls:
             if call.kind not in self._first_call_by_kind:
-                # Only the candidates share the first message, so that other processes receive it only once.
-                # The real calls keep their own messages.
+                # These copies of the calls share one message, so that it is sent to other processes only once.
                 message = first_messages.setdefault(call.kind, call.message)
-                openers.append(call._replace(message=message))
-        return openers
+                candidates.append(call._replace(message=message))
+        return candidates
 
     def _record_metrics(self) -> dict[str, float | None]:
         """Record the app's metrics of the current round, and return a value for every column that has existed so far.
@@ -439,21 +446,25 @@ class AppRunner(Runner):
         run_hash.update(repr(sorted(metrics.items())).encode())
 
     def _metrics_of_strategy(self) -> dict[str, Any]:
-        """Return the metrics of this round from the newest strategy that has some.
-
-        A round only ends when the app sends the messages of the next one. By then, the app may have started another
-        strategy, which must not count yet.
-        """
-        results = self._strategy_results
-        has_ended = bool(self.reason)  # A run only has a reason once it stops.
-        is_between_rounds = self._round > 0 and not has_ended
-        if is_between_rounds and self._n_strategies_at_last_exchange:
-            results = results[: self._n_strategies_at_last_exchange]
-        for result in reversed(results):
+        """Return the metrics of this round from the newest strategy that has some."""
+        for result in reversed(self._results_started_by_this_round()):
             # A strategy files its metrics under its own number of the round, which may differ from fedsim's.
             if row := internals.metrics_of(result, self._app_round):
                 return row
         return {}
+
+    def _results_started_by_this_round(self) -> list[Any]:
+        """Return the result object of each strategy, except for those that belong to a later round.
+
+        A round only ends when the app sends the messages of the next one. By then, the app may have started another
+        strategy, which must not count yet.
+        """
+        has_stopped = bool(self.reason)
+        is_between_rounds = self._round > 0 and not has_stopped
+        had_strategy_in_round = self._n_strategies_at_last_exchange > 0
+        if is_between_rounds and had_strategy_in_round:
+            return self._strategy_results[: self._n_strategies_at_last_exchange]
+        return self._strategy_results
 
     def _take_client_averages(self) -> dict[str, float]:
         """Return and forget the averaged metrics of the clients, for an app without a strategy."""
@@ -470,37 +481,40 @@ class AppRunner(Runner):
         return RunError(f"problem.app: the ServerApp failed in {own_line(error)}: {text}{advice}")
 
     def _commonest_failure(self) -> str:
-        """Return a sentence about the most frequent error of a client, or an empty text if none has failed."""
+        """Return a suffix for a message, from ". " on, about the clients' most frequent error. It is empty without one."""
         if not self._failures:
             return ""
         (client, error), _ = self._failures.most_common(1)[0]
-        log_file, _ = self._log_file_and_offset
-        lacks_key = error.startswith("KeyError") and b"node_config[" in log_file.read_bytes()
-        if lacks_key:
-            advice = ". If this is a key of context.node_config, set problem.node_config"
-        else:
-            advice = ""
-        return f". Client {client} failed with {error} (see {LOG}){self._app.advice(error) or advice}"
+        node_config_advice = self._node_config_advice(error)
+        advice = self._app.advice(error) or node_config_advice
+        return f". Client {client} failed with {error} (see {LOG}){advice}"
+
+    def _node_config_advice(self, error: str) -> str:
+        """Return advice for a KeyError if a traceback in the log shows a look-up in `node_config`, or an empty text."""
+        log_file, _offset = self._log_file_and_offset
+        if error.startswith("KeyError") and b"node_config[" in log_file.read_bytes():
+            return ". If this is a key of context.node_config, set problem.node_config"
+        return ""
 
     def _why_no_result(self) -> str:
         """Return why the run has no result if it ends now, or an empty text if it has one.
 
         Flower itself raises no error, even if every client fails.
         """
-        succeeded_by_kind = self._grid.has_result_by_kind  # has an entry for each kind of message that was sent
-        was_any_client_called = bool(succeeded_by_kind)
-        any_succeeded = any(succeeded_by_kind.values())
-        # If the app trains, only its training counts. Otherwise, any call does.
-        app_trains = "train" in succeeded_by_kind
-        has_result = succeeded_by_kind["train"] if app_trains else any_succeeded
-        if was_any_client_called and not has_result:
-            # If calls of another kind have succeeded, then only the training has failed.
-            what_failed = "training" if any_succeeded else "call"
+        if what_failed := self._what_always_failed():
             details = self._commonest_failure() or f" (see {LOG})"
             return f"every {what_failed} of a client has failed{details}"
-        if self.reason == APP_ENDED_REASON and self._round == 0:
-            return self._why_no_round()
-        return ""
+        has_ended_before_first_round = self.reason == APP_ENDED_REASON and self._round == 0
+        return self._why_no_round() if has_ended_before_first_round else ""
+
+    def _what_always_failed(self) -> str | None:
+        """Return "call" if all calls of clients have failed, "training" if all trainings have, and otherwise None."""
+        succeeded_by_kind = self._grid.has_result_by_kind  # has an entry for each kind of message that was sent
+        if succeeded_by_kind and not any(succeeded_by_kind.values()):
+            return "call"
+        if "train" in succeeded_by_kind and not succeeded_by_kind["train"]:
+            return "training"
+        return None
 
     def _why_no_round(self) -> str:
         """Explain why the app has ended without a round. Return an empty text if it called clients without an error."""

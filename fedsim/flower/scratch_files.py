@@ -48,9 +48,11 @@ class _Copies:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        # The caller is about to replace both functions by this object's methods, which still need the real ones.
         self._real_open = builtins.open
         self._real_save = torch.save
         self._copy_by_original: dict[Path, Path] = {}
+        # Each stream that writes to a copy, with the path of the real file.
         self.streams_and_originals: list[tuple[IO[Any], Path]] = []
 
     def open(self, file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
@@ -71,7 +73,11 @@ class _Copies:
         self._real_save(obj, self._target(f, writes=True), *arguments, **options)
 
     def _target(self, file: Any, writes: bool) -> Any:
-        """Return the copy of a file, which its first writing creates, or else the file itself."""
+        """Return the file to use in place of `file`, by copy-on-write.
+
+        The first write to a protected file creates a copy, which all later accesses use. A file descriptor or an open
+        stream is returned unchanged.
+        """
         if not isinstance(file, str | os.PathLike):
             return file
         path = Path(file).resolve()

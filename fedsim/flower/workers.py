@@ -176,7 +176,10 @@ class _Worker:
         return Reply(error_message, call.state, size=0, steps=0, samples=0, error=error, silent=True), ""
 
     def _end_failed_process(self, failure: Exception, client: int, timeout: float | None) -> str:
-        """Clean up after a process that gave no reply, and return the reason. Raise a RunError if it was killed."""
+        """Clean up after a process that gave no reply, and return the reason.
+
+        The process has already exited, or was killed at its timeout. Raise a RunError if the system has killed it.
+        """
         exit_code = self._child.process.wait()
         self._child.end()
         if isinstance(failure, TimeoutError):
@@ -224,10 +227,11 @@ def serve() -> None:
     setup: Setup = questions.get()
     log_to(setup.log)
     try:
-        calls = setup.calls()
+        client_caller = setup.calls()
     except InputError as error:
         send(answers, error)
         return
-    send(answers, None)
+    send(answers, None)  # Tell the parent that the import has succeeded.
+    # The thread of `_read_questions` ends this process when the connection closes.
     while True:
-        send(answers, calls.reply(questions.get()))
+        send(answers, client_caller.reply(questions.get()))

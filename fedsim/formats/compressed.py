@@ -53,11 +53,14 @@ def opened(source: Path | bytes, where: str) -> Iterator[BinaryIO]:
         source: path of the file, or its content.
         where: what an error message begins with.
     """
-    with io.BytesIO(source) if isinstance(source, bytes) else source.open("rb") as file:
-        start = file.read(6)
+    stream = io.BytesIO(source) if isinstance(source, bytes) else source.open("rb")
+    with stream as file:
+        # Each compression format begins with its own magic bytes, its signature.
+        signatures = (*OPENER_BY_SIGNATURE, *ZIP_SIGNATURES, *UNSUPPORTED_BY_SIGNATURE)
+        start = file.read(max(map(len, signatures)))
         file.seek(0)
-        if start.startswith((*OPENER_BY_SIGNATURE, *ZIP_SIGNATURES, *UNSUPPORTED_BY_SIGNATURE)):
-            _, content = decompressed("", file.read(), where)
+        if start.startswith(signatures):
+            _unused_name, content = decompressed(file="", data=file.read(), where=where)
             yield io.BytesIO(content)
         else:
             yield file
@@ -155,21 +158,23 @@ def _without_ending(file: str) -> str:
 
 
 def _of_zip(data: bytes, size: int, where: str) -> tuple[str, bytes] | None:
-    """Return the name and the content of the only file in a zip archive. Other numbers of files raise an InputError.
+    """Return the name and the content of the only file in a zip archive. Raise an InputError for several files.
 
-    Return None for spreadsheets, which contain one of the parts in `FORMATS`, and for NumPy archives. Their own readers
-    unpack them. `size` is the compressed size in bytes, which sets the limit for the unpacked size.
+    Return None for spreadsheets and NumPy archives, because their own readers unpack them. `size` is the compressed
+    size in bytes, which sets the limit for the unpacked size.
     """
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             refuse_large(sum(member.file_size for member in archive.infolist()), size, where)
             names = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
-            if FORMATS.intersection(names) or all(name.endswith(".npy") for name in names):
+            is_spreadsheet = bool(FORMATS.intersection(names))
+            is_numpy_archive = all(name.endswith(".npy") for name in names)
+            if is_spreadsheet or is_numpy_archive:
                 return None
             if len(names) == 1:
                 return PurePath(names[0]).name, _read(lambda: archive.open(names[0]), size, where)
     except InputError:
-        raise
+        raise  # An InputError is a ValueError, which the next clause would report as a damaged file.
     except (zipfile.BadZipFile, RuntimeError, NotImplementedError, *DAMAGED) as error:
         raise InputError(f"{where}: the zip file cannot be read ({error}). Unpack it") from None
     raise InputError(

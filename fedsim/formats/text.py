@@ -125,15 +125,22 @@ def records(file: str, text: str, needed: Collection[str]) -> list[tuple[int, di
         InputError: a row has more cells than there are column names, or `rows` raises it.
     """
     table = rows(file, text)
-    as_names = [["_".join(cell.lower().split()) for cell in cells] for _, cells in table]
-    header = next((place for place, names in enumerate(as_names) if set(needed) <= set(names)), 0)
-    names = as_names[header] if as_names else []
+    header_index, names = _find_header(table, needed)
     named_rows = []
-    for number, cells in table[header + 1 :]:
+    for number, cells in table[header_index + 1 :]:
         refuse_surplus(f"{file}:{number}", cells, names)
-        padded = cells + [""] * len(names)
+        padded = cells + [""] * (len(names) - len(cells))
         named_rows.append((number, {name: cell for name, cell in zip(names, padded, strict=False) if name}))
     return named_rows
+
+
+def _find_header(table: list[Row], needed: Collection[str]) -> tuple[int, list[str]]:
+    """Return the index and the column names of the first row that has all `needed` names, or else of the first row."""
+    names_by_row = [["_".join(cell.lower().split()) for cell in cells] for _, cells in table]
+    for index, names in enumerate(names_by_row):
+        if set(needed) <= set(names):
+            return index, names
+    return 0, (names_by_row[0] if table else [])
 
 
 def refuse_surplus(where: str, cells: Sequence[str], names: Sequence[str]) -> None:
@@ -155,7 +162,8 @@ def separator(lines: Sequence[str], other: str = "") -> str | None:
     if not lines or re.match(r"\d+ +\d+\s", lines[0]):
         return None
     without_enclosed_text = [ENCLOSED_TEXT.sub("", line) for line in lines]
-    lines_with = {mark: sum(mark in line for line in without_enclosed_text) for mark in SEPARATORS + other}
+    candidates = SEPARATORS + other  # Each character is one candidate.
+    lines_with = {mark: sum(mark in line for line in without_enclosed_text) for mark in candidates}
     best = max(lines_with, key=lines_with.__getitem__)
     return best if 2 * lines_with[best] >= len(lines) else None
 
@@ -196,9 +204,10 @@ def _split_with_enclosed_cells(where: str, line: str) -> list[str]:
 
 
 def decimal_point(file: str, cells: Iterable[str], between: str | None) -> str:
-    """Return the decimal separator of a table: a point, or a comma if no number has a decimal point.
+    """Return the decimal mark of a table, "." or ",".
 
-    `between` is the separator of the cells. It decides if no number proves the decimal mark.
+    Unambiguous numbers, such as 1,5, decide first, and a point wins if both marks occur. Without such numbers, the cell
+    separator `between` decides: after a semicolon, 1,250 has a decimal comma. The default is a point.
 
     Raises:
         InputError: a number such as 1,250 may be 1250 or 1.25, and the other numbers do not decide.

@@ -82,7 +82,11 @@ class _Trials:
         return replace(prepared, algorithm=algorithm, kind=kind_of(algorithm, prepared.scenario))
 
     def runner(self, **engine: Any) -> Runner:
-        """Create a runner with these `engine` options, prepare it for the checks, and start it."""
+        """Create a runner with these `engine` options, prepare it for the checks, and start it.
+
+        Random starting points are first scaled to very different norms, which reveals a node whose result depends on
+        other nodes. A start that is not random stays as the scenario defines it.
+        """
         self.prepared = self._prepared(engine)
         runner = self.prepared.runner()
         if isinstance(runner, Rounds):
@@ -107,8 +111,8 @@ class _Trials:
             raise AssertionError("start modified the points x0 that it was given; they are read-only")
 
     def _expose_violations(self, rounds: Rounds) -> None:
-        """Let the checks see whether a run's algorithm uses global random generators or writes to its inputs."""
-        # This feature seeds the global generators. That would make their numbers reproducible, and hide their use.
+        """Make a run reveal its use of global random generators and, in strict trials, its writes to its inputs."""
+        # Stop the engine from seeding the global generators, because reproducible numbers would hide their use.
         seeding = rounds.feature("global_generators")
         if seeding:
             seeding.is_active = False
@@ -117,7 +121,11 @@ class _Trials:
             _watch_for_changes(rounds.player)
 
     def states(self, length: int, **engine: Any) -> list[State]:
-        """Return state, output and counts at the start and after every unit of length, until the run diverges."""
+        """Return a snapshot of a new run at its start, and after each of `length` rounds or units of time.
+
+        A snapshot has the state, the output and the counts. The list ends early if the run diverges. The run's notes go
+        to `self.notes`.
+        """
         runner = self.runner(**engine)
         states = []
         with suppress(Diverged):
@@ -175,9 +183,8 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
     Args:
         load: takes a dictionary of overrides, and returns the scenario with them.
         length: rounds, or units of time.
-        starts: values of `start.kind`, where None keeps the scenario's. The checks use the first that the algorithm
-            accepts without diverging. The last is the fallback, and also gets a short comparison of its own, because
-            its nodes usually share one point.
+        starts: values of `start.kind` to try in order, until the algorithm accepts one without diverging. None keeps
+            the scenario's value. The last value usually starts all nodes at one point, a case that gets an extra check.
     """
     trials = _Trials(load)
     prepared = trials.prepared
@@ -190,19 +197,31 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
     unit = "rounds" if prepared.kind.in_rounds else "units of time"
     completed_length = _finite_length(reference, length, unit, report)
     report.subject += f", {completed_length} {unit}"
-    common_start = starts[-1]
+    _check_ways_to_compute(prepared, trials, reference, report, completed_length, extra_start_kind=starts[-1])
+    _check_global_generators(trials, reference, report, completed_length)
+    _check_observing_and_resuming(trials, reference[-1], report, completed_length)
+    report.certificate = _quick_certificate(trials.prepared)
+    return report
+
+
+def _check_ways_to_compute(
+    prepared: Prepared,
+    trials: _Trials,
+    reference: list[State],
+    report: Report,
+    length: int,
+    extra_start_kind: str | None,
+) -> None:
+    """Check that all the ways in which the engine can compute this kind of algorithm give the same results."""
+    algorithm = prepared.algorithm
     if isinstance(algorithm, SyncAlgorithm):
-        _check_blocks(trials, reference, report, completed_length, common_start)
+        _check_blocks(trials, reference, report, length, extra_start_kind)
         _report_unchanged_inputs(report)
     elif isinstance(algorithm, EventAlgorithm):
         _check_event_functions(algorithm, prepared.problem, prepared.scenario.seed, report)
     elif prepared.kind.gossips and prepared.platform is None:
         # Gossip without a simulated cluster has two implementations ("players"), a plain and a fast one.
-        _check_players(trials, reference, report, completed_length, common_start)
-    _check_global_generators(trials, reference, report, completed_length)
-    _check_observing_and_resuming(trials, reference[-1], report, completed_length)
-    report.certificate = _quick_certificate(trials.prepared)
-    return report
+        _check_players(trials, reference, report, length, extra_start_kind)
 
 
 def _quick_certificate(prepared: Prepared) -> str:
@@ -218,7 +237,9 @@ def _report_unchanged_inputs(report: Report) -> None:
 
 
 def _finite_length(states: list[State], length: int, unit: str, report: Report) -> int:
-    """Return how much of its length a run has completed, given its states from the start on. Note if it diverges.
+    """Return the number of steps that a run has completed. Add a note to the report if it has diverged.
+
+    `states` has the start and one state for each step. A run that diverges has fewer than `length` steps.
 
     Raises:
         Diverged: not even one step can be checked.
@@ -264,10 +285,10 @@ def _check_observing_and_resuming(trials: _Trials, final: State, report: Report,
 def _check_blocks(
     trials: _Trials, reference: list[State], report: Report, length: int, common_start: str | None
 ) -> None:
-    """Check that computing a few nodes at a time gives the `reference` states, for which all were computed together.
+    """Check that computing a few nodes at a time gives the `reference` states, which computed all at once.
 
-    Each run has `length` rounds. A second, short comparison uses `common_start` as the scenario's `start.kind`, under
-    which all nodes usually start at one point.
+    Each run has `length` rounds. The first rounds are also compared with `start.kind` set to `extra_start_kind`, where
+    None keeps the scenario's value.
     """
     for block in BLOCKS:
         end_of_error_message = f"in blocks of {block} rows than in one of all rows{HINT}"
@@ -279,10 +300,10 @@ def _check_blocks(
 def _check_players(
     trials: _Trials, reference: list[State], report: Report, length: int, common_start: str | None
 ) -> None:
-    """Check that the plain loop over gossip events gives the `reference` states of the fast implementation.
+    """Check that the plain gossip loop (`engine.player`) gives the `reference` states of the fast loop.
 
-    The option `engine.player` chooses between the two. Each run takes `length` units of time. `common_start` is the
-    kind of starting points for a second, short comparison.
+    Each run takes `length` units of time. The first steps are also compared with `start.kind` set to
+    `extra_start_kind`.
     """
     how = "by the plain loop than by the fast player"
     _assert_same_states(trials, reference, trials.states(length, player="plain"), how)
@@ -291,11 +312,14 @@ def _check_players(
 
 
 def _compare_from_start(start_kind: str | None, trials: _Trials, length: int, how: str, **engine: Any) -> None:
-    """Check that the `engine` options do not change the first steps, with `start_kind` as the scenario's `start.kind`.
+    """Check that the `engine` options do not change the first steps from another kind of starting points.
 
-    None keeps the scenario's own kind. The main comparison usually gives each node a random point. But some algorithms
-    omit an exchange if all nodes start at one point, so that case needs its own comparison. `how` describes the options
-    in the error message.
+    Some algorithms skip an exchange if all nodes start at one point. The usual random points would not test that case.
+
+    Args:
+        start_kind: the value of `start.kind`, or None for the scenario's own.
+        length: the largest number of steps to compare.
+        how: the end of the error message, which describes the options.
     """
     main_start_kind = trials.start
     if start_kind == main_start_kind:
@@ -410,21 +434,25 @@ def _copy_of_rows(argument: Argument, rows: slice) -> Argument:
 def _resumed(trials: _Trials, length: int) -> Runner:
     """Return a run that was saved and resumed after half of its length, and again before its last step."""
     runner = trials.runner()
-    for until in dict.fromkeys((length // 2, length - 1)):
+    checkpoint_times = dict.fromkeys((length // 2, length - 1))  # in this order, without a duplicate
+    for until in checkpoint_times:
         runner.advance(until)
         saved = {name: np.array(array) for name, array in runner.save().items()}
-        runner = trials.runner()
+        runner = trials.runner()  # a new one
         runner.load(saved)
     runner.advance(length)
     return runner
 
 
 def _state(runner: Runner) -> State:
-    """Return copies of the variables, the output and the counts of a runner."""
+    """Return copies of the variables, the output and the counts of a runner.
+
+    Also compute the metrics, to test that observing a run does not change it.
+    """
     state = {name: np.array(value) for name, value in runner.final().items()}
     counts = {f"count of {name}": np.array([value]) for name, value in runner.counts.as_dict().items()}
     output = runner.outputs().numpy().copy()
-    # The metrics are only computed to provoke side effects. If they change the run, its later states differ.
+    # If computing the metrics changes the run, its later states differ from those of an unobserved run.
     runner.state_metrics()
     return {**state, "output": output, **counts}
 
@@ -442,7 +470,10 @@ def _assert_same_states(trials: _Trials, expected: list[State], got: list[State]
 
 
 def _difference(name: str, one: NDArray, other: NDArray, nodes: NDArray[np.int64]) -> str:
-    """Return a sentence about the first row in which two arrays differ."""
+    """Return a sentence on how two arrays differ: in their shape, or else in their first differing row.
+
+    An array whose name begins with "count of " holds a single number, such as that of the messages.
+    """
     if one.shape != other.shape:
         return f"{name} has shape {other.shape} instead of {one.shape}"
     if name.startswith("count of "):
@@ -483,13 +514,13 @@ class _ChangeWatch:
     def play(self, step: int, step_function: Any, inputs: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
         """Run a step with the engine's own `play`. Raise AssertionError if the algorithm modifies its inputs.
 
-        Snapshots of its states are taken here. During the step, `self.answer` adds those of all that the network
-        returns.
+        This method takes snapshots of the input states. During the step, `self.answer` adds snapshots of the network's
+        answers. All snapshots are compared with their tensors at the end.
 
         Args:
             step: number of the round, or `START` for the creation of the first states.
             step_function: the algorithm's start or round, which is passed on unchanged.
-            inputs: its input for each block of rows. In a round, this is the block's state.
+            inputs: the argument of `step_function` for each block of rows. In a round, this is the block's state.
             oracles: the oracle of each block. They must not reuse the memory of the watched tensors.
         """
         self._snapshots.clear()

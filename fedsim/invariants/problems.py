@@ -101,6 +101,11 @@ class _Subject:
     """A problem with points, directions and minibatches for the checks."""
 
     def __init__(self, problem: Problem, seed: int) -> None:
+        """Draw random points, and a first minibatch of 3 records for each node. Compute the gradients there.
+
+        Raises:
+            AssertionError: the gradients have the wrong shape or type.
+        """
         self.problem = problem
         self._streams = Streams(seed)
         self.all_nodes = np.arange(problem.n, dtype=np.int64)
@@ -175,13 +180,15 @@ class _Subject:
         return functions
 
     def blocks(self) -> Iterator[NDArray[np.int64]]:
-        """Yield blocks of 1, 2, 3, 7 rows in order, and blocks of random sizes in a random order."""
+        """Yield arrays of node numbers: consecutive ones for each size in `BLOCKS`, and then random ones."""
         for size in BLOCKS:
             yield from (self.all_nodes[begin : begin + size] for begin in range(0, len(self.all_nodes), size))
-        for _ in range(3):
+        n_shuffles = 3
+        n_cuts = 3
+        for _ in range(n_shuffles):
             order = self._rng.permutation(self.all_nodes)
             if len(order) > 1:
-                cuts = np.sort(self._rng.integers(1, len(order), 3))
+                cuts = np.sort(self._rng.integers(1, len(order), n_cuts))
             else:
                 cuts = []
             yield from (part for part in np.split(order, cuts) if len(part))
@@ -272,7 +279,10 @@ def _row_magnitudes(rows: torch.Tensor) -> torch.Tensor:
 
 
 def _check_derivative(s: _Subject) -> str | None:
-    """Compare the gradient with differences of the loss along a random direction. Return what holds, or None."""
+    """Assert that the gradient matches differences of the loss along a random direction.
+
+    Return a description of the passed check, or None if the check does not apply.
+    """
     # The operator of an equilibrium is not a gradient.
     if s.problem.dtype != torch.float64 or goal_of(s.problem) == "equilibrium":
         return None
@@ -282,16 +292,16 @@ def _check_derivative(s: _Subject) -> str | None:
     loss_change = s.problem.loss(s.x + step * direction, all_nodes) - s.problem.loss(s.x - step * direction, all_nodes)
     measured_slope = loss_change / (2 * step[:, 0])
     expected_slope = (s.gradients_at_x * direction).sum(dim=1)
-    # The tolerance is relative to the gradient's norm. Adding the change of the loss leaves some where that norm is 0.
+    # The tolerance is relative to the gradient's norm. The second term avoids a tolerance of 0 for a zero gradient.
     scale = s.gradients_at_x.norm(dim=1) + loss_change.abs()
     _assert_close("the gradient is not that of the loss", measured_slope, expected_slope, tolerance=1e-5, scale=scale)
     return "the gradient is that of the loss (central differences)"
 
 
 def _check_hessian(s: _Subject) -> str | None:
-    """Compare Hessian products with central differences of the gradient. Return what holds, or None.
+    """Assert that the Hessian at `s.x` times a random direction matches central differences of the gradient.
 
-    `s.hessian_product` multiplies the Hessian at the point `s.x` by the random direction `s.random_vectors`.
+    Return a description of the passed check, or None if the check does not apply.
     """
     if s.problem.dtype != torch.float64 or not s.problem.has_hessian:
         return None
@@ -307,28 +317,38 @@ def _check_hessian(s: _Subject) -> str | None:
 
 
 def _check_minibatches(s: _Subject) -> str | None:
-    """Check that gradients use their minibatch, and its weights. Return what holds, or None."""
+    """Assert that gradients use their minibatch and its weights.
+
+    Return a description of the passed check, or None if the problem has no records.
+    """
     if s.minibatch is None:
         return None
-    place = np.arange(s.problem.records.max())[None]
-    is_record = place < s.problem.records[:, None]
-    batch = Minibatch(np.where(is_record, place, 0), np.where(is_record, 1.0 / s.problem.records[:, None], 0.0))
-    got = s.problem.gradient(s.x, s.all_nodes, batch)
-    _assert_close(
-        "a batch of all records is not the exact gradient",
-        got,
-        s.gradients_at_x,
-        TIGHT,
-        _row_magnitudes(s.gradients_at_x),
-    )
-    one = Minibatch(np.zeros((len(s.all_nodes), 1), np.int64), np.ones((len(s.all_nodes), 1)))
-    if s.problem.records.max() > 1 and torch.equal(s.problem.gradient(s.x, s.all_nodes, one), s.gradients_at_x):
+
+    exact = s.gradients_at_x
+    got = s.problem.gradient(s.x, s.all_nodes, _batch_of_all_records(s.problem.records))
+    _assert_close("a batch of all records is not the exact gradient", got, exact, TIGHT, _row_magnitudes(exact))
+
+    n_nodes = len(s.all_nodes)
+    first_record_batch = Minibatch(np.zeros((n_nodes, 1), np.int64), np.ones((n_nodes, 1)))
+    if s.problem.records.max() > 1 and torch.equal(s.problem.gradient(s.x, s.all_nodes, first_record_batch), exact):
         raise AssertionError("the gradient on one record is the exact one on every node: `batch` seems to be ignored")
     return "a batch of all records gives the exact gradient, one record another"
 
 
+def _batch_of_all_records(n_records: NDArray[np.int64]) -> Minibatch:
+    """Return a minibatch with all records of each node, equally weighted. Shorter rows are padded with weight 0."""
+    record_numbers = np.arange(n_records.max())[None]
+    is_record = record_numbers < n_records[:, None]
+    indices = np.where(is_record, record_numbers, 0)
+    weights = np.where(is_record, 1.0 / n_records[:, None], 0.0)
+    return Minibatch(indices, weights)
+
+
 def _check_compiled_gradient(s: _Subject) -> str | None:
-    """Compare the compiled gradient, on all records, with the usual one. Return what holds, or None."""
+    """Assert that the compiled gradient on all records equals the usual gradient.
+
+    Return a description of the passed check, or None if the problem has no compiled gradient.
+    """
     nodes = s.all_nodes[::-1][: max(1, len(s.all_nodes) - 1)].copy()  # in another order, and without one of the nodes
     objective = s.problem.compiled(nodes)
     if objective is None:
@@ -340,7 +360,9 @@ def _check_compiled_gradient(s: _Subject) -> str | None:
     no_weights = np.empty(0)
     for slot, node in enumerate(nodes):
         x = s.x[int(node)].numpy()
-        objective.gradient(slot, x, no_indices, no_weights, objective.reals, objective.ints, scratch, got[slot])
+        out = got[slot]
+        # `reals` and `ints` are the problem's data, and `slot` is the node's index in them.
+        objective.gradient(slot, x, no_indices, no_weights, objective.reals, objective.ints, scratch, out)
     expected = s.gradients_at_x[torch.from_numpy(nodes)]
     _assert_close(
         "the compiled gradient is another one", torch.from_numpy(got), expected, TIGHT, _row_magnitudes(expected)
@@ -349,11 +371,15 @@ def _check_compiled_gradient(s: _Subject) -> str | None:
 
 
 def _check_constants(s: _Subject) -> str | None:
-    """Check L and mu along the steepest and the flattest direction near x. Return what holds, or None without L."""
+    """Assert that L and mu bound the curvature near the points `s.x`, in the steepest and flattest directions.
+
+    Power iterations find both directions. Return a description of the passed check, or None if the problem has no L.
+    """
     if s.problem.L is None:
         return None
     L = torch.from_numpy(np.asarray(s.problem.L, dtype=np.float64))
     mu = None if s.problem.mu is None else torch.from_numpy(np.asarray(s.problem.mu, dtype=np.float64))
+    # `change` is the change of the gradient along `step`, which is about the Hessian times `step`.
     _check_along_power_iteration(s, L, mu, next_direction=lambda step, change: change)
     if mu is not None:
         # The largest eigenvalue of `L - Hessian` belongs to the flattest direction.
@@ -397,25 +423,31 @@ def _refuse_change(step: torch.Tensor, change: torch.Tensor, L: torch.Tensor, mu
 
 def _check_optimum(s: _Subject) -> str | None:
     """Raise an error if the problem's optimum is no fixed point. Return what was checked, or None without one."""
-    best = s.problem.optimum()
-    if best is None or goal_of(s.problem) == "bilevel":
+    optimum = s.problem.optimum()
+    if optimum is None or goal_of(s.problem) == "bilevel":
         return None
-    x = best.expand(s.problem.n, -1).contiguous()
+    x = optimum.expand(s.problem.n, -1).contiguous()
     gradients = s.problem.gradient(x, s.all_nodes)
     if s.problem.L is None:
         step = 1.0
     else:
         step = 1.0 / float(np.mean(s.problem.L))
-    common = s.problem.dim - private_dim(s.problem)
+    n_common = s.problem.dim - private_dim(s.problem)
     # Common variables follow the mean gradient, and private ones the node's own.
-    direction = torch.cat([gradients[:, :common].mean(dim=0).expand(len(x), -1), gradients[:, common:]], dim=1)
+    mean_common_gradient = gradients[:, :n_common].mean(dim=0).expand(len(x), -1)
+    private_gradients = gradients[:, n_common:]
+    direction = torch.cat([mean_common_gradient, private_gradients], dim=1)
     moved = s.problem.prox(x - step * direction, step)
-    scale = step * float(_row_magnitudes(gradients).max()) + float(best.abs().max())
-    _assert_close("the optimum is not one: a proximal gradient step moves it", moved, x, 1e-8, scale)
+    tolerance_scale = step * float(_row_magnitudes(gradients).max()) + float(optimum.abs().max())
+    _assert_close("the optimum is not one: a proximal gradient step moves it", moved, x, 1e-8, tolerance_scale)
     return "the optimum is a fixed point of the proximal gradient step"
 
 
 def _check_dual_gradient(s: _Subject) -> str | None:
+    """Assert that the dual gradient, which `s` evaluates at the gradients at `s.x`, gives `s.x` back.
+
+    Return a description of the passed check, or None if the problem has no dual gradient.
+    """
     if not s.has_dual:
         return None
     _assert_close(

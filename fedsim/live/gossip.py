@@ -72,15 +72,16 @@ class Gossip:
         self._nodes = layout.nodes
         # `[m, 2]`: the rank of both ends of each edge.
         self._rank_of_end = layout.owner(layout.topology.position[ends])
-        # A row is closed while it waits for an answer. The offers of others and its own due edges then wait in queues.
+        # In an exchange, one node offers its message, and the other answers with its own. While a node waits for an
+        # answer, two queues hold the offers that it receives, and the edges over which it is due to make an offer.
         self._awaits_answer = np.zeros(layout.rows, bool)
         self._waiting_offers: list[deque[Frame]] = [deque() for _ in range(layout.rows)]
         self._due_edges: list[deque[int]] = [deque() for _ in range(layout.rows)]
         self._next_offer_number = np.zeros(len(ends), np.int64)
         # Completed exchanges of each edge. Only the rank of the edge's first node counts them, so none counts twice.
         self.n_exchanges_by_edge = np.zeros(len(ends), np.int64)
-        self.is_finite = True
-        self.is_cancelled = False
+        self.is_finite = True  # whether all exchanges have given finite values
+        self.is_cancelled = False  # makes `serve` stop at once
 
     def serve(self, ticks: Batch, now: Callable[[], float], until: float, unit: float) -> None:
         """Exchange messages until the time is up, and then until no node waits for another one.
@@ -126,14 +127,15 @@ class Gossip:
                     self._receive_answer(frame)
 
     def _try_to_become_quiet(self) -> bool:
-        """Stop starting exchanges. If none is in progress, tell the peers that this rank is quiet, and return True.
+        """Drop the exchanges that have not started yet. If none is in progress, tell the peers and return True.
 
-        Edges whose clock has ticked while their node was busy are dropped. An exchange is in progress while a node
-        waits for the answer to its offer, or has not yet answered the offer of another node.
+        This rank is then quiet: it starts no more exchanges, and only answers those of others.
         """
         for queue in self._due_edges:
             queue.clear()
-        if self._awaits_answer.any() or any(self._waiting_offers):
+        has_unanswered_outgoing_offer = self._awaits_answer.any()
+        has_unanswered_incoming_offer = any(self._waiting_offers)
+        if has_unanswered_outgoing_offer or has_unanswered_incoming_offer:
             return False
         for rank in self._mesh.peers:
             # Only the kind of this frame matters. Its other fields are placeholders.
@@ -167,12 +169,14 @@ class Gossip:
         # `mesh.OFFER` is the kind of a frame, whereas `OFFER` is that of an entry in the log.
         frame = Frame(mesh.OFFER, edge, number, depth, message)
         receiving_side = 1 - self._starting_side[edge]
-        receiver = self._ends[edge, receiving_side]
-        is_on_this_rank = self._row_of_node[receiver] >= 0
-        if is_on_this_rank:
+        if self._is_on_this_rank(node=self._ends[edge, receiving_side]):
             self._receive_offer(frame)
         else:
             self._mesh.send(int(self._rank_of_end[edge, receiving_side]), frame)
+
+    def _is_on_this_rank(self, node: int) -> bool:
+        """Return whether this rank simulates a node. The nodes of other ranks have a negative row."""
+        return self._row_of_node[node] >= 0
 
     def _outgoing_buffer(self, row: int, edge: int) -> NDArray:
         """Return the buffer for the messages that a row sends over an edge."""
@@ -194,7 +198,8 @@ class Gossip:
         """Complete the exchange at the node that has received an offer, and send its message as the answer."""
         edge = offer.edge
         offering_end = self._starting_side[edge]  # 0 or 1
-        is_end_0 = bool(offering_end == 1)  # This node is the other end.
+        own_end = 1 - offering_end
+        is_end_0 = bool(own_end == 0)
         received = offer.m
         with self._lock:
             t = self._now()
@@ -209,10 +214,14 @@ class Gossip:
             self._log.add(int(self._nodes[row]), ACCEPT, t, edge, offer.number)
         if is_end_0:
             self.n_exchanges_by_edge[edge] += 1  # Only one end counts the exchange, so that it does not count twice.
-        answer = Frame(mesh.ANSWER, edge, offer.number, depth, message)
+        self._send_answer(Frame(mesh.ANSWER, edge, offer.number, depth, message))
+
+    def _send_answer(self, answer: Frame) -> None:
+        """Deliver an answer to the node that has made the offer, on this rank or on another one."""
+        edge = answer.edge
+        offering_end = self._starting_side[edge]  # 0 or 1
         offering_node = self._ends[edge, offering_end]
-        is_on_this_rank = self._row_of_node[offering_node] >= 0
-        if is_on_this_rank:
+        if self._is_on_this_rank(offering_node):
             self._receive_answer(answer)
         else:
             self._mesh.send(int(self._rank_of_end[edge, offering_end]), answer)

@@ -175,7 +175,7 @@ class Mesh:
         header_bytes = FRAME.size
         buffer, n_received = self._inbox[rank]
         while n_received >= header_bytes:
-            kind, edge, number, depth = FRAME.unpack_from(buffer.data)
+            kind, edge, offer_number, depth = FRAME.unpack_from(buffer.data)
             if kind not in (OFFER, ANSWER, QUIET):
                 raise RunError(f"rank {rank} sent bytes that are not a message of a live run")
             frame_bytes = header_bytes if self._is_header_only(kind, edge) else self._full_frame_bytes
@@ -183,18 +183,21 @@ class Mesh:
                 return
 
             # The frame keeps the buffer, so the bytes after the frame move to a new one.
-            n_left = n_received - frame_bytes
-            next_buffer = np.empty(self._full_frame_bytes, np.uint8)
-            next_buffer[:n_left] = buffer[frame_bytes:n_received]
-            self._inbox[rank] = next_buffer, n_left
+            self._start_new_inbox(rank, first_bytes=buffer[frame_bytes:n_received])
 
             is_in_shared_memory = edge in self.slots
             if is_in_shared_memory:
                 _outgoing, message = self.slots[edge]
             else:
                 message = buffer[header_bytes:frame_bytes].view(self._dtype)
-            yield Frame(kind, edge, number, depth, message)
+            yield Frame(kind, edge, offer_number, depth, message)
             buffer, n_received = self._inbox[rank]  # More bytes may have arrived while the caller handled the frame.
+
+    def _start_new_inbox(self, rank: int, first_bytes: NDArray) -> None:
+        """Give a rank a new receive buffer, which begins with a copy of `first_bytes`."""
+        buffer = np.empty(self._full_frame_bytes, np.uint8)
+        buffer[: len(first_bytes)] = first_bytes
+        self._inbox[rank] = buffer, len(first_bytes)
 
     def _is_header_only(self, kind: bytes, edge: int) -> bool:
         """Whether the connection only carries the header of a message."""

@@ -68,7 +68,7 @@ class Underway(NamedTuple):
         return cls(
             gradients=np.zeros(rows * dim, dtype),
             known=is_gradient_known,
-            records=np.zeros(rows, np.int64),
+            records=np.zeros(rows, np.int64),  # the size of the minibatch of each row's gradient
             n_records_applied=n_records_applied,
             offers=np.zeros(n_starters * dim, dtype),
             answers=np.zeros(n_starters * dim, dtype),
@@ -111,12 +111,12 @@ def replay(trace: Trace, moves: Moves, gradients: RowGradients, row: Ints, ends:
         RunError: an entry waits for a message that no entry sends, so a part of the trace is missing.
     """
     order = _causal_order(trace, n_nodes=len(row), n_edges=len(ends))
-    table = _move_table(trace, order, row, ends)
-    _play_table(table, moves, gradients, n_rows=len(row))
+    move_table = _move_table(trace, order, row, ends)
+    _play_table(move_table, moves, gradients, n_rows=len(row))
     # An exchange is completed twice: when one node accepts the offer, and when the other one gets the answer.
     # To count it once, only the move of the edge's first node is used.
-    completes = (table.kind == ACCEPT) | (table.kind == ANSWER)
-    return np.bincount(table.edge[table.is_first_end & completes], minlength=len(ends))
+    completes = (move_table.kind == ACCEPT) | (move_table.kind == ANSWER)
+    return np.bincount(move_table.edge[move_table.is_first_end & completes], minlength=len(ends))
 
 
 def _causal_order(trace: Trace, n_nodes: int, n_edges: int) -> Ints:
@@ -174,7 +174,7 @@ def _play_table(events: MoveTable, moves: Moves, gradients: RowGradients, n_rows
             # A live run does not stop at a value that is not finite, but at its next observation. So continue, too.
             next_event += 1
         elif next_event < n_events:
-            # The live run computed this gradient alone, and several at once may differ in their last bits.
+            # Compute one gradient at a time, as the live run did. A batch of them could be rounded differently.
             row = int(events.row[next_event])
             point_or_gradient[row] = gradient_of(gradients, row, point_or_gradient[row].copy(), moves)
             is_gradient_known[row] = True
@@ -184,9 +184,9 @@ def _play_table(events: MoveTable, moves: Moves, gradients: RowGradients, n_rows
 def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # pragma: no cover - compiled
     """Return an order of the entries in which every message is sent before it is received.
 
-    An exchange has three entries: OFFER sends a message, ACCEPT receives it and sends one back, and ANSWER receives
-    that. Each node advances through its entries until it lacks a message, and continues when that has been sent.
-    Entries that wait for a message that is never sent are left out.
+    An entry is one logged event of a node. An exchange has three: OFFER sends a message, ACCEPT receives it and sends
+    one back, and ANSWER receives that. Each node advances through its entries until it lacks a message, and continues
+    when that has been sent. Entries that wait for a message that is never sent are left out.
 
     Args:
         kind, edge: the kind and the edge of each entry.
@@ -200,14 +200,14 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
     result = np.empty(len(kind), np.int64)
     n_ordered = 0
     next_entry = begins[:-1].copy()
-    ready = np.arange(n)
+    ready_stack = np.arange(n)
     # Of each edge: the entry that sent the message under way, and the node that waits for one. -1 means none.
     sent_kind = np.full(n_edges, -1)
     sent_number = np.full(n_edges, -1)
     waiting_node = np.full(n_edges, -1)
     while n_ready > 0:
         n_ready -= 1
-        node = ready[n_ready]
+        node = ready_stack[n_ready]
         while next_entry[node] < begins[node + 1]:
             entry = by_node[next_entry[node]]
             its_edge = edge[entry]
@@ -223,7 +223,7 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
                 sent_kind[its_edge] = kind[entry]
                 sent_number[its_edge] = offer_number[entry]
                 if waiting_node[its_edge] >= 0:
-                    ready[n_ready] = waiting_node[its_edge]
+                    ready_stack[n_ready] = waiting_node[its_edge]
                     n_ready += 1
                     waiting_node[its_edge] = -1
             result[n_ordered] = entry
@@ -240,7 +240,7 @@ def play(gradient, state, table, room, data, underway, moves):  # pragma: no cov
 
     Args:
         gradient, data: the compiled gradient, and the problem's data for it.
-        state, table, room: the state of the rows, the algorithm's coefficients, and working memory.
+        state, coefficients, scratch: the state of the rows, the algorithm's coefficients, and working memory.
         underway: the gradients and exchanges that have started and not ended.
         moves: the `MoveTable`.
     """
@@ -249,7 +249,7 @@ def play(gradient, state, table, room, data, underway, moves):  # pragma: no cov
         i = moves.row[m]
         if moves.kind[m] == READ:
             read(state, table, room, i, moves.time[m])
-            # `compute` writes the gradient to `room.g`, and returns its number of records.
+            # `compute` writes the gradient to `scratch.g`, and returns its number of records.
             underway.records[i] = compute(gradient, state, data, room, i)
             for c in range(dim):
                 underway.gradients[i * dim + c] = room.g[c]
@@ -263,8 +263,9 @@ def play(gradient, state, table, room, data, underway, moves):  # pragma: no cov
 def play_on(state, table, room, underway, moves, m):  # pragma: no cover - compiled
     """Replay moves from number m on, until one needs an unknown gradient or gives a value that is not finite.
 
-    Return the number of this move, and whether all values are finite. A move is one event of a node: READ takes the
-    point for a gradient, APPLY uses that gradient later, and the others are steps in an exchange of messages.
+    Return the number of this move, and whether all values are finite. After the last move, the number is that of all
+    moves. A move is one event of a node: READ takes the point for a gradient, APPLY uses that gradient later, and the
+    others are steps in an exchange of messages.
 
     Args:
         state, table, room: the state of the rows, the algorithm's coefficients, and working memory.
