@@ -55,16 +55,16 @@ def philox(c0, c1, c2, c3, k0, k1):  # pragma: no cover - compiled
 
 
 @njit(inline="always")
-def pair(seed, what, node, step, draw):  # pragma: no cover - compiled
+def pair(seed, purpose_id, node, step, draw):  # pragma: no cover - compiled
     """Return pair number `draw` of a random stream: two independent uniforms in [0, 1), with 53 bits each.
 
     The purpose, the node and the step select the stream. Together with `draw`, they are the counter of the Philox
     generator. Its key is the low and the high 32 bits of the seed.
     """
-    a, b, c, d = philox(draw, step, node, what, uint64(seed) & _LOW, uint64(seed) >> _32)
+    word0, word1, word2, word3 = philox(draw, step, node, purpose_id, uint64(seed) & _LOW, uint64(seed) >> _32)
     # Each number takes 32 bits of one word and 21 of the next.
-    first = (uint64(a) << uint64(21)) ^ (uint64(b) >> uint64(11))
-    second = (uint64(c) << uint64(21)) ^ (uint64(d) >> uint64(11))
+    first = (uint64(word0) << uint64(21)) ^ (uint64(word1) >> uint64(11))
+    second = (uint64(word2) << uint64(21)) ^ (uint64(word3) >> uint64(11))
     return float(first) * _TO_UNIT, float(second) * _TO_UNIT
 
 
@@ -92,21 +92,21 @@ def normal(seed, what, node, step, draw):  # pragma: no cover - compiled
 
 
 @njit(cache=True)
-def _fill(seed, what, nodes, step, normal, out):  # pragma: no cover - compiled
+def _fill(seed, purpose_id, nodes, step, is_normal, out):  # pragma: no cover - compiled
     """Fill each row of `out [rows, count]` with uniform or standard normal numbers for one of the `nodes`.
 
     The seed, the purpose, the node and the step (such as a round) select the random stream.
     """
     count = out.shape[1]
     for row in range(out.shape[0]):
-        for draw in range((count + 1) // 2):
-            if normal:
-                first, second = normal_pair(seed, what, nodes[row], step, draw)
+        for pair_index in range((count + 1) // 2):
+            if is_normal:
+                first, second = normal_pair(seed, purpose_id, nodes[row], step, pair_index)
             else:
-                first, second = pair(seed, what, nodes[row], step, draw)
-            out[row, 2 * draw] = first
-            if 2 * draw + 1 < count:
-                out[row, 2 * draw + 1] = second
+                first, second = pair(seed, purpose_id, nodes[row], step, pair_index)
+            out[row, 2 * pair_index] = first
+            if 2 * pair_index + 1 < count:
+                out[row, 2 * pair_index + 1] = second
 
 
 @njit(cache=True)

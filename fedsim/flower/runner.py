@@ -481,7 +481,7 @@ class AppRunner(Runner):
         return RunError(f"problem.app: the ServerApp failed in {own_line(error)}: {text}{advice}")
 
     def _commonest_failure(self) -> str:
-        """Return a suffix for a message, from ". " on, about the clients' most frequent error. It is empty without one."""
+        """Return ". Client ... failed with ..." for the most frequent error, or an empty text if none has failed."""
         if not self._failures:
             return ""
         (client, error), _ = self._failures.most_common(1)[0]

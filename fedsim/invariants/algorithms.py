@@ -283,7 +283,7 @@ def _check_observing_and_resuming(trials: _Trials, final: State, report: Report,
 
 
 def _check_blocks(
-    trials: _Trials, reference: list[State], report: Report, length: int, common_start: str | None
+    trials: _Trials, reference: list[State], report: Report, length: int, extra_start_kind: str | None
 ) -> None:
     """Check that computing a few nodes at a time gives the `reference` states, which computed all at once.
 
@@ -293,21 +293,21 @@ def _check_blocks(
     for block in BLOCKS:
         end_of_error_message = f"in blocks of {block} rows than in one of all rows{HINT}"
         _assert_same_states(trials, reference, trials.states(length, block=block), end_of_error_message)
-    _compare_from_start(common_start, trials, length, how=f"in blocks of 1 row{HINT}", block=1)
+    _compare_from_start(extra_start_kind, trials, length, how=f"in blocks of 1 row{HINT}", block=1)
     report.held.append(f"blocks of {', '.join(map(str, BLOCKS))} and all rows give identical results and counts")
 
 
 def _check_players(
-    trials: _Trials, reference: list[State], report: Report, length: int, common_start: str | None
+    trials: _Trials, reference: list[State], report: Report, length: int, extra_start_kind: str | None
 ) -> None:
     """Check that the plain gossip loop (`engine.player`) gives the `reference` states of the fast loop.
 
     Each run takes `length` units of time. The first steps are also compared with `start.kind` set to
     `extra_start_kind`.
     """
-    how = "by the plain loop than by the fast player"
-    _assert_same_states(trials, reference, trials.states(length, player="plain"), how)
-    _compare_from_start(common_start, trials, length, how, player="plain")
+    end_of_error_message = "by the plain loop than by the fast player"
+    _assert_same_states(trials, reference, trials.states(length, player="plain"), end_of_error_message)
+    _compare_from_start(extra_start_kind, trials, length, end_of_error_message, player="plain")
     report.held.append("the plain loop and the fast runner give identical results and counts")
 
 
@@ -469,22 +469,24 @@ def _assert_same_states(trials: _Trials, expected: list[State], got: list[State]
         raise AssertionError(f"the run diverges in {unit} {len(got)} {how}")
 
 
-def _difference(name: str, one: NDArray, other: NDArray, nodes: NDArray[np.int64]) -> str:
+def _difference(name: str, expected: NDArray, actual: NDArray, nodes: NDArray[np.int64]) -> str:
     """Return a sentence on how two arrays differ: in their shape, or else in their first differing row.
 
     An array whose name begins with "count of " holds a single number, such as that of the messages.
     """
-    if one.shape != other.shape:
-        return f"{name} has shape {other.shape} instead of {one.shape}"
+    if expected.shape != actual.shape:
+        return f"{name} has shape {actual.shape} instead of {expected.shape}"
     if name.startswith("count of "):
-        return f"the {name} is {other[0]} instead of {one[0]}"
-    rows = [row for row in range(len(one)) if one[row].tobytes() != other[row].tobytes()]
-    if len(one) == len(nodes):
-        where = f" of node {nodes[rows[0]]}"
+        return f"the {name} is {actual[0]} instead of {expected[0]}"
+    differing_rows = [row for row in range(len(expected)) if expected[row].tobytes() != actual[row].tobytes()]
+    if len(expected) == len(nodes):
+        where = f" of node {nodes[differing_rows[0]]}"
     else:
         where = ""
-    size = float(np.abs(one[rows[0]].astype(float) - other[rows[0]].astype(float)).max())
-    return f"{name}{where} is different (by {size:.2g}, {len(rows)} of {len(one)} rows)"
+    largest_difference = float(
+        np.abs(expected[differing_rows[0]].astype(float) - actual[differing_rows[0]].astype(float)).max()
+    )
+    return f"{name}{where} is different (by {largest_difference:.2g}, {len(differing_rows)} of {len(expected)} rows)"
 
 
 def _watch_for_changes(player: Player) -> None:

@@ -232,7 +232,7 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
     return result[:n_ordered]
 
 
-def play(gradient, state, table, room, data, underway, moves):  # pragma: no cover - compiled
+def play(gradient, state, coefficients, scratch, data, underway, moves):  # pragma: no cover - compiled
     """Replay all moves with a compiled gradient. Return the first one with a value that is not finite, or -1.
 
     A move is one event of a node. In a READ, the node computes the gradient at its current point, and keeps it for
@@ -244,18 +244,18 @@ def play(gradient, state, table, room, data, underway, moves):  # pragma: no cov
         underway: the gradients and exchanges that have started and not ended.
         moves: the `MoveTable`.
     """
-    dim = len(room.x)
-    for m in range(len(moves.time)):
-        i = moves.row[m]
-        if moves.kind[m] == READ:
-            read(state, table, room, i, moves.time[m])
+    dim = len(scratch.x)
+    for move_index in range(len(moves.time)):
+        row = moves.row[move_index]
+        if moves.kind[move_index] == READ:
+            read(state, coefficients, scratch, row, moves.time[move_index])
             # `compute` writes the gradient to `scratch.g`, and returns its number of records.
-            underway.records[i] = compute(gradient, state, data, room, i)
+            underway.records[row] = compute(gradient, state, data, scratch, row)
             for c in range(dim):
-                underway.gradients[i * dim + c] = room.g[c]
+                underway.gradients[row * dim + c] = scratch.g[c]
         # `_move` performs every other kind of move, and returns whether its result is finite.
-        elif not _move(state, table, room, underway, moves, m):
-            return m
+        elif not _move(state, coefficients, scratch, underway, moves, move_index):
+            return move_index
     return -1
 
 
@@ -372,7 +372,7 @@ def passes(node, kind, edge, start, other, owner, node_pass, arrival_pass):  # p
         if kind[entry] == READ or kind[entry] == APPLY:
             pass_of[entry] = node_pass[i]
             continue
-        if kind[entry] != OFFER:
+        if kind[entry] != OFFER:  # ACCEPT and ANSWER receive a message, so they wait for its arrival.
             node_pass[i] = max(node_pass[i], arrival_pass[e])
         pass_of[entry] = node_pass[i]
         # OFFER and ACCEPT send a message. If it goes to another rank, it arrives in the next pass. After an ANSWER, the

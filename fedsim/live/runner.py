@@ -42,7 +42,10 @@ def _compile_gradient_steps(trial: Moves, gradient: NDArray) -> None:
 
 
 def _seconds_of_update(trial: Moves, received: NDArray) -> float:
-    """Return the seconds in which row 0 writes its message, and updates itself with both messages."""
+    """Time a dummy exchange on a copy of the state, and return its seconds.
+
+    Row 0 writes its message, and then updates itself with that message and the `received` one.
+    """
     begun = time.perf_counter()
     trial.write_message(row=0, t=0.0, m=trial.message(0))
     trial.finish_exchange(row=0, t=0.0, edge=0, first=True, own=trial.message(0), theirs=received, depth=0)
@@ -71,11 +74,11 @@ class LiveEvents(Events):
         self._unit = unit or 0.0  # real seconds per unit of the run's time; measured at the start if not given
         self._is_unit_given = unit is not None
         self._pace = pace
-        self.total_stretch = 1.0  # the unit of time, relative to the time that the gradients alone would need
+        self.total_stretch = 1.0  # the factor by which the unit was lengthened, so that gossip can keep up
         self._lock = threading.Lock()
         self._log = Log()
-        self._mesh = None
-        self._n_trace_parts = 0
+        self._mesh = None  # the TCP connections to other ranks, which `start` opens
+        self._n_trace_parts = 0  # the number of files of recorded events that have been written
         self._exchanges_by_edge = np.zeros(len(self._ends), np.int64)
 
     def start(self) -> None:
@@ -83,7 +86,7 @@ class LiveEvents(Events):
         super().start()
         self._starting_side = starts(self._layout, self._ends)  # for each edge, which of its two nodes starts exchanges
         self._clocks = self._clocks_of_own_edges()
-        self.moves = self._moves_on_state()
+        self.moves = self._moves_on_state()  # applies gradients and exchanges to the state
         self._connect()
         self._choose_unit()
 
@@ -96,10 +99,9 @@ class LiveEvents(Events):
 
     def _moves_on_state(self) -> Moves:
         """Return the object that applies gradients and exchanges to the state, with a message buffer for each row."""
-        variables = self.state.v
-        message_buffers = np.zeros(self._layout.rows * self._problem.dim, variables.dtype)
-        state, coefficients, scratch = self._kernel_arguments()
-        return Moves(state=state, table=coefficients, room=scratch, messages=message_buffers)
+        messages = np.zeros(self._layout.rows * self._problem.dim, self.state.v.dtype)
+        state, table, room = self._kernel_arguments()  # The table has coefficients, and the room is working memory.
+        return Moves(state=state, table=table, room=room, messages=messages)
 
     def _own_edges(self) -> NDArray[np.int64]:
         return np.flatnonzero(self._row_of_node[self._ends[np.arange(len(self._ends)), self._starting_side]] >= 0)
@@ -110,9 +112,16 @@ class LiveEvents(Events):
         if self._mesh is None:
             edges = self._edges_by_peer()
             self._mesh = Mesh(layout.transport, list(edges), self._problem.dim, self.state.v.dtype)
-            self._mesh.share(layout.transport, edges)
+            self._mesh.share(layout.transport, edges)  # Within a host, long messages use shared memory.
         self._gossip = Gossip(
-            layout, self._row_of_node, self._ends, self._starting_side, self.moves, self._log, self._mesh, self._lock
+            layout,
+            row=self._row_of_node,
+            ends=self._ends,
+            side=self._starting_side,
+            moves=self.moves,
+            log=self._log,
+            connections=self._mesh,
+            lock=self._lock,
         )
 
     def _edges_by_peer(self) -> dict[int, list[int]]:
@@ -152,7 +161,7 @@ class LiveEvents(Events):
         return computing_by_rank, gossiping_by_rank
 
     def _gradient_seconds(self) -> float:
-        """Return the duration of one gradient on this rank, but at least the minimum `pace.seconds` of all ranks.
+        """Measure the seconds of one gradient on this rank. Return at least the scenario's minimum, `pace.seconds`.
 
         The factor by which the scenario slows this particular rank down is not included.
         """
@@ -204,7 +213,7 @@ class LiveEvents(Events):
         return self._unit
 
     def advance(self, until: float) -> None:
-        """Run until the run's time `until`, and then until no node waits for another one.
+        """Run up to the simulated time `until`. Then complete the exchanges that are still in progress.
 
         Raises:
             Diverged: a value is not finite.
@@ -212,21 +221,21 @@ class LiveEvents(Events):
         if until <= self._now:
             return
         ticks = self._clocks.until(until)
-        run_time_at_start = self._now
+        clock_at_start = self._now
         transport = self._layout.transport
         transport.barrier()
         wall_time_at_start = time.perf_counter()
 
         def run_time() -> float:
-            """Return the run's time, in which one unit lasts `_unit` real seconds. It stops at `until`."""
-            return min(run_time_at_start + (time.perf_counter() - wall_time_at_start) / self._unit, until)
+            """Return the simulated time, in which one unit lasts `_unit` real seconds. It stops at `until`."""
+            return min(clock_at_start + (time.perf_counter() - wall_time_at_start) / self._unit, until)
 
         with ThreadPoolExecutor(1, "fedsim gossip") as thread:
-            gossip = thread.submit(self._gossip.serve, ticks, run_time, until, self._unit)
+            gossip_future = thread.submit(self._gossip.serve, ticks, run_time, until, self._unit)
             try:
-                self._compute_gradients(run_time, until, gossip)
+                self._compute_gradients(run_time, until, gossip_future)
                 transport.waiting = True  # lets the watch for deadlocks see that this rank waits for others
-                gossip.result()
+                gossip_future.result()
                 transport.waiting = False
             except BaseException:
                 self._gossip.is_cancelled = True  # stops the gossip thread, for which the executor would wait
@@ -302,10 +311,14 @@ class LiveEvents(Events):
         self._n_trace_parts = int(saved["trace_parts"])
 
     def facts(self) -> dict[str, Any]:
-        """Return the unit of time and the achieved rates. All ranks call this."""
+        """Return facts for the result: the unit of time, the ranks, the trace files, and the achieved gossip rates.
+
+        All ranks call this.
+        """
         assert self._mesh is not None
         # One message holds the exchanges of each edge, followed by the number of edges in shared memory.
-        message = np.append(self._exchanges_by_edge, len(self._mesh.slots))
+        n_edges_in_shared_memory = len(self._mesh.slots)
+        message = np.append(self._exchanges_by_edge, n_edges_in_shared_memory)
         total = np.sum(self._layout.transport.gather(message), axis=0)
         exchanges, shared_ends = total[:-1], total[-1]
         live = {

@@ -33,21 +33,15 @@ FILE_ID_BYTES = 32
 def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np.dtype) -> Slots:
     """Return for each edge two buffers `[dim]` in shared memory: (outgoing, incoming). All ranks call this.
 
-    Edges are left out if their messages are short or too many, or if the two ranks cannot share memory. Their messages
-    are sent over connections.
+    An edge without buffers uses the connection between its ranks. This happens if messages are short, if the buffers
+    would be too large, or if the two ranks cannot share memory.
 
     Args:
         edges: the edges to each rank on this host, in ascending order.
     """
     message_bytes = dim * dtype.itemsize
-    # A connection is as fast for messages of up to `SHORT` bytes.
-    is_worth_sharing = message_bytes > SHORT
-    # Each edge has two buffers, and the file of a pair of ranks ends where a further one would begin.
-    file_sizes = {peer: _offset_of_buffer(2 * len(of_pair), message_bytes) for peer, of_pair in edges.items()}
-    wanted_sizes = {peer: size for peer, size in file_sizes.items() if is_worth_sharing and size <= MAX_SHARED_BYTES}
-
     slots: Slots = {}
-    for peer, memory in _memory_by_peer(transport, wanted_sizes).items():
+    for peer, memory in _memory_by_peer(transport, _file_size_by_peer(edges, message_bytes)).items():
         for index, edge in enumerate(edges[peer]):
             from_lower_rank = np.frombuffer(memory, dtype, dim, _offset_of_buffer(2 * index, message_bytes))
             from_higher_rank = np.frombuffer(memory, dtype, dim, _offset_of_buffer(2 * index + 1, message_bytes))
@@ -56,6 +50,19 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
             else:
                 slots[edge] = from_lower_rank, from_higher_rank
     return slots
+
+
+def _file_size_by_peer(edges_by_peer: dict[int, list[int]], message_bytes: int) -> dict[int, int]:
+    """Return the bytes of the file to share with each peer. Leave out the peers for which sharing does not pay."""
+    if message_bytes <= SHORT:
+        return {}  # A connection is as fast.
+    sizes = {}
+    for peer, edges in edges_by_peer.items():
+        n_buffers = 2 * len(edges)
+        end_of_last_buffer = _offset_of_buffer(n_buffers, message_bytes)
+        if end_of_last_buffer <= MAX_SHARED_BYTES:
+            sizes[peer] = end_of_last_buffer
+    return sizes
 
 
 def _offset_of_buffer(index: int, message_bytes: int) -> int:
@@ -68,7 +75,7 @@ def _offset_of_buffer(index: int, message_bytes: int) -> int:
 
 
 def _memory_by_peer(transport: Transport, sizes: dict[int, int]) -> dict[int, mmap.mmap]:
-    """Share memory with each peer in `sizes`, which gives its bytes, and return it by peer. All ranks call this.
+    """Share `sizes[peer]` bytes of memory with each peer, and return the memory by peer. All ranks call this.
 
     A peer is left out unless both sides could map the memory.
     """
@@ -80,7 +87,8 @@ def _memory_by_peer(transport: Transport, sizes: dict[int, int]) -> dict[int, mm
         for peer in sorted(peer for peer in sizes if peer > own_rank):
             with contextlib.suppress(OSError):
                 files[peer], memory[peer] = _create_file(sizes[peer])
-        # A rank offers each higher peer the path of their file, and the random id at its start.
+        # Send each higher peer the path of the file, and the random id at its start. The id proves that the peer has
+        # opened the same file, since ranks in containers may have different files under one path.
         own_offers = {peer: (files[peer], memory[peer][:FILE_ID_BYTES]) for peer in memory}
         offers_by_creator = transport.gather_objects(own_offers)
         for peer in sorted(peer for peer in sizes if own_rank in offers_by_creator[peer]):

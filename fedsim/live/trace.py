@@ -39,11 +39,17 @@ class Log:
 
     def take(self) -> Trace:
         """Return the events since the last call, and remove them."""
-        columns = zip(*self._entries, strict=True) if self._entries else [()] * 5
-        node, kind, time, edge, number = columns
+        empty_columns = [()] * len(Trace._fields)
+        columns = zip(*self._entries, strict=True) if self._entries else empty_columns
+        nodes, kinds, times, edges, offer_numbers = columns
         self._entries = []
-        integers = np.array(node, np.int32), np.array(kind, np.int8)
-        return Trace(*integers, np.array(time, np.float64), np.array(edge, np.int32), np.array(number, np.int64))
+        return Trace(
+            node=np.array(nodes, np.int32),
+            kind=np.array(kinds, np.int8),
+            time=np.array(times, np.float64),
+            edge=np.array(edges, np.int32),
+            number=np.array(offer_numbers, np.int64),
+        )
 
 
 def write(root: Path, part: int, mine: Trace, layout: Layout) -> None:

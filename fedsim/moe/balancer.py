@@ -92,9 +92,10 @@ class LoadBalancer(torch.nn.Module):
     ) -> None:
         """Check the options, and start with biases of 0.
 
-        A token selects `top_k` experts from its `limited` best groups, and also uses `shared` further experts. `rule`
-        has the options of the balancing rule. `counts` adds up the tokens of each expert until the next update, which
-        moves them to `loads`.
+        Args:
+            limited: the number of groups from which a token selects its `top_k` experts.
+            shared: the number of further experts that every token uses.
+            rule: the options of the balancing rule.
         """
         super().__init__()
         self.rule: Balancing = make(Balancing, rule, at=("LoadBalancer",))
@@ -113,6 +114,7 @@ class LoadBalancer(torch.nn.Module):
         self.register_buffer("bias", torch.zeros(num_experts))
         self.register_buffer("velocity", torch.zeros(num_experts))
         self.register_buffer("steps", torch.zeros((), dtype=torch.int64))
+        # `counts` adds up the tokens of each expert. An update moves these totals to `loads`.
         self.register_buffer("counts", torch.zeros(num_experts, dtype=torch.int64), persistent=False)
         self.register_buffer("loads", torch.zeros(num_experts, dtype=torch.int64), persistent=False)
 
@@ -181,7 +183,10 @@ class LoadBalancer(torch.nn.Module):
         return torch.cat([experts, shared_experts], dim=-1), torch.cat([gates, shared_gates], dim=-1)
 
     def _choose(self, scores: torch.Tensor) -> torch.Tensor:
-        """Return the experts with the largest biased scores. The function overwrites the scores."""
+        """Return each token's experts with the largest biased scores, within its best groups if these are limited.
+
+        The rule "mult" multiplies the scores by `1 + bias`, and the other rules add the bias. Both overwrite `scores`.
+        """
         biased = scores.mul_(1 + self.bias) if self.rule.bias_rule == "mult" else scores.add_(self.bias)
         n_groups_per_token = self.limited
         if n_groups_per_token < self.groups:
@@ -189,12 +194,16 @@ class LoadBalancer(torch.nn.Module):
         return biased.topk(self.top_k, dim=-1).indices
 
     def _only_best_groups(self, scores: torch.Tensor) -> torch.Tensor:
-        """Return the scores with -inf outside the `limited` groups whose two best scores have the largest sum."""
-        grouped = scores.unflatten(-1, (self.groups, -1))
+        """Return the scores `[..., experts]` with -inf outside each token's best groups of experts.
+
+        A group's score is the sum of its two best scores.
+        """
+        n_groups_per_token = self.limited
+        grouped = scores.unflatten(-1, (self.groups, -1))  # `[..., groups, experts per group]`
         group_scores = grouped.topk(min(2, grouped.shape[-1]), dim=-1).values.sum(dim=-1)
-        best_groups = group_scores.topk(self.limited, dim=-1).indices
-        is_closed = torch.ones_like(group_scores, dtype=torch.bool).scatter(-1, best_groups, False)
-        return grouped.masked_fill(is_closed[..., None], -torch.inf).flatten(-2)
+        best_groups = group_scores.topk(n_groups_per_token, dim=-1).indices
+        is_excluded = torch.ones_like(group_scores, dtype=torch.bool).scatter(-1, best_groups, False)
+        return grouped.masked_fill(is_excluded[..., None], -torch.inf).flatten(-2)
 
     def update(self) -> None:
         """Update the biases from the loads since the last update. All processes of a job must call it together."""
@@ -213,8 +222,8 @@ class LoadBalancer(torch.nn.Module):
         if together:
             dist.all_reduce(self.loads)
         self.steps += 1
-        # Only the rule qb stores scores. The other rules use the loads.
-        if self._scores is not None:
+        uses_quantile_balancing = self._scores is not None  # Only that rule stores scores. The others use the loads.
+        if uses_quantile_balancing:
             self._follow_quantiles(dist.get_world_size() if together else 1)
         elif bool(self.loads.any()):  # without loads, the biases stay as they are
             bias, velocity = updated(self.rule, self.bias, self.velocity, self.loads, self.top_k, int(self.steps))
@@ -222,13 +231,17 @@ class LoadBalancer(torch.nn.Module):
             self.velocity.copy_(velocity)
 
     def _follow_quantiles(self, n_processes: int) -> None:
-        """Move the biases towards those that would have balanced the stored scores, averaged over the processes."""
-        summed_targets = self._balancing_bias()
+        """Update the biases by quantile balancing if the schedule says so. Discard the stored scores in any case.
+
+        The target is the bias that would have balanced the stored scores, which comes from their quantiles. It is
+        summed over the processes in place, and then averaged.
+        """
+        target_bias = self._balancing_bias()
         if n_processes > 1:
-            torch.distributed.all_reduce(summed_targets)
+            torch.distributed.all_reduce(target_bias)
         if self._is_update_scheduled():
             old_weight = self.rule.ema
-            self.bias.copy_(old_weight * self.bias + (1 - old_weight) * summed_targets / n_processes)
+            self.bias.copy_(old_weight * self.bias + (1 - old_weight) * target_bias / n_processes)
         self._scores = None
 
     def _balancing_bias(self) -> torch.Tensor:

@@ -104,23 +104,22 @@ class ByteLanguage(Problem):
     has_gradient = False
 
     def __init__(self, p: ByteLanguageParameters, n: int, seed: int, text: NDArray[np.uint8]) -> None:
-        """Divide the text among the hosts and the validation set, and sample the initial model.
-
-        `records`, `common` and `per_host` are counts: of each host's possible sequences, of the weights that all hosts
-        share, and of the weights of one host's experts.
-        """
+        """Divide the text among the hosts and the validation set, and sample the initial model."""
         self.p = p
         self.n = n
         self.shape = p.shape()
         self._check_sizes(text)
 
         self.text = torch.from_numpy(text.astype(np.int64))
-        training_bytes = len(text) - p.validation * (p.sequence + 1)
-        self.held_out = self.text[training_bytes:].view(p.validation, p.sequence + 1)
+        n_validation_sequences = p.validation
+        bytes_per_sequence = p.sequence + 1  # The last byte is only a target.
+        training_bytes = len(text) - n_validation_sequences * bytes_per_sequence
+        self.held_out = self.text[training_bytes:].view(n_validation_sequences, bytes_per_sequence)
         self.parts = self._ranges_of_hosts(training_bytes)
         begins, ends = self.parts.T
-        self.records = ends - begins - p.sequence  # a record is a place at which a sequence can begin
+        self.records = ends - begins - p.sequence  # for each host, the number of places at which a sequence can begin
 
+        # The number of weights that all hosts share, and the number of weights in one host's experts.
         self.common = model.count(self.shape.common_sizes())
         self.per_host = model.count(self.shape.expert_sizes()) * self.shape.layers * p.moe_num_experts // n
         self.dim = self.common + n * self.per_host
@@ -136,7 +135,10 @@ class ByteLanguage(Problem):
         return np.array(list(pairwise(borders)), dtype=np.int64)
 
     def _initial_model(self, seed: int) -> torch.Tensor:
-        """Return random weights `[dim]`: the common ones, and then the experts of each host, layer by layer."""
+        """Return random weights `[dim]`: first the common ones, and then one expert after another.
+
+        All experts have the same distribution, so their order by host and layer needs no attention here.
+        """
         rng = np.random.default_rng(seed)
         expert_sizes = self.shape.expert_sizes()
         experts = [model.initial(expert_sizes, rng) for _ in range(self.shape.layers * self.shape.experts)]
@@ -183,13 +185,19 @@ class ByteLanguage(Problem):
 
     def taken_apart(self, whole: torch.Tensor) -> tuple[Weights, list[list[Weights]]]:
         """Split a model `[dim]` into the common weights by name, and the experts of every layer in order."""
-        common = model.named(whole[: self.common], self.shape.common_sizes())
-        hosts = [self.host_experts(part) for part in whole[self.common :].view(self.n, -1)]
-        sizes = self.shape.expert_sizes()
+        common_weights = model.named(whole[: self.common], self.shape.common_sizes())
+        experts_by_host = [self.host_experts(part) for part in whole[self.common :].view(self.n, -1)]
+        expert_sizes = self.shape.expert_sizes()
         by_layer = []
         for layer in range(self.shape.layers):
-            by_layer.append([model.named(expert, sizes) for host in hosts for expert in host[layer]])
-        return common, by_layer
+            by_layer.append(
+                [
+                    model.named(expert, expert_sizes)
+                    for experts_of_host in experts_by_host
+                    for expert in experts_of_host[layer]
+                ]
+            )
+        return common_weights, by_layer
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         """Raise an error, because the gradients of a host need the experts of other hosts."""
@@ -221,9 +229,8 @@ class ByteLanguage(Problem):
         """Raise an InputError if the sizes do not fit each other, the hosts or the text."""
         p = self.p
         shape = self.shape
-        refuse_impossible(
-            shape.experts, shape.top_k, shape.groups, shape.limited
-        )  # a token may use `limited` of the groups
+        n_groups_per_token = shape.limited
+        refuse_impossible(shape.experts, shape.top_k, shape.groups, n_groups_per_token)
         if shape.experts % self.n:
             raise InputError(
                 f"problem.moe_num_experts: got {shape.experts} experts for {self.n} hosts. Use a multiple "

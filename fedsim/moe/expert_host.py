@@ -30,7 +30,7 @@ class Cut(NamedTuple):
     returned: torch.Tensor
 
 
-class Away(NamedTuple):
+class ExpertPass(NamedTuple):
     """Piece of one layer on the experts' host: received tokens `[items, d]`, and the experts' results."""
 
     received: torch.Tensor
@@ -71,7 +71,10 @@ class Host:
         self.sent = np.zeros_like(self.loads)
 
     def begin(self, text: torch.Tensor) -> None:
-        """Start a micro-batch, and run its bytes `[B, S + 1]` through block 0, which has no experts."""
+        """Start a micro-batch, and run it through block 0, which has no experts.
+
+        `text [sequences, length + 1]` has byte values. Each byte's target is the next byte.
+        """
         self._targets = text[:, 1:]
         self._cuts = []  # for each layer, where the autograd graph was cut to send tokens
         self._expert_passes = []  # for each layer, the inputs and results of this host's experts
@@ -96,10 +99,10 @@ class Host:
     def combine(self, expert_results: torch.Tensor) -> None:
         """Add the experts' results, weighted by the gates, to the residual that the last `dispatch` has kept.
 
-        Autograd cannot follow tensors to other hosts. So the computation continues from detached copies (leaves), and a
-        `Cut` keeps both sides. `back` later passes the gradients from the leaves to the originals.
+        Autograd cannot follow tensors to other hosts, so the computation continues from detached copies (leaves). A
+        `Cut` stores the originals and the leaves for the backward pass.
         """
-        residual, sent_rows, gating, sent_slots = self._dispatched
+        residual, sent_rows, gating, choice_index_by_row = self._dispatched
         residual_leaf = residual.detach().requires_grad_()
         gates_leaf = gating.gates.detach().requires_grad_()
         results_leaf = expert_results.detach().requires_grad_()
@@ -112,7 +115,7 @@ class Host:
             returned=results_leaf,
         )
         self._cuts.append(cut)
-        self._x = model.combined(residual_leaf, gates_leaf, sent_slots, results_leaf)
+        self._x = model.combined(residual_leaf, gates_leaf, choice_index_by_row, results_leaf)
 
     def loss(self, share: float) -> float:
         """Run the backward pass of the last piece, and return the loss in nats.
@@ -140,7 +143,7 @@ class Host:
             sent_gradient: gradient of the tokens that were sent to the experts.
             mean_score_gradient: gradient of the auxiliary loss by each expert's mean router score, `[E]`.
             losses: balancing losses of this host's tokens.
-            share: weight of this micro-batch.
+            share: weight of this micro-batch in the balancing losses. The other gradients already include it.
         """
         forward = self._cuts[layer]  # the tensors that the forward pass has kept
         outputs_with_gradients = [
@@ -151,7 +154,7 @@ class Host:
         if bool(mean_score_gradient.any()):
             mean_scores = forward.gating.mean
             outputs_with_gradients.append((mean_scores, mean_score_gradient.to(mean_scores)))
-        block = layer + 1  # block 0 is dense
+        block = layer + 1  # `layer` counts only the blocks with experts, and block 0 has none.
         router = self.weights[f"{block}.router"]
         balancing_loss = losses.of(self.shape, forward.gating, router, sequences=len(self._targets))
         if balancing_loss is not None:
@@ -166,16 +169,18 @@ class Host:
 
         Args:
             received: `[items, d]`, ordered by source host, then by expert.
-            counts: number of rows from each source for each expert, `[n, E / n]`.
+            counts: number of rows from each source for each expert, `[hosts, experts of this host]`.
         """
-        leaf = received.detach().clone().requires_grad_()
+        detached_inputs = received.detach().clone().requires_grad_()
         # Group the rows by expert, run each expert once, and put the results back in the order of arrival.
-        expert_of_row = np.tile(np.arange(counts.shape[1]), len(counts)).repeat(counts.ravel())
-        order = torch.from_numpy(np.argsort(expert_of_row, kind="stable")).to(leaf.device)
-        parts = leaf[order].split(counts.sum(axis=0).tolist())
+        n_hosts, n_local_experts = counts.shape
+        expert_of_count = np.tile(np.arange(n_local_experts), n_hosts)
+        expert_of_row = expert_of_count.repeat(counts.ravel())
+        order = torch.from_numpy(np.argsort(expert_of_row, kind="stable")).to(detached_inputs.device)
+        parts = detached_inputs[order].split(counts.sum(axis=0).tolist())
         outputs = [model.feed_forward(w, part) for w, part in zip(self.experts[layer], parts, strict=True)]
-        results = torch.empty_like(leaf).index_copy(0, order, torch.cat(outputs))
-        self._expert_passes.append(Away(leaf, results))
+        results = torch.empty_like(detached_inputs).index_copy(0, order, torch.cat(outputs))
+        self._expert_passes.append(ExpertPass(detached_inputs, results))
         return results.detach()
 
     def back_experts(self, layer: int, gradient: torch.Tensor) -> torch.Tensor:

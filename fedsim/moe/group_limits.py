@@ -42,10 +42,13 @@ class Choices(NamedTuple):
 
 
 def limited_assignment(scores: NDArray, top_k: int, groups: int, limited: int) -> Assignment:
-    """Return the assignment `[T, E]` of tokens to experts that has balanced loads and the largest total score.
+    """Return the assignment of tokens to experts that has balanced loads and the largest total score.
 
-    The experts form `groups` groups, and each token may use at most `limited` of them. The result is exact to 1e-6. Its
-    `bound` is slightly larger than the optimum, because under group limits no biases reach the optimum.
+    `scores` is `[tokens, experts]`. The experts form `groups` groups, and `limited` is the number of groups that a
+    token may use. The total score is exact to 1e-6.
+
+    The result also has a bias for each expert (the dual variables), and the upper bound of the total score that these
+    biases prove. Under group limits, that bound stays slightly above the optimum.
 
     Raises:
         InputError: there are too many ways to select groups.
@@ -63,9 +66,9 @@ def _search_with_growing_slack(
 ) -> NDArray[np.bool_]:
     """Return the best balanced assignment `[T, E]`, by solving integer programs over more and more candidates.
 
-    An expert is a candidate for a token if using it costs at most `slack` of the token's best biased total. If the
-    program's result is within `slack` of `upper_bound`, no other expert can be part of a better one. Each row of
-    `group_sets` lists groups of experts that a token may use together.
+    Forcing a token to use an expert lowers the token's best sum of biased scores by some loss. The expert is a
+    candidate if this loss is at most `slack`. Once a result is within `slack` of `upper_bound`, no other expert can be
+    part of a better one. Each row of `group_sets` lists groups of experts that a token may use together.
     """
     groups_per_token = group_sets.shape[1]
     best_by_set = _choices(scores + biases, group_sets, n_groups, top_k)
@@ -93,30 +96,29 @@ def _group_sets(groups: int, limited: int) -> NDArray[np.int64]:
     return np.array(list(combinations(range(groups), limited)))
 
 
-def _prices(gamma: Floats, top_k: int, groups: int, group_sets: NDArray[np.int64]) -> tuple[Floats, float]:
-    """Return prices `[E]` that nearly balance the loads, and the upper bound of the total score that they give.
+def _prices(scores: Floats, top_k: int, n_groups: int, group_sets: NDArray[np.int64]) -> tuple[Floats, float]:
+    """Return biases `[E]` that nearly balance the loads, and the upper bound of the total score that they prove.
 
-    Prices are biases that are added to the scores `gamma [T, E]`. A subgradient method lowers the bound (the dual
-    value), and its best point is returned. Step n has the size `0.5 std(gamma) / n^0.7`. Each row of `group_sets` is a
-    set of groups that a token may use together.
+    A subgradient method lowers this dual bound, and its best point is returned. Step n has the size `0.5 std(scores) /
+    n^0.7`. `scores` is `[tokens, experts]`. Each row of `group_sets` lists groups that a token may use together.
     """
-    tokens, experts = gamma.shape
-    target = tokens * top_k / experts
-    step = 0.5 * float(gamma.std())
-    prices = best_prices = np.zeros(experts)
-    lowest_value = np.inf
+    tokens, experts = scores.shape
+    target_load = tokens * top_k / experts
+    step = 0.5 * float(scores.std())
+    biases = best_biases = np.zeros(experts)
+    lowest_bound = np.inf
     for n in range(1, N_SUBGRADIENT_STEPS + 1):
-        biased = gamma + prices
-        choices = _choices(biased, group_sets, groups, top_k)
+        biased = scores + biases
+        choices = _choices(biased, group_sets, n_groups, top_k)
         # Each token takes the set of groups in which its top K biased scores have the largest sum.
         biased_total = float(choices.value.max(axis=1).sum())
-        value = dual_value(biased_total, prices, tokens, top_k)
-        if value < lowest_value:
-            best_prices = prices
-            lowest_value = value
-        loads = _loads_of_best_choices(biased, choices, group_sets, groups)
-        prices = prices + step / n**0.7 * (target - loads) / target
-    return best_prices, lowest_value
+        dual_bound = dual_value(biased_total, biases, tokens, top_k)
+        if dual_bound < lowest_bound:
+            best_biases = biases
+            lowest_bound = dual_bound
+        loads = _loads_of_best_choices(biased, choices, group_sets, n_groups)
+        biases = biases + step / n**0.7 * (target_load - loads) / target_load
+    return best_biases, lowest_bound
 
 
 def _loads_of_best_choices(
@@ -192,8 +194,9 @@ class _Variables:
     def expert_minus_its_group(self) -> Any:
         """Return the constraint matrix for `x[token, expert] - y[token, group of the expert]`.
 
-        It has one row for each allowed (token, expert), called a use. The first `n_uses` columns are the variables x,
-        and the variables y follow. `_pair_of_use` has the index of each use's y.
+        x is 1 if the token uses the expert, and y is 1 if it uses the group. The matrix has one row for each allowed
+        (token, expert). Its first `n_uses` columns are the variables x, and the variables y follow. `_pair_of_use` maps
+        the index of each x to the index of its y.
         """
         uses = np.arange(self.n_uses)
         of_experts = self._ones_at(uses, uses, n_rows=self.n_uses)
@@ -236,15 +239,16 @@ def _solve_integer_program(
     return chosen
 
 
-def _choices(biased: Floats, group_sets: NDArray[np.int64], groups: int, top_k: int) -> Choices:
-    """Return the sum and the smallest of each token's top-k scores within each set of groups, `[T, sets]`.
+def _choices(biased_scores: Floats, group_sets: NDArray[np.int64], n_groups: int, top_k: int) -> Choices:
+    """For each token and each set of groups, find the k best scores. Return their sum and their minimum.
 
-    The experts form `groups` groups of equal size. Each row of `group_sets` lists groups that a token may use together.
+    `biased_scores` is `[tokens, experts]`, and the experts form groups of equal size. Each row of `group_sets` lists
+    groups that a token may use together. Both results are `[tokens, sets]`.
     """
-    sums = np.empty((len(biased), len(group_sets)))
-    smallest = np.empty((len(biased), len(group_sets)))
-    # Each group's scores descend, and end in -inf, so that the merge never runs past a group.
-    ordered = -np.sort(-biased.reshape(len(biased), groups, -1), axis=2)
+    sums = np.empty((len(biased_scores), len(group_sets)))
+    smallest = np.empty((len(biased_scores), len(group_sets)))
+    # `_merge` merges the groups' descending scores. A final -inf keeps it from running past the end of a group.
+    ordered = -np.sort(-biased_scores.reshape(len(biased_scores), n_groups, -1), axis=2)
     padded = np.pad(ordered, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf)
     _merge(padded, group_sets, top_k, sums, smallest)  # fills the last two
     return Choices(value=sums, least=smallest)

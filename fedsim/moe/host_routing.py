@@ -41,15 +41,17 @@ class Part:
             self.logits = None
         else:
             self.logits = batch.logits[layer][token_indices]
-        self._n_routed_tokens = len(self.scores)  # number of tokens with at least one expert
+        self._n_routed_tokens = len(self.scores)  # `_select` lowers this if some tokens get no expert.
+        # The rule `force_balanced` takes the experts in turn, and continues where the previous host has stopped.
         token_count_by_host = problem.records
         tokens_on_earlier_hosts = int(token_count_by_host[:node].sum())
         self.selected = self._select(tokens_on_earlier_hosts)
 
     def _select(self, n_earlier_tokens: int) -> Selected:
-        """Return each token's experts under the balancing rule. `n_earlier_tokens` counts those of the earlier hosts.
+        """Return each token's experts under the balancing rule. `n_earlier_tokens` counts those of earlier hosts.
 
-        If a rule selects by other values than the scores, `_selection_of` adds up the real scores of its experts.
+        The result includes the total score of the selection. `problem.select` computes both. But some rules rank the
+        experts by other values, such as logits. `_selection_of` then recomputes the total from the true scores.
         """
         problem = self.problem
         scores = self.scores
@@ -148,15 +150,16 @@ class Part:
         return float((~is_kept).sum()), float((chosen_scores * is_kept).sum())
 
     def _regret(self, best_bias: NDArray[np.float64]) -> float:
-        """Return the dual value of these tokens at the host's bias, minus that at the best fixed bias.
+        """Return the dual value of this host's tokens at the current bias, minus that at the best fixed bias."""
+        at_current_bias = self._dual_value(self.selected, self.bias)
+        at_best_bias = self._dual_value(self.problem.select(self.scores, best_bias), best_bias)
+        return at_current_bias - at_best_bias
 
-        The dual value is the sum of the selected biased scores, minus the target load times the sum of the biases.
-        """
-        problem = self.problem
-        target_load = len(self.scores) * problem.top_k / problem.experts
-        at_own_bias = self.selected.biased - target_load * self.bias.sum()
-        at_best_bias = problem.select(self.scores, best_bias).biased - target_load * best_bias.sum()
-        return at_own_bias - at_best_bias
+    def _dual_value(self, selection: Selected, bias: NDArray[np.float64]) -> float:
+        """Return the sum of a selection's biased scores, minus the target load times the sum of the biases."""
+        target_load = len(self.scores) * self.problem.top_k / self.problem.experts
+        sum_of_biased_scores = selection.biased
+        return sum_of_biased_scores - target_load * bias.sum()
 
 
 def _aux_slope(

@@ -63,14 +63,20 @@ class Shape:
                 f"{block}.qkv": (d, 3 * d),
                 f"{block}.out": (d, d),
             }
-            # Block 0 has a dense feed-forward layer. In the others, the `shared` experts, each of the width `expert`,
-            # form one such layer. Its matrix `up` has two halves: one for the gate, and one for the value.
-            width = self.dense if block == 0 else self.shared * self.expert
-            if width:
+            width = self._feed_forward_width(block)
+            if width:  # The matrix `up` has two halves: one for the gate, and one for the value.
                 sizes |= {f"{block}.up": (d, 2 * width), f"{block}.down": (width, d)}
             if block:
                 sizes[f"{block}.router"] = (d, self.experts)  # one logit for each routed expert
         return sizes | {"head": (d, VOCABULARY_SIZE)}
+
+    def _feed_forward_width(self, block: int) -> int:
+        """Return the width of the feed-forward layer that all tokens use in a block, or 0 if there is none."""
+        if block == 0:
+            return self.dense  # This block has no experts.
+        n_shared_experts = self.shared
+        width_of_expert = self.expert
+        return n_shared_experts * width_of_expert
 
     def expert_sizes(self) -> Sizes:
         """Return the sizes of the weights of one expert."""
@@ -159,30 +165,32 @@ def feed_forward(w: Weights, h: torch.Tensor, prefix: str = "") -> torch.Tensor:
 
 
 def before_experts(shape: Shape, w: Weights, block: int, x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the residual `[B, S, d]` and the input of the experts `[B S, d]`.
+    """Run a block's attention, and the feed-forward layer that all tokens use, if it has one.
 
-    The residual includes the dense feed-forward layer or the shared experts.
+    Return the residual `[sequences, length, d]`, and the input of the routed experts `[tokens, d]`.
     """
     x = attend(shape, w, block, x)
     h = normalised(x, w[f"{block}.norm2"])
-    if f"{block}.up" in w:
+    has_feed_forward = f"{block}.up" in w  # the dense layer of block 0, or the shared experts
+    if has_feed_forward:
         x = x + feed_forward(w, h, f"{block}.")
     return x, h.reshape(-1, shape.d)
 
 
 def gate(shape: Shape, w: Weights, block: int, h: torch.Tensor, bias: NDArray[np.float64], rule: str) -> Gating:
-    """Select experts by biased scores, and compute gates from unbiased scores, for `h [T, d]`.
+    """Select each token's experts by biased scores, and compute their gates from unbiased scores.
 
-    `shape` also has the routing options: a token may use `limited` of the `groups` of experts. The balancing rule
-    "mult" selects by `scores * (1 + bias)`, and the others by `scores + bias`.
+    `h [tokens, width]` is the router's input in the transformer block number `block`. `shape` also has the routing
+    options, such as the number of groups of experts that a token may use (`limited`). The balancing rule "mult" selects
+    by `scores * (1 + bias)`, and the others by `scores + bias`.
     """
     logits = h @ w[f"{block}.router"]
     scores = scores_of(logits, shape.score_func)
     experts, loads = selected(scores, bias, shape.top_k, shape.groups, shape.limited, multiply=rule == "mult")
     gates = gates_of(scores.gather(1, experts), shape.route_norm, shape.route_scale)
-    mean = (scores / scores.sum(dim=1, keepdim=True)).mean(dim=0)
+    mean_probability = (scores / scores.sum(dim=1, keepdim=True)).mean(dim=0)
     z_loss = logits.logsumexp(dim=1).square().mean()  # penalises large logits
-    return Gating(experts=experts, gates=gates, loads=loads, mean=mean, z=z_loss, scores=scores)
+    return Gating(experts=experts, gates=gates, loads=loads, mean=mean_probability, z=z_loss, scores=scores)
 
 
 def gates_of(scores: torch.Tensor, normalise: bool, scale: float) -> torch.Tensor:
@@ -228,11 +236,18 @@ def dense_loss(
     text: torch.Tensor,
     rule: str = "",
 ) -> tuple[torch.Tensor, NDArray[np.int64]]:
-    """Return the loss with all experts in one place, and the loads `[layers, E]`, for `text [B, S + 1]`."""
+    """Return the loss and the loads `[layers, experts]`, computed in one process without sending any tokens.
+
+    Args:
+        w: the common weights.
+        experts: the weights of all experts, by layer.
+        text: byte values, `[sequences, length + 1]`.
+        rule: the balancing rule, which decides whether the bias is added or multiplied.
+    """
     x, _ = before_experts(shape, w, block=0, x=embed(w, text[:, :-1]))
     loads = []
     for layer in range(shape.layers):
-        block = layer + 1  # block 0 is dense
+        block = layer + 1  # Block 0 has no experts.
         x, expert_inputs = before_experts(shape, w, block, x)
         gating = gate(shape, w, block, expert_inputs, bias[layer], rule)
         x = _add_experts(x, expert_inputs, gating, experts[layer])

@@ -27,14 +27,23 @@ def selected(
 def by_sorting(
     scores: torch.Tensor, bias: torch.Tensor, top_k: int, groups: int, limited: int, multiply: bool
 ) -> torch.Tensor:
-    """Return the selected experts `[T, K]`, computed by torch."""
+    """Return each token's best experts `[tokens, top_k]`, computed by torch.
+
+    Args:
+        scores: `[tokens, experts]`.
+        groups: the number of equal groups of experts.
+        limited: the number of groups that a token may use.
+        multiply: whether to rank by `scores * (1 + bias)` instead of `scores + bias`.
+    """
     biased = scores.double() * (1.0 + bias) if multiply else scores.double() + bias
     if groups > limited:
         # A group scores the sum of its two best experts, and only the `limited` best groups stay open.
         grouped = biased.view(len(biased), groups, -1)
-        totals = grouped.topk(min(2, grouped.shape[2]), dim=2).values.sum(dim=2)
-        is_closed = torch.ones_like(totals, dtype=torch.bool).scatter_(1, _largest(totals, limited), False)
-        biased = grouped.masked_fill(is_closed[..., None], -torch.inf).flatten(1)
+        group_scores = grouped.topk(min(2, grouped.shape[2]), dim=2).values.sum(dim=2)
+        is_excluded = torch.ones_like(group_scores, dtype=torch.bool).scatter_(
+            1, _largest(group_scores, limited), False
+        )
+        biased = grouped.masked_fill(is_excluded[..., None], -torch.inf).flatten(1)
     return _largest(biased, top_k)
 
 

@@ -61,30 +61,33 @@ def exact_assignment(scores: NDArray, top_k: int, rounds: int = 200) -> Assignme
         rounds: number of subgradient steps before the search for paths. More steps lead to fewer paths.
 
     Raises:
-        RunError: the bound differs from the value by more than 1e-9, because of rounding errors.
+        RunError: the total score misses the upper bound that the biases (`prices`) prove by more than 1e-9, because of
+            rounding errors.
     """
     scores64 = np.ascontiguousarray(scores, dtype=np.float64)
-    chosen, has_permit, base_load = _nearly_balanced_start(scores64, top_k, rounds)
-    optimal_biases = _balance_by_paths(scores64, chosen, has_permit, base_load)  # changes `chosen` in place
+    chosen, may_take_extra_token, base_load = _nearly_balanced_start(scores64, top_k, rounds)
+    optimal_biases = _balance_by_paths(scores64, chosen, may_take_extra_token, base_load)  # changes `chosen` in place
     optimal_biases -= optimal_biases.mean()
     value = float(scores64[chosen].sum())
     bound = _checked_upper_bound(scores64, optimal_biases, top_k, value)
     return Assignment(value, bound, prices=optimal_biases, chosen=chosen, loads=chosen.sum(axis=0))
 
 
-def _nearly_balanced_start(scores: Floats, top_k: int, rounds: int) -> tuple[NDArray[np.bool_], NDArray[np.bool_], int]:
-    """Return a nearly balanced assignment `[T, E]`, the experts that may take one extra token, and the base load.
+def _nearly_balanced_start(
+    scores: Floats, top_k: int, n_subgradient_steps: int
+) -> tuple[NDArray[np.bool_], NDArray[np.bool_], int]:
+    """Return a nearly balanced assignment `[T, E]`, the experts that may take an extra token, and the base load.
 
-    The base load is the mean load, rounded down. The most popular experts, which have the smallest biases, get the
-    tokens that remain.
+    The base load is the mean load, rounded down. The remainder of this division goes to the most popular experts, one
+    token each. These experts have the smallest biases.
     """
-    bias = _subgradient_biases(scores, top_k, rounds)
+    bias = _subgradient_biases(scores, top_k, n_subgradient_steps)
     base_load, n_extra = divmod(len(scores) * top_k, scores.shape[1])
     chosen = np.zeros(scores.shape, np.bool_)
     np.put_along_axis(chosen, select(scores, bias, top_k).experts, True, axis=1)
-    has_permit = np.zeros(scores.shape[1], np.bool_)
-    has_permit[np.argsort(bias, kind="stable")[:n_extra]] = True
-    return chosen, has_permit, base_load
+    may_take_extra_token = np.zeros(scores.shape[1], np.bool_)
+    may_take_extra_token[np.argsort(bias, kind="stable")[:n_extra]] = True
+    return chosen, may_take_extra_token, base_load
 
 
 def _checked_upper_bound(scores: Floats, biases: Floats, top_k: int, value: float) -> float:
@@ -160,19 +163,17 @@ def _add_moves_of_token(scores, chosen, i, k, cost, token):  # pragma: no cover 
 
 @njit(cache=True)
 def _edge_cost(cost, has_permit, start, end):  # pragma: no cover - compiled
-    """Return the cost of an edge in the graph along which surplus tokens move. Infinity means that there is no edge.
+    """Return the cost of an edge in the graph along which surplus tokens move. Infinity means no edge.
 
-    The nodes are the experts, and an edge between two of them costs the score that moving a token loses. If the mean
-    load is no whole number, some experts hold a permit to take one extra token. A last node, the pool, passes permits
-    on for free: an expert without one takes it by the edge to the pool, and a holder gives its own up by the edge from
-    the pool.
+    The graph has a vertex for each expert, and a last one, the pool. If the mean load is no whole number, some experts
+    hold a permit to take one extra token. The pool passes these permits from one expert to another.
     """
     pool = len(has_permit)
     if start == pool:
-        return 0.0 if has_permit[end] else np.inf
+        return 0.0 if has_permit[end] else np.inf  # The expert gives up its permit, and so gets a surplus token.
     if end == pool:
-        return np.inf if has_permit[start] else 0.0
-    return cost[start, end]
+        return np.inf if has_permit[start] else 0.0  # The expert takes a permit, and so keeps its surplus token.
+    return cost[start, end]  # the score that is lost by moving a token between two experts
 
 
 @njit(cache=True)
@@ -198,19 +199,19 @@ def _relax_edges(cost, has_permit, distance, before):  # pragma: no cover - comp
 
 
 @njit(cache=True)
-def _write_shortest_paths(cost, has_permit, sources, distance, before):  # pragma: no cover - compiled
-    """Write the shortest distance of each node from the sources, and its predecessor or -1, by Bellman and Ford.
+def _write_shortest_paths(cost, has_permit, sources, distance, predecessor):  # pragma: no cover - compiled
+    """Write each node's shortest distance from the sources, and its predecessor or -1 (Bellman-Ford).
 
-    The graph has a node for each expert, and one more. `cost` and `has_permit [experts]` determine its edges, see
-    `_edge_cost`.
+    The graph has a node for each expert, and `cost` is the score that is lost by moving a token between two of them.
+    `has_permit` marks the experts that may take one extra token. A last node passes these permits between experts.
     """
     for node in range(len(distance)):
         distance[node] = 0.0 if sources[node] else np.inf
-        before[node] = -1
+        predecessor[node] = -1
     # Without negative cycles, one sweep for each expert suffices. Rounding errors can cause such cycles, so the loop
     # gives up after about twice as many.
     for _ in range(2 * len(has_permit) + 1):
-        if not _relax_edges(cost, has_permit, distance, before):
+        if not _relax_edges(cost, has_permit, distance, predecessor):
             break
 
 
@@ -273,37 +274,39 @@ def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cove
         path = _path_to(_nearest_underloaded(excess, distance), predecessor)
         moves = _move_along(path, chosen, has_permit, loads, cheapest_token)
         _update_cheapest_moves(scores, chosen, moves, cost, cheapest_token)
-    # The distances from all nodes are biases at which no move gains anything.
+    # Shortest distances satisfy `distance[b] <= distance[a] + cost[a, b]`. With them as biases, no token gains by
+    # moving from expert a to b, which proves the assignment optimal.
     all_nodes = np.ones(experts + 1, np.bool_)
     _write_shortest_paths(cost, has_permit, all_nodes, distance, predecessor)
     return distance[:experts].copy()
 
 
 @njit(cache=True)
-def _move_along(path, chosen, has_permit, loads, token):  # pragma: no cover - compiled
-    """Move the cheapest token along each edge of a path. Return the moves as rows (token, old expert, new expert).
+def _move_along(path, chosen, has_permit, loads, cheapest_token):  # pragma: no cover - compiled
+    """Move the cheapest token along each edge of a path. Return the moves as rows (token, old and new expert).
 
-    `token[a, b]` is the cheapest token to move from expert a to b. `has_permit` marks the experts that may have one
-    token more than the others. The last node, the pool, lends these extra places, so its edges move no token.
+    The assignment `chosen`, the `loads` and `has_permit` are updated in place. A permit lets an expert take one extra
+    token. An edge to or from the last node, the pool, moves a permit instead of a token. `cheapest_token[a, b]` is the
+    token to move from expert a to b.
     """
     pool = len(has_permit)
     moves = np.empty((len(path), 3), np.int64)
     n_moves = 0
     for edge in range(len(path)):
-        old, new = path[edge]
-        if new == pool:
-            has_permit[old] = True  # the expert borrows a place
-        elif old == pool:
-            has_permit[new] = False  # the expert returns its place
+        old_expert, new_expert = path[edge]
+        if new_expert == pool:
+            has_permit[old_expert] = True
+        elif old_expert == pool:
+            has_permit[new_expert] = False
         else:
-            mover = token[old, new]
-            chosen[mover, old] = False
-            chosen[mover, new] = True
-            loads[old] -= 1
-            loads[new] += 1
+            mover = cheapest_token[old_expert, new_expert]
+            chosen[mover, old_expert] = False
+            chosen[mover, new_expert] = True
+            loads[old_expert] -= 1
+            loads[new_expert] += 1
             moves[n_moves, 0] = mover
-            moves[n_moves, 1] = old
-            moves[n_moves, 2] = new
+            moves[n_moves, 1] = old_expert
+            moves[n_moves, 2] = new_expert
             n_moves += 1
     return moves[:n_moves]
 
@@ -319,7 +322,8 @@ def _update_cheapest_moves(scores, chosen, transfers, cost, cheapest_token):  # 
         cheapest_token: at `[a, b]`, that token.
     """
     n_experts = scores.shape[1]
-    # The cheapest moves of a stale expert must be computed again from all its tokens.
+    # An expert is stale if its row of the tables may name a move that has become impossible: it has lost a token, or
+    # the target of a move has got that token already. Such rows are recomputed at the end, and the others are patched.
     is_stale = np.zeros(n_experts, np.bool_)
     for index in range(len(transfers)):
         token, old_expert, new_expert = transfers[index]

@@ -160,8 +160,9 @@ class RouterReplay(Balancing, SyncAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the theoretical values for this problem: the target load, the imbalance from sampling, and so on.
 
-        The texts are for the user. In them, each of T tokens selects K of E experts, p* is the best fixed bias, and
-        kappa_E is the expected maximum of E standard normals. MaxVio is `max load / target load - 1`.
+        The texts are for the user. Each of T tokens selects K of E experts, so the target load is `L = K T / E`. MaxVio
+        is `max load / L - 1`. At the best fixed bias p*, its mean is `kappa_E * sqrt(((1 - K/E) / L) * (E / (E - 1)))`,
+        where kappa_E is the expected maximum of E standard normals.
         """
         problem = self._problem
         floor = theory.sampling_floor(problem.tokens, problem.experts, problem.top_k)
@@ -171,7 +172,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         ]
         if self._is_curvature_known:
             constants += self._curvature_constants()
-            growth = self._regret_growth
+            growth = self._regret_growth  # the law by which the regret grows with the number of steps
             if growth is not None:
                 constants.append(self._regret_constant(growth))
         return tuple(constants)
@@ -190,8 +191,9 @@ class RouterReplay(Balancing, SyncAlgorithm):
     def _curvature_constants(self) -> list[Constant]:
         """Return the extreme curvatures of the dual function, the stable rate, and the range of the optimal biases.
 
-        The curvature is the Laplacian matrix of how often two experts tie for a token's last place. In the texts for
-        the user, u is `bias_update_rate`, and `sign` is the rule that takes steps of this fixed size.
+        The curvature measures how fast tokens switch experts when the biases change. In the texts for the user, u is
+        `bias_update_rate`. The rule `prop` takes steps of u times the load error, and oscillates above `prop_limit`.
+        The rule `sign` takes steps of exactly u.
         """
         bias_and_curvature_by_layer = self._problem.bias_and_curvatures
         smallest = min(curvature.smallest for _, curvature in bias_and_curvature_by_layer)
@@ -225,7 +227,11 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return []
 
     def _missing_optimum_notes(self) -> list[str]:
-        """Return a note if the exact optimum is left out as too slow. The setting `oracle: each` would force it."""
+        """Return a note if the exact optimum is left out as too slow.
+
+        It is slow under group limits, or if every step has new scores and needs its own solution. With the option
+        `oracle: each`, the user can still request it.
+        """
         if self.oracle != "auto" or self._has_optimum:
             return []
         problem = self._problem
@@ -258,11 +264,11 @@ class RouterReplay(Balancing, SyncAlgorithm):
         """
         problem = self._problem
         updates_every_step = self.bias_update_interval == 1 and self.bias_freeze_step is None
-        if not problem.iid or not updates_every_step or self.bias_delay or self.bias_cap is not None:
+        theory_applies = problem.iid and updates_every_step and self.bias_delay == 0 and self.bias_cap is None
+        if not theory_applies:
             return None
-        _optimal_bias, curvature = problem.bias_and_curvatures[
-            0
-        ]  # i.i.d. layers are alike, so only the first has an estimate
+        # i.i.d. layers are alike, so only the first has an estimate.
+        _optimal_bias, curvature = problem.bias_and_curvatures[0]
         return theory.predicted_regret(
             self.bias_rule,
             self.bias_schedule,
@@ -285,9 +291,10 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return await self._route(self._problem.batch(k + 1, rng.shared("router scores")), bias, velocity, s, f)
 
     def local_model(self, s: ReplayState, f: Oracle) -> torch.Tensor:
-        """Return one vector for each host, from whose mean over the hosts the metrics are computed.
+        """Return each host's measurements as one vector. The engine averages these vectors for the metrics.
 
-        The engine calls this hook to get models. This algorithm has none, and reports its measurements instead.
+        The engine calls this hook to get models, but this algorithm has none. A vector has the biases of all hosts, the
+        loads, the totals over tokens, and the optimum. `View` unpacks it in this order.
         """
         n_local_hosts = len(s.bias)
         # Each host fills only its own place, so that the mean over hosts still contains every host's biases.
@@ -303,7 +310,8 @@ class RouterReplay(Balancing, SyncAlgorithm):
     def metrics(self, setting: Setting) -> dict[str, Callable[[torch.Tensor], float]]:
         """Return all metrics that have a meaning for this rule and these scores."""
         problem = self._problem
-        names = list(theory.load_metrics(np.ones((1, problem.experts)), hosts=1))
+        dummy_loads = np.ones((1, problem.experts))  # Only the names of the load metrics are needed.
+        names = list(theory.load_metrics(dummy_loads, hosts=1))
         names += [name for name, applies in self._whether_metrics_apply().items() if applies]
         names += theory.names_by_expert(problem.layers, problem.experts)
         return {name: partial(self._metric, name) for name in names}
@@ -312,7 +320,8 @@ class RouterReplay(Balancing, SyncAlgorithm):
         """Map each metric other than the load metrics to whether it applies, in the order of the result's columns."""
         problem = self._problem
         repeats_one_batch = problem.stationary
-        has_new_batches_of_one_distribution = not repeats_one_batch and not problem.moving
+        distribution_changes = problem.moving
+        has_new_batches_of_one_distribution = not repeats_one_batch and not distribution_changes
         # The dual function only describes a selection by `scores + bias`, with the same bias on all hosts.
         dual_applies = self._selects_by_common_added_bias
         # These rules keep their bias between steps (`none` never changes it), so it can be tried on other tokens.
@@ -325,12 +334,12 @@ class RouterReplay(Balancing, SyncAlgorithm):
             "penalty": dual_applies and repeats_one_batch,
             "bias_spread": True,
             "bias_range": True,
-            "maxvio_floor": not repeats_one_batch,
+            "maxvio_floor": not repeats_one_batch,  # the imbalance that random sampling alone causes
             "dropped": self.capacity_factor is not None,
             "gate": True,
             "aux": self.bias_rule == "aux_loss",
             "regret": self.regret,
-            "maxvio_global": keeps_one_global_bias and has_new_batches_of_one_distribution,
+            "maxvio_global": keeps_one_global_bias and has_new_batches_of_one_distribution,  # on held-out tokens
         }
 
     def _metric(self, name: str, mean: torch.Tensor) -> float:
@@ -365,7 +374,11 @@ class RouterReplay(Balancing, SyncAlgorithm):
         return s.best_fixed
 
     async def _next_biases(self, s: ReplayState, step: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the biases and their momentum (velocity) after a step, according to the balancing rule."""
+        """Return the biases and their momentum (velocity) after a step, according to the balancing rule.
+
+        For two rules, the hosts have computed a proposal: the gradient of the auxiliary loss, or the bias that would
+        have balanced the last batch (quantile balancing). All other rules use the loads, or keep the biases.
+        """
         if self.bias_rule == "aux_loss":
             gradient = await self._synchronised_proposal(s)
             return s.bias - self.rate(step) * gradient, s.velocity
@@ -406,6 +419,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         load_history = self._load_history(last, loads_by_host, global_loads)
         if last is not None:
             self._add_terms_of_last_step(totals, last, bias)
+        # Without an optimum, 0 is only a placeholder. The metrics that need it are then left out.
         best_balanced_score = problem.optimum_of(batch) if self._has_optimum else 0.0
         return ReplayState(
             bias=bias,
@@ -435,8 +449,9 @@ class RouterReplay(Balancing, SyncAlgorithm):
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Route each host's tokens. Return the loads, the proposals for the next update, and the totals over tokens.
 
-        Loads and proposals have the shape `[rows, layers, E]`. The totals are named in `SUM_NAMES`, and have the shape
-        `[rows, SUM_NAMES, layers]`.
+        Loads and proposals are `[rows, layers, E]`. The totals are `[rows, SUM_NAMES, layers]`, with 0 for those that
+        do not apply. `last` is the previous step's state, or None at the start. It is needed for the total "benefit":
+        the biased score that tokens gain by switching experts after the update of the bias.
         """
         problem: RouterScores = self._problem
         best_fixed_bias = self._best

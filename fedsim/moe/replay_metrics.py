@@ -39,12 +39,15 @@ class View:
         self.optimum = float(mean[-1])
 
     def metric(self, name: str, multiply: bool = False) -> float:
-        """Return one metric by its name. `multiply` says whether tokens select by `scores * (1 + bias)`.
+        """Return one metric by its name.
 
-        - score_ratio: the score that remains after dropping tokens, divided by the optimum.
-        - lagrangian, gap: the Lagrangian at the current bias, and the dual value minus the optimum.
-        - maxvio_global: `max load / mean load - 1` if held-out tokens are routed with the current bias.
-        - maxvio_floor: the mean of that imbalance which random sampling alone causes in a batch.
+        - score_ratio: the total score after dropping tokens, divided by the best total with balanced loads (the optimum).
+        - lagrangian: the total biased score, minus the target load times the sum of the biases.
+        - gap: the upper bound of the total score that the current bias proves, minus the optimum.
+        - maxvio_global: `max load / mean load - 1` on held-out tokens. With `multiply`, they select by `scores * (1 + bias)`.
+        - maxvio_floor: the expected `max load / mean load - 1` from random sampling alone.
+
+        Any other name is a total over tokens, or a statistic of the loads or biases.
         """
         if name in self.sums:
             return self._metric_of_sum(name)

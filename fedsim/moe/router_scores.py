@@ -93,14 +93,17 @@ class Batch:
     """
 
     def __init__(self, logits: NDArray | None, scores: NDArray, hosts: list[NDArray[np.int64] | slice]) -> None:
-        """Store a batch. `hosts` has the token indices of each host, as an array or a slice.
+        """Store a batch.
 
-        `optimum` caches the largest total score under balanced loads, once `optimum_of` has computed it.
+        Args:
+            logits: the router's raw outputs `[layers, tokens, experts]`, or None if only scores were recorded.
+            scores: the logits after the score function, such as a sigmoid, in the same shape.
+            hosts: the token indices of each host, as an array or a slice.
         """
         self.logits = logits
         self.scores = scores
         self.hosts = hosts
-        self.optimum: float | None = None
+        self.optimum: float | None = None  # caches the largest total score under balanced loads
 
 
 class RouterScores(Problem):
@@ -110,10 +113,7 @@ class RouterScores(Problem):
     has_gradient = False
 
     def __init__(self, p: RouterScoresParameters, n: int, seed: int, base: Path) -> None:
-        """Load the recorded scores if there is a file, and check the sizes.
-
-        `records` is the number of tokens of each host, because tokens are this problem's records.
-        """
+        """Load the recorded scores if there is a file, and check the sizes."""
         self.p = p
         self.n = n
         self._seed = seed
@@ -125,7 +125,7 @@ class RouterScores(Problem):
         self.groups = p.num_expert_groups
         self.groups_per_token = self.groups if p.num_limited_groups is None else p.num_limited_groups
         refuse_impossible(self.experts, self.top_k, self.groups, self.groups_per_token)
-        self.records = self._tokens_per_host()
+        self.records = self._tokens_per_host()  # Tokens are this problem's records.
         self._last: tuple[Any, Batch] | None = None  # (cache key, batch) of the last call of `batch`
 
     def _tokens_per_host(self) -> NDArray[np.int64]:
@@ -144,17 +144,24 @@ class RouterScores(Problem):
 
     def _sizes(self) -> tuple[int, int, int, int]:
         """Return the numbers of steps, layers, tokens and experts. If there is a file, they are those of the file."""
-        p = self.p
-        declared = {"layers": p.layers, "tokens": p.tokens, "moe_num_experts": p.moe_num_experts}
+        options = self.p
         if self._recording is None:
-            return 1, p.layers or 1, p.tokens or 512, p.moe_num_experts or 8
-        for (name, value), in_file in zip(declared.items(), self._recording.shape[1:], strict=True):
-            if value not in (None, in_file):
+            steps = 1
+            layers = options.layers or 1
+            tokens = options.tokens or 512
+            experts = options.moe_num_experts or 8
+            return steps, layers, tokens, experts
+
+        shape = self._recording.shape
+        steps, layers, tokens, experts = shape
+        sizes_in_file = {"layers": layers, "tokens": tokens, "moe_num_experts": experts}
+        for name, in_file in sizes_in_file.items():
+            declared = getattr(options, name)
+            if declared not in (None, in_file):
                 raise InputError(
-                    f"problem.{name}: got {value}, but {p.file} has {in_file}: [steps, layers, tokens, experts] ="
-                    f" {list(self._recording.shape)}. Remove {name}"
+                    f"problem.{name}: got {declared}, but {options.file} has {in_file}: [steps, layers, tokens, experts] ="
+                    f" {list(shape)}. Remove {name}"
                 )
-        steps, layers, tokens, experts = self._recording.shape
         return steps, layers, tokens, experts
 
     @property
@@ -223,14 +230,18 @@ class RouterScores(Problem):
         return batch.optimum
 
     def sample(self, tokens: int) -> NDArray:
-        """Return scores `[layers, T, E]` of about `tokens` tokens from the stream's distribution."""
+        """Return representative scores `[layers, T, E]` of about `tokens` tokens.
+
+        They come from a recording of several steps, from the one batch that all steps repeat, or from new random
+        batches. A recording of a single step counts as a repeated batch.
+        """
         is_recording_of_several_steps = self.steps > 1
         if is_recording_of_several_steps:
             return self._sample_of_recording(tokens)
         if self.stationary:
             # All steps use one batch. It is the whole distribution, whatever number of tokens is asked for.
             return self.batch(0, generator(self._seed, "router scores")).scores
-        # Fresh batches give other tokens than the simulation's. A changing distribution is sampled over a period.
+
         return self._sample_of_random_stream(tokens)
 
     def _sample_of_recording(self, tokens: int) -> NDArray:
@@ -246,9 +257,11 @@ class RouterScores(Problem):
         """
         options = self.p
         n_batches = self._n_batches_for_sample(n_wanted)
+        # New noise gives other tokens than the simulation's. With the generator None, all batches have the same noise.
         has_new_noise = options.fresh
         rngs = generators(self._seed, "router sample", range(n_batches)) if has_new_noise else [None] * n_batches
-        batches = [self._draw_logits(step=k * options.period // n_batches, rng=rng) for k, rng in enumerate(rngs)]
+        evenly_spaced_steps = [k * options.period // n_batches for k in range(n_batches)]
+        batches = [self._draw_logits(step, rng) for step, rng in zip(evenly_spaced_steps, rngs, strict=True)]
         tokens_per_batch = math.ceil(n_wanted / n_batches)
         logits = np.concatenate([batch[:, :tokens_per_batch] for batch in batches], axis=1)
         return to_scores(logits, options.score_func)
@@ -286,16 +299,17 @@ class RouterScores(Problem):
 
     @cached_property
     def bias_and_curvatures(self) -> list[tuple[NDArray[np.float64], Curvature]]:
-        """For each layer, the pair of the optimal bias `[E]` and the curvature of the dual function at this bias.
+        """Pairs of the optimal bias `[E]` and the curvature of the dual function at this bias.
 
+        A recording has one pair for each layer. Random layers all have the same distribution, and share a single pair.
         The list is empty if there is no estimate: every token uses all experts, there are fewer than 40 tokens per
         expert, or all scores are equal.
         """
         from fedsim.moe.oracle import exact_prices
         from fedsim.moe.theory import curvature
 
-        # Random layers all have the same distribution, so only the first one gets an entry.
-        scores_by_layer = self.held_out[:1] if self._recording is None else self.held_out
+        has_random_layers = self._recording is None
+        scores_by_layer = self.held_out[:1] if has_random_layers else self.held_out
         n_tokens = scores_by_layer.shape[1]
         if self.top_k == self.experts or n_tokens < 40 * self.experts:
             return []
@@ -314,15 +328,18 @@ class RouterScores(Problem):
         raise Unsupported("problem 'router_scores' has no loss. Algorithm router_replay records maxvio and gap")
 
     def facts(self) -> dict[str, Any]:
-        """Return the sizes, the source (with the hash of a file), and the lower bound of maxvio for random samples."""
+        """Return the sizes, the source of the scores (with a file's hash), and the imbalance from random sampling.
+
+        That imbalance, `maxvio_floor`, is the expected `max load / mean load - 1` at the best fixed bias.
+        """
         from fedsim.moe.theory import sampling_floor
 
         floor = sampling_floor(self.tokens, self.experts, self.top_k)
-        names = {"tokens": self.tokens, "experts": self.experts, "top_k": self.top_k, "layers": self.layers}
+        sizes = {"tokens": self.tokens, "experts": self.experts, "top_k": self.top_k, "layers": self.layers}
         source: dict[str, Any] = {"source": self.p.file or self.p.workload}
         if self.p.file is not None:
             source["sha256"] = hashlib.sha256((self._base / self.p.file).read_bytes()).hexdigest()
-        return {**names, **source, "maxvio_floor": floor}
+        return {**sizes, **source, "maxvio_floor": floor}
 
     def _make_batch(self, step: int, noise_rng: np.random.Generator | None) -> Batch:
         """Return the batch of a step: from the recording, which repeats, or from random logits.

@@ -84,6 +84,7 @@ def refuse_contradictions(rule: Balancing) -> None:
     """
     if rule.momentum and rule.bias_rule != "tanh":
         raise InputError(f"algorithm.momentum: got {rule.momentum}, but only bias_rule tanh has momentum")
+    # `ema` is the old bias's weight in a moving average, which only quantile balancing (qb) uses.
     if rule.ema and rule.bias_rule != "qb":
         raise InputError(f"algorithm.ema: got {rule.ema}, but only bias_rule qb averages its biases")
     if rule.bias_delay and rule.bias_rule not in LOAD_BASED_RULES:
@@ -131,11 +132,12 @@ def updated(
 
 
 def _load_error(loads: torch.Tensor, top_k: int, unit: str) -> torch.Tensor:
-    """Return the mean load minus each expert's load, `[..., E]`, in the unit `relative`, `fraction` or `tokens`."""
-    experts = loads.shape[-1]
-    target = loads.sum(dim=-1, keepdim=True) / experts
-    sizes = {"relative": target, "fraction": target * (experts / top_k), "tokens": torch.ones_like(target)}
-    return (target - loads) / sizes[unit]
+    """Return the mean load minus each expert's load, `[..., E]`, in the given unit."""
+    n_experts = loads.shape[-1]
+    mean_load = loads.sum(dim=-1, keepdim=True) / n_experts
+    n_tokens = mean_load * (n_experts / top_k)  # Each token counts for `top_k` experts.
+    divisor_by_unit = {"relative": mean_load, "fraction": n_tokens, "tokens": torch.ones_like(mean_load)}
+    return (mean_load - loads) / divisor_by_unit[unit]
 
 
 def _after_step(rule: Balancing, bias: torch.Tensor, step: torch.Tensor) -> torch.Tensor:
@@ -188,20 +190,22 @@ def integer_programme_bias(scores: NDArray, top_k: int, rounds: int) -> NDArray[
 
 
 def sinkhorn_bias(scores: NDArray, rounds: int, tolerance: float = 1e-4) -> NDArray[np.float64]:
-    """Return `ln d1`, so that top-K of `ln C + ln d1` equals top-K of Sinkhorn's `d1 C d0`, with `C = exp(scores)`.
+    """Return a bias for each expert that balances `scores [tokens, experts]` by Sinkhorn's iteration.
 
-    The iteration is `d0 = (1/T) / (C d1)`, `d1 = (1/E) / (C' d0)`. It stops when the mean change of d1 is below
-    `tolerance` (S-BASE, Megatron-LM).
+    The iteration scales the rows and the columns of `exp(scores)` in turn, until each has an equal share of the total.
+    The bias is the logarithm of the columns' scales, so `scores + bias` ranks the experts as the scaled matrix does.
+    It stops early when the mean change of these scales is below `tolerance` (S-BASE, Megatron-LM).
     """
-    C = np.exp(scores)
-    d1 = np.ones(C.shape[1])
+    weights = np.exp(scores)
+    n_tokens, n_experts = weights.shape
+    expert_scales = np.ones(n_experts)
     for _ in range(rounds):
-        before = d1
-        d0 = (1 / len(C)) / (C @ d1)
-        d1 = (1 / C.shape[1]) / (d0 @ C)
-        if np.abs(d1 - before).mean() < tolerance:
+        previous_scales = expert_scales
+        token_scales = (1 / n_tokens) / (weights @ expert_scales)
+        expert_scales = (1 / n_experts) / (token_scales @ weights)
+        if np.abs(expert_scales - previous_scales).mean() < tolerance:
             break
-    return np.log(d1)
+    return np.log(expert_scales)
 
 
 def expert_choice(scores: NDArray, top_k: int) -> NDArray[np.bool_]:
@@ -217,11 +221,11 @@ def expert_choice(scores: NDArray, top_k: int) -> NDArray[np.bool_]:
 
 
 def forced_assignment(tokens: int, first: int, experts: int, top_k: int, hosts: int = 1) -> NDArray[np.int64]:
-    """Return experts `[tokens, K]` with equal loads per expert and per host, independent of the scores.
+    """Assign experts to tokens in a fixed cycle, whatever the scores. Return their numbers, `[tokens, top_k]`.
 
-    A slot is one of a token's K choices. The slots take the experts in a fixed cycle. If the number of slots is not
-    divisible, loads differ by at most 1 per expert and per host. `first` is the number of the first token in the global
-    batch, so that each host continues the assignment of the host before it.
+    `tokens`, `experts` and `hosts` are counts. A slot is one of a token's choices. If the experts do not divide the
+    slots evenly, loads differ by at most 1 per expert and per host. `first` is the index of the first token in the
+    global batch, so that each host continues the cycle of the host before it.
     """
     expert_cycle = np.arange(experts)
     # If all hosts have equally many experts, the cycle visits the first expert of every host, then the second, and so

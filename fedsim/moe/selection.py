@@ -36,7 +36,9 @@ class Selected(NamedTuple):
 def select(
     scores: NDArray, bias: Floats, top_k: int, groups: int = 1, limited: int = 1, multiply: bool = False
 ) -> Selected:
-    """Return the K experts of every token with the largest `scores + bias`.
+    """Select for every token the K experts with the largest `scores + bias`.
+
+    The result also has each expert's load, and the total of the selected scores without and with the biases.
 
     Args:
         scores: `[T, E]`, float32 or float64.
@@ -48,12 +50,15 @@ def select(
     """
     experts = np.empty((len(scores), top_k), np.int64)
     loads = np.zeros(scores.shape[1], np.int64)
-    work = np.ascontiguousarray(scores)
+    contiguous_scores = np.ascontiguousarray(scores)
+    # Both kernels fill `experts` and `loads` in place.
     if groups > limited:
-        score, biased = _select_in_groups(work, bias, groups, limited, multiply, experts, loads)
+        total_score, total_biased = _select_in_groups(
+            contiguous_scores, bias, groups, limited, multiply, experts, loads
+        )
     else:
-        score, biased = _select_from_all(work, bias, multiply, experts, loads)
-    return Selected(experts, loads, float(score), float(biased))
+        total_score, total_biased = _select_from_all(contiguous_scores, bias, multiply, experts, loads)
+    return Selected(experts, loads, float(total_score), float(total_biased))
 
 
 def refuse_impossible(experts: int, top_k: int, groups: int = 1, limited: int = 1) -> None:
@@ -76,15 +81,19 @@ def refuse_impossible(experts: int, top_k: int, groups: int = 1, limited: int = 
 
 
 @njit(inline="always")
-def _insert(value, expert, best, chosen, count, top_k):  # pragma: no cover - compiled
-    """Insert (value, expert) into the `count` best, in descending order. Equal values keep their order."""
-    place = min(count, top_k - 1)
-    while place > 0 and best[place - 1] < value:
-        best[place] = best[place - 1]
-        chosen[place] = chosen[place - 1]
+def _insert(value, expert, best_values, best_experts, n_filled, top_k):  # pragma: no cover - compiled
+    """Insert a value and its expert into two parallel arrays, which hold `n_filled` values in descending order.
+
+    If the arrays are full, their last entry is lost, so the value must be larger than that entry. Equal values keep
+    their order.
+    """
+    place = min(n_filled, top_k - 1)
+    while place > 0 and best_values[place - 1] < value:
+        best_values[place] = best_values[place - 1]
+        best_experts[place] = best_experts[place - 1]
         place -= 1
-    best[place] = value
-    chosen[place] = expert
+    best_values[place] = value
+    best_experts[place] = expert
 
 
 @njit(inline="always")
@@ -98,34 +107,39 @@ def _write_biased(scores, token, bias, multiply, row):  # pragma: no cover - com
 
 
 @njit(inline="always")
-def _write_top_k(row, best, chosen):  # pragma: no cover - compiled
-    """Write the K largest values of the row to `best [K]` in descending order, and their places to `chosen [K]`."""
-    top_k = len(best)
-    for e in range(top_k):
-        _insert(row[e], e, best, chosen, e, top_k)
-    least = best[top_k - 1]
-    for e in range(top_k, len(row)):
-        if row[e] > least:
-            _insert(row[e], e, best, chosen, top_k, top_k)
-            least = best[top_k - 1]
+def _write_top_k(row, best_values, best_experts):  # pragma: no cover - compiled
+    """Write the row's K largest values to `best_values` in descending order, and their places to `best_experts`."""
+    top_k = len(best_values)
+    # The last two arguments of `_insert` are the number of filled entries, and the capacity.
+    for expert in range(top_k):  # The first K experts fill the arrays, so `expert` entries are filled already.
+        _insert(row[expert], expert, best_values, best_experts, expert, top_k)
+    least = best_values[top_k - 1]
+    for expert in range(top_k, len(row)):
+        if row[expert] > least:
+            _insert(row[expert], expert, best_values, best_experts, top_k, top_k)
+            least = best_values[top_k - 1]
 
 
 @njit(cache=True)
 def _select_from_all(scores, bias, multiply, experts, loads):  # pragma: no cover - compiled
-    """Write the K best experts of each token and count their loads. Return their total score, also with biases."""
-    score = 0.0
-    biased = 0.0
-    best = np.empty(experts.shape[1])
-    row = np.empty(scores.shape[1])
+    """Select each token's K best experts. Return their total score without the biases, and with them.
+
+    The outputs are `experts [tokens, K]`, and `loads [experts]`, which must start at 0. Experts are ranked by `scores +
+    bias`, or with `multiply` by `scores * (1 + bias)`.
+    """
+    total_score = 0.0
+    total_biased = 0.0
+    top_values = np.empty(experts.shape[1])
+    biased_row = np.empty(scores.shape[1])
     for token in range(len(scores)):
         chosen = experts[token]
-        _write_biased(scores, token, bias, multiply, row)
-        _write_top_k(row, best, chosen)
-        for slot in range(len(best)):
+        _write_biased(scores, token, bias, multiply, biased_row)
+        _write_top_k(biased_row, top_values, chosen)
+        for slot in range(len(top_values)):
             loads[chosen[slot]] += 1
-            score += scores[token, chosen[slot]]
-            biased += best[slot]
-    return score, biased
+            total_score += scores[token, chosen[slot]]
+            total_biased += top_values[slot]
+    return total_score, total_biased
 
 
 @njit(inline="always")
@@ -146,36 +160,42 @@ def _write_best_groups(row, width, group_scores, best_groups):  # pragma: no cov
 
 
 @njit(inline="always")
-def _write_top_k_of_groups(row, width, groups, best, chosen):  # pragma: no cover - compiled
-    """Write the K largest values in these groups of `width` experts to `best [K]`, and their places to `chosen`."""
-    top_k = len(best)
+def _write_top_k_of_groups(biased_scores, group_size, groups, best_values, best_experts):  # pragma: no cover - compiled
+    """Find one token's K best experts within the given groups of consecutive experts.
+
+    `best_values [K]` gets their scores in descending order, so its last entry is the one to beat. `best_experts [K]`
+    gets their numbers.
+    """
+    top_k = len(best_values)
     n_chosen = 0
     for group in np.sort(groups):  # of equal values, the expert with the lower number wins
-        for e in range(group * width, (group + 1) * width):
-            if n_chosen < top_k or row[e] > best[top_k - 1]:
-                _insert(row[e], e, best, chosen, n_chosen, top_k)
+        for expert in range(group * group_size, (group + 1) * group_size):
+            if n_chosen < top_k or biased_scores[expert] > best_values[top_k - 1]:
+                _insert(biased_scores[expert], expert, best_values, best_experts, n_chosen, top_k)
                 n_chosen = min(n_chosen + 1, top_k)
 
 
 @njit(cache=True)
-def _select_in_groups(scores, bias, groups, limited, multiply, experts, loads):  # pragma: no cover - compiled
-    """Write each token's K best experts in its `limited` best groups to `experts`, and count their `loads`.
+def _select_in_groups(
+    scores, bias, n_groups, groups_per_token, multiply, experts, loads
+):  # pragma: no cover - compiled
+    """Select each token's K best experts in its best groups. Return their total score without and with biases.
 
-    Return the sum of the selected scores, without and with biases. The `_write_*` functions fill their last arguments,
-    which are buffers that all tokens reuse.
+    The outputs are `experts [tokens, K]`, and `loads [experts]`, which must start at 0. Experts are ranked by `scores +
+    bias`, or with `multiply` by `scores * (1 + bias)`. The `_write_*` functions fill their last arguments.
     """
     total_score = 0.0
     total_biased = 0.0
-    group_size = scores.shape[1] // groups
+    group_size = scores.shape[1] // n_groups
     top_values = np.empty(experts.shape[1])
     biased_row = np.empty(scores.shape[1])
-    group_scores = np.empty(limited)
-    open_groups = np.empty(limited, np.int64)
+    group_scores = np.empty(groups_per_token)
+    selected_groups = np.empty(groups_per_token, np.int64)
     for token in range(len(scores)):
         chosen = experts[token]
         _write_biased(scores, token, bias, multiply, biased_row)
-        _write_best_groups(biased_row, group_size, group_scores, open_groups)
-        _write_top_k_of_groups(biased_row, group_size, open_groups, top_values, chosen)
+        _write_best_groups(biased_row, group_size, group_scores, selected_groups)
+        _write_top_k_of_groups(biased_row, group_size, selected_groups, top_values, chosen)
         for slot in range(len(top_values)):
             loads[chosen[slot]] += 1
             total_score += scores[token, chosen[slot]]

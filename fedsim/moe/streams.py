@@ -163,14 +163,17 @@ def _expert_columns(table: Any, file: Path) -> list[str]:
     return names
 
 
-def _steps_layers_and_tokens(step: NDArray, layer: NDArray, file: Path) -> tuple[int, int, int]:
-    """Return these three numbers from two columns. Every layer of every step must have equally many tokens."""
-    pairs, tokens = np.unique(np.stack([step, layer], axis=1), axis=0, return_counts=True)
-    steps = len(np.unique(step))
-    layers = len(np.unique(layer))
-    if len(set(tokens)) > 1 or len(pairs) != steps * layers:
+def _steps_layers_and_tokens(step_column: NDArray, layer_column: NDArray, file: Path) -> tuple[int, int, int]:
+    """Count the steps, the layers, and the tokens per layer and step, in a table with one row for each token.
+
+    Raise an InputError unless every layer of every step has equally many tokens.
+    """
+    pairs, tokens_by_pair = np.unique(np.stack([step_column, layer_column], axis=1), axis=0, return_counts=True)
+    n_steps = len(np.unique(step_column))
+    n_layers = len(np.unique(layer_column))
+    if len(set(tokens_by_pair)) > 1 or len(pairs) != n_steps * n_layers:
         raise InputError(
-            f"problem.file: {file}: has {len(pairs)} pairs (step, layer) with {sorted(set(tokens.tolist()))} tokens."
-            f" Give all {steps} x {layers} pairs, each with the same number of tokens"
+            f"problem.file: {file}: has {len(pairs)} pairs (step, layer) with {sorted(set(tokens_by_pair.tolist()))} tokens."
+            f" Give all {n_steps} x {n_layers} pairs, each with the same number of tokens"
         )
-    return steps, layers, int(tokens[0])
+    return n_steps, n_layers, int(tokens_by_pair[0])

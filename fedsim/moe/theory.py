@@ -29,26 +29,31 @@ NEWTON_STEPS = 8
 
 
 def load_metrics(loads: Floats, hosts: int) -> dict[str, float]:
-    """Return the metrics of loads `[layers, E]`, averaged over the layers.
+    """Return metrics of the loads `[layers, E]`. All are 0 if a layer has routed no token yet.
 
-    `maxvio` is the largest load divided by the mean load, minus 1. `host_maxvio` is the same for the loads of whole
-    hosts, which determine the time of a step. `dead` is the number of experts without a token in all layers together.
-    If a layer has routed no token yet, all metrics are 0.
+    `dead` counts the experts without a token, added up over the layers. The other metrics use each load divided by its
+    layer's mean load, and are averaged over the layers:
+
+    - maxvio: the largest relative load, minus 1.
+    - host_maxvio: the same for whole hosts, whose loads determine the time of a step.
+    - min_load: the smallest relative load.
+    - overload: the mean excess of the relative loads over 1.
+    - load_cv: their standard deviation.
     """
-    target = loads.mean(axis=1, keepdims=True)
-    if not (target > 0).all():
+    mean_load = loads.mean(axis=1, keepdims=True)
+    if not (mean_load > 0).all():
         return {"maxvio": 0.0, "min_load": 0.0, "overload": 0.0, "load_cv": 0.0, "host_maxvio": 0.0, "dead": 0.0}
-    relative = loads / target
+    relative = loads / mean_load
     # Each host has a range of consecutive experts, whose loads are added up.
     first_experts = first_experts_of_hosts(loads.shape[1], hosts)
     per_host = np.add.reduceat(relative, first_experts, axis=1)
-    sizes = np.diff([*first_experts, loads.shape[1]])
+    experts_per_host = np.diff([*first_experts, loads.shape[1]])
     return {
         "maxvio": float((relative.max(axis=1) - 1).mean()),
         "min_load": float(relative.min(axis=1).mean()),
         "overload": float((np.maximum(relative - 1, 0).sum(axis=1) / loads.shape[1]).mean()),
         "load_cv": float(relative.std(axis=1).mean()),
-        "host_maxvio": float(((per_host / sizes).max(axis=1) - 1).mean()),
+        "host_maxvio": float(((per_host / experts_per_host).max(axis=1) - 1).mean()),
         "dead": float((loads == 0).sum()),
     }
 
@@ -127,10 +132,10 @@ class Curvature(NamedTuple):
 
 
 def curvature(scores: NDArray, bias: Floats, top_k: int) -> Curvature:
-    """Estimate the tie-density Laplacian from tokens `[T, E]` whose K-th and (K+1)-th biased scores are close.
+    """Estimate the curvature of the dual function at a bias, from `scores [tokens, experts]`.
 
-    The estimate uses the smallest 5 % of the gaps between these scores. If this gives fewer than 20 gaps per expert, it
-    uses more, up to 30 %. More gaps increase the bias of the densities, and fewer gaps increase their variance.
+    The curvature is the Laplacian of a graph over the experts. An edge's weight is the density of tokens for which its
+    two experts tie for the last of the `top_k` places. Such tokens switch experts when the bias changes a little.
     """
     biased = scores + bias
     ranking = np.argsort(-biased, axis=1, kind="stable")
@@ -142,14 +147,21 @@ def curvature(scores: NDArray, bias: Floats, top_k: int) -> Curvature:
     np.put_along_axis(is_chosen, ranking[:, :top_k], 1.0, axis=1)
     variances = (is_chosen @ vectors).var(axis=0)  # of a token's choices along the eigenvectors
     # The first eigenvalue is 0, and is left out.
-    return Curvature(float(eigenvalues[1]), float(eigenvalues[-1]), eigenvalues[1:], variances[1:], laplacian)
+    return Curvature(
+        smallest=float(eigenvalues[1]),
+        largest=float(eigenvalues[-1]),
+        eigenvalues=eigenvalues[1:],
+        variances=variances[1:],
+        laplacian=laplacian,
+    )
 
 
 def _tie_density(biased_scores: Floats, weakest_chosen: NDArray[np.int64], runner_up: NDArray[np.int64]) -> Floats:
     """Estimate how often two experts tie for a token's last place, per token and unit of the gap, `[E, E]`.
 
     The gap is the score of a token's weakest chosen expert minus that of the next one. Its density at 0 is estimated
-    by counting the gaps within a small window, whose width is a quantile of all gaps.
+    from the smallest 5 % of the gaps, or from up to 30 % if 20 gaps per expert need that many. More gaps increase the
+    systematic error, and fewer gaps increase the variance.
     """
     tokens, experts = biased_scores.shape
     rows = np.arange(tokens)
@@ -219,11 +231,12 @@ def predicted_regret(
 
 
 def _regret_of_prop(schedule: str, step: float, total_variance: float, curvature: Curvature) -> Growth | None:
-    """Return the growth of the regret over N steps that are proportional to the load error, as `rate * law(N)`.
+    """Return the growth of the regret over N updates of the bias by `step` times the load error.
 
-    Near the optimum, the rule is stochastic gradient descent on a quadratic. Each eigenvector of the curvature is a
-    separate problem in one dimension, and their regrets add up. The formulas are asymptotic, and were derived for
-    fedsim. `total_variance` is that of a token's selection in all directions together.
+    In update n, the schedule keeps the step (`const`), or divides it by sqrt(n) (`inv_sqrt`) or by n (`inv_n`). Near
+    the optimum, this is stochastic gradient descent on a quadratic. Each eigenvector of the curvature is a separate
+    problem in one dimension, and their regrets add up. `total_variance` is the variance of a token's selection, summed
+    over these directions. The formulas are asymptotic, and were derived for fedsim.
     """
     eigenvalues = curvature.eigenvalues
     variance_by_direction = curvature.variances
@@ -243,7 +256,7 @@ def _regret_of_prop(schedule: str, step: float, total_variance: float, curvature
 
 
 def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, curvature: Curvature) -> Growth:
-    """Return the growth of the regret over N steps by the sign of the load error, as `rate * law(N)`.
+    """Return the growth of the regret over N updates, which move each bias by the sign of its load error.
 
     `share` is the probability that a token selects a given expert. The formulas were derived for fedsim with normal
     load errors. Their mean absolute value, `sqrt(2 / pi)` deviations, gives the constants with pi.
@@ -254,6 +267,8 @@ def _regret_of_sign(schedule: str, step_size: float, tokens: int, share: float, 
     correlation_factor = 1 + (2 / math.pi) * math.asin(1 / n_directions)
     step_times_noise = step_size * math.sqrt(tokens) * n_directions * deviation
     regret_per_step = step_times_noise * math.sqrt(math.pi / 2) / 4 * correlation_factor
+    # The regret of an update is proportional to its step size. Over N updates, the schedule's factors 1, 1 / sqrt(n)
+    # and 1 / n add up to N, 2 sqrt(N) and ln(N).
     if schedule == "const":
         return Growth(law="N", rate=regret_per_step)
     if schedule == "inv_sqrt":

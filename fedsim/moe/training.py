@@ -175,7 +175,8 @@ class MoETraining(Step, SyncAlgorithm):
         """Return the number of parameters, the target load L, the imbalance from sampling, and the traffic.
 
         In the texts for the user, each of T tokens selects K of E experts on n hosts, and has d numbers of `width`
-        bytes.
+        bytes. `maxvio_floor` is the expected `max load / L - 1` of independent tokens. `bytes_per_route` is the traffic
+        of sending all tokens to their experts once, if the loads are balanced.
         """
         problem = self._problem
         shape = problem.shape
@@ -202,8 +203,10 @@ class MoETraining(Step, SyncAlgorithm):
         problem: ByteLanguage = self._problem
         shape = problem.shape
         rows = len(f.nodes)
-        weights = problem.initial[None, : problem.common].to(x0.device, copy=True)
-        experts = problem.initial[problem.common :].view(problem.n, -1)[f.nodes].to(x0.device)
+        n_common_weights = problem.common
+        weights = problem.initial[None, :n_common_weights].to(x0.device, copy=True)
+        expert_weights_by_host = problem.initial[n_common_weights:].view(problem.n, -1)
+        experts = expert_weights_by_host[f.nodes].to(x0.device)
         zero_moment = torch.zeros_like(weights)
         zero_expert_moment = torch.zeros_like(experts)
         zero_bias = torch.zeros(rows, shape.layers, shape.experts, dtype=torch.float64)
@@ -229,7 +232,7 @@ class MoETraining(Step, SyncAlgorithm):
         """Take one step of AdamW, and update the biases from the loads of `bias_delay` steps ago."""
         shape = self._problem.shape
         hosts = [self._host(s, row) for row in range(len(f.nodes))]
-        losses = await self._accumulate_gradients(hosts, f, rng)
+        losses = await self._accumulate_gradients(hosts, f, rng)  # This stores gradients and loads in the hosts.
 
         # One clipped AdamW step for the common weights, and one for each host's experts. m and v are AdamW's moments.
         common_gradient, expert_gradients = await self._mean_gradients(hosts)
@@ -241,9 +244,7 @@ class MoETraining(Step, SyncAlgorithm):
 
         selected_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
         load_history = await self._with_newest_loads(s.known, selected_loads)  # `[hosts, age, layers, experts]`
-        # Before round `bias_delay`, no loads are old enough. Equal loads stand in, which leave the biases unchanged.
-        delayed_loads = load_history[:, -1] if k >= self.bias_delay else torch.ones_like(selected_loads)
-        bias, velocity = rules.updated(self, s.bias, s.velocity, delayed_loads, shape.top_k, k + 1)
+        bias, velocity = self._next_biases(s, load_history, k)
         loads_after_dropping = torch.from_numpy(np.stack([host.sent for host in hosts]))
         return TrainingState(
             weights=weights,
@@ -259,6 +260,13 @@ class MoETraining(Step, SyncAlgorithm):
             known=load_history,
             loss=torch.from_numpy(losses)[:, None],
         )
+
+    def _next_biases(self, s: TrainingState, load_history: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the biases and their momentum after round k, from the oldest loads `[hosts, age, layers, experts]`."""
+        oldest_loads = load_history[:, -1]
+        # Before round `bias_delay`, no loads are old enough. Equal loads stand in, which leave the biases unchanged.
+        delayed_loads = oldest_loads if k >= self.bias_delay else torch.ones_like(oldest_loads)
+        return rules.updated(self, s.bias, s.velocity, delayed_loads, self._problem.shape.top_k, k + 1)
 
     async def _accumulate_gradients(self, hosts: list[Host], f: Oracle, rng: Draws) -> NDArray[np.float64]:
         """Run all micro-batches of a step, whose gradients add up in the hosts. Return each host's mean loss."""
@@ -287,7 +295,12 @@ class MoETraining(Step, SyncAlgorithm):
         return torch.cat([newest[:, None], known[:, :-1]], dim=1)
 
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:
-        """Return one vector for each host, such that their mean has the whole model and all data for the metrics."""
+        """Return one vector for each host, such that their mean has the whole model and all data for the metrics.
+
+        A vector has the common weights, the experts, the biases, two kinds of loads, and the loss. For the four middle
+        parts, each host writes n times its values into its own slice and zeros elsewhere, so the mean lists those of
+        all hosts.
+        """
         n_local_hosts = len(s.experts)
         device = s.experts.device
         common_weights = s.weights.expand(n_local_hosts, -1).double()
@@ -298,6 +311,11 @@ class MoETraining(Step, SyncAlgorithm):
         return torch.cat([common_weights, *placed, s.loss.to(device)], dim=1)
 
     def metrics(self, setting: Setting) -> Mapping[str, Callable[[torch.Tensor], float | None]]:
+        """Return a function for each metric, by name. `TrainingView.metric` computes and defines them.
+
+        `maxvio` is `max load / mean load - 1`. `maxvio_global` measures it on the validation text, and `maxvio_floor`
+        is its expected value from random sampling alone.
+        """
         shape = self._problem.shape
         # Only the names of the load metrics are needed, so any loads will do.
         load_metric_names = list(theory.load_metrics(np.ones((1, shape.experts)), hosts=1))
@@ -347,11 +365,15 @@ class MoETraining(Step, SyncAlgorithm):
 
     async def _backward(self, hosts: list[Host], layer: int, ways: _Ways, aux_gradients: torch.Tensor) -> None:
         """Run the backward pass of a layer. The gradients take the same ways as the tokens in the forward pass."""
+        # First hop: the gradients of the experts' results go to the experts' hosts.
         output_gradients = [host.returned_gradient(layer) for host in hosts]
-        arrived = await Route(torch.cat(output_gradients), *ways.to_experts)
-        input_gradients = [host.back_experts(layer, rows) for host, rows in zip(hosts, arrived.by_row(), strict=True)]
-        returned = await Route(torch.cat(input_gradients), *ways.to_owners)
-        for host, rows, aux_gradient in zip(hosts, returned.by_row(), aux_gradients, strict=True):
+        at_experts = await Route(torch.cat(output_gradients), *ways.to_experts)
+        # Second hop: the gradients of the experts' inputs return to the tokens' hosts.
+        input_gradients = [
+            host.back_experts(layer, rows) for host, rows in zip(hosts, at_experts.by_row(), strict=True)
+        ]
+        at_owners = await Route(torch.cat(input_gradients), *ways.to_owners)
+        for host, rows, aux_gradient in zip(hosts, at_owners.by_row(), aux_gradients, strict=True):
             host.back(layer, rows, aux_gradient, self._loss_weights, share=1.0 / self.accumulation)
 
     async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> _Ways:
@@ -398,18 +420,21 @@ class MoETraining(Step, SyncAlgorithm):
     async def _aux_gradients(self, hosts: list[Host]) -> torch.Tensor:
         """Return the gradient of the auxiliary loss with respect to the experts' mean scores, `[rows, layers, E]`.
 
-        It is `aux_loss_coeff * E` times each expert's share of the selections, weighted for one micro-batch.
-        `micro_loads` counts the selections of this micro-batch, and `loads` those of the step so far. With the scope
-        `sequence`, the result is 0, because each host differentiates that loss itself.
+        It is `aux_loss_coeff * E` times each expert's share of the selections, weighted for one micro-batch. With the
+        scope `sequence`, the result is 0, because each host differentiates that loss itself.
         """
-        loads = torch.from_numpy(np.stack([host.micro_loads for host in hosts])).double()
+        micro_batch_loads = torch.from_numpy(np.stack([host.micro_loads for host in hosts])).double()
         if not self.aux_loss_coeff or self.aux_loss_scope == "sequence":
-            return torch.zeros_like(loads)
+            return torch.zeros_like(micro_batch_loads)
+
         if self.aux_loss_scope == "global_batch":
-            host_loads = torch.from_numpy(np.stack([host.loads for host in hosts]))
-            loads = (await self._total_loads(host_loads)).double().expand_as(loads)
-        share = loads / loads.sum(dim=-1, keepdim=True)
-        return self.aux_loss_coeff / self.accumulation * loads.shape[-1] * share
+            step_loads_so_far = torch.from_numpy(np.stack([host.loads for host in hosts]))
+            loads_in_scope = (await self._total_loads(step_loads_so_far)).double().expand_as(micro_batch_loads)
+        else:
+            loads_in_scope = micro_batch_loads
+        n_experts = loads_in_scope.shape[-1]
+        share = loads_in_scope / loads_in_scope.sum(dim=-1, keepdim=True)
+        return self.aux_loss_coeff / self.accumulation * n_experts * share
 
     @property
     def _loss_weights(self) -> Losses:
@@ -437,10 +462,14 @@ class MoETraining(Step, SyncAlgorithm):
             + (self.learning_rate - self.learning_rate_end) * (1 + math.cos(math.pi * progress)) / 2
         )
 
-    async def _clipping_factor(self, common: torch.Tensor, experts: torch.Tensor) -> float:
-        """Return the factor that reduces the norm of the gradient to at most `clip`."""
-        squares = await Sum((experts * experts).sum(dim=1, keepdim=True))
-        norm = math.sqrt(float((common * common).sum()) + float(squares[0, 0]))
+    async def _clipping_factor(self, common_gradient: torch.Tensor, expert_gradients: torch.Tensor) -> float:
+        """Return the factor that reduces the norm of the whole gradient to at most `clip`.
+
+        Every host has the same common gradient, so it counts once. Each host has its own experts, so their squares are
+        summed over the hosts, which gives a tensor `[1, 1]`.
+        """
+        expert_squares = await Sum((expert_gradients * expert_gradients).sum(dim=1, keepdim=True))
+        norm = math.sqrt(float((common_gradient * common_gradient).sum()) + float(expert_squares[0, 0]))
         if self.clip is None or norm <= self.clip:
             return 1.0
         return self.clip / norm
@@ -460,9 +489,9 @@ class MoETraining(Step, SyncAlgorithm):
 
 
 def _padded_for_gathering(values: torch.Tensor, f: Oracle, device: torch.device) -> torch.Tensor:
-    """Return a vector for each local host, such that the mean over all n hosts lists the `values` of every host.
+    """Pad each local host's `values` with zeros, so that a mean over all n hosts acts as an all-gather.
 
-    A vector has one place for each host. A host fills its own with n times its values, and leaves the others at 0.
+    A padded vector has one slice for each host. A host fills its own with n times its values.
     """
     flat = values.flatten(1).to(device, torch.float64)
     placed = flat.new_zeros(len(flat), f.n, flat.shape[1])

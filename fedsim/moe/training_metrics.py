@@ -69,7 +69,11 @@ class TrainingView:
         self.sent = np.round(sent.reshape(n, shape.layers, shape.experts))
 
     def metric(self, name: str) -> float | None:
-        """Return one metric by its name, or None if it belongs to the last step and there is none yet."""
+        """Return one metric by its name. Before the first training step, the metrics of a step are None.
+
+        `maxvio_global` is `max load / mean load - 1` on the validation text. `maxvio_floor` is the expected value of
+        that imbalance from random sampling alone.
+        """
         problem = self.problem
         if name == "val_loss":
             return self._validation()["loss"]
@@ -133,12 +137,16 @@ class TrainingView:
         return settings.latency * n_messages
 
     def _transfer_seconds(self) -> float:
-        """Return the time in which the busiest host of each layer sends or receives its tokens, each as one row."""
-        crossing = self._rows_to_other_hosts()  # `[layer, sender, receiver]`
-        most_sent = crossing.sum(axis=2).max(axis=1)
-        most_received = crossing.sum(axis=1).max(axis=1)
-        n_rows = np.maximum(most_sent, most_received).sum()
-        return TOKEN_EXCHANGES * n_rows * self._bytes_per_row * self.rule.seconds_per_byte
+        """Return the time in which the busiest host of each layer sends or receives its tokens.
+
+        A layer has four exchanges (`TOKEN_EXCHANGES`): to the experts and back, in the forward and in the backward
+        pass.
+        """
+        tokens_between_hosts = self._rows_to_other_hosts()  # `[layer, sender, receiver]`
+        most_sent = tokens_between_hosts.sum(axis=2).max(axis=1)
+        most_received = tokens_between_hosts.sum(axis=1).max(axis=1)
+        n_tokens = np.maximum(most_sent, most_received).sum()
+        return TOKEN_EXCHANGES * n_tokens * self._bytes_per_row * self.rule.seconds_per_byte
 
     def _computing_seconds(self) -> float:
         """Return the time in which the host that gets the most tokens in each layer runs its experts."""

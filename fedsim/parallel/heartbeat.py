@@ -217,43 +217,43 @@ class Watch:
     def _read(self, peer: _Peer) -> bool:
         """Read one sign of life and act on it. Return whether the connection is still open."""
         try:
-            sign = _receive_heartbeat(peer.connection)
+            heartbeat = _receive_heartbeat(peer.connection)
         except (OSError, struct.error):
             if not self._is_finished:
                 # Give the launcher time to end the job itself.
                 time.sleep(self._heartbeat_seconds / 4)
                 self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", peer)
             return False
-        self._record_heartbeat(peer, sign)
+        self._record_heartbeat(peer, heartbeat)
         is_leader = self._transport.rank == 0
-        if sign.kind == FAILED:
+        if heartbeat.kind == FAILED:
             if not is_leader:
                 os._exit(1)  # rank 0 has said why the job ends
-            self._end_job(message=sign.text, culprit=None)
-        elif sign.kind == ALIVE and sign.is_waiting and is_leader:
+            self._end_job(message=heartbeat.text, culprit=None)
+        elif heartbeat.kind == ALIVE and heartbeat.is_waiting and is_leader:
             # The peer waits for other ranks, and the text of its heartbeat says in which request.
-            self._end_job_if_requests_differ(peer, peer_status=sign.text)
+            self._end_job_if_requests_differ(peer, peer_status=heartbeat.text)
         return True
 
-    def _record_heartbeat(self, peer: _Peer, sign: _Heartbeat) -> None:
+    def _record_heartbeat(self, peer: _Peer, heartbeat: _Heartbeat) -> None:
         """Store what a peer's heartbeat reports, and restart the timeouts for the failures that this rules out."""
         now = time.monotonic()
         # Outside the rounds (`checks_progress`), missing progress is no failure.
-        counts_as_progress = sign.progress != peer.progress or not self.checks_progress
+        counts_as_progress = heartbeat.progress != peer.progress or not self.checks_progress
         if counts_as_progress:
             # This rules out both failures: the peer is not stuck, and the job is not deadlocked.
             peer.last_progress_at = now
             self._last_activity = now
-        elif sign.is_waiting:
+        elif heartbeat.is_waiting:
             peer.last_progress_at = now  # A peer that waits for others is not stuck itself.
         else:
             self._last_activity = now  # While a peer does not wait, the job is not deadlocked.
 
-        if sign.kind == ALIVE:
-            peer.request = sign.text
-        peer.progress = sign.progress
+        if heartbeat.kind == ALIVE:
+            peer.request = heartbeat.text
+        peer.progress = heartbeat.progress
         peer.last_heartbeat_at = now
-        peer.said_bye = sign.kind == BYE
+        peer.said_bye = heartbeat.kind == BYE
 
     def _end_job_if_requests_differ(self, peer: _Peer, peer_status: str) -> None:
         """On rank 0, end the job if a waiting peer is in another communication than rank 0, since both would hang.

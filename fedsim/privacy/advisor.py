@@ -85,16 +85,16 @@ class _Run:
         The length of a step is `eta` times the noise of a refresh at the current `share`. The result `sqrt(A) /
         (sqrt(A) + sqrt(B))` is limited to the range from 0.5 to 0.95.
         """
-        refreshes = math.ceil(self.rounds / period)
-        differences = self.rounds - refreshes
-        if differences == 0:
+        n_refreshes = math.ceil(self.rounds / period)
+        n_differences = self.rounds - n_refreshes
+        if n_differences == 0:
             return _DEFAULT_SHARE
         # One record has the weight `unit_weight`, and changes a sum by up to `factor` clipping radii.
         sensitivity = self.factor * self.unit_weight * self.clip_grad
         refresh_budget = share * self.mu**2  # Budgets add up as mu^2 in Gaussian differential privacy.
-        refresh_noise = self.dim * refreshes / refresh_budget * sensitivity**2  # its expected squared norm
-        root_a = math.sqrt(refreshes * self.clip_grad**2)
-        root_b = math.sqrt(period / 2 * differences * self.clip_diff**2 * self.eta**2 * refresh_noise)
+        refresh_noise = self.dim * n_refreshes / refresh_budget * sensitivity**2  # its expected squared norm
+        root_a = math.sqrt(n_refreshes * self.clip_grad**2)
+        root_b = math.sqrt(period / 2 * n_differences * self.clip_diff**2 * self.eta**2 * refresh_noise)
         return min(0.95, max(0.5, root_a / (root_a + root_b)))
 
 

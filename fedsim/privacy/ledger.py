@@ -288,14 +288,14 @@ class Ledger:
     def _largest_epsilon(self, costs: Counter[_ReleaseKind]) -> float:
         return max(total_epsilon(events, self.delta, self.relation) for events in self._candidate_events(costs))
 
-    def _candidate_events(self, costs: Counter[_ReleaseKind]) -> set[Events]:
+    def _candidate_events(self, release_counts: Counter[_ReleaseKind]) -> set[Events]:
         """Return the events of only those workers that may have the largest epsilon. The accountant is slow.
 
-        `costs` counts the releases of each kind. A worker's events are its releases, as (noise multiplier, sampling
+        `release_counts` counts the releases of each kind. A worker's events are its releases, as (noise multiplier, sampling
         rate, count). They are dropped if those of another worker contain them, that is, reveal at least as much of
         every kind.
         """
-        candidates = {self._events(costs, worker) for worker in self._most_exposed_workers(costs)}
+        candidates = {self._events(release_counts, worker) for worker in self._most_exposed_workers(release_counts)}
 
         def is_contained_in_another(events: Events) -> bool:
             return any(events != other and _is_contained(events, other) for other in candidates)
@@ -455,9 +455,9 @@ class Ledger:
         self._counts_so_far = self._counts_by_kind.copy()
         self._mu_squared_so_far = self._mu_squared_by_worker
 
-    def _check_seal(self, checkpoint_seal: bytes, n_releases: int) -> None:
+    def _check_seal(self, checkpoint_hash: bytes, n_releases: int) -> None:
         """Raise an error unless the releases so far are those that the checkpoint has sealed."""
-        if self.seal != checkpoint_seal:
+        if self.seal != checkpoint_hash:
             raise RunError(
                 f"{FILE}: the first {n_releases} releases are not those that the checkpoint has counted; the run cannot"
                 " be resumed on a ledger that was changed"

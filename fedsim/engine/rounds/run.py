@@ -437,19 +437,19 @@ class Rounds(Runner):
         for part in (self._network, *self._oracles):
             part.here = here
 
-    def _undo_if_exceeded(self, state: list[Any]) -> bool:
+    def _undo_if_exceeded(self, old_states: list[Any]) -> bool:
         """Restore `old_states` if the round has exceeded a limit of the run. Return whether the round was undone.
 
         A limit that is reached exactly leaves the round valid. `self.spent` gets the name of any reached or exceeded
         limit, which ends the run.
         """
-        bound = self._features.reached_bound()
-        self.spent = None if bound is None else bound.name
-        if bound is None or not bound.exceeded:
+        reached_limit = self._features.reached_bound()
+        self.spent = None if reached_limit is None else reached_limit.name
+        if reached_limit is None or not reached_limit.exceeded:
             return False
         # Features drop what they have recorded in this round, and return to their own earlier state.
         self._features.call("discard_steps")
-        self._states = state
+        self._states = old_states
         self._features.call("undo_round")
         self._network.forget()  # Its copies of other ranks' rows are outdated.
         # Function values stay counted, because they have been evaluated.

@@ -223,8 +223,8 @@ def _record_exchanges(network: LocalNetwork, n_runs: int) -> list[tuple[Any, Any
     return exchanges
 
 
-def _counts_of_one_run(counts: Counts, cells: int) -> dict[str, int]:
-    return {name: count if name in PER_EXCHANGE else count // cells for name, count in vars(counts).items()}
+def _counts_of_one_run(counts: Counts, n_runs: int) -> dict[str, int]:
+    return {name: count if name in PER_EXCHANGE else count // n_runs for name, count in vars(counts).items()}
 
 
 def _split_by_run(state: Any, n_runs: int, n_nodes: int) -> tuple[list[Any], list[torch.Tensor]]:
@@ -250,12 +250,12 @@ def _split_by_run(state: Any, n_runs: int, n_nodes: int) -> tuple[list[Any], lis
     return run_states, copies
 
 
-def _copy_by_run(rows: torch.Tensor, cells: int, n: int) -> torch.Tensor:
+def _copy_by_run(rows: torch.Tensor, n_runs: int, n_nodes: int) -> torch.Tensor:
     """Return a copy `[cells, n, ...]` of rows that are ordered by node and then by cell."""
-    return rows.unflatten(0, (n, cells)).transpose(0, 1).clone(memory_format=torch.contiguous_format)
+    return rows.unflatten(0, (n_nodes, n_runs)).transpose(0, 1).clone(memory_format=torch.contiguous_format)
 
 
-def _shared_value_by_run(value: Any, cells: int) -> Sequence[Any]:
+def _shared_value_by_run(value: Any, n_runs: int) -> Sequence[Any]:
     """Return each run's value of a field that the nodes of a run share, but that may differ between runs.
 
     A `PerCell` has a separate number for each run. A plain number or None is the same in all runs. Anything else raises
@@ -264,7 +264,7 @@ def _shared_value_by_run(value: Any, cells: int) -> Sequence[Any]:
     if isinstance(value, PerCell):
         return value.values
     if value is None or isinstance(value, int | float):
-        return [value] * cells
+        return [value] * n_runs
     raise TypeError("the cells can only share numbers")
 
 
