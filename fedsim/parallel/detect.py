@@ -36,8 +36,10 @@ def _size_of_mpi_job(env: Mapping[str, str]) -> int | None:
         if name in env:
             return int(env[name])
     slurm_tasks = env.get("SLURM_STEP_NUM_TASKS", "0")
+    # A launcher that uses PMIx, such as `srun --mpi=pmix`. The size is only known if Slurm gives it.
     if "PMIX_RANK" in env:
         return int(slurm_tasks)
+    # A plain srun. Slurm also sets this variable for a single task, such as a shell, which is no MPI job.
     if "SLURM_PROCID" in env and int(slurm_tasks) > 1:
         return int(slurm_tasks)
     return None

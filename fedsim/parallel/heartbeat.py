@@ -273,7 +273,7 @@ class Watch:
     def _judge(self, peer: _Peer) -> None:
         """End the job if a peer has been silent for too long, or has sent heartbeats without any progress."""
         silent_seconds = time.monotonic() - peer.last_heartbeat_at
-        # This ends at the last heartbeat, because the peer may have made progress since then.
+        # Measure only up to the last heartbeat, because the peer may have made progress since then.
         seconds_without_progress = peer.last_heartbeat_at - peer.last_progress_at
         # Only rank 0 checks the progress, and only during the rounds of a run.
         checks_progress = self._transport.rank == 0 and self.checks_progress
@@ -289,33 +289,37 @@ class Watch:
             )
 
     def _end_job_if_deadlocked(self) -> None:
-        """End a job in which all ranks wait for each other. This only happens if an algorithm made them disagree.
+        """On rank 0, end the job if no rank has been active within the timeout, so that all wait for each other.
 
-        Rank 0 calls this, and restarts the timeout if it is active itself or the rounds are not running.
-        `_record_heartbeat` restarts the same timeout whenever another rank is active.
+        This only happens if an algorithm made the ranks disagree. `_last_activity` is the last time at which any rank
+        was active. The heartbeats of the other ranks update it too.
         """
         now = time.monotonic()
         calls = self._transport.calls
-        if calls != self._n_communications_seen or not self._transport.waiting or not self.checks_progress:
+        has_communicated = calls != self._n_communications_seen
+        is_active = has_communicated or not self._transport.waiting
+        is_outside_run = not self.checks_progress  # Long waits are normal there.
+        if is_active or is_outside_run:
             self._n_communications_seen = calls
             self._last_activity = now
         if now - self._last_activity > self._timeout:
             others = [f"{p.name} in request {p.request}" for p in self._peers.values()]
             own_request_text = _request_as_bytes(self._transport.request).decode()
             self._end_job(
-                f"all ranks wait for each other: rank 0 in request {own_request_text}, {', '.join(others)}", None
+                f"all ranks wait for each other: rank 0 in request {own_request_text}, {', '.join(others)}",
+                culprit=None,
             )
 
     def _end_job(self, message: str, culprit: _Peer | None) -> None:
         """Record a failure, and kill the rank that caused it (`culprit`) if it runs on this host.
 
-        Rank 0 then aborts the whole job. Another rank exits if there is a culprit, which is rank 0. Without one, it
-        leaves the end to rank 0.
+        Rank 0 then aborts the whole job. The other ranks only watch rank 0, so their culprit can only be rank 0. In
+        that case they exit by themselves. Without a culprit, they leave the end to rank 0.
         """
         if self._is_finished:
             return
         self._is_finished = True
-        full = f"fedsim: {message}"
+        prefixed_message = f"fedsim: {message}"
         with contextlib.suppress(Exception):
             self.on_failure(message)
         # Containers may share a host name, so the connection must be within one host (`is_on_this_host`), too.
@@ -325,9 +329,9 @@ class Watch:
                 os.kill(culprit.process, signal.SIGKILL)
         if self._transport.rank == 0:
             self._tell(FAILED)
-            self._transport.abort(full)
+            self._transport.abort(prefixed_message)
         elif culprit is not None:
-            print_last_message(full)
+            print_last_message(prefixed_message)
             os._exit(1)
 
     def _tell(self, kind: bytes, text: bytes = b"") -> None:

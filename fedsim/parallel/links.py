@@ -36,11 +36,12 @@ class ThroughHost:
         return None
 
     def all_to_all(self, rows: torch.Tensor, lengths: list[int], expected: list[int]) -> torch.Tensor:
-        width = rows.shape[1:].numel() * rows.element_size()
-        raw = self._transport.all_to_all(
-            as_bytes(_host(rows)), [n * width for n in lengths], [n * width for n in expected]
-        )
-        return _like(rows, raw).to(rows.device)
+        """Send the next `lengths[r]` rows to each rank r. Return the `expected[r]` rows from each, in rank order."""
+        row_bytes = rows.shape[1:].numel() * rows.element_size()
+        bytes_to_send = [n_rows * row_bytes for n_rows in lengths]
+        bytes_to_receive = [n_rows * row_bytes for n_rows in expected]
+        received = self._transport.all_to_all(as_bytes(_host(rows)), bytes_to_send, bytes_to_receive)
+        return _like(rows, received).to(rows.device)
 
 
 def own_device(devices: int, transport: Transport, name: Callable[[int], str]) -> tuple[int, bool]:

@@ -24,30 +24,30 @@ _is_checking = ContextVar("is_checking", default=False)
 
 @cache
 def prepare() -> dict[str, Any]:
-    """Fix settings that affect results or speed: one torch thread, strict MKL, and memory that the process keeps.
+    """Fix the settings of this process that affect results or speed.
 
     Returns:
-        All settings, for `run.json`. `MKL_CBWR` only has an effect before MKL's first call. If torch was used before,
-        it is only recorded. `FEDSIM_THREADS` gives torch more threads, which may change the last bits of results.
+        All settings, for `run.json`.
 
     Raises:
         InputError: `FEDSIM_THREADS` is not a number of threads, or `NUMBA_DISABLE_JIT` is set.
     """
+    # Make Intel's maths library MKL reproducible. This has no effect if torch has already called MKL.
     mkl = os.environ.setdefault("MKL_CBWR", f"{_instruction_set()},STRICT")
     import torch
     from numba import config
 
     if config.DISABLE_JIT:  # pyright: ignore[reportAttributeAccessIssue]
         raise InputError("NUMBA_DISABLE_JIT: fedsim only runs with compiled functions. Remove this variable")
-    threads = count_from_environment("FEDSIM_THREADS", 1)
+    threads = count_from_environment("FEDSIM_THREADS", 1)  # More threads may change the last bits of results.
     torch.set_num_threads(threads)
     _limit_blas(threads)
-    COMPILATION.watch()
+    COMPILATION.watch()  # Measure the time of compiling, which does not count as running time.
     return {
         "threads": threads,
         "mkl_cbwr": mkl,
         "cpu": torch.backends.cpu.get_cpu_capability(),
-        "memory_kept": _keep_memory(),
+        "memory_kept": _keep_memory(),  # Reusing freed memory is faster than returning it to the system.
     }
 
 
@@ -184,7 +184,10 @@ def refuse_missing_gpu() -> None:
 
 @contextmanager
 def only_checking(is_checking: bool = True) -> Iterator[None]:
-    """Prepare all runs for the CPU in this context, because other processes will compute them."""
+    """Mark the runs in this context as only being checked, because other processes will compute them.
+
+    The choice of a device reads this flag, and prepares such runs on the CPU instead of a GPU.
+    """
     token = _is_checking.set(is_checking)
     try:
         yield
@@ -202,17 +205,17 @@ def visible_gpus() -> list[str]:
 
 
 def _disable_tf32() -> None:
-    """Use full float32 precision on CUDA, even if the user's script has enabled shorter products (TF32)."""
+    """Use full float32 precision on CUDA, even if the user's script has enabled the less precise format TF32."""
     import torch
 
     cuda = torch.backends.cuda
     cudnn = torch.backends.cudnn
-    # Libraries still read the old switches, which raises an error if they contradict the new ones.
+    # The old API, `allow_tf32`. Libraries still read it, which raises an error if it contradicts the new API.
     torch.set_float32_matmul_precision("highest")
     torch.backends.cudnn.allow_tf32 = False
     if not hasattr(getattr(cudnn, "conv", None), "fp32_precision"):
         return
-    # Since torch 2.9 every operation has its own switch, and the old names only reset what these inherit.
+    # The new API of torch 2.9, `fp32_precision`. Each operation's own setting overrides the defaults from above.
     for operations in (cuda.matmul, cudnn.conv, cudnn.rnn):  # pyright: ignore[reportAttributeAccessIssue]
         operations.fp32_precision = "ieee"  # pyright: ignore[reportAttributeAccessIssue]
 

@@ -92,7 +92,11 @@ class MpiTransport(Transport):
         buffers[self.rank][:] = mine
 
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
-        """Send every part as a message, because the collective operation of MPI cannot count large ones."""
+        """Send the next `lengths[r]` bytes to each rank r. Return the `expected[r]` bytes from each, in rank order.
+
+        Each part is a separate message, because MPI's own all-to-all has 32-bit counts, which large parts would
+        overflow.
+        """
         arrived = np.empty(sum(expected), np.uint8)
         outgoing = _parts(sends, lengths)
         incoming = _parts(arrived, expected)
@@ -100,12 +104,12 @@ class MpiTransport(Transport):
         if self.rank in incoming:
             own_part = incoming.pop(self.rank)
             own_part[:] = outgoing.pop(self.rank)
-        wait = self.start(outgoing, incoming, tag=1)
+        wait = self.start(outgoing, incoming, tag=1)  # The tag keeps these apart from ordinary messages, which use 0.
         wait()
         return arrived
 
     def broadcast(self, buffer: Bytes | None) -> Bytes:
-        """Send the length, then the buffer."""
+        """Return rank 0's buffer on every rank. The other ranks pass None, and first receive its length."""
         length = np.array([0 if buffer is None else buffer.nbytes], np.int64)
         self._wait([self._comm.Ibcast(length)])
         if self.rank == 0 and buffer is not None:
@@ -114,7 +118,8 @@ class MpiTransport(Transport):
             data = np.empty(int(length[0]), np.uint8)
         for piece in _pieces(data):
             self._wait([self._comm.Ibcast([piece, self._mpi.BYTE])])
-        self.bytes_sent += 0 if self.rank else data.nbytes * (self.size - 1)
+        if self.rank == 0:
+            self.bytes_sent += data.nbytes * (self.size - 1)
         return data
 
     def abort(self, message: str) -> None:

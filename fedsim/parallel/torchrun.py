@@ -61,7 +61,11 @@ class TorchTransport(Transport):
 
     @contextmanager
     def _waits(self) -> Iterator[None]:
-        """Mark this process as waiting. If a connection is lost, give the watch time to name the failed process."""
+        """Mark this process as waiting for others, and count the completed communication in `calls`.
+
+        The heartbeat monitor reads both to detect deadlocks. After a lost connection, the process pauses and stays
+        marked as waiting, so that the monitor has time to name the process that has failed.
+        """
         self.waiting = True
         try:
             yield
@@ -102,7 +106,7 @@ class TorchTransport(Transport):
         return [part[: int(length)].numpy() for part, length in zip(parts, lengths, strict=True)]
 
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
-        """Send all parts and receive all parts in one collective (`all_to_all_single`)."""
+        """Send the next `lengths[r]` bytes to each rank r. Return the `expected[r]` bytes from each, in rank order."""
         arrived = torch.empty(sum(expected), dtype=torch.uint8)
         with self._waits():
             self._dist.all_to_all_single(arrived, _to_send(sends), expected, lengths, group=self._group)
@@ -127,7 +131,10 @@ class TorchTransport(Transport):
         return data.numpy()
 
     def links(self, device: str, alone: bool) -> Links | None:
-        """Return links over NCCL if every process has a separate CUDA device. All runs of a job share one group."""
+        """Return an object that sends tensors directly between GPUs by NCCL, or None if that is impossible.
+
+        It needs a CUDA device, and `alone`: no two processes share a GPU. All runs of a job use the same object.
+        """
         if not (alone and device.startswith("cuda")):
             return None
         if self._links is None:

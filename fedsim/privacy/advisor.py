@@ -126,10 +126,20 @@ def advise(
         part: share of the whole budget for refreshes and differences together. Local steps use the remaining budget.
     """
     assert privacy.epsilon is not None
+    # mu expresses (epsilon, delta) as a single number, the parameter of Gaussian differential privacy.
     mu_of_whole_budget = mu_of(privacy.epsilon, privacy.delta)
     mu_without_local_steps = math.sqrt(part) * mu_of_whole_budget  # Budgets add up as mu^2.
     sensitivity_in_radii = privacy.factor  # by how many clipping radii one record can change a sum
-    run = _Run(mu_without_local_steps, sensitivity_in_radii, rounds, dim, unit_weight, clip_grad, clip_diff, eta)
+    run = _Run(
+        mu=mu_without_local_steps,
+        factor=sensitivity_in_radii,
+        rounds=rounds,
+        dim=dim,
+        unit_weight=unit_weight,
+        clip_grad=clip_grad,
+        clip_diff=clip_diff,
+        eta=eta,
+    )
     chosen_refresh_share = refresh_share if refresh_share else run.best_share()
     period = run.recommended_period(chosen_refresh_share)
     if period == 1 and not refresh_share:

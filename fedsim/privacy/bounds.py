@@ -32,12 +32,19 @@ def certified_epsilon(statistic: NDArray[np.float64], upper: NDArray[np.bool_], 
 def _held_out_epsilon(
     statistic: NDArray[np.float64], is_positive: NDArray[np.bool_], delta: float, significance: float
 ) -> float:
-    """Choose the best threshold on the even trials, and return the bound on epsilon that it gives on the odd ones."""
+    """Choose an attack's best threshold on the even trials, and return its bound on epsilon on the odd ones.
+
+    Args:
+        statistic: the attack's value in each trial. Above the threshold, the attack guesses "positive".
+        is_positive: the true answer of each trial.
+        significance: the largest probability that one confidence limit is wrong.
+    """
 
     def epsilon_on(trials: slice, threshold: float) -> float:
         return _epsilon(*_counts(statistic[trials], is_positive[trials], threshold), delta, significance)
 
     even, odd = slice(0, None, 2), slice(1, None, 2)
+    # Try 200 thresholds, spread over nearly the whole range of the statistic.
     thresholds = np.quantile(statistic[even], np.linspace(0.02, 0.999, 200))
     epsilon_by_threshold = [epsilon_on(even, threshold) for threshold in thresholds]
     return epsilon_on(odd, thresholds[int(np.argmax(epsilon_by_threshold))])

@@ -37,16 +37,17 @@ def refuse_mixtures(sections: Iterable[tuple[str, dict[str, Any] | None]]) -> No
 
 
 def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
-    """Return the total epsilon of all private runs, for the record or worker that each run exposes most.
+    """Return the total epsilon of several runs on the same data, or None if no run is private.
 
-    The result is None if no run is private. If some runs have no privacy section, the study as a whole gives no privacy
-    guarantee.
+    Each run counts with its worst case, the record or worker about which it reveals most. If some runs have no privacy
+    section, the study as a whole gives no privacy guarantee.
     """
     texts = [(folder / FILE).read_text(encoding="utf-8") for folder in folders if (folder / FILE).exists()]
     # `whole` drops an incomplete last line. If nothing remains, the run had no release, and has not even a header.
     ledgers = [read(text) for text in texts if whole(text)]
     if not ledgers:
         return None
+    # All runs of a study have the same delta, protected unit and neighbouring relation, so any header will do.
     header, _ = ledgers[0]
     epsilon = total_epsilon(_joint_events(ledgers), header["delta"], header["relation"])
     # Every run without a usable ledger counts as unprotected, even if its file is only empty.

@@ -102,7 +102,7 @@ class Ledger:
         self._counts_by_kind: Counter[_ReleaseKind] = Counter()  # number of releases of each kind
         # Without sampling, costs simply add up as mu^2, the squared parameter of Gaussian differential privacy.
         self._mu_squared_by_worker = np.zeros(len(self.exposure))
-        self.sampled = False
+        self.sampled = False  # whether any release uses Poisson sampling
 
         # An interrupted process may have made releases after its last checkpoint. Their budget is used, but the resumed
         # run has not reached them yet. The two totals "so far" leave them out. They are aliases of the full totals
@@ -122,10 +122,11 @@ class Ledger:
         self._n_repetitions_to_test = 64  # how far the accountant looks ahead at first; halved as the budget runs out
 
     def planned(self, entries: Iterable[Entry]) -> list[Entry]:
-        """Return the entries that these releases add to the ledger, and mark their places in the schedule as reached.
+        """Return the entries that are new to the ledger. Also advance a resumed run's totals past these entries.
 
-        A resumed run repeats releases that are already in the ledger. An exact repetition adds nothing. If its noise is
-        fresh or has another secret `key`, or if its cost differs, it counts as a further attempt.
+        An entry describes one noisy release, and its place is its round, name, step and worker. A resumed run repeats
+        places that are already in the ledger. An exact repetition adds nothing. A repetition with other noise or
+        another cost counts as a further attempt.
         """
         new = []
         for entry in entries:
@@ -151,8 +152,8 @@ class Ledger:
         new = [(entry, _line(entry)) for entry in entries]
         if self._sink is not None and new:
             self._append("".join(line for _, line in new), durable=self._has_fresh_noise)
-        # Suppose that a run stopped in round 15, and resumes from round 10. The totals for the budget include all 15
-        # rounds, whereas `epsilon_so_far` has separate totals until the run has caught up. New releases count in both.
+        # `_entries_ahead` has the releases that a resumed run has yet to repeat. While there are some, the ledger keeps
+        # two totals: one of all releases, and one without those ahead. A new release counts in both.
         is_catching_up = bool(self._entries_ahead)
         for entry, line in new:
             self._add(entry, line)
@@ -204,11 +205,11 @@ class Ledger:
         The numbers of releases are rounded up by at most a tenth, so that many rounds share one cached result.
 
         Args:
-            growth: the largest factor by which rounding may increase a count. It can keep the counts within those that
-                the whole run will reach.
+            growth: no count is rounded up to more than `growth` times its value. Use it to stay within the run's
+                final counts.
             so_far: whether to bound `epsilon_so_far`, instead of `epsilon`.
         """
-        # A resumed run has releases ahead of it if the interrupted process made some after its last checkpoint.
+        # `_entries_ahead` has the releases made after the last checkpoint, which a resumed run has yet to repeat.
         omits_releases_ahead = so_far and bool(self._entries_ahead)
         counts = self._counts_so_far if omits_releases_ahead else self._counts_by_kind
         if all(sampling_rate == 1 for _noise, sampling_rate, _worker in counts):
@@ -229,8 +230,9 @@ class Ledger:
     def by_worker(self) -> list[float]:
         """Return the epsilon of every worker, `[n]`.
 
-        With sampling, each different set of releases needs a call of the slow accountant. If the workers have more
-        than 32 different sets, all of them get the largest epsilon.
+        Without sampling, epsilon follows directly from the worker's total mu^2 in Gaussian differential privacy. With
+        sampling, each different set of releases needs a call of the slow accountant. If the workers have more than 32
+        different sets, all of them get the largest epsilon.
         """
         if not self.sampled:
             return [epsilon_of(math.sqrt(float(mu_squared)), self.delta) for mu_squared in self._mu_squared_by_worker]
@@ -253,14 +255,15 @@ class Ledger:
         return float(mu_squared_by_worker.max()) <= allowed_mu**2
 
     def _fits_sampled(self, new_counts: Counter[_ReleaseKind], budget: float) -> bool:
-        """Return whether further releases fit into the budget, given their number for each kind. Some use sampling.
+        """Return whether further releases fit into the budget, in a run that uses Poisson sampling.
 
-        The accountant is slow, so it is only asked if neither its earlier answers nor the calibration settle this.
+        The accountant that computes epsilon is slow, so two cheap tests come first. The releases fit if larger counts
+        are known to fit, or if they are part of the plan for which the noise was calibrated (`promised`).
         """
         counts_after = self._counts_by_kind + new_counts
         if any(counts_after <= fitting for fitting in self._known_to_fit):
             return True
-        # The noise was calibrated such that the `promised` releases fit, and so does any part of them.
+
         if self.promised:
             worst_case_releases = _bound_for_any_worker(counts_after)
             if _is_contained(worst_case_releases, self.promised):
@@ -278,46 +281,49 @@ class Ledger:
             repeated = Counter({kind: self._n_repetitions_to_test * count for kind, count in new_counts.items()})
             counts_ahead = self._counts_by_kind + repeated
             if self._largest_epsilon(counts_ahead) <= budget * (1 + TOLERANCE):
-                # Only the last eight results are remembered.
-                self._known_to_fit = [*self._known_to_fit[-7:], counts_ahead]
+                self._remember_as_fitting(counts_ahead)
                 return True
             self._n_repetitions_to_test //= 2
-        self._n_repetitions_to_test = 1
+        self._n_repetitions_to_test = 1  # A later call may have cheaper releases, and must still test them once.
         return False
+
+    def _remember_as_fitting(self, counts: Counter[_ReleaseKind]) -> None:
+        """Record that these numbers of releases fit into the budget. Only the last eight records are kept."""
+        self._known_to_fit = [*self._known_to_fit[-7:], counts]
 
     def _largest_epsilon(self, costs: Counter[_ReleaseKind]) -> float:
         return max(total_epsilon(events, self.delta, self.relation) for events in self._candidate_events(costs))
 
     def _candidate_events(self, release_counts: Counter[_ReleaseKind]) -> set[Events]:
-        """Return the events of only those workers that may have the largest epsilon. The accountant is slow.
+        """Return the releases of only those workers that may have the largest epsilon. The accountant is slow.
 
-        `release_counts` counts the releases of each kind. A worker's events are its releases, as (noise multiplier, sampling
-        rate, count). They are dropped if those of another worker contain them, that is, reveal at least as much of
-        every kind.
+        A worker's releases are listed as `Events`: triples (noise multiplier, sampling rate, count). A list is
+        dominated, and left out, if another worker's list reveals at least as much in every kind of release.
         """
         candidates = {self._events(release_counts, worker) for worker in self._most_exposed_workers(release_counts)}
 
-        def is_contained_in_another(events: Events) -> bool:
+        def is_dominated(events: Events) -> bool:
             return any(events != other and _is_contained(events, other) for other in candidates)
 
-        return {events for events in candidates if not is_contained_in_another(events)}
+        return {events for events in candidates if not is_dominated(events)}
 
     def _most_exposed_workers(self, counts_by_kind: Counter[_ReleaseKind]) -> list[int]:
         """Return the workers that may have the largest epsilon, given the number of releases of each kind.
 
-        A release uses the data of one worker, or of all. Among workers with equal releases of their own, only the one
-        with the largest sensitivity (`exposure`) matters, because the common releases reveal the most about it.
+        A release uses the data of one worker, or of all. Workers are grouped by their single-worker releases. In each
+        group, only the worker with the largest sensitivity (`exposure`) matters, because the common releases reveal
+        most about it.
         """
         own_releases_by_worker: dict[int, list[tuple[float, float, int]]] = {}
         for (noise_multiplier, sampling_rate, worker), count in counts_by_kind.items():
             uses_all_workers = worker is None
             if not uses_all_workers:
                 own_releases_by_worker.setdefault(worker, []).append((noise_multiplier, sampling_rate, count))
-        worker_by_own_releases = {}
+        most_exposed_by_group = {}
         for worker in np.argsort(self.exposure).tolist():  # more exposed workers come later, and replace the others
-            own_releases = tuple(sorted(own_releases_by_worker.get(worker, ())))
-            worker_by_own_releases[own_releases] = worker
-        return list(worker_by_own_releases.values())
+            group_key = tuple(sorted(own_releases_by_worker.get(worker, ())))
+            most_exposed_by_group[group_key] = worker
+        return list(most_exposed_by_group.values())
 
     def bound(self) -> list[tuple[float, float, int]]:
         """Return events (noise multiplier z, sampling rate, count) that reveal at least as much as those of any worker.
@@ -342,8 +348,8 @@ class Ledger:
     def _events(self, counts_by_kind: Counter[_ReleaseKind], worker: int) -> Events:
         """Return the releases that use a worker's data, as (noise multiplier, sampling rate, count).
 
-        The noise multiplier z is the noise divided by the sensitivity. The releases without sampling are combined into
-        one Gaussian release.
+        The noise multiplier z is the noise divided by the sensitivity. Gaussian releases without sampling compose
+        exactly: together they equal one release with `1 / z^2 = mu^2 = sum(count / z^2)`.
         """
         mu_squared = 0.0
         sampled = Counter[tuple[float, float]]()
@@ -418,7 +424,10 @@ class Ledger:
                 os.fsync(self._sink.fileno())
 
     def merge(self, text: str, least: int = 0, seal: bytes = b"", reached: int | None = None) -> None:
-        """Add the releases of an earlier part of this run. All of them use the budget, even those yet to be repeated.
+        """Load the releases of a run before its interruption. All of them use the budget.
+
+        The run resumes from a checkpoint, so it will repeat the releases made after that. Until then, those are left
+        out of the totals "so far".
 
         Args:
             text: text of the ledger file.
@@ -443,8 +452,9 @@ class Ledger:
                 self._check_seal(seal, n_at_checkpoint)
 
     def _restore(self, entry: Entry, is_yet_to_be_repeated: bool) -> None:
-        """Add a release from the file to the totals, and note if the resumed run still has it ahead."""
-        # An earlier attempt at the same place in the schedule had other noise. It will not be repeated, but both count.
+        """Add an entry from the file to the totals. If the resumed run will repeat it, keep it in `_entries_ahead`."""
+        # This entry supersedes any earlier attempt at the same round, name and step. That attempt will not be repeated,
+        # so move it from `_entries_ahead` to the totals so far.
         self._catch_up_with(entry)
         self._add(entry, _line(entry))
         if is_yet_to_be_repeated:
@@ -456,7 +466,7 @@ class Ledger:
         self._mu_squared_so_far = self._mu_squared_by_worker
 
     def _check_seal(self, checkpoint_hash: bytes, n_releases: int) -> None:
-        """Raise an error unless the releases so far are those that the checkpoint has sealed."""
+        """Raise an error unless the hash of the first `n_releases` entries, `self.seal`, equals the checkpoint's."""
         if self.seal != checkpoint_hash:
             raise RunError(
                 f"{FILE}: the first {n_releases} releases are not those that the checkpoint has counted; the run cannot"
@@ -502,8 +512,8 @@ def _shared_json_fields(release: str, z: float, rate: float, key: str) -> str:
 def _bound_for_any_worker(counts_by_kind: Mapping[_ReleaseKind, int]) -> Events:
     """Return a fast upper bound for the releases of any worker, as (noise multiplier z, sampling rate, count).
 
-    For each z and rate, the bound counts the releases that use all workers, plus the most that use any single worker.
-    The z of a release for all workers is that of the worker whom it hides least, so it is safe for everybody.
+    For each z and rate, the count is that of the releases common to all workers, plus the largest count of any single
+    worker. A common release's z is its worst case over the workers, so it is safe for each of them.
     """
     n_common = Counter[tuple[float, float]]()
     most_of_one_worker = dict[tuple[float, float], int]()
@@ -602,8 +612,11 @@ def _rounded_up(count: int) -> int:
 
 
 def _locked(file: Path) -> BaseFileLock | None:
-    """Lock a ledger, because two processes with the same run would use its budget twice."""
-    if not can_lock(file.parent):  # The marker of the run's folder then keeps others out.
+    """Lock a ledger, because two processes with the same run would use its budget twice.
+
+    Return None if the file system has no locks. A marker file in the run's folder then keeps other processes out.
+    """
+    if not can_lock(file.parent):
         return None
     lock = FileLock(file.with_name(f".{file.name}.lock"), thread_local=False)
     try:
