@@ -221,14 +221,14 @@ class LiveEvents(Events):
         if until <= self._now:
             return
         ticks = self._clocks.until(until)
-        clock_at_start = self._now
+        simulated_time_at_start = self._now
         transport = self._layout.transport
         transport.barrier()
         wall_time_at_start = time.perf_counter()
 
         def run_time() -> float:
             """Return the simulated time, in which one unit lasts `_unit` real seconds. It stops at `until`."""
-            return min(clock_at_start + (time.perf_counter() - wall_time_at_start) / self._unit, until)
+            return min(simulated_time_at_start + (time.perf_counter() - wall_time_at_start) / self._unit, until)
 
         with ThreadPoolExecutor(1, "fedsim gossip") as thread:
             gossip_future = thread.submit(self._gossip.serve, ticks, run_time, until, self._unit)

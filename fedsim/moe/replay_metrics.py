@@ -41,10 +41,11 @@ class View:
     def metric(self, name: str, multiply: bool = False) -> float:
         """Return one metric by its name.
 
-        - score_ratio: the total score after dropping tokens, divided by the best total with balanced loads (the optimum).
+        - score_ratio: the total score after dropping tokens, divided by the optimum under balanced loads.
         - lagrangian: the total biased score, minus the target load times the sum of the biases.
         - gap: the upper bound of the total score that the current bias proves, minus the optimum.
-        - maxvio_global: `max load / mean load - 1` on held-out tokens. With `multiply`, they select by `scores * (1 + bias)`.
+        - maxvio_global: `max load / mean load - 1` on held-out tokens. With `multiply`, these tokens select their
+          experts by `scores * (1 + bias)`.
         - maxvio_floor: the expected `max load / mean load - 1` from random sampling alone.
 
         Any other name is a total over tokens, or a statistic of the loads or biases.

@@ -159,8 +159,8 @@ class RouterScores(Problem):
             declared = getattr(options, name)
             if declared not in (None, in_file):
                 raise InputError(
-                    f"problem.{name}: got {declared}, but {options.file} has {in_file}: [steps, layers, tokens, experts] ="
-                    f" {list(shape)}. Remove {name}"
+                    f"problem.{name}: got {declared}, but {options.file} has {in_file}:"
+                    f" [steps, layers, tokens, experts] = {list(shape)}. Remove {name}"
                 )
         return steps, layers, tokens, experts
 
@@ -233,7 +233,8 @@ class RouterScores(Problem):
         """Return representative scores `[layers, T, E]` of about `tokens` tokens.
 
         They come from a recording of several steps, from the one batch that all steps repeat, or from new random
-        batches. A recording of a single step counts as a repeated batch.
+        batches. A recording of a single step counts as a repeated batch. A changing distribution is sampled over one
+        whole period.
         """
         is_recording_of_several_steps = self.steps > 1
         if is_recording_of_several_steps:

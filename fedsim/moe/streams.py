@@ -172,8 +172,9 @@ def _steps_layers_and_tokens(step_column: NDArray, layer_column: NDArray, file: 
     n_steps = len(np.unique(step_column))
     n_layers = len(np.unique(layer_column))
     if len(set(tokens_by_pair)) > 1 or len(pairs) != n_steps * n_layers:
+        token_counts = sorted(set(tokens_by_pair.tolist()))
         raise InputError(
-            f"problem.file: {file}: has {len(pairs)} pairs (step, layer) with {sorted(set(tokens_by_pair.tolist()))} tokens."
+            f"problem.file: {file}: has {len(pairs)} pairs (step, layer) with {token_counts} tokens."
             f" Give all {n_steps} x {n_layers} pairs, each with the same number of tokens"
         )
     return n_steps, n_layers, int(tokens_by_pair[0])
