@@ -17,6 +17,7 @@ class Spent(Exception):
     """
 
     def __init__(self, bound: str, limit: str, reason: str | None = None) -> None:
+        """Record the name of the budget (`bound`, such as a key of `stop`) and its size as text (`limit`)."""
         super().__init__(reason or f"{bound}: the budget of {limit} is used up")
         self.bound = bound
         self.limit = limit
@@ -34,7 +35,8 @@ def exceeded_at_start(bound: str, limit: str | float | None) -> InputError:
         bound: name of the budget: a key of `stop`, or a feature with a separate limit.
         limit: size of the budget. If it is None, the message quotes no number.
     """
-    key = f"stop.{bound}" if bound in CONDITIONS else bound
+    is_key_of_stop = bound in CONDITIONS
+    key = f"stop.{bound}" if is_key_of_stop else bound
     if limit is None:
         return InputError(f"{key}: the start of the algorithm exceeds this limit. Choose a higher one")
     text = limit if isinstance(limit, str) else f"{limit:g}"

@@ -51,11 +51,13 @@ def train_rows(oracle: Block, work: Work, x: torch.Tensor, metrics: Sequence[str
     """
     problem = oracle.problem
     nodes = oracle.nodes
+    # Each client starts from x, with its own personal layers and buffers (such as running statistics).
     models_with_buffers = torch.cat([oracle.with_layers(x), oracle.buffers.to(x)], dim=1).cpu()
     seeds = oracle.streams.seeds("client", nodes, oracle.next_draws())
     trained = delegate(work, problem, nodes, models_with_buffers, seeds, metrics)
     # The work of a user's function is timed as one pass of each client, but its gradients are unknown.
-    oracle.spend(rows=slice(None), passes=1, records=np.ceil(trained.samples.numpy()).astype(np.int64))
+    n_records = np.ceil(trained.samples.numpy()).astype(np.int64)  # The function may report a fractional number.
+    oracle.spend(rows=slice(None), passes=1, records=n_records)
     oracle.set_buffers(trained.rows[:, problem.dim :].to(oracle.buffers))
     models = trained.rows[:, : problem.dim].to(x.device)
     oracle.keep_layers(models)
@@ -65,10 +67,14 @@ def train_rows(oracle: Block, work: Work, x: torch.Tensor, metrics: Sequence[str
 def delegate(
     work: Work, problem: Problem, nodes: NDArray[np.int64], rows: torch.Tensor, seeds: NDArray, names: Sequence[str]
 ) -> Worked:
-    """Call `work(model, data, rng) -> model, samples, metrics` for every row `[rows, dim + buffers]`, one by one.
+    """Train each node's model in `rows [nodes, dim + buffers]` with the user's function `work`, one by one.
 
-    The model is a copy of the problem's module, or a vector `[dim]` if the problem has no module. The function may also
-    return its `state_dict`. Its random numbers follow `seeds [rows]`, both from `rng` and from the global generators.
+    The call is `work(model, data, rng) -> model, samples, metrics`. The model is a copy of the problem's module, or a
+    vector `[dim]` if the problem has no module. A `state_dict` may be returned in place of a module.
+
+    Args:
+        seeds: each node's seed, both for `rng` and for the global generators.
+        names: the keys of the metrics to collect.
 
     Raises:
         RunError: the function failed, or returned a wrong value. The message names the client.
@@ -86,8 +92,8 @@ def delegate(
         except Exception as error:
             hint = f". Return {EXPECTED_RESULT}" if isinstance(error, TypeError) else ""
             raise _client_error(node, f"{type(error).__name__}: {error}{hint}") from error
-    metrics = torch.tensor(metric_rows, dtype=torch.float64).reshape(len(rows), len(names))
-    return Worked(new_rows, samples, metrics)
+    metric_table = torch.tensor(metric_rows, dtype=torch.float64).reshape(len(rows), len(names))
+    return Worked(rows=new_rows, samples=samples, metrics=metric_table)
 
 
 def _train_client(work: Work, problem: Problem, node: int, row: torch.Tensor, seed: int) -> Any:
@@ -153,14 +159,14 @@ def _row(problem: Problem, model: Any, like: torch.Tensor) -> torch.Tensor:
 
 
 def _row_of_state_dict(problem: Problem, state_dict: Mapping[str, Any], like: torch.Tensor) -> torch.Tensor:
-    """Return a copy of the row `like`, with each tensor of a `state_dict` written to its place."""
+    """Return a copy of the flat model `like`, with each tensor of a `state_dict` written to its columns."""
     row = like.clone()
-    tensors, _ = problem.tensors()
-    for tensor in tensors:
-        has_place_in_row = "begin" in tensor
-        if has_place_in_row:
-            values = torch.as_tensor(state_dict[tensor["name"]]).detach()
-            row[tensor["begin"] : tensor["end"]] = as_row(values).to(like)
+    descriptions, _ = problem.tensors()  # a dictionary for each tensor of the model
+    for description in descriptions:
+        has_columns_in_row = "begin" in description
+        if has_columns_in_row:
+            values = torch.as_tensor(state_dict[description["name"]]).detach()
+            row[description["begin"] : description["end"]] = as_row(values).to(like)
     return row
 
 

@@ -137,7 +137,8 @@ class ClientRows:
         if replaces_all_rows and self._store.is_in_memory:
             # No old row is needed any more. A new store is at version 0, and this round is its first change.
             return ClientRows(self._store.emptied(), version=1, rows=rows, latest=latest)
-        return ClientRows(self._store_with_latest_rows(), version=self._version + 1, rows=rows, latest=latest)
+        store_before_round = self._store_with_latest_rows()  # This writes the old `self.latest`, not the new `latest`.
+        return ClientRows(store_before_round, version=self._version + 1, rows=rows, latest=latest)
 
     def take(self, rows: Ints) -> torch.Tensor:
         """Return some rows `[rows, ...]`, to be read."""
@@ -146,39 +147,42 @@ class ClientRows:
     def by_block(self, rows: Ints, blocks: Sequence[slice]) -> list[torch.Tensor]:
         """Return the values of the row numbers `rows`, as a read-only tensor for each slice in `blocks`.
 
-        The last round's results wait in `self.latest` ("pending") until they are written to the store. If other rows
-        than exactly those are wanted, they are written first.
+        The last round's results wait in `self.latest` until they are written to the store. They answer a request for
+        exactly the same rows. Any other request writes them to the store, and then reads from there.
         """
-        if not self._are_pending_rows(rows):
+        if not self._are_unstored_rows(rows):
             taken = self._store_with_latest_rows().take(rows)
             return [taken[block] for block in blocks]
         # The last round returned exactly these rows, so they are read from its blocks, without the store.
-        pending_sizes = [len(part) for part in self.latest]
+        latest_sizes = [len(part) for part in self.latest]
         wanted_sizes = [len(rows[block]) for block in blocks]
-        if pending_sizes == wanted_sizes:
+        if latest_sizes == wanted_sizes:
             return list(self.latest)
         joined = torch.cat(list(self.latest))
         return [joined[block] for block in blocks]
 
-    def _are_pending_rows(self, rows: Ints) -> bool:
+    def _are_unstored_rows(self, rows: Ints) -> bool:
         """Return whether these are exactly the rows that the last round returned and that are not stored yet."""
-        return self._is_pending and np.array_equal(rows, self._latest_row_numbers)
+        return self._is_latest_unstored and np.array_equal(rows, self._latest_row_numbers)
 
     def as_saved(self) -> Kept:
         """Return the rows for a checkpoint: the indices and values of all written rows, and the default of the others.
 
         The arrays are valid until the next round has ended.
         """
-        last_round_is_unstored = self._is_pending
-        last_round_changed_all_rows = len(self._latest_row_numbers) >= self._store.nodes
-        if last_round_is_unstored and last_round_changed_all_rows:  # Nothing from the store is needed.
-            values = self._pending_rows_in_order()
-            default_row = self._store.padded_initial_row(values)
+        n_clients = self._store.nodes
+        latest_round_changed_all_rows = len(self._latest_row_numbers) >= n_clients
+        if self._is_latest_unstored and latest_round_changed_all_rows:  # No stored row is needed.
+            values = self._latest_rows_in_order()
+            default_row = self._store.padded_initial_row(values)  # with zeros appended, to be as wide as `values`
             return Kept(at=np.arange(len(values)), rows=values, others=default_row)
         return self._store_with_latest_rows().as_saved()
 
-    def _pending_rows_in_order(self) -> NDArray:
-        """Return the blocks of a round in which all clients took part as one array, sorted by row number."""
+    def _latest_rows_in_order(self) -> NDArray:
+        """Join the latest round's results into one array, sorted by row number.
+
+        `self.latest` has a tensor for each block of clients. All clients must have taken part in that round.
+        """
         joined = torch.cat(list(self.latest)) if len(self.latest) > 1 else self.latest[0]
         rows = joined.detach().cpu().numpy()
         is_sorted = np.array_equal(self._latest_row_numbers, np.arange(len(rows)))
@@ -186,7 +190,7 @@ class ClientRows:
 
     def blocks(self) -> list[torch.Tensor]:
         """Return all rows in their order, without a copy. They are valid until the next round has ended."""
-        if self._is_pending and np.array_equal(self._latest_row_numbers, np.arange(self._store.nodes)):
+        if self._is_latest_unstored and np.array_equal(self._latest_row_numbers, np.arange(self._store.nodes)):
             return list(self.latest)
         return self._store_with_latest_rows().blocks()
 
@@ -196,7 +200,7 @@ class ClientRows:
         return self.latest[0][:1].nbytes if self.latest and len(self.latest[0]) else self._store.row_bytes
 
     @property
-    def _is_pending(self) -> bool:
+    def _is_latest_unstored(self) -> bool:
         return self._store.version != self._version
 
     def _store_with_latest_rows(self) -> Store:
@@ -205,11 +209,11 @@ class ClientRows:
         Successive states share the store, and write to it only on demand. A version counts the rounds that it contains.
         """
         store = self._store
-        if self._is_pending:
+        if self._is_latest_unstored:
             # The store must lack exactly this round. If a later state has written to it, this state's rows are lost.
             assert store.version == self._version - 1, "a state was read after a later one"
             store.write(self._latest_row_numbers, self.latest)
-            store.version = self._version  # This makes `_is_pending` false.
+            store.version = self._version  # This makes `_is_latest_unstored` false.
             self.latest = []  # The store has them now.
         return store
 
@@ -232,9 +236,10 @@ class Store:
     """
 
     def __init__(self, nodes: int, first: torch.Tensor) -> None:
+        """Create a store for a number of `nodes`, whose rows all start with the value `first [1, ...]`."""
         self.device = first.device
         self._initial_row = first.cpu().numpy()
-        self.version = 0
+        self.version = 0  # the number of rounds whose rows have been written
         self._shape: tuple[int, ...] = tuple(first.shape[1:])
         self._space = Space((nodes, *self._shape), self._initial_row.dtype)
         self._is_written = np.zeros(nodes, bool)
@@ -270,14 +275,18 @@ class Store:
         return self._resized_initial_row(shape)
 
     def write(self, rows: Ints, parts: Sequence[torch.Tensor]) -> None:
-        """Write the rows that blocks returned. If they are longer than before, zeros extend all others."""
+        """Store new values at the row numbers `rows`. `parts` has these values in consecutive pieces.
+
+        If the new rows are wider than the stored ones, all stored rows are first padded with zeros.
+        """
         if parts:
             self._adapt_to(parts[0])
         self._space.reserve(rows)
         begin = 0
         for part in parts:
             rows_of_part = rows[begin : begin + len(part)]
-            self._space.array[(rows_of_part, *self._used_columns)] = part.detach().cpu().numpy()
+            destination = (rows_of_part, *self._used_part_of_row)  # The array may have spare room for rows to grow.
+            self._space.array[destination] = part.detach().cpu().numpy()
             begin += len(part)
         self._is_written[rows] = True
 
@@ -290,11 +299,15 @@ class Store:
         self._widen(numpy_type)
 
     def take(self, rows: Ints) -> torch.Tensor:
-        """Return copies of the rows with these numbers. While the store is empty, broadcast its default row instead."""
+        """Return copies of the rows with these numbers. Rows that were never written equal the initial row.
+
+        While no row has been written at all, the result is a broadcast view of the initial row.
+        """
         if len(rows) and not self._is_written.any():
             return repeated(torch.from_numpy(self._initial_row).to(self.device), len(rows))
         is_written = self._is_written[rows]
-        without_spare_capacity = self._used_columns  # a slice for each axis of a row
+        # The array may have spare room for rows to grow. These slices, one for each axis of a row, leave it out.
+        without_spare_capacity = self._used_part_of_row
         if is_written.all():
             values = self._space.array[(rows, *without_spare_capacity)]
         else:
@@ -308,9 +321,10 @@ class Store:
 
         If all rows were written, the result is the store's own memory. Otherwise the written rows are copied.
         """
-        if self.nodes == 1 and not self._is_written[0]:
-            # Here the initial row is the single node's own value. A checkpoint keeps just one initial row (`others`)
-            # for all ranks, so this value would be lost unless it is listed as a written row at index 0.
+        rank_has_one_node = self.nodes == 1
+        if rank_has_one_node and not self._is_written[0]:
+            # The initial row is then this node's own value, which may differ between ranks. A checkpoint keeps only
+            # one default row (`others`) for all ranks. So list the value as a written row, with the index (`at`) 0.
             return Kept(at=np.zeros(1, np.int64), rows=self._initial_row, others=self._initial_row)
         written = np.flatnonzero(self._is_written)
         rows = self._all_rows if len(written) == self.nodes else self._copy_of_rows(written)
@@ -331,7 +345,7 @@ class Store:
     @property
     def _all_rows(self) -> NDArray:
         """A view of all rows, without the spare capacity at their ends."""
-        return self._space.array[(slice(None), *self._used_columns)]
+        return self._space.array[(slice(None), *self._used_part_of_row)]
 
     def blocks(self) -> list[torch.Tensor]:
         """Return views of all rows on the CPU. Consecutive rows that were never written are one expanded row."""
@@ -344,7 +358,7 @@ class Store:
         return blocks
 
     @property
-    def _used_columns(self) -> tuple[slice, ...]:
+    def _used_part_of_row(self) -> tuple[slice, ...]:
         return tuple(slice(0, size) for size in self._shape)
 
     def _widen(self, dtype: np.dtype) -> None:
@@ -376,7 +390,7 @@ class Store:
         self._space = Space((len(old_array), *capacity), old_array.dtype)
         rows = np.flatnonzero(self._is_written)
         self._space.reserve(rows)
-        self._space.array[(rows, *self._used_columns)] = old_array[(rows, *self._used_columns)]
+        self._space.array[(rows, *self._used_part_of_row)] = old_array[(rows, *self._used_part_of_row)]
 
     def _resized_initial_row(self, shape: tuple[int, ...]) -> NDArray:
         longer = [(0, max(0, new - old)) for new, old in zip(shape, self._shape, strict=True)]
@@ -397,9 +411,14 @@ class Space:
     """
 
     def __init__(self, shape: tuple[int, ...], dtype: np.dtype) -> None:
+        """Allocate zeros in one of three ways, by their size.
+
+        Small ones are an ordinary array. Larger ones are mapped memory, which is only provided for written pages. Those
+        that exceed half of the machine's memory are a mapped file.
+        """
         size = math.prod(shape) * dtype.itemsize
         self._row_bytes = size // max(shape[0], 1)
-        self._file_descriptor = -1
+        self._file_descriptor = -1  # No file is open.
         self.is_file = size > max(MIN_MAPPED_BYTES, memory() // 2)
         if size <= MIN_MAPPED_BYTES:
             self.array = np.zeros(shape, dtype)
@@ -435,12 +454,12 @@ class Space:
         """
         if not self.is_file or not hasattr(os, "posix_fallocate"):
             return
-        runs = [np.arange(len(self.array))] if rows is None else _consecutive_runs(rows)
-        for run in runs:
-            size = len(run) * self._row_bytes
+        row_ranges = [np.arange(len(self.array))] if rows is None else _consecutive_ranges(rows)
+        for row_range in row_ranges:
+            size = len(row_range) * self._row_bytes
             if size:
                 with self._reporting(size):
-                    os.posix_fallocate(self._file_descriptor, int(run[0]) * self._row_bytes, size)
+                    os.posix_fallocate(self._file_descriptor, int(row_range[0]) * self._row_bytes, size)
 
     @contextmanager
     def _reporting(self, size: int) -> Iterator[None]:
@@ -455,7 +474,7 @@ class Space:
             ) from error
 
 
-def _consecutive_runs(rows: Ints) -> list[Ints]:
+def _consecutive_ranges(rows: Ints) -> list[Ints]:
     """Split ascending row numbers wherever there is a gap between them."""
     return np.split(rows, np.flatnonzero(np.diff(rows) != 1) + 1)
 

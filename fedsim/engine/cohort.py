@@ -92,9 +92,9 @@ class Cohort:
         by_position = np.argsort(positions, kind="stable")
         self._member_positions = positions[by_position]
         sorted_work = None if work is None else work[by_position]
-        self._assign_members_to_ranks(sorted_work, balance_work=shared)
+        self._assign_members_to_ranks(sorted_work, balance_work=shared)  # This sets `_running_member_bounds`.
 
-        run_here = slice(self._running_bounds[layout.rank], self._running_bounds[layout.rank + 1])
+        run_here = slice(self._running_member_bounds[layout.rank], self._running_member_bounds[layout.rank + 1])
         self._first_member = run_here.start
         self._work_order = _most_work_first(sorted_work, run_here)
         members_run_here = members[by_position][run_here]
@@ -102,26 +102,29 @@ class Cohort:
         self.rows = self._rows_of_stored_members()
 
     def _assign_members_to_ranks(self, sorted_work: Ints | None, balance_work: bool) -> None:
-        """Find which participating clients each rank stores and which it runs. They differ only if work is balanced.
+        """Find which members (participating clients) each rank stores, and which it runs.
 
-        The clients are sorted by their position in the topology. Rank r gets those from `bounds[r]` to `bounds[r + 1]`.
+        The two differ only if work is balanced. Each rank gets a range of positions in the order of all nodes. The
+        `member_bounds` give these ranges as indices into the members, sorted by position: rank r has those from
+        `bounds[r]` to `bounds[r + 1]`. `sorted_work` is the amount of work of each of these sorted members, if known.
         """
         layout = self._layout
         self._position_ranges = layout.ranges
         if balance_work and layout.size > 1 and sorted_work is not None and len(self.members):
             self._position_ranges = _boundaries_of_equal_work(self._member_positions, sorted_work, layout)
-        self._stored_bounds = np.searchsorted(self._member_positions, layout.ranges)
-        self._running_bounds = np.searchsorted(self._member_positions, self._position_ranges)
+        self._stored_member_bounds = np.searchsorted(self._member_positions, layout.ranges)
+        self._running_member_bounds = np.searchsorted(self._member_positions, self._position_ranges)
         # This says whether some client runs on another rank than the one that stores it.
-        self.has_moved_clients = not np.array_equal(self._stored_bounds, self._running_bounds)
+        self.has_moved_clients = not np.array_equal(self._stored_member_bounds, self._running_member_bounds)
 
     def _rows_of_stored_members(self) -> Ints:
-        """Return the rows of this rank's state that belong to participating clients.
+        """Return the indices of the participating clients' rows in this rank's state.
 
-        The states of all ranks, one after another, have a row for each node. A node's position is its row among all.
+        They are in the order in which the clients run, or ascending if rows are sent to other ranks. A client's
+        position is the index of its row in the states of all ranks, joined together.
         """
         rank = self._layout.rank
-        stored_here = slice(self._stored_bounds[rank], self._stored_bounds[rank + 1])
+        stored_here = slice(self._stored_member_bounds[rank], self._stored_member_bounds[rank + 1])
         first_position_here = self._layout.lo
         ascending_rows = self._member_positions[stored_here] - first_position_here
         clients_change_rank = self.has_moved_clients
@@ -138,7 +141,9 @@ class Cohort:
         """Return the rows of the clients that this rank runs, given those that it holds (`self.rows`)."""
         if not self.has_moved_clients:
             return rows
-        return self._redistributed(rows, self._stored_bounds, self._running_bounds)[torch.from_numpy(self._work_order)]
+        return self._redistributed(rows, self._stored_member_bounds, self._running_member_bounds)[
+            torch.from_numpy(self._work_order)
+        ]
 
     def returned(self, parts: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
         """Send the clients' new rows back from the ranks that ran them to the ranks that store their state.
@@ -151,7 +156,11 @@ class Cohort:
         # Clients ran in the order of descending work, but rows are sent in the order in which they are stored.
         undo_work_order = torch.from_numpy(np.argsort(self._work_order))
         sorted_rows = torch.cat(list(parts))[undo_work_order]
-        return [self._redistributed(sorted_rows, old_bounds=self._running_bounds, new_bounds=self._stored_bounds)]
+        return [
+            self._redistributed(
+                sorted_rows, old_bounds=self._running_member_bounds, new_bounds=self._stored_member_bounds
+            )
+        ]
 
     def _redistributed(self, rows: torch.Tensor, old_bounds: Ints, new_bounds: Ints) -> torch.Tensor:
         """Exchange rows between all ranks, and return the rows that this rank has afterwards.
@@ -193,11 +202,12 @@ class Cohort:
 
     @cached_property
     def additions(self) -> _Additions:
-        """The plan for summing the rows of this rank's clients in a fixed binary tree, whose leaves are all nodes.
+        """The plan for summing the rows of this rank's clients in a fixed binary tree.
 
-        A node's position is its leaf. The plan sums each tile: a complete subtree that lies on this rank.
+        Every node has a leaf of the tree, numbered by its position. The plan sums each tile: a complete subtree that
+        lies on this rank. For example, clients at the positions 1, 4 and 6 of one tile are summed as `c1 + (c4 + c6)`.
         """
-        # Rows are sorted by work. The inverse of that permutation gives each client's row, in the order of positions.
+        # The arrays `..._of_client` are sorted by position. The rows to sum are in `_work_order`, so invert that order.
         row_of_client = np.empty(len(self.nodes), np.int64)
         row_of_client[self._work_order] = np.arange(len(self.nodes))
         position_of_client = self._member_positions[self._first_member : self._first_member + len(row_of_client)]
@@ -212,8 +222,10 @@ class Cohort:
     def total(self, values: torch.Tensor) -> torch.Tensor:
         """Return the sum `[d]` of the rows of all participating clients, on all ranks.
 
-        `values [rows, d]` are the rows of this rank's clients. They are on the CPU, and are overwritten. The additions
-        follow a fixed binary tree. Each rank first sums its tiles: the complete subtrees that lie on that rank.
+        `values [rows, d]` are the rows of this rank's clients. They are on the CPU, and are overwritten.
+
+        The additions follow a fixed binary tree, so that rounding does not depend on the number of ranks. Each rank
+        sums the subtrees ("tiles") that it has completely. Then the tile sums of all ranks are added.
         """
         own_tile_sums = self.partial_sums(values.detach().numpy())
         # Without any participating client, the sum is zero on every rank.
@@ -248,13 +260,14 @@ class Cohort:
 
         A tile is a complete subtree that one rank has summed. `sums` has those of all tiles that have clients.
         """
-        next_sum = iter(sums)
+        remaining_sums = iter(sums)
         sum_of_subtree = {}
         for tiles_of_rank in self._tiles:
             for tile in tiles_of_rank:
-                sum_of_subtree[tile.height, tile.number] = next(next_sum) if tile.end > tile.begin else None
+                has_clients = tile.end > tile.begin
+                sum_of_subtree[tile.height, tile.number] = next(remaining_sums) if has_clients else None
         total = combine(sum_of_subtree, self._layout.n)
-        # Clients that skip the round would add 0.0, which turns a sum of -0.0 into 0.0.
+        # Give the same bits as a sum with rows of 0.0 for absent clients: adding 0 turns a total of -0.0 into 0.0.
         if len(self.members) < self._layout.n:
             return total + 0
         return total
@@ -293,6 +306,7 @@ def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> tuple[lis
     """
     levels = []
     # `remaining` are the clients whose rows still hold a partial sum. The left row of a pair receives the sum.
+    # With clients at the leaves 1, 4 and 6: level 0 has no pair, level 1 adds 6 to 4, and level 2 adds 4 to 1.
     remaining = np.arange(len(rows))
     for level in range(int(heights.max(initial=0))):
         parents = positions[remaining] >> (level + 1)

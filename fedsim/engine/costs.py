@@ -38,6 +38,12 @@ class _Tally(NamedTuple):
     cancelled_passes: Ints
 
 
+def _empty_tally(n_nodes: int) -> _Tally:
+    """Return a tally in which every field is an array of zeros, with one entry for each node."""
+    zeros_by_field = np.zeros((len(_Tally._fields), n_nodes), np.int64)
+    return _Tally(*zeros_by_field)
+
+
 class RoundCosts(Account):
     """The costs of this rank's nodes since the last commit."""
 
@@ -56,7 +62,7 @@ class RoundCosts(Account):
 
     @contextmanager
     def only(self, names: Collection[str]) -> Iterator[None]:
-        """Return a context in which messages are charged for these counts alone."""
+        """Within this context, let `charge` add only to the counters in `names`, and ignore all other amounts."""
         before = self._counted_names
         self._counted_names = names
         try:
@@ -101,9 +107,10 @@ class RoundCosts(Account):
             still_to_cancel[nodes] -= cancelled_passes
             for name, amounts in costs.items():
                 if name not in tallies:
-                    tallies[name] = _Tally(*np.zeros((len(_Tally._fields), len(unfinished)), np.int64))
+                    tallies[name] = _empty_tally(n_nodes=len(unfinished))
                 tally = tallies[name]
                 tally.amounts[nodes] += amounts
+                # All passes of one computation are taken to cost the same.
                 tally.cancelled_amounts[nodes] += amounts * cancelled_passes // passes
                 tally.passes[nodes] += passes
                 tally.cancelled_passes[nodes] += cancelled_passes

@@ -108,7 +108,8 @@ class Clocks:
         n_clocks = len(self._first_node)
         self.count = np.full(n_clocks, -1, np.int64)  # The index -1 means that no tick has been sampled yet.
         self.next = np.zeros(n_clocks)
-        # Advancing always samples a missing first tick. No tick lies before -inf, so no room for results is needed.
+        # Only the compiled loop in `_ticks_until` samples ticks, and it starts with any missing first tick.
+        # With `end=-inf` it does nothing else: no clock passes a tick, so the results need no room.
         self._ticks_until(end=-math.inf, capacity=0)
 
     @property
@@ -134,10 +135,10 @@ class Clocks:
         while True:
             clocks_before = self.next.copy(), self.count.copy()
             n_ticks, time, clock = self._ticks_until(end, capacity)
-            did_fit = n_ticks >= 0
+            did_fit = n_ticks >= 0  # The number is -1 if there are more ticks than `capacity`.
             if did_fit:
                 return time[:n_ticks], clock[:n_ticks]
-            # This happens in one of 10^9 windows.
+            # The arrays overflow in about one of 10^9 calls. Restore the clocks, and try again with more room.
             self.next, self.count = clocks_before
             capacity *= 2
 
@@ -226,7 +227,7 @@ def _gap(seed, nodes, u, v, mean, clock, tick):  # pragma: no cover - compiled
 
 @njit(cache=True)
 def _ticks(
-    seed, n_node_clocks, first_node, second_node, mean_gap, next_time, count, end, out_time, out_clock
+    seed, n_node_clocks, first_node, second_node, mean_gap, next_time, tick_index, end, out_time, out_clock
 ):  # pragma: no cover - compiled
     """Advance every clock to the time `end`. Return the number of ticks, or -1 if they do not fit into the outputs.
 
@@ -234,22 +235,22 @@ def _ticks(
         n_node_clocks: the first clocks belong to nodes, and the others to edges.
         first_node, second_node: the node of each clock, or the two ends of its edge. They select its random numbers.
         mean_gap: each clock's mean time between two ticks.
-        next_time, count: the time and the index of each clock's next tick, updated in place. An index of -1 means
+        next_time, tick_index: the time and the index of each clock's next tick, updated in place. An index of -1 means
             that the first tick has not been sampled yet.
         out_time, out_clock: receive the time and the clock of each tick, clock by clock.
     """
     n_ticks = 0
     for clock in range(len(first_node)):
         # The first tick is sampled in this loop, too, because numba copies `_gap` to every place that calls it.
-        while count[clock] < 0 or next_time[clock] <= end:
-            if count[clock] >= 0:
+        while tick_index[clock] < 0 or next_time[clock] <= end:
+            if tick_index[clock] >= 0:  # The next tick has been sampled and is due, so report it.
                 if n_ticks == len(out_time):
                     return -1
                 out_time[n_ticks] = next_time[clock]
                 out_clock[n_ticks] = clock
                 n_ticks += 1
-            count[clock] += 1
-            next_time[clock] += _gap(seed, n_node_clocks, first_node, second_node, mean_gap, clock, count[clock])
+            tick_index[clock] += 1
+            next_time[clock] += _gap(seed, n_node_clocks, first_node, second_node, mean_gap, clock, tick_index[clock])
     return n_ticks
 
 

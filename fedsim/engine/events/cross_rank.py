@@ -81,9 +81,11 @@ class CrossRankExchanges:
         self._layout = layout
         self._dim = dim
         self._dtype = dtype
-        self._rank_of_ends = layout.owner(layout.topology.position[ends])  # the rank of both ends of each edge
+        position_of_ends = layout.topology.position[ends]  # Each rank holds one range of positions.
+        self._rank_of_ends = layout.owner(position_of_ends)
         # A received message waits in a row ("slot") of the inbox until it is used. The inbox grows when it is full.
-        # The `depth` of a message is the length of its sender's longest chain of consecutive exchanges so far.
+        # Each message carries its sender's `depth`: the number of exchanges that had to happen one after another
+        # before it. The receiver needs that number to update its own depth.
         self._inbox = Inbox(message=np.zeros((0, dim), dtype), depth=np.zeros(0, np.int64))
         self._free_slots = np.zeros(0, np.int64)
 
@@ -127,35 +129,49 @@ class CrossRankExchanges:
         return first_bad
 
     def _prepare_exchanges(self, batch: Batch) -> None:
-        """Find the exchanges of a batch that involve another rank, and reset the records of their progress.
-
-        The exchanges with each peer rank are numbered in the order of the batch, which is the same on both ranks.
-        """
+        """Find and number the exchanges of a batch that involve another rank, and reset their progress."""
         n_events = len(batch.time)
+        self._find_remote_exchanges(batch)
+        self._number_exchanges_by_peer(n_events)
+        self._reset_progress(n_events)
+
+    def _find_remote_exchanges(self, batch: Batch) -> None:
+        """Record which events of a batch are exchanges with another rank (the peer), and with which rank."""
         is_first_end_remote = batch.a == REMOTE
         is_second_end_remote = batch.b == REMOTE
-        self._open_exchanges: Ints = np.flatnonzero(is_first_end_remote | is_second_end_remote)
-        ranks_of_ends = self._rank_of_ends[batch.edge[self._open_exchanges]]
-        peer = np.where(is_first_end_remote[self._open_exchanges], ranks_of_ends[:, 0], ranks_of_ends[:, 1])
-        self._peer_of_event = np.full(n_events, -1, np.int64)
-        self._peer_of_event[self._open_exchanges] = peer
+        remote_events = np.flatnonzero(is_first_end_remote | is_second_end_remote)
+        ranks_of_ends = self._rank_of_ends[batch.edge[remote_events]]
+        peers = np.where(is_first_end_remote[remote_events], ranks_of_ends[:, 0], ranks_of_ends[:, 1])
 
-        # `_events_with[r]` lists the events shared with rank r. An event's place in this list is its number.
-        self._events_with = {int(r): self._open_exchanges[peer == r] for r in np.unique(peer)}
-        self._exchange_number = np.full(n_events, -1, np.int64)
+        self._open_exchanges: Ints = remote_events
+        self._peer_of_event = np.full(len(batch.time), -1, np.int64)  # Events within this rank keep the -1.
+        self._peer_of_event[remote_events] = peers
+        self._events_with = {int(peer): remote_events[peers == peer] for peer in np.unique(peers)}
+
+    def _number_exchanges_by_peer(self, n_events: int) -> None:
+        """Number the exchanges with each other rank in the order of the batch, which is the same on both ranks."""
+        self._exchange_number = np.full(n_events, -1, np.int64)  # Events within this rank keep the -1.
         for events in self._events_with.values():
             self._exchange_number[events] = np.arange(len(events))
 
+    def _reset_progress(self, n_events: int) -> None:
+        """Record that no message of a new batch of events has been sent or received yet."""
         self._has_sent_message = np.zeros(n_events, bool)
         # This is the inbox slot of the peer's message for each event, or -1 until the message arrives.
         self._inbox_slot = np.full(n_events, -1, np.int64)
         self._open_messages = {
-            r: _OpenMessages(to_send=len(events), to_receive=len(events)) for r, events in self._events_with.items()
+            peer: _OpenMessages(to_send=len(events), to_receive=len(events))
+            for peer, events in self._events_with.items()
         }
 
     def _send_and_receive(self, events: Ints, messages: NDArray, depths: Ints) -> None:
-        """Send the messages of started exchanges to the ranks that need them, and receive theirs."""
-        outgoing = {peer: np.flatnonzero(self._peer_of_event[events] == peer) for peer in self._open_messages}
+        """Send the messages of started exchanges to the ranks that need them, and receive theirs.
+
+        Each of the `events` has a row of `messages` and one of the `depths`: its sender's longest chain of exchanges so
+        far.
+        """
+        unfinished_peers = self._open_messages.keys()  # the ranks with messages left to send or to receive
+        outgoing = {peer: np.flatnonzero(self._peer_of_event[events] == peer) for peer in unfinished_peers}
         sent_counts = {peer: len(indices) for peer, indices in outgoing.items()}
         received_counts = self._exchange_headers(sent_counts)
         bodies = {
@@ -164,7 +180,7 @@ class CrossRankExchanges:
             if len(indices)
         }
         self._exchange_packed_messages(bodies, received_counts)
-        self._tick_off_messages(sent_counts, received_counts)
+        self._subtract_from_open_messages(sent_counts, received_counts)
 
     def _exchange_headers(self, sent_counts: dict[int, int]) -> dict[int, int]:
         """Tell each peer rank how many messages it is about to get. Return how many each peer is about to send.
@@ -195,7 +211,7 @@ class CrossRankExchanges:
         for peer, body in received.items():
             self._unpack(peer, body, received_counts[peer])
 
-    def _tick_off_messages(self, sent_counts: dict[int, int], received_counts: dict[int, int]) -> None:
+    def _subtract_from_open_messages(self, sent_counts: dict[int, int], received_counts: dict[int, int]) -> None:
         """Subtract the messages of a pass from the open ones, and drop the peers with which none is open."""
         for peer, open_messages in list(self._open_messages.items()):
             open_messages.to_send -= sent_counts[peer]

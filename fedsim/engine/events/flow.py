@@ -60,9 +60,10 @@ class FlowTable(NamedTuple):
     scale: NDArray[np.float64]
 
     def pack(self) -> CompiledFlow:
-        """Flatten this table for `exp(A t)` into one array of integers and one of floats, which compiled code reads.
+        """Flatten this table for `exp(A t)` into an array of integers and one of floats, for compiled code.
 
-        There are two ways to compute `exp(A t)`, each with its own floats. A count of 0 eigenvalues selects the second.
+        The floats depend on how `exp(A t)` is computed. If the table lists eigenvalues, it is a sum over them. If the
+        table lists none, repeated squaring is used.
         """
         k = len(self.scale)  # A is `[k, k]`.
         n_powers_by_eigenvalue = self.n_powers
@@ -115,18 +116,21 @@ class Flow:
     @classmethod
     @lru_cache(maxsize=32)
     def _of_bytes(cls, entries: bytes, k: int) -> Flow:
-        """Prepare the fast evaluation of `exp(A t)`. The matrix A `[k, k]` is given as bytes, to be a cache key."""
+        """Prepare the fast evaluation of `exp(A t)` for the matrix A `[k, k]`, the generator of the flow.
+
+        A is given as bytes, to be a cache key.
+        """
         from scipy.linalg import matrix_balance
 
-        generator = np.frombuffer(entries).reshape(k, k)
-        balanced, (scale, _) = matrix_balance(generator, permute=False, separate=True)
-        pattern = _pattern(generator)  # the entries of `exp(A t)` that can differ from 0
-        # A table describes one way to compute `exp(A t)`. Repeated squaring always works, but it is slow.
-        squaring_table = _squaring(np.ascontiguousarray(balanced), np.ascontiguousarray(scale))
-        is_still = not generator.any()
-        # If A is 0, nothing changes between events, so a faster table is not needed.
-        table = squaring_table if is_still else _best_table(squaring_table, pattern)
-        return cls(generator, is_still, pattern, table)
+        matrix = np.frombuffer(entries).reshape(k, k)
+        balanced, (scale, _) = matrix_balance(matrix, permute=False, separate=True)
+        pattern = _pattern(matrix)  # the entries of `exp(A t)` that can differ from 0
+        # Repeated squaring always works. A sum over the eigenvalues is faster, and is chosen if it is accurate.
+        slow_method = _squaring(np.ascontiguousarray(balanced), np.ascontiguousarray(scale))
+        is_still = not matrix.any()
+        # If A is 0, nothing changes between events, so a faster method is not needed.
+        method = slow_method if is_still else _best_table(slow_method, pattern)
+        return cls(matrix, is_still, pattern, method)
 
     def at(self, t: float) -> Matrix:
         """Return `exp(A t)`, `[k, k]`, the very numbers that the players use."""
@@ -195,12 +199,14 @@ def _pattern(generator: Matrix) -> NDArray[np.bool_]:
 def _modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> FlowTable | None:
     """Write `exp(A t)` as a sum of terms `exp(eigenvalue t) t^j M`, with constant matrices M (modes).
 
-    Return a copy of `table` with these terms filled in, or None if the clusters of eigenvalues cannot be separated.
+    Close eigenvalues count as one (a cluster). The result is None if the clusters' subspaces cannot be separated.
+    Otherwise it is a copy of `table` with the eigenvalues, the number of powers of t for each, and the flattened modes,
+    ordered by eigenvalue and then by power.
 
     Args:
         table: supplies the rescaled matrix `D^-1 A D` (`balanced`) and the diagonal of D (`scale`).
         pattern: marks the entries of `exp(A t)` that can differ from 0.
-        tolerance: eigenvalues that are closer than this, relative to the largest, count as one (a cluster).
+        tolerance: the distance within a cluster, relative to the largest eigenvalue.
     """
     eigenvalues = np.linalg.eigvals(table.balanced).astype(np.complex128)
     # The weights undo the rescaling, and set the entries outside the pattern to 0.
@@ -226,7 +232,9 @@ def _modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> Fl
 def _terms_by_eigenvalue(
     matrix: Matrix, eigenvalues: NDArray[np.complex128], tolerance: float
 ) -> list[tuple[complex, list[Any]]] | None:
-    """Return each eigenvalue e, and the complex matrices that multiply `exp(e t) t^j` in `exp(matrix t)`.
+    """Return pairs `(e, terms)` of an eigenvalue and its matrices in the sum for `exp(matrix t)`.
+
+    `terms[j]` multiplies `exp(e t) t^j`. Of two conjugate eigenvalues, only the one above the real axis is listed.
 
     Eigenvalues within the relative `tolerance` form a cluster, and count as one, at its centre. The result is None if
     the invariant subspaces of the clusters cannot be separated.
@@ -240,11 +248,12 @@ def _terms_by_eigenvalue(
         return None
 
     result = []
+    # `basis` spans a cluster's subspace, `dual_basis` is its left inverse, and `block` is `matrix` on that subspace.
     for estimate, (basis, dual_basis, block) in zip(estimated_centres, spaces, strict=True):
         if estimate.imag < 0.0:  # The conjugate eigenvalue stands for both.
             continue
         centre = _refined_centre(estimate, block)
-        terms = _terms(basis, dual_basis, block, centre, largest=float(np.abs(eigenvalues).max()))
+        terms = _terms(basis, dual_basis, block, centre, spectral_radius=float(np.abs(eigenvalues).max()))
         result.append((centre, terms))
     return result
 
@@ -310,23 +319,25 @@ def _without_rounding_errors(centre: complex, reach: float, largest: float) -> c
     return 0j if is_nearly_zero else centre
 
 
-def _invariant_spaces(balanced: Matrix, eigenvalues: NDArray[np.complex128], clusters: list[list[int]]) -> list[Space]:
-    """Return `(basis, dual_basis, block)` for each cluster of eigenvalues of the matrix `balanced`.
+def _invariant_spaces(matrix: Matrix, eigenvalues: NDArray[np.complex128], clusters: list[list[int]]) -> list[Space]:
+    """Return `(basis, dual_basis, block)` for each cluster of eigenvalues of a matrix.
 
     A cluster is a list of indices into `eigenvalues`. The columns of `basis` span its invariant subspace, so that
-    `balanced @ basis == basis @ block`, and `dual_basis @ basis` is the identity. Each cluster's bases are found
+    `matrix @ basis == basis @ block`, and `dual_basis @ basis` is the identity. Each cluster's bases are found
     separately. Then all of them are refined together in extended precision.
     """
-    pairs = [_bases_of_cluster(balanced, eigenvalues, members) for members in clusters]
+    pairs = [_bases_of_cluster(matrix, eigenvalues, members) for members in clusters]
     bases_by_cluster, duals_by_cluster = zip(*pairs, strict=True)
-    ends = np.cumsum([0, *(basis.shape[1] for basis in bases_by_cluster)])
-    places = [slice(begin, end) for begin, end in pairwise(ends)]
+    offsets = np.cumsum([0, *(basis.shape[1] for basis in bases_by_cluster)])
+    cluster_slices = [slice(begin, end) for begin, end in pairwise(offsets)]
     with np.errstate(all="ignore"):
-        basis, dual_basis, blocks = _refined(balanced, np.hstack(bases_by_cluster), np.vstack(duals_by_cluster), places)
-    return [(basis[:, place], dual_basis[place], blocks[place, place]) for place in places]
+        all_bases, all_duals, block_diagonal = _refined(
+            matrix, np.hstack(bases_by_cluster), np.vstack(duals_by_cluster), cluster_slices
+        )
+    return [(all_bases[:, part], all_duals[part], block_diagonal[part, part]) for part in cluster_slices]
 
 
-def _bases_of_cluster(balanced: Matrix, eigenvalues: NDArray[np.complex128], members: list[int]) -> tuple[Any, Any]:
+def _bases_of_cluster(matrix: Matrix, eigenvalues: NDArray[np.complex128], members: list[int]) -> tuple[Any, Any]:
     """Return `(left, right)`, whose product is the spectral projector of the eigenvalues with indices `members`."""
     from scipy.linalg import schur, solve_sylvester
 
@@ -337,14 +348,18 @@ def _bases_of_cluster(balanced: Matrix, eigenvalues: NDArray[np.complex128], mem
         return len(outside) == 0 or np.abs(inside - value).min() < np.abs(outside - value).min()
 
     # The Schur form is sorted so that this cluster comes first.
-    upper, basis, size = schur(balanced.astype(complex), output="complex", sort=belongs)  # pyright: ignore
+    upper, basis, size = schur(matrix.astype(complex), output="complex", sort=belongs)  # pyright: ignore
     if size != len(members):
         raise np.linalg.LinAlgError("clusters overlap")
-    coupling = upper[:size, size:]
+    off_diagonal_block = upper[:size, size:]
     if 0 < size < len(upper):
         # The solution of this Sylvester equation decouples the cluster's block from the rest.
-        coupling = solve_sylvester(upper[:size, :size], -upper[size:, size:], coupling)
-    return basis[:, :size], np.hstack([np.eye(size), coupling]) @ basis.conj().T
+        decoupling = solve_sylvester(upper[:size, :size], -upper[size:, size:], off_diagonal_block)
+    else:
+        decoupling = off_diagonal_block  # It is empty: there is nothing to decouple.
+    left = basis[:, :size]
+    right = np.hstack([np.eye(size), decoupling]) @ basis.conj().T
+    return left, right
 
 
 def _refined(balanced: Matrix, basis: Any, dual_basis: Any, clusters: list[slice]) -> Space:
@@ -378,22 +393,23 @@ def _refined(balanced: Matrix, basis: Any, dual_basis: Any, clusters: list[slice
     return basis, dual_basis, dual_basis @ matrix @ basis
 
 
-def _terms(basis: Any, dual_basis: Any, block: Any, centre: complex, largest: float) -> list[Any]:
-    """Return the matrices that multiply `exp(centre t) t^j` in `exp(A t)`, for one cluster of eigenvalues of A.
+def _terms(basis: Any, dual_basis: Any, block: Any, centre: complex, spectral_radius: float) -> list[Any]:
+    """Return the matrices that multiply `exp(centre t) t^j` in `exp(A t)`, for j = 0, 1, ...
 
-    They are `basis @ (block - centre)^j @ dual_basis / j!` for j = 0, 1, ..., where `block` is A restricted to the
-    cluster's subspace with this `basis`. `largest` is the largest absolute eigenvalue of A.
+    `centre` is the mean of a group of close eigenvalues of A, and `basis` spans their subspace. `dual_basis` is a left
+    inverse of `basis`, and `block` is `dual_basis @ A @ basis`. `spectral_radius` is that of A.
+    Matrix j is `basis @ (block - centre)^j @ dual_basis / j!`.
     """
     identity = np.eye(len(block))
     terms = [basis @ dual_basis]
-    power = identity
-    unit = max(largest, np.finfo(float).tiny)
+    power_over_factorial = identity
+    nonzero_radius = max(spectral_radius, np.finfo(float).tiny)
     for j in range(1, len(block)):
-        power = power @ (block - centre * identity) / j
+        power_over_factorial = power_over_factorial @ (block - centre * identity) / j
         # Once a power is as small as a rounding error, it and all higher powers count as 0.
-        if np.abs(power).max() <= 1e-13 * unit**j:
+        if np.abs(power_over_factorial).max() <= 1e-13 * nonzero_radius**j:
             break
-        terms.append(basis @ power @ dual_basis)
+        terms.append(basis @ power_over_factorial @ dual_basis)
     return terms
 
 
@@ -419,11 +435,11 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
     k, n_eigenvalues = sizes[0], sizes[1]
     size = k * k
     if n_eigenvalues == 0:
-        _write_by_squaring(numbers, k, t, out, at)
+        _write_by_squaring(numbers, k, t, out, at)  # Here `numbers` holds the rescaled A and working memory instead.
         return
     for i in range(size):
         out[_unsigned(at) + _unsigned(i)] = 0.0
-    mode_at = 2 * n_eigenvalues
+    next_mode_offset = 2 * n_eigenvalues
     for eigenvalue in range(n_eigenvalues):
         real = numbers[2 * eigenvalue]
         imaginary = numbers[2 * eigenvalue + 1]
@@ -435,18 +451,19 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
             cosine = math.cos(half_angle)
         else:
             sine, cosine = 0.0, 1.0
+        # A real eigenvalue has one mode for each power of t, with the factor `real_factor`.
         # A complex eigenvalue has two modes, with the factors `growth cos(angle) - 1` and `growth sin(angle)`.
         # They follow from cos(angle) = 1 - 2 sin^2(half_angle) and sin(angle) = 2 sin(half_angle) cos(half_angle).
         cosine_factor = real_factor - 2.0 * sine * sine * growth
         sine_factor = 2.0 * sine * cosine * growth
         for _ in range(sizes[2 + eigenvalue]):
             if imaginary == 0.0:
-                add(out, at, real_factor, numbers, mode_at, size)
-                mode_at += size
+                add(out, at, real_factor, numbers, next_mode_offset, size)
+                next_mode_offset += size
             else:
-                add(out, at, cosine_factor, numbers, mode_at, size)
-                add(out, at, sine_factor, numbers, mode_at + size, size)
-                mode_at += 2 * size
+                add(out, at, cosine_factor, numbers, next_mode_offset, size)
+                add(out, at, sine_factor, numbers, next_mode_offset + size, size)
+                next_mode_offset += 2 * size
             # Prepare the factors of the next power j of t. `growth` becomes `exp(real t) t^j`, and no 1 is subtracted.
             growth *= t
             real_factor = growth

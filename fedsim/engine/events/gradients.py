@@ -92,9 +92,14 @@ class RowGradients:
         return self._torch_gradients(rows, x, None, np.zeros(len(rows), np.int64))
 
     def _torch_gradients(self, rows: Ints, x: torch.Tensor, batch: Minibatch | None, draws: Ints) -> torch.Tensor:
-        """Return gradients that torch computes. A network also gets and returns the buffers of these rows."""
+        """Return gradients that torch computes. `draws` is the number of earlier gradients of each row.
+
+        A neural network also needs `draws` for its random numbers. It reads and updates the rows' buffers, such as
+        running statistics.
+        """
         oracle = self._oracle(rows)
-        if not self._problem.trains:
+        is_neural_network = self._problem.trains
+        if not is_neural_network:
             return oracle.gradient(x, batch)
         oracle.numbers = draws
         oracle.buffers = self.buffers[rows]
@@ -113,9 +118,9 @@ class RowGradients:
         return np.full(len(rows), self._sampling.size, np.int64)
 
     def samples(self, rows: Ints, draws: Ints) -> Ints:
-        """Return the number of records of each row's gradient, after `draws` earlier ones."""
+        """Return the number of records that the gradient with the index `draws[i]` of row `rows[i]` uses."""
         batch = self._batch(rows, draws)
-        if batch is None:
+        if batch is None:  # Without minibatches, every gradient uses all records of its node.
             return self._problem.records[self._nodes[rows]]
         return np.count_nonzero(batch.weights, axis=1).astype(np.int64)
 

@@ -170,8 +170,8 @@ def scratch(v: NDArray) -> Scratch:
 def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int) -> Table:
     """Convert an algorithm's coefficients to a `Table` of flat arrays, which compiled code can read.
 
-    Compiled code needs arrays of fixed types, so an optional coefficient that is None becomes an empty array. `flow` is
-    the matrix exponential that evolves a node's k variables between events.
+    Compiled code needs arrays of fixed types, so an optional coefficient that is None gets a placeholder array. `flow`
+    is the matrix exponential that evolves a node's k variables between events.
     """
     absent = np.zeros(0)
     k = dynamics.k
@@ -180,8 +180,8 @@ def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int) -> Table:
         flow=flow.compiled,
         pattern=_pattern(flow.pattern),  # the entries of the flow matrix that can differ from 0
         full=_pattern(np.ones((k, k), dtype=bool)),  # all entries, for products with `gradient_map`
-        point=dynamics.point,
-        residual=dynamics.residual,
+        point=dynamics.point,  # combines the k variables into the point at which a gradient is taken
+        residual=dynamics.residual,  # combines the k variables into a term that is added to the gradient
         gradient_jump=dynamics.gradient_jump.ravel(),
         gradient_map=absent if dynamics.gradient_map is None else dynamics.gradient_map.ravel(),
         message=dynamics.message,
@@ -206,25 +206,25 @@ def data(objective: CompiledObjective, records: Ints, nodes: Ints, sampling: Sam
     """
     if sampling is None:
         draw_address = 0  # This tells the kernel to use all records.
-        batch_width = kind = size = 0  # unused
+        max_batch_length = kind = size = 0  # unused
     else:
-        batch_width = width(sampling, records)
+        max_batch_length = width(sampling, records)
         draw_address = address_of(draw_batch, _DRAW)
-        kind = KINDS[sampling.kind]
-        size = sampling.size
+        kind = KINDS[sampling.kind]  # the method of sampling, as an integer
+        size = sampling.size  # the batch size
     contiguous_and_writable: Any = ["C", "W"]
     return Data(
         reals=np.require(objective.reals, np.float64, contiguous_and_writable),
         ints=np.require(objective.ints, np.int64, contiguous_and_writable),
-        scratch=np.zeros(max(objective.scratch, 1)),
-        records=np.require(records, np.int64, contiguous_and_writable),
-        nodes=np.require(nodes, np.int64, contiguous_and_writable),
+        scratch=np.zeros(max(objective.scratch, 1)),  # `objective.scratch` is the length of its working memory.
+        records=np.require(records, np.int64, contiguous_and_writable),  # the nodes' numbers of records
+        nodes=np.require(nodes, np.int64, contiguous_and_writable),  # the node number of each row
         seed=np.uint64(seed),
         draw=draw_address,
         kind=kind,
         size=size,
-        indices=np.zeros(batch_width, np.int64),
-        weights=np.zeros(batch_width),
+        indices=np.zeros(max_batch_length, np.int64),
+        weights=np.zeros(max_batch_length),
     )
 
 
@@ -299,13 +299,13 @@ def _zero_local_coordinates(m, first, size):  # pragma: no cover - compiled
 
 @lean
 def _all_finite(values, start, size):  # pragma: no cover - compiled
-    """Return whether `values[start : start + size]` are all finite. The comparison is false for infinity and nan.
+    """Return whether `values[start : start + size]` are all finite.
 
     Unsigned indices and a loop without branches let the compiler vectorise the test.
     """
     is_finite = True
     for c in range(size):
-        is_finite &= abs(values[_unsigned(start) + _unsigned(c)]) < math.inf
+        is_finite &= abs(values[_unsigned(start) + _unsigned(c)]) < math.inf  # false for infinity and for nan
     return is_finite
 
 
@@ -387,8 +387,8 @@ def _write_row_of_product(
     """
     k = len(pattern.counts)
     n_terms = pattern.counts[row_index]
-    columns_at = row_index * k
-    j0 = pattern.columns[columns_at]
+    column_list_offset = row_index * k
+    j0 = pattern.columns[column_list_offset]
     # The usual numbers of terms have their own loops, which write the result only once.
     if k == 6 and n_terms == 6:  # a full row of an algorithm with six variables, such as DADAO
         _sum_six_rows(out, out_at, v, at, dim, m, row_at, size)
@@ -396,11 +396,11 @@ def _write_row_of_product(
     if n_terms == 1:
         _scale_row(out, out_at, v, at + j0 * dim, m[row_at + j0], size)
         return
-    j1 = pattern.columns[columns_at + 1]
+    j1 = pattern.columns[column_list_offset + 1]
     if n_terms == 2:
         _sum_two_rows(out, out_at, v, at + j0 * dim, m[row_at + j0], at + j1 * dim, m[row_at + j1], size)
         return
-    j2 = pattern.columns[columns_at + 2]
+    j2 = pattern.columns[column_list_offset + 2]
     if n_terms == 3:
         _sum_three_rows(
             out,
@@ -415,6 +415,7 @@ def _write_row_of_product(
             size,
         )
         return
+    # The general case: sum the first three terms into the buffer, add the others one by one, and copy the result.
     _sum_three_rows(
         buffer,
         FIRST,
@@ -427,9 +428,9 @@ def _write_row_of_product(
         m[row_at + j2],
         size,
     )
-    for place in range(columns_at + 3, columns_at + n_terms):
-        j0 = pattern.columns[place]  # From here on, j0 is the column of the next term.
-        add(buffer, FIRST, m[row_at + j0], v, at + j0 * dim, size)
+    for column_place in range(column_list_offset + 3, column_list_offset + n_terms):
+        j = pattern.columns[column_place]
+        add(buffer, FIRST, m[row_at + j], v, at + j * dim, size)
     _copy(out, out_at, buffer, FIRST, size)
 
 
@@ -466,6 +467,7 @@ def _load_tile(
     """
     for a in range(len(pattern.counts)):
         if applies_matrix:
+            # Variable a of the tile becomes row a of the matrix, times the node's variables.
             _write_row_of_product(
                 tile, a * TILE, sum_buffer, v, v_at, dim, matrix, matrix_at + a * len(pattern.counts), pattern, a, size
             )
@@ -514,7 +516,11 @@ def _copy_plus(out, to, values, start, factor, m, size):  # pragma: no cover - c
 
 @flat
 def _advance_time(state, table, i, t, flow, at):  # pragma: no cover - compiled
-    """Set the time of row i to t, and write its flow matrix to `flow[at:]`. Return whether the row changes."""
+    """Set the time of node i to t, and return whether its variables must evolve to that time.
+
+    If so, write the matrix `exp(A elapsed)` that evolves them to `flow[at:]`. `table.flow` holds the algorithm's matrix
+    A, and `table.is_still` says that A is 0.
+    """
     elapsed = t - state.last[i]
     state.last[i] = t
     if table.is_still or elapsed == 0.0:
@@ -571,20 +577,20 @@ def gossip(state, table, buffers, i, j, edge, t):  # pragma: no cover - compiled
     has_flowed_j = _advance_time(state, table, j, t, flow_matrices, k * k)
     _write_jump(table, factors, edge)
     # The coordinates are handled in pieces (tiles) that fit into the cache. Loading a tile applies the flow matrix.
-    for lo in range(0, dim, TILE):
-        size = min(TILE, dim - lo)
-        at_i = i * k * dim + lo
-        at_j = j * k * dim + lo
-        _load_tile(tile_i, buffers.total, v, at_i, dim, flow_matrices, FIRST, table.pattern, has_flowed_i, size)
-        _load_tile(tile_j, buffers.total, v, at_j, dim, flow_matrices, k * k, table.pattern, has_flowed_j, size)
+    for tile_start in range(0, dim, TILE):
+        size = min(TILE, dim - tile_start)
+        offset_i = i * k * dim + tile_start
+        offset_j = j * k * dim + tile_start
+        _load_tile(tile_i, buffers.total, v, offset_i, dim, flow_matrices, FIRST, table.pattern, has_flowed_i, size)
+        _load_tile(tile_j, buffers.total, v, offset_j, dim, flow_matrices, k * k, table.pattern, has_flowed_j, size)
         _write_weighted_sum(difference, FIRST, table.message, tile_i, FIRST, TILE, size)  # at first, the message of i
         _write_weighted_sum(message_j, FIRST, table.message, tile_j, FIRST, TILE, size)
         add(difference, FIRST, -1.0, message_j, FIRST, size)
         # Only the first `n_sent_coordinates` are sent, so the difference is set to 0 in the others.
-        _zero_local_coordinates(difference, table.n_sent_coordinates - lo, size)
+        _zero_local_coordinates(difference, table.n_sent_coordinates - tile_start, size)
         is_finite &= _all_finite(difference, FIRST, size)
-        _store_tile(v, at_i, dim, tile_i, factors, 1.0, difference, size)
-        _store_tile(v, at_j, dim, tile_j, factors, -1.0, difference, size)
+        _store_tile(v, offset_i, dim, tile_i, factors, 1.0, difference, size)
+        _store_tile(v, offset_j, dim, tile_j, factors, -1.0, difference, size)
     # A node's depth is its longest chain of exchanges so far. Both nodes get the larger depth, plus 1.
     _update_depths(state.depth, i, j)
     return is_finite
@@ -603,11 +609,11 @@ def finish_dual_exchange(state, table, buffers, i, j, edge):  # pragma: no cover
     # `add(out, at, factor, values, start, size)` adds `factor * values[start:]` to `out[at:]`. `FIRST` is the offset 0.
     add(buffers.g, FIRST, -1.0, buffers.x, FIRST, dim)  # `buffers.g` becomes the difference.
     _write_jump(table, factors, edge)
-    # A node has k = len(table.point) variables. In the flat v, variable a of row i starts at (i k + a) dim.
-    for a in range(len(table.point)):
-        if factors[a] != 0.0:
-            add(v, (i * len(table.point) + a) * dim, factors[a], buffers.g, FIRST, dim)
-            add(v, (j * len(table.point) + a) * dim, -factors[a], buffers.g, FIRST, dim)
+    # v is the flattened array `[rows, k, dim]`, with k = len(table.point) variables in each row.
+    for variable in range(len(table.point)):
+        if factors[variable] != 0.0:
+            add(v, (i * len(table.point) + variable) * dim, factors[variable], buffers.g, FIRST, dim)
+            add(v, (j * len(table.point) + variable) * dim, -factors[variable], buffers.g, FIRST, dim)
     _update_depths(state.depth, i, j)
     return _all_finite(buffers.g, FIRST, dim)
 
@@ -673,22 +679,22 @@ def finish_remote_exchange(
     difference = buffers.m
     is_finite = True
     _write_jump(table, factors, edge)
-    for lo in range(0, dim, TILE):
-        size = min(TILE, dim - lo)
+    for tile_start in range(0, dim, TILE):
+        size = min(TILE, dim - tile_start)
         # Both ranks subtract the second node's message from the first one's, so that they get the same bits.
         if sign > 0.0:
-            _copy(difference, FIRST, own_messages, own_at + lo, size)
-            add(difference, FIRST, -1.0, inbox, other_at + lo, size)
+            _copy(difference, FIRST, own_messages, own_at + tile_start, size)
+            add(difference, FIRST, -1.0, inbox, other_at + tile_start, size)
         else:
-            _copy(difference, FIRST, inbox, other_at + lo, size)
-            add(difference, FIRST, -1.0, own_messages, own_at + lo, size)
-        # Only the first `n_sent_coordinates` of a model are exchanged. This tile starts at the coordinate `lo`.
-        _zero_local_coordinates(difference, table.n_sent_coordinates - lo, size)
+            _copy(difference, FIRST, inbox, other_at + tile_start, size)
+            add(difference, FIRST, -1.0, own_messages, own_at + tile_start, size)
+        # Only the first `n_sent_coordinates` of a model are exchanged.
+        _zero_local_coordinates(difference, table.n_sent_coordinates - tile_start, size)
         is_finite &= _all_finite(difference, FIRST, size)
         # Variable a of row i starts at (i k + a) dim.
         for a in range(k):
             if factors[a] != 0.0:
-                add(state.v, (i * k + a) * dim + lo, sign * factors[a], difference, FIRST, size)
+                add(state.v, (i * k + a) * dim + tile_start, sign * factors[a], difference, FIRST, size)
     state.depth[i] = max(state.depth[i], other_depth) + 1
     return is_finite
 
@@ -710,22 +716,30 @@ def apply(state, table, buffers, i):  # pragma: no cover - compiled
     is_finite = True
     # The coefficients may differ for a node's first, second, ... gradient. The last set applies to all later ones.
     coefficient_set = min(state.gradients[i], len(table.gradient_jump) // k - 1)
-    # Coordinates are handled in tiles. In the flat v, the tile of variable a starts at `v_at + a * dim`.
+    # Coordinates are handled in tiles. In the flat v, the tile of variable a starts at `offset_in_v + a * dim`.
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
-        v_at = i * k * dim + tile_start
+        offset_in_v = i * k * dim + tile_start
         for a in range(k):
             if table.residual[a] != 0.0:
-                add(g, tile_start, table.residual[a], v, v_at + a * dim, size)
+                add(g, tile_start, table.residual[a], v, offset_in_v + a * dim, size)
         if len(table.gradient_map) > 0:
             # `table.full` says that every entry of the matrix counts. `own` and `total` are working memory.
             _multiply_part(
-                v, v_at, dim, table.gradient_map, coefficient_set * k * k, table.full, buffers.own, buffers.total, size
+                v,
+                offset_in_v,
+                dim,
+                table.gradient_map,
+                coefficient_set * k * k,
+                table.full,
+                buffers.own,
+                buffers.total,
+                size,
             )
         for a in range(k):
             factor = table.gradient_jump[coefficient_set * k + a]
             if factor != 0.0:
-                add(v, v_at + a * dim, factor, g, tile_start, size)
+                add(v, offset_in_v + a * dim, factor, g, tile_start, size)
         is_finite &= _all_finite(g, tile_start, size)
     state.gradients[i] += 1
     return is_finite
@@ -755,7 +769,7 @@ def _sample_records(data, node, draw_index):  # pragma: no cover - compiled
     """
     # `draw` is the address of the sampling function, or 0 for full gradients.
     if data.draw == 0:
-        return 0, data.records[node]
+        return 0, data.records[node]  # There is no minibatch to read, and all records of the node count.
     n_sampled = _draw_at(data.draw)(
         data.seed, node, draw_index, data.records[node], data.kind, data.size, data.indices, data.weights
     )
@@ -788,9 +802,11 @@ def play(gradient, state, table, buffers, data, batch):  # pragma: no cover - co
 
 @njit(cache=True, error_model="numpy")
 def _outputs(v, last, now, compiled_flow, weights, out):  # pragma: no cover - compiled
-    """Write `weights @ exp(A (now - last[i])) @ v[i]` to `out[i]` for every node i, without changing the state.
+    """Write a weighted sum of each node's k variables at the time `now` to `out`, without changing the state.
 
-    `v [nodes, k, dim]` has the variables at each node's last event. `compiled_flow` computes the matrix exponential.
+    `v [nodes, k, dim]` has the variables at each node's last event, whose time is `last [nodes]`. Between events they
+    follow `dv/dt = A v`, and `compiled_flow` computes `exp(A t)`. So `out[i] = weights @ exp(A (now - last[i])) @
+    v[i]`.
     """
     k = len(weights)
     exponential = np.empty(k * k)
@@ -801,6 +817,7 @@ def _outputs(v, last, now, compiled_flow, weights, out):  # pragma: no cover - c
         # The matrix is applied to the weights, which is cheaper than to the variables.
         if now != last[i]:
             write_flow(compiled_flow, now - last[i], exponential, FIRST)  # `FIRST` is the offset 0.
+            # evolved_weights = weights @ exponential, where the matrix `[k, k]` is stored row by row.
             for b in range(k):
                 evolved_weights[b] = 0.0
                 for a in range(k):

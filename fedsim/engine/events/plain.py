@@ -60,11 +60,11 @@ class Rules(Protocol):
 def play(rules: Rules, gradients: RowGradients, state: State, batch: Batch) -> int:
     """Run a batch of events. Return the first one with a value that is not finite, or -1."""
     with np.errstate(all="ignore"):
-        for event, (t, i, j, edge) in enumerate(zip(*batch, strict=True)):
-            if j < 0:
-                is_finite = _gradient(rules, gradients, state, int(i), t)
+        for event, (t, row, peer, edge) in enumerate(zip(batch.time, batch.a, batch.b, batch.edge, strict=True)):
+            if peer == NO_PEER:
+                is_finite = _gradient(rules, gradients, state, int(row), t)
             else:
-                is_finite = _gossip(rules, state, int(i), int(j), int(edge), t)
+                is_finite = _gossip(rules, state, int(row), int(peer), int(edge), t)
             if not is_finite:
                 return event
     return -1
@@ -99,8 +99,8 @@ class PlainHand:
         self._started_events = []
         for event in left.tolist():
             ends = int(batch.a[event]), int(batch.b[event])
-            # An end is a row of this rank. It is negative if it is on another rank, or absent, as in a gradient event.
-            own_rows = [row for row in ends if row >= 0]
+            # Each end of an event is a row of this rank, or `REMOTE` (on another rank), or `NO_PEER` (for a gradient).
+            own_rows = [row for row in ends if row not in (REMOTE, NO_PEER)]
             if is_blocked[own_rows].any():
                 # A node plays its events in order, so both ends now wait.
                 is_blocked[own_rows] = True
@@ -128,10 +128,13 @@ class PlainHand:
             return _gossip(self._rules, self._state, i, j, int(batch.edge[event]), t)
 
     def _start_remote_exchange(self, event: int, row: int, t: float) -> None:
-        """Start an exchange with another rank at time t. The row keeps its message, and waits for the reply."""
+        """Advance a row's variables to the time t, and start its exchange with a node on another rank.
+
+        The row keeps its message, and waits for the reply.
+        """
         _advance_to(self._rules, self._state, row, t)
-        rules = _rules_of_node(self._rules, self._state, row)
-        self._message_of_row[row] = rules.message(self._state.v[row], row)
+        node_rules = _rules_of_node(self._rules, self._state, row)
+        self._message_of_row[row] = node_rules.message(self._state.v[row], row)
         self._awaits_reply[row] = True
         self._started_events.append(event)
 
@@ -188,11 +191,15 @@ def _advance_to(rules: Rules, state: State, i: int, t: float) -> None:
 def _gradient(rules: Rules, oracle: RowGradients, state: State, i: int, t: float) -> bool:
     """Compute a gradient for row i at time t, and update its variables. Return whether the update is finite."""
     _advance_to(rules, state, i, t)
-    rules = _rules_of_node(rules, state, i)
+    node_rules = _rules_of_node(rules, state, i)
+    variables = state.v[i]
     gradient_counts = state.gradients
-    x = torch.from_numpy(rules.point(state.v[i])[None])
-    g = oracle.primal(np.array([i]), x, gradient_counts[i : i + 1])[0].numpy()
-    values_to_check = rules.gradient(state.v[i], g, int(gradient_counts[i]))  # This updates the variables in place.
+
+    x = torch.from_numpy(node_rules.point(variables)[None])
+    gradient = oracle.primal(np.array([i]), x, draws=gradient_counts[i : i + 1])[0].numpy()  # of the loss f_i, at x
+
+    apply_gradient_in_place = node_rules.gradient
+    values_to_check = apply_gradient_in_place(variables, gradient, int(gradient_counts[i]))
     gradient_counts[i] += 1
     return bool(np.isfinite(values_to_check).all())
 
@@ -223,11 +230,12 @@ class TableRules:
         self._flow = flow
         self._gradients = gradients
         self._n_sent_coordinates = n_sent_coordinates
-        self._gradient_jumps = table.gradient_jump.reshape(-1, table.k)
+        # A node has k variables. The first axis below has the coefficients for its first, second, ... gradient.
+        self._gradient_factors = table.gradient_jump.reshape(-1, table.k)
         if table.gradient_map is None:
-            self._gradient_maps = None
+            self._gradient_matrices = None
         else:
-            self._gradient_maps = table.gradient_map.reshape(-1, table.k, table.k)
+            self._gradient_matrices = table.gradient_map.reshape(-1, table.k, table.k)
 
     def after(self, count: int) -> Rules:
         """Return the same rules, because only the gradient events of a table depend on the count."""
@@ -243,7 +251,7 @@ class TableRules:
         return _weighted(self._coefficients.point, v)
 
     def gradient(self, v: Reals, g: Reals, count: int) -> Reals:
-        """Apply a node's gradient number `count`, `g`, to its variables `v [k, dim]` in place. Return `corrected`.
+        """Apply the gradient g to a node's variables `v [k, dim]` in place, and return the corrected gradient.
 
         The algorithm's coefficients are `residual [k]`, an optional `matrix [k, k]`, and `factors [k]`:
 
@@ -253,13 +261,14 @@ class TableRules:
         """
         corrected = g.copy()
         # The coefficients may differ for a node's first, second, ... gradient. The last set applies to all later ones.
-        coefficient_set = min(count, len(self._gradient_jumps) - 1)
+        # `count` is the number of the node's earlier gradients.
+        coefficient_set = min(count, len(self._gradient_factors) - 1)
         _add(corrected, self._coefficients.residual, v)
-        if self._gradient_maps is not None:
-            matrix = self._gradient_maps[coefficient_set]
+        if self._gradient_matrices is not None:
+            matrix = self._gradient_matrices[coefficient_set]
             v[:] = _ordered_product(matrix, used=np.ones((len(v), len(v)), bool), v=v)  # No entry is skipped.
-        factors = self._gradient_jumps[coefficient_set]
-        _jump(v, factors, corrected)
+        factors = self._gradient_factors[coefficient_set]
+        _add_multiples(v, factors, corrected)
         return corrected
 
     def message(self, v: Reals, row: int) -> Reals:
@@ -274,18 +283,18 @@ class TableRules:
         return self._gradients.dual(np.array([row]), s)[0].numpy()
 
     def gossip(self, v: Reals, own: Reals, other: Reals, edge: int) -> None:
-        """Add to each of a node's variables `v [k, dim]` a multiple of its `own` message minus the `other` node's.
+        """Update a node's variables `v [k, dim]` in place: `v[a] += factors[a] * (own - other)`.
 
-        The k factors are `gossip_jump`. If the algorithm treats edges differently, a term for this `edge` is added to
-        them.
+        `own` is the node's message, and `other` is its neighbour's. The k factors are `gossip_jump [k]`. If the
+        algorithm treats edges differently, the number `edge_scale[edge]` times `edge_jump [k]` is added to them.
         """
-        jump = self._coefficients.gossip_jump
+        factors = self._coefficients.gossip_jump
         if self._coefficients.edge_jump is not None and self._coefficients.edge_scale is not None:
-            jump = jump + self._coefficients.edge_scale[edge] * self._coefficients.edge_jump
+            factors = factors + self._coefficients.edge_scale[edge] * self._coefficients.edge_jump
         difference = own - other
         # Personal layers are not sent.
         difference[self._n_sent_coordinates :] = 0.0
-        _jump(v, jump, difference)
+        _add_multiples(v, factors, difference)
 
 
 def _ordered_product(matrix: Reals, used: NDArray[np.bool_], v: Reals) -> Reals:
@@ -318,7 +327,7 @@ def _weighted(weights: Reals, v: Reals) -> Reals:
     return out
 
 
-def _jump(v: Reals, jump: Reals, d: Reals) -> None:
+def _add_multiples(v: Reals, jump: Reals, d: Reals) -> None:
     for a, factor in enumerate(jump):
         if factor != 0.0:
             v[a] += factor * d

@@ -31,18 +31,18 @@ class PlainFirst:
 
     Args:
         plain: the simple player.
-        compiled: creates the compiled player.
-        note: file that tells later runs to compile at once.
+        make_compiled: creates the compiled player.
+        marker_file: file that tells later runs to compile at once.
     """
 
-    def __init__(self, plain: Play, compiled: Callable[[], Play], note: Path) -> None:
-        """Start with the slow function `plain`. `compiled()` creates the fast one once the run proves to be long.
+    def __init__(self, plain: Play, make_compiled: Callable[[], Play], marker_file: Path) -> None:
+        """Start with the uncompiled function `plain`, and call `make_compiled` once the run proves to be long.
 
-        `note` is the path of an empty marker file. A long run creates it, so that later runs compile at once.
+        A long run creates the empty `marker_file`, so that later runs compile at once.
         """
         self._plain = plain
-        self._make_compiled = compiled
-        self._marker_file = note
+        self._make_compiled = make_compiled
+        self._marker_file = marker_file
         self._compiled: Play | None = None
         self._uncompiled_seconds = 0.0
 
@@ -63,13 +63,15 @@ class PlainFirst:
         return -1
 
     def _play_plainly(self, events: Batch) -> int:
-        """Run some events with simple code and time them. Return the first one that is not finite, or -1."""
+        """Run events with uncompiled code, and return the index of the first with a non-finite value, or -1."""
         started = time.perf_counter()
         # The time is booked as compilation, not as running time, so that first runs can be compared with others.
         with COMPILATION.counted():
             first_bad = self._plain(events)
-        if first_bad < 0:
-            self._add_seconds(time.perf_counter() - started)  # This sum only decides when to switch to compiled code.
+        # A separate sum of seconds decides when to switch to compiled code. A diverged run ends, and needs no switch.
+        has_diverged = first_bad >= 0
+        if not has_diverged:
+            self._add_seconds(time.perf_counter() - started)
         return first_bad
 
     def _add_seconds(self, seconds: float) -> None:

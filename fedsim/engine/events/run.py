@@ -107,31 +107,40 @@ class Events(Runner):
         self._ends = setting.edges  # the two nodes of each edge
         self._rates = np.asarray(rates, dtype=np.float64)
         self._traffic = np.zeros(len(self._ends))
-        # A `DynamicsAlgorithm` is a table of coefficients. An `EventAlgorithm` consists of functions, and has None.
-        self._table = _checked_table(algorithm, setting, n_edges=len(rates))
+        self._read_algorithm(algorithm, setting, n_edges=len(rates))
+        self._row_of_node = np.full(layout.n, REMOTE, np.int64)  # Nodes on other ranks keep the marker `REMOTE`.
+        self._row_of_node[layout.nodes] = np.arange(layout.rows)
+        self._choose_player(player)
+
+    def _read_algorithm(self, algorithm: DynamicsAlgorithm | EventAlgorithm, setting: Setting, n_edges: int) -> None:
+        """Check the algorithm, and record its table of coefficients and the kinds of events that it needs."""
+        # An `EventAlgorithm` consists of functions instead of coefficients, so its table is None.
+        self._table = _checked_table(algorithm, setting, n_edges=n_edges)
         # Only a table can ask to exchange dual gradients, or switch off the clocks that trigger the nodes' gradients.
         self._uses_dual_gradients = self._table is not None and self._table.dual
         self._node_clocks = self._table is None or self._table.node_clocks
         if isinstance(algorithm, EventAlgorithm):
             refuse_missing_model(algorithm.variables, algorithm)
-        self._row_of_node = np.full(layout.n, REMOTE, np.int64)
-        self._row_of_node[layout.nodes] = np.arange(layout.rows)
-        self._choose_player(player)
 
     def _choose_player(self, wanted: PlayerName) -> None:
-        """Prepare the gradients, and choose the player: the implementation that runs the events.
+        """Choose the player: the implementation that runs the events.
 
         `auto` takes the fastest one that supports the algorithm and the problem. Nothing is timed, so the choice is the
         same on every machine and for any number of ranks.
         """
+        self._prepare_gradients()  # The choice depends on whether gradients are compiled.
+        # With `auto`, a run may begin in plain Python instead of waiting for the compiler.
+        self._may_start_uncompiled = wanted == "auto"
+        self.player: PlayerName = self._fastest_player() if wanted == "auto" else wanted
+        self._refuse_unsuitable_player()
+
+    def _prepare_gradients(self) -> None:
+        """Check the sampling of minibatches, and set up the gradients of this rank's nodes, compiled if possible."""
         sampling.check(self._sampling, self._problem)
         nodes = self._layout.nodes
         can_compile = not self._uses_dual_gradients and self._problem.dtype == torch.float64
         self._compiled = self._problem.compiled(nodes) if can_compile else None
         self._gradients = RowGradients(self._problem, nodes, self._sampling, self._seed, self.counts, self._compiled)
-        self._may_start_uncompiled = wanted == "auto"
-        self.player: PlayerName = self._fastest_player() if wanted == "auto" else wanted
-        self._refuse_unsuitable_player()
 
     def _fastest_player(self) -> PlayerName:
         """Return the fastest player that supports the algorithm and the problem."""
@@ -198,13 +207,15 @@ class Events(Runner):
         )
 
     def _start_values(self) -> NDArray:
-        """Return the k variables of this rank's nodes at time 0, `[rows, k, dim]`.
+        """Return the variables of this rank's nodes at time 0, `[rows, variables, dim]`.
 
-        Besides the initial models x0, an algorithm may require the gradients at x0, or their mean over all nodes.
+        The algorithm is either a table of coefficients or a set of functions. Both start from the initial models x0,
+        and may also require the gradients at x0, or their mean over all nodes.
         """
         x0 = self._x0
         required_inputs = self._start_gradient_names()
         gradient = mean = x0.new_zeros((1, x0.shape[1]))  # An input that is not required stays 0.
+        # x0 may be one row that is broadcast to all nodes. `separate` gives each node's row its own memory.
         if "gradient" in required_inputs or "mean_gradient" in required_inputs:
             gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
         if "mean_gradient" in required_inputs:
@@ -225,27 +236,32 @@ class Events(Runner):
         """
         if self._table is not None:
             # `start [k, 3]` has each variable's weights for x0, for its gradient, and for the mean gradient.
-            weights = self._table.start[:, 1:].T
-            return [name for name, column in zip(START_GRADIENTS, weights, strict=True) if column.any()]
+            _, gradient_weights, mean_weights = self._table.start.T
+            weights_by_name = {"gradient": gradient_weights, "mean_gradient": mean_weights}
+            return [name for name, weights in weights_by_name.items() if weights.any()]
         assert isinstance(self._algorithm, EventAlgorithm)
         return start_gradient_names(self._algorithm)
 
     def _mean(self, gradient: torch.Tensor) -> torch.Tensor:
-        """Return the mean of the gradients of all nodes, `[1, dim]`, and count one row sent and received by each node.
+        """Return the mean of the gradients of all nodes, `[1, dim]`, and count the communication for it.
 
         If models have personal layers, the result is `[rows, dim]`: each row has its own gradient in those last
         columns.
         """
-        rows = self._layout.rows
-        self.counts.charge_sum(rows, rows, gradient.nbytes, gradient.nbytes)
+        n_rows = self._layout.rows
+        # Each node uploads its gradient, and downloads a mean of the same size. These are two exchanges.
+        n_messages_each_way = n_rows
+        bytes_each_way = gradient.nbytes
+        self.counts.charge_sum(n_messages_each_way, n_messages_each_way, bytes_each_way, bytes_each_way)
         self.counts.exchanges += 2
+
         mean = (total(gradient, self._layout) / self._layout.n)[None]
         if self._n_sent_coordinates == self._problem.dim:
             return mean
-        # Personal layers keep their own gradient.
-        return torch.cat(
-            [mean[:, : self._n_sent_coordinates].expand(rows, -1), gradient[:, self._n_sent_coordinates :]], dim=1
-        )
+
+        shared_columns = mean[:, : self._n_sent_coordinates].expand(n_rows, -1)
+        personal_columns = gradient[:, self._n_sent_coordinates :]
+        return torch.cat([shared_columns, personal_columns], dim=1)
 
     def _make_player(self) -> Callable[[Batch], int]:
         """Return a function that runs a batch and returns the first event with a non-finite value (-1: none).
@@ -291,9 +307,9 @@ class Events(Runner):
         The coefficients include `self._flow`, which evolves a node's variables between its events.
         """
         assert self._table is not None
-        table = kernel.table(self._table, self._flow, self._n_sent_coordinates)
-        flat = self.state.v.reshape(-1)
-        return kernel.Nodes(self.state._replace(v=flat), table, kernel.scratch(self.state.v))
+        coefficient_arrays = kernel.table(self._table, self._flow, self._n_sent_coordinates)
+        flat_variables = self.state.v.reshape(-1)
+        return kernel.Nodes(self.state._replace(v=flat_variables), coefficient_arrays, kernel.scratch(self.state.v))
 
     def _waves(self) -> Waves:
         """Return an object that runs events in waves: each wave runs all events whose nodes are not waiting.
@@ -326,7 +342,8 @@ class Events(Runner):
             """Run events up to the first one with a non-finite value. Return its index, or -1 if there is none."""
             # This calls the compiled version of `kernel.play(gradient, ...)`.
             first_bad, samples = kernel.with_gradient(kernel.play, gradient, state, table, scratch, data, batch)
-            peers_of_played_events = batch.b if first_bad < 0 else batch.b[: first_bad + 1]
+            peers = batch.b
+            peers_of_played_events = peers if first_bad < 0 else peers[: first_bad + 1]
             # An event without a peer is a gradient.
             self.counts.gradients += int(np.count_nonzero(peers_of_played_events == NO_PEER))
             self.counts.samples += samples
@@ -453,9 +470,11 @@ class Events(Runner):
         """Run the events of a batch, and count those up to the first one that diverges."""
         first_bad = self._player(batch)  # the index of the first event with a non-finite value, or -1
         played = slice(None) if first_bad < 0 else slice(first_bad + 1)
-        # Of the two nodes `a` and `b` of an exchange, the rank of `a` counts it. On other ranks, `a` is negative.
-        is_counted = batch.a[played] >= 0
-        is_exchange = batch.b[played] != NO_PEER
+        first_ends = batch.a[played]
+        second_ends = batch.b[played]
+        # Two ranks may share an exchange. To count it once, a rank only counts events whose first node it holds.
+        is_counted = first_ends != REMOTE
+        is_exchange = second_ends != NO_PEER
         self._count_exchanges(batch.edge[played][is_counted & is_exchange])
         self._refuse_divergence(batch, first_bad)
         self._n_events += int(np.count_nonzero(is_counted))
@@ -478,12 +497,13 @@ class Events(Runner):
         """
 
         def n_own_events_before(moment: float) -> int:
+            """Count this rank's earlier events. The sum over all ranks is an event's number in the whole run."""
             return self._n_events + _earlier(batch, moment)
 
         event = self._non_finite_event(batch, first_bad)
         if self._layout.size > 1:
             event = earliest_of_all_ranks(event.time, event.node, n_own_events_before, self._layout)
-        has_happened = event.time < math.inf
+        has_happened = event.time < math.inf  # Without any such event, the time is infinite.
         if has_happened:
             label = self._layout.topology.label(event.node)
             raise Diverged(f"event {event.number} at time {event.time:g}, node {label!r}: a value is not finite")
@@ -492,8 +512,8 @@ class Events(Runner):
         """Describe the event at `index` in the batch. The index -1 means none, and gives an infinite time."""
         if index < 0:
             return NonFiniteEvent(time=math.inf, node=-1, number=-1)
-        # The two ends of an event are rows of this rank. An end that is absent or on another rank is negative.
-        own_row = max(batch.a[index], batch.b[index])
+        ends = batch.a[index], batch.b[index]
+        own_row = max(end for end in ends if end not in (REMOTE, NO_PEER))  # If both are on this rank, take the later.
         node = int(self._layout.nodes[own_row])
         return NonFiniteEvent(time=float(batch.time[index]), node=node, number=self._n_events + index)
 
@@ -523,10 +543,13 @@ class Events(Runner):
         return self._models_of_table(self._table, evolve_until)
 
     def _models_of_table(self, table: Dynamics, now: float | None) -> torch.Tensor:
-        """Return each node's model, a weighted sum of its variables at the time `now` (None: at its last event)."""
+        """Return the nodes' models at the time `now`, or as at each node's last event if `now` is None.
+
+        A model is a sum of the node's variables (such as parameters and momentum) with the weights `table.output`.
+        """
         state = self.state
         if now is None:
-            # `kernel.outputs` evolves each node for the duration `now - state.last`. Make that duration 0.
+            # `kernel.outputs` evolves each node from its last event to `now`. With both times at 0, nothing evolves.
             state = state._replace(last=np.zeros_like(state.last))
             now = 0.0
         x = torch.from_numpy(kernel.outputs(state, self._flow, weights=table.output, now=now)).to(self._x0.dtype)
@@ -549,19 +572,21 @@ class Events(Runner):
         """
         algorithm = self._algorithm
         assert isinstance(algorithm, EventAlgorithm)
-        # `_changing` says whether any parameter has a schedule. Without one, all nodes form a single group.
-        gradient_counts = self.state.gradients if algorithm._changing else np.zeros_like(self.state.gradients)
+        has_schedule = algorithm._changing  # Without a schedule, all nodes form a single group.
+        gradient_counts = self.state.gradients if has_schedule else np.zeros_like(self.state.gradients)
         models = []
         for count in np.unique(gradient_counts).tolist():
             is_in_group = gradient_counts == count
-            algorithm_at_count = algorithm.in_round(count)
+            algorithm_at_count = algorithm.in_round(count)  # Schedules treat each gradient of a node as one round.
             rows = plain.rows_by_name(algorithm.variables, self.state.v[is_in_group])
             if now is not None:
-                rows = algorithm_at_count.flow(rows, torch.from_numpy(now - self.state.last[is_in_group])[:, None])
+                time_since_last_event = torch.from_numpy(now - self.state.last[is_in_group])
+                rows = algorithm_at_count.flow(rows, time_since_last_event[:, None])
             models.append(algorithm_at_count.local_model(rows))
         # The models are in the order of their groups. The inverse permutation restores the order of the rows.
         row_of_model = np.argsort(gradient_counts, kind="stable")
-        return torch.cat(models)[torch.from_numpy(np.argsort(row_of_model))]
+        model_of_row = np.argsort(row_of_model)
+        return torch.cat(models)[torch.from_numpy(model_of_row)]
 
     def save(self) -> dict[str, np.ndarray]:
         """Return state, clocks and counts of all ranks, to resume the run. All ranks call this."""
@@ -603,17 +628,18 @@ class Events(Runner):
         self._clocks.load(saved)
 
     def _load_state(self, saved: dict[str, np.ndarray]) -> None:
+        """Restore the nodes' state, the models' buffers, the time and the counts from a checkpoint."""
         for name, array in self.state._asdict().items():
             array[:] = saved[name]
         if BUFFERS_FIELD in saved:
             self._gradients.buffers = torch.from_numpy(np.array(saved[BUFFERS_FIELD]))
         self._now = float(saved["now"])
-        # Events and counts are summed over ranks, so rank 0 continues with those of all.
+        # The checkpoint has the totals of all ranks. Rank 0 takes them, and the others start at 0, so the sum is right.
         numbers = saved["numbers"] if self._layout.rank == 0 else np.zeros_like(saved["numbers"])
-        self._n_events = int(numbers[0])
-        counts = numbers[1:]
+        n_events, *counts = numbers.tolist()
+        self._n_events = int(n_events)
         # Older checkpoints contain fewer counts.
-        self.counts.restore(dict(zip(COUNTS, counts.tolist(), strict=False)))
+        self.counts.restore(dict(zip(COUNTS, counts, strict=False)))
 
     def final(self) -> dict[str, np.ndarray]:
         """Return each node's variables and model buffers, the time of its last event, and its number of gradients."""
@@ -643,16 +669,20 @@ def _checked_table(algorithm: DynamicsAlgorithm | EventAlgorithm, setting: Setti
 
 
 def _start_of_table(table: Dynamics, x0: torch.Tensor, gradient: torch.Tensor, mean: torch.Tensor) -> NDArray:
-    """Return the variables `[rows, k, dim]`, each a weighted sum of x0, its gradient and the mean gradient."""
-    v = np.empty((len(x0), table.k, x0.shape[1]), x0.numpy().dtype)
-    terms = [repeated(term, len(x0)) if len(term) == 1 else term for term in (x0, gradient, mean)]
+    """Return the variables `[rows, variables, dim]`, each a weighted sum of x0, its gradient and the mean gradient."""
+    n_rows, dim = x0.shape
+    n_variables = table.k
+    weights_by_variable = table.start  # a weight for each of the three inputs
+    v = np.empty((n_rows, n_variables, dim), x0.numpy().dtype)
+    inputs = [repeated(values, n_rows) if len(values) == 1 else values for values in (x0, gradient, mean)]
+
     # A few rows at a time, since each sum needs temporary copies.
     rows_at_once = max(1, START_CHUNK_BYTES // v[:1].nbytes)
-    for begin in range(0, len(x0), rows_at_once):
+    for begin in range(0, n_rows, rows_at_once):
         rows = slice(begin, begin + rows_at_once)
-        for variable, weights in enumerate(table.start):
-            parts = (w * term[rows].numpy() for w, term in zip(weights, terms, strict=True) if w != 0.0)
-            v[rows, variable] = sum(parts)
+        for variable, weights in enumerate(weights_by_variable):
+            pairs = zip(weights, inputs, strict=True)
+            v[rows, variable] = sum(weight * values[rows].numpy() for weight, values in pairs if weight != 0.0)
     return v
 
 
@@ -669,12 +699,15 @@ def _earlier(batch: Batch, time: float) -> int:
 
 
 def start_gradient_names(algorithm: EventAlgorithm) -> list[str]:
-    """Return the gradients that a custom `start` needs: its parameters after `x0`. Reject unknown ones (InputError)."""
-    taken = list(signature(algorithm.start).parameters)[1:]
-    for name in taken:
+    """Return the names of the parameters of the algorithm's `start` after `x0`. Reject unknown ones.
+
+    Each name requests an input: `start(x0, mean_gradient)` gives `["mean_gradient"]`.
+    """
+    names = list(signature(algorithm.start).parameters)[1:]
+    for name in names:
         if name not in START_GRADIENTS:
             raise InputError(
                 f"{type(algorithm).__name__}.start: parameter {name!r} is unknown."
                 f" After x0, use {', '.join(START_GRADIENTS)}"
             )
-    return taken
+    return names

@@ -107,7 +107,9 @@ class Waves:
         compiled_gradient: Compiled | None,
         has_other_ranks: bool,
     ) -> None:
-        """Allocate the `Wave`, which records what nodes wait for after one pass through the remaining events.
+        """Prepare to run events in passes. Each pass runs all events whose nodes are not waiting.
+
+        The gradients and messages for which nodes wait after a pass are called a wave. Its arrays are allocated here.
 
         Args:
             nodes: the state, the algorithm's coefficients, and working memory (`room`), whose `x` holds one model.
@@ -116,7 +118,7 @@ class Waves:
             has_other_ranks: whether some events have a node on another rank.
         """
         state = nodes.state
-        rows = len(nodes.state.last)
+        n_rows = len(nodes.state.last)
         dim = len(nodes.room.x)
         self._nodes = nodes
         self._uses_dual_gradients = dual
@@ -128,15 +130,15 @@ class Waves:
         self._started_events = np.zeros(0, np.int64)
         self._wave = Wave(
             # The event, the row and the point of each gradient that torch is asked to compute:
-            event=np.zeros(rows, np.int64),
-            row=np.zeros(rows, np.int64),
-            point=np.zeros((0 if compiled_gradient else rows, dim), state.v.dtype),
+            event=np.zeros(n_rows, np.int64),
+            row=np.zeros(n_rows, np.int64),
+            point=np.zeros((0 if compiled_gradient else n_rows, dim), state.v.dtype),
             # The rows whose further events must wait for the next pass:
-            busy=np.zeros(rows, bool),
+            busy=np.zeros(n_rows, bool),
             # The exchanges with other ranks that have started, the rows that await a reply, and what they have sent:
-            started_events=np.zeros(rows, np.int64),
-            awaits_reply=np.zeros(rows, bool),
-            message=np.zeros(rows * dim if has_other_ranks else 0, state.v.dtype),
+            started_events=np.zeros(n_rows, np.int64),
+            awaits_reply=np.zeros(n_rows, bool),
+            message=np.zeros(n_rows * dim if has_other_ranks else 0, state.v.dtype),
         )
 
     def play(self, batch: Batch) -> int:
@@ -157,32 +159,32 @@ class Waves:
         Return the events that are postponed because a node waits, and the first event with a value that is not finite
         (or else the number of events in the batch).
         """
-        remaining = left.copy()
-        result = self._run_pass(batch, remaining)  # This moves the postponed events to the front of `remaining`.
+        postponed_first = left.copy()
+        result = self._run_pass(batch, postponed_first)  # This moves the postponed events to the front.
         self._counts.gradients += result.n_computed_gradients
         self._counts.samples += result.n_samples
         # The messages of these exchanges must now be sent to other ranks.
         self._started_events = self._wave.started_events[: result.n_remote_exchanges].copy()
 
-        first_bad = result.first_bad
+        first_non_finite = result.first_bad
         if result.n_requested_gradients:
             # The pass has left these gradients to torch, which computes them in one batch.
-            first_bad = min(first_bad, self._complete_awaited_events(batch, result.n_requested_gradients))
-        return remaining[: result.n_postponed], first_bad
+            first_non_finite = min(first_non_finite, self._complete_awaited_events(batch, result.n_requested_gradients))
+        return postponed_first[: result.n_postponed], first_non_finite
 
     def _run_pass(self, batch: Batch, remaining: Ints) -> _PassResult:
-        """Call the compiled loop over the events. Without a compiled gradient, it leaves gradients to torch."""
+        """Go once through the `remaining` events in compiled code, and run those whose nodes are not waiting.
+
+        Without a compiled gradient, the points at which torch must compute gradients are collected in `self._wave`.
+        """
+        event_arguments = batch, remaining, self._wave, self._uses_dual_gradients
         if self._compiled_gradient:
-            gradient, data = self._compiled_gradient
-            numbers = with_gradient(
-                _pass, gradient, self._nodes, data, batch, remaining, self._wave, self._uses_dual_gradients
-            )
-        else:
-            gradient = data = None
-            numbers = _pass_without_compiled_gradient(
-                gradient, self._nodes, data, batch, remaining, self._wave, self._uses_dual_gradients
-            )
-        return _PassResult(*numbers)
+            gradient, problem_data = self._compiled_gradient
+            return _PassResult(*with_gradient(_pass, gradient, self._nodes, problem_data, *event_arguments))
+        no_gradient = no_problem_data = None
+        return _PassResult(
+            *_pass_without_compiled_gradient(no_gradient, self._nodes, no_problem_data, *event_arguments)
+        )
 
     def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
         rows = np.maximum(batch.a[self._started_events], batch.b[self._started_events])
@@ -197,26 +199,31 @@ class Waves:
     def _complete_awaited_events(self, batch: Batch, n_awaited: int) -> int:
         """Compute, in one batch, the `n_awaited` gradients for which events are waiting, and resume those events.
 
-        Return the first event with a value that is not finite, or else the number of events in the batch.
+        Return the index of the first event with a value that is not finite, or else the number of events in the batch.
         """
         gradients = self._awaited_gradients(batch, n_awaited)
         n_remote_exchanges, first_bad = _apply_awaited_gradients(self._nodes, batch, self._wave, n_awaited, gradients)
         if n_remote_exchanges:
             # In a dual method the message is itself a gradient, so an exchange with another rank can only start now.
-            # `sent` reads these events. They are copied, because the array is overwritten later.
+            # Record these events, so that their messages are sent. Copy them, because the array is overwritten later.
             self._started_events = self._wave.started_events[:n_remote_exchanges].copy()
         return first_bad
 
     def _awaited_gradients(self, batch: Batch, n_awaited: int) -> NDArray:
-        """Return the gradients at the wave's points: primal ones for gradient events, and dual ones for exchanges."""
+        """Compute the gradients for which events are waiting. `self._wave` lists their rows and points.
+
+        A gradient event needs the gradient of its node's loss (primal), and an exchange that of the conjugate (dual).
+        """
         rows = self._wave.row[:n_awaited]
         points = torch.from_numpy(self._wave.point[:n_awaited])
         is_dual = batch.b[self._wave.event[:n_awaited]] != NO_PEER
         is_primal = ~is_dual
         gradients = np.empty_like(self._wave.point[:n_awaited])
         if is_primal.any():
-            draws = self._state.gradients[rows[is_primal]]
-            gradients[is_primal] = self._gradients.primal(rows[is_primal], points[torch.from_numpy(is_primal)], draws)
+            n_earlier_gradients = self._state.gradients[rows[is_primal]]
+            gradients[is_primal] = self._gradients.primal(
+                rows[is_primal], points[torch.from_numpy(is_primal)], n_earlier_gradients
+            )
         if is_dual.any():
             gradients[is_dual] = self._gradients.dual(rows[is_dual], points[torch.from_numpy(is_dual)])
         return gradients
@@ -225,8 +232,8 @@ class Waves:
 def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no cover - compiled
     """Go once through the remaining events, and run those whose nodes are not waiting.
 
-    An event has the rows i and j. A gradient has j = `NO_PEER`, and a node on another rank is `REMOTE`. Both are
-    negative. This is one function because it is the compiled inner loop.
+    An event has two rows. The second row of a gradient is `NO_PEER`, and a node on another rank is `REMOTE`. Both
+    markers are negative. This is one function because it is the compiled inner loop.
 
     Args:
         gradient, data: the compiled gradient and its data, or None to request gradients from torch.
@@ -252,34 +259,42 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         wave.busy[row] = wave.awaits_reply[row]
     for place in range(len(remaining)):
         event = remaining[place]
-        i = batch.a[event]
-        j = batch.b[event]
+        first_row = batch.a[event]
+        second_row = batch.b[event]
         t = batch.time[event]
         is_finite = True
         blocks_rows = True
-        if (i >= 0 and wave.busy[i]) or (j >= 0 and wave.busy[j]):
+        if (first_row >= 0 and wave.busy[first_row]) or (second_row >= 0 and wave.busy[second_row]):
             # A node plays its events in order, so both ends wait for the next pass.
             remaining[n_postponed] = event
             n_postponed += 1
-        elif j == NO_PEER and data is not None:
+        elif second_row == NO_PEER and data is not None:
             # This is a gradient that compiled code computes on the spot.
-            is_finite, n_event_records = gradient_event(gradient, state, table, data, buffers, i, t)
+            is_finite, n_event_records = gradient_event(gradient, state, table, data, buffers, first_row, t)
             n_gradients = n_gradients + 1
             n_records = n_records + n_event_records
             blocks_rows = False
-        elif (i == REMOTE or j == REMOTE) and not dual:
-            # This is an exchange with another rank. max(i, j) is the row on this rank.
-            start_remote_exchange(state, table, buffers, max(i, j), t, wave.message, max(i, j) * len(buffers.x))
-            wave.awaits_reply[max(i, j)] = True
+        elif (first_row == REMOTE or second_row == REMOTE) and not dual:
+            # This is an exchange with another rank. `REMOTE` is negative, so the larger row is the one on this rank.
+            start_remote_exchange(
+                state,
+                table,
+                buffers,
+                max(first_row, second_row),
+                t,
+                wave.message,
+                max(first_row, second_row) * len(buffers.x),
+            )
+            wave.awaits_reply[max(first_row, second_row)] = True
             wave.started_events[n_remote_exchanges] = event
             n_remote_exchanges += 1
-        elif j != NO_PEER and not dual:
+        elif second_row != NO_PEER and not dual:
             # This is an exchange between two nodes of this rank.
-            is_finite = gossip(state, table, buffers, i, j, batch.edge[event], t)
+            is_finite = gossip(state, table, buffers, first_row, second_row, batch.edge[event], t)
             blocks_rows = False
         else:
             # This is a gradient that torch computes, or an exchange of two dual gradients.
-            for row in (i, j):
+            for row in (first_row, second_row):
                 if row >= 0:
                     read(state, table, buffers, row, t)
                     wave.event[n_requested] = event
@@ -287,10 +302,10 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
                     for c in range(len(buffers.x)):
                         wave.point[n_requested, c] = buffers.x[c]
                     n_requested += 1
-        if blocks_rows and i >= 0:
-            wave.busy[i] = True
-        if blocks_rows and j >= 0:
-            wave.busy[j] = True
+        if blocks_rows and first_row >= 0:
+            wave.busy[first_row] = True
+        if blocks_rows and second_row >= 0:
+            wave.busy[second_row] = True
         if not is_finite:
             first_bad = min(first_bad, event)
     return n_postponed, n_requested, n_remote_exchanges, n_gradients, n_records, first_bad
@@ -319,6 +334,7 @@ def _apply_awaited_gradients(nodes, batch, wave, n_gradients, gradients):  # pra
         event = wave.event[index]
         row = wave.row[index]
         is_finite = True
+        # `batch.a` and `batch.b` are the event's two rows, or markers for no node and for a node on another rank.
         if batch.b[event] == NO_PEER:
             # Case 1: a gradient event. The node takes its step.
             buffers.g[:] = gradients[index]
@@ -350,6 +366,8 @@ def _complete_remote_exchanges(nodes, batch, events, wave, inbox, depths, slots)
 
     Args:
         nodes: the state, the algorithm's coefficients, and working memory.
+        batch, events: all events, and the indices of the exchanges to complete.
+        wave: has each row's own `message`, and the mark `awaits_reply`, which is cleared here.
         inbox: the received messages as a flat array, with `dim` numbers in each slot.
         depths: for each slot, the length of the sender's longest chain of exchanges.
         slots: for each of the `events`, the slot of its reply.

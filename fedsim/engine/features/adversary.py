@@ -105,24 +105,25 @@ class Adversary(Feature):
         self._request_number = 0  # counts the attacked requests of this round
         self._n_requests_to_skip = 0  # the next requests, whose values have been forged in advance
         # If no honest node sends, the attack uses earlier honest messages, or their statistics.
-        # They are kept by the number of their request in a round and by their length.
+        # Their key is the text "<number of the request in its round>.<length of a message>".
         self._honest_of_earlier_rounds: dict[str, torch.Tensor] = {}
         self._honest_of_this_round: dict[str, torch.Tensor] = {}  # the same for the current round
-        # These three only decide which notes the result gets.
+        # The remaining attributes only decide which notes the result gets.
         self._sends_running_statistics = False
-        self._custom_method_name: str | None = None
+        self._custom_algorithm_name: str | None = None  # the name of the algorithm, if a user has written it
         self._has_forged_whole_models = False
         self._server_model: torch.Tensor | None = None  # the server's model in a round of a custom method
 
     def join(self, run: Run) -> None:
         """Attach the adversary to a run: find the Byzantine nodes, and collect facts for the result's notes."""
         self._network = run.network
-        self._is_bad = self._attack.bad(run.layout.n)
+        self._is_byzantine = self._attack.bad(run.layout.n)
         n_sent_buffers = run.problem.buffers - run.problem.local_buffers  # such as the statistics of batch norm
         self._sends_running_statistics = n_sent_buffers > 0
         is_built_in = registry.comes_with_fedsim(run.algorithm)
-        self._custom_method_name = None if is_built_in else run.algorithm.called  # the name of a custom algorithm
-        self._sent_dim = run.problem.dim - run.problem.local_dim
+        self._custom_algorithm_name = None if is_built_in else run.algorithm.called  # the name of a custom algorithm
+        n_personal_parameters = run.problem.local_dim
+        self._sent_dim = run.problem.dim - n_personal_parameters
 
     def begin_round(self, k: int) -> None:
         self._round = k
@@ -130,7 +131,7 @@ class Adversary(Feature):
         self._honest_of_this_round = {}
 
     def begin_blocks(self, oracles: Sequence[Any], cohort: Any) -> None:
-        self._server_model = oracles[0].server if self._custom_method_name else None
+        self._server_model = oracles[0].server if self._custom_algorithm_name else None
 
     def _look_like_models(self, uploads: torch.Tensor) -> bool:
         """Return whether uploads are much nearer to the server's model than to 0. This only leads to a note."""
@@ -156,12 +157,17 @@ class Adversary(Feature):
         self._honest_of_earlier_rounds = {place: torch.from_numpy(rows.copy()) for place, rows in ours.items()}
 
     def notes(self) -> Sequence[str]:
+        """Return notes for the result if the attack is weaker or stronger than a user may expect.
+
+        It is weaker if models send running statistics, which are not forged. It is stronger if a custom algorithm
+        uploads whole models instead of their changes.
+        """
         notes = []
         if self._sends_running_statistics:
             notes += ["adversary: the attack forges parameters, but not the running statistics that are sent with them"]
-        if self._has_forged_whole_models and self._custom_method_name:
+        if self._has_forged_whole_models and self._custom_algorithm_name:
             notes += [
-                f"adversary: the attack forges the messages of {self._custom_method_name} as they are sent. If these"
+                f"adversary: the attack forges the messages of {self._custom_algorithm_name} as they are sent. If these"
                 " are models, it is far stronger than in fedavg, where it forges their changes. To declare this, write"
                 " `change = await Attacked(change)` before the request"
             ]
@@ -196,7 +202,7 @@ class Adversary(Feature):
 
     def _refuse_byzantine_server(self, request: WithValues) -> None:
         """Raise Unsupported if a Byzantine node would be the server of this request."""
-        if isinstance(request, Serve) and request.at is not None and self._is_bad[request.at]:
+        if isinstance(request, Serve) and request.at is not None and self._is_byzantine[request.at]:
             raise Unsupported(f"adversary.nodes: node {request.at} is a part of the server. List other nodes")
 
     def _answer_with_forged_rows(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
@@ -205,33 +211,45 @@ class Adversary(Feature):
         # These are the rows that receivers would use. With compression, a message may only update the receiver's copy
         # of the sender's vector (`request.copies`). The attack then forges that whole copy.
         true_rows = [visible(request) for request in requests]
-        if isinstance(first, ToServer) and self._look_like_models(true_rows[0]):
-            self._has_forged_whole_models = True  # The result gets a note that this attack is unusually strong.
+        self._note_upload_of_models(first, true_rows[0])
 
         attack_differs_by_receiver = "receiver" in self._attack_keywords
         if attack_differs_by_receiver and isinstance(first, Mix | Gather):
             # The network sends one row to all neighbours. So it sends the true rows, and its answers are corrected.
             return self._forge_per_receiver(first, torch.cat(true_rows), answers=pass_on(requests))
 
+        return self._forge_for_all_receivers(requests, true_rows, pass_on)
+
+    def _note_upload_of_models(self, request: Any, rows: torch.Tensor) -> None:
+        """Record if a request uploads whole models. The result then gets a note that the attack is unusually strong."""
+        if isinstance(request, ToServer) and self._look_like_models(rows):
+            self._has_forged_whole_models = True
+
+    def _forge_for_all_receivers(
+        self, requests: list[Any], true_rows: list[torch.Tensor], pass_on: PassOn
+    ) -> list[Any]:
+        """Pass each block's request on with its Byzantine rows forged, and return the answers."""
         forged = self.replaced(torch.cat(true_rows), self._network.nodes, self._sending(requests))
         forged_by_block = forged.split([len(rows) for rows in true_rows])
-        if first.copies is None:
+        if requests[0].copies is None:
             return pass_on(_with_values(requests, forged_by_block))
-        return pass_on(_with_values(requests, forged_by_block, copies=None))  # The forged rows replace the true copies.
+        # With compression, receivers would use their copies of the true rows. Drop these, so they use the forged ones.
+        return pass_on(_with_values(requests, forged_by_block, copies=None))
 
     def _sending(self, requests: list[Any]) -> NDArray[np.bool_]:
-        """Return a mask of this rank's rows that count as sent messages, and that the adversary therefore knows.
+        """Return a mask of this rank's nodes that send a message, which the adversary therefore knows.
 
-        Sums, means and `Attacked` (a request to forge values before they are sent) leave out rows that are masked or
-        have the weight 0. In all other requests, such as mixing on a graph, the adversary knows every row.
+        Usually all nodes send. In a `Sum`, a `Mean` or an `Attacked` request, those that do not take part or have the
+        weight 0 are left out.
         """
         first = requests[0]
         nodes = self._network.nodes
         sends = np.ones(len(nodes), bool)
         if not isinstance(first, Sum | Mean | Attacked):
             return sends
-        if first.rows is not None:
-            sends &= first.rows[nodes]
+        takes_part = first.rows  # a mask over the nodes of all ranks
+        if takes_part is not None:
+            sends &= takes_part[nodes]
         if first.weight is not None:
             weights = torch.cat([request.weight for request in requests])
             sends &= (weights != 0).cpu().numpy()
@@ -249,11 +267,13 @@ class Adversary(Feature):
         of the server's model, and sets up a local stand-in for the network. `n` is the number of all clients.
         """
         # Every process has all these rows, so the attack needs no network.
-        local_network: Any = SimpleNamespace(total=tree_sum, everyone=lambda v, nodes: (v.clone(), nodes))
+        # `total` sums the rows of all ranks, and `everyone` gathers them with their senders. Here both are local.
+        local_network: Any = SimpleNamespace(total=tree_sum, everyone=lambda rows, senders: (rows.clone(), senders))
         self._network = local_network
-        self._is_bad = self._attack.bad(n)
+        self._is_byzantine = self._attack.bad(n)
         self.begin_round(version)
-        forged = self.replaced(updates, clients, np.ones(len(clients), bool))
+        all_clients_send = np.ones(len(clients), bool)
+        forged = self.replaced(updates, clients, sends=all_clients_send)
         self.end_round()
         return forged
 
@@ -270,7 +290,7 @@ class Adversary(Feature):
             forged = self._row_of_statistical_attack(v, nodes, sends)  # one row for all Byzantine nodes
         if forged is None:  # There is nothing to forge, or no message to base a forgery on.
             return v
-        is_bad = torch.from_numpy(self._is_bad[nodes])[:, None].to(v.device)
+        is_bad = torch.from_numpy(self._is_byzantine[nodes])[:, None].to(v.device)
         return torch.where(is_bad, forged, v)
 
     def _rows_of_custom_attack(self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]) -> torch.Tensor | None:
@@ -280,7 +300,7 @@ class Adversary(Feature):
         """
         all_messages, all_senders = self._network.everyone(v[torch.from_numpy(sends)], nodes[sends])
         forged = self._apply_custom_attack(all_messages, all_senders, receiver=None)
-        if not self._is_bad[all_senders].any():
+        if not self._is_byzantine[all_senders].any():
             return None
         # Find each node among the sorted senders. A node that sends nothing may get any row, but needs a valid index.
         places = all_senders.searchsorted(nodes).clip(max=len(all_messages) - 1)
@@ -294,7 +314,7 @@ class Adversary(Feature):
         The row is computed from statistics of the honest messages: the rows of `v` in the mask `sends`, on all ranks.
         These statistics are remembered for later rounds in which no honest node sends.
         """
-        is_bad = self._is_bad[nodes]
+        is_bad = self._is_byzantine[nodes]
         of_honest_nodes = self._statistics(v, sends & ~is_bad, self._network.total)
         statistics = self._remember_or_recall_honest(of_honest_nodes, v)
         # Without any honest message so far, the Byzantine nodes use the statistics of their own rows.
@@ -318,7 +338,9 @@ class Adversary(Feature):
         mean = total(torch.where(mask, v, 0.0)) / count
         if self._attack.kind == "ipm":
             return mean[None]
-        return torch.stack([mean, (total(torch.where(mask, (v - mean) ** 2, 0.0)) / count).sqrt()])
+        sum_of_squared_deviations = total(torch.where(mask, (v - mean) ** 2, 0.0))
+        standard_deviation = (sum_of_squared_deviations / count).sqrt()
+        return torch.stack([mean, standard_deviation])
 
     def _from_statistics(self, statistics: torch.Tensor) -> torch.Tensor:
         if self._attack.kind == "ipm":
@@ -329,10 +351,10 @@ class Adversary(Feature):
         return f"{self._request_number}.{v.shape[1]}"
 
     def _remember_or_recall_honest(self, honest: torch.Tensor | None, messages: torch.Tensor) -> torch.Tensor | None:
-        """Return what the attack knows of honest messages: from this round if possible, or else from an earlier one.
+        """Store and return this round's `honest` messages, or return earlier ones if `honest` is None.
 
-        `honest` holds this round's honest messages or their statistics, and is remembered for later rounds. None means
-        that no honest node sends. The length of the `messages` is part of the key that matches requests across rounds.
+        `honest` may also hold their statistics. None means that no honest node sends. A request is matched with those
+        of earlier rounds by its number in the round and the length of its `messages`.
         """
         key = self._key_of_request(messages)
         if honest is None:
@@ -346,17 +368,17 @@ class Adversary(Feature):
         The honest messages are also remembered for later rounds, even if there is nothing to forge.
         """
         assert self._custom_attack is not None
-        is_byzantine = self._is_bad[senders]
+        is_byzantine = self._is_byzantine[senders]
         byzantine_mask = torch.from_numpy(is_byzantine)
         byzantine_rows = rows[byzantine_mask]
-        honest_rows = None if is_byzantine.all() else rows[~byzantine_mask]
-        honest_rows = self._remember_or_recall_honest(honest_rows, rows)  # If there are none, recall earlier ones.
+        current_honest_rows = None if is_byzantine.all() else rows[~byzantine_mask]
+        latest_honest_rows = self._remember_or_recall_honest(current_honest_rows, rows)
         if not len(byzantine_rows):
             return rows
 
-        keywords = self._requested_facts(rows, honest_senders=senders[~is_byzantine], receiver=receiver)
+        keywords = self._requested_keywords(rows, honest_senders=senders[~is_byzantine], receiver=receiver)
         # If no honest node has ever sent, the Byzantine nodes only know their own true messages.
-        known_rows = byzantine_rows if honest_rows is None else honest_rows
+        known_rows = byzantine_rows if latest_honest_rows is None else latest_honest_rows
         # The function gets a copy, because it may change its arguments, and the honest rows are needed again.
         forged = self._custom_attack(known_rows.clone(), byzantine_rows, self._attack.strength, **keywords)
         _check_forged_shape(forged, byzantine_rows)
@@ -364,7 +386,7 @@ class Adversary(Feature):
         result[byzantine_mask] = forged.to(rows)
         return result
 
-    def _requested_facts(self, rows: torch.Tensor, honest_senders: Nodes, receiver: int | None) -> dict[str, Any]:
+    def _requested_keywords(self, rows: torch.Tensor, honest_senders: Nodes, receiver: int | None) -> dict[str, Any]:
         """Return the facts that the user's attack on the messages `rows` asks for by the names of its parameters."""
         earlier_honest_rows = self._honest_of_earlier_rounds.get(self._key_of_request(rows))
         facts = {"round": self._round, "receiver": receiver, "nodes": honest_senders, "last": earlier_honest_rows}
@@ -372,16 +394,16 @@ class Adversary(Feature):
 
     def _remember_honest_messages(self, rows: torch.Tensor, senders: Nodes) -> None:
         """Store the honest ones among the messages of these senders, if there are any."""
-        honest = rows[torch.from_numpy(~self._is_bad[senders])]
+        honest = rows[torch.from_numpy(~self._is_byzantine[senders])]
         self._remember_or_recall_honest(honest if len(honest) else None, rows)
 
     def _forge_per_receiver(self, request: Mix | Gather, v: torch.Tensor, answers: list[Any]) -> list[Any]:
-        """Correct the `answers` that true messages would give, for an attack that sends each receiver its own forgery.
+        """Return the `answers` as they are after an attack that sends each receiver its own forgery.
 
-        `v` has the true messages of this rank's nodes. There is one answer for each block of nodes.
+        `answers` has the answer to the true messages for each block of nodes. `v` has the true messages of this rank.
         """
         messages_of_all_ranks, all_senders = self._network.everyone(v)
-        # A rank without a Byzantine neighbour must remember the same honest messages as the others.
+        # Later attacks may need these honest messages, even on a rank that has nothing to forge in this round.
         self._remember_honest_messages(messages_of_all_ranks, all_senders)
         results = []
         neighbours_by_block = self._network.senders(request)
@@ -396,15 +418,21 @@ class Adversary(Feature):
                 results.append(_mixed_with(forgeries, answer, neighbours.weights))
         return results
 
-    def _forgeries(self, rows: torch.Tensor, senders: Nodes, neighbours: Any, receivers: Nodes) -> Iterator[_Forgery]:
-        """Yield what each receiver gets from its Byzantine neighbours, given the true `rows` of all `senders`."""
-        for row, receiver in enumerate(receivers.tolist()):
-            edges = np.arange(neighbours.offsets[row], neighbours.offsets[row + 1])
-            bad_edges = edges[self._is_bad[neighbours.nodes[edges]]]
-            if len(bad_edges):
-                places = senders.searchsorted(neighbours.nodes[bad_edges])
-                forged = self._apply_custom_attack(rows, senders, receiver)[places]
-                yield _Forgery(row, bad_edges, forged, true=rows[places])
+    def _forgeries(
+        self, messages: torch.Tensor, senders: Nodes, neighbours: Any, receivers: Nodes
+    ) -> Iterator[_Forgery]:
+        """Yield the forgeries that each receiver gets, given the true `messages` of all `senders` (sorted).
+
+        `neighbours.nodes` has the sender on each incoming edge. The edges of the r-th receiver run from
+        `neighbours.offsets[r]` up to `neighbours.offsets[r + 1]`.
+        """
+        for receiver_index, receiver in enumerate(receivers.tolist()):
+            edges = np.arange(neighbours.offsets[receiver_index], neighbours.offsets[receiver_index + 1])
+            byzantine_edges = edges[self._is_byzantine[neighbours.nodes[edges]]]
+            if len(byzantine_edges):
+                message_indices = senders.searchsorted(neighbours.nodes[byzantine_edges])
+                forged = self._apply_custom_attack(messages, senders, receiver)[message_indices]
+                yield _Forgery(receiver_index, byzantine_edges, forged, true=messages[message_indices])
 
     def _routed(self, requests: list[Any]) -> list[Any]:
         """Return `Route` requests in which the items (addressed messages) of Byzantine nodes are forged."""
@@ -432,11 +460,10 @@ class Adversary(Feature):
         all_items, all_senders = self._network.everyone(items, own_senders)
         if not len(all_items):
             return items
-        is_built_in_attack = self._custom_attack is None
-        if not is_built_in_attack:
+        if self._custom_attack is not None:
             return self._items_of_custom_attack(items, own_senders, receivers, all_items, all_senders)
-        # A built-in attack computes one item for all Byzantine nodes.
-        is_byzantine = torch.from_numpy(self._is_bad[own_senders])
+        # Any other attack computes one item for all Byzantine nodes, from statistics of the honest items.
+        is_byzantine = torch.from_numpy(self._is_byzantine[own_senders])
         forged = items.clone()
         forged[is_byzantine] = self._item_of_statistical_attack(all_items, all_senders).to(items.device)
         return forged
@@ -450,9 +477,10 @@ class Adversary(Feature):
             # An attack that treats all receivers alike is called once.
             return self._apply_custom_attack(all_items, all_senders, receiver=None)[own_indices].to(items.device)
 
-        # Otherwise it is called for each receiver. A rank may make no call, but must still remember honest items.
+        # Otherwise it is called for each receiver of a Byzantine message, and this rank may have none.
+        # Remember the honest messages in any case: the attack needs them in a later round if no honest node sends.
         self._remember_honest_messages(all_items, all_senders)
-        is_byzantine = self._is_bad[own_senders]
+        is_byzantine = self._is_byzantine[own_senders]
         forged = items.clone()
         for receiver in np.unique(receivers[is_byzantine]).tolist():
             is_chosen = is_byzantine & (receivers == receiver)
@@ -465,7 +493,7 @@ class Adversary(Feature):
 
         The built-in attacks `ipm` and `alie` compute it from the mean, and for `alie` the spread, of honest ones.
         """
-        is_bad = self._is_bad[senders]
+        is_bad = self._is_byzantine[senders]
         of_honest_nodes = self._statistics(items, ~is_bad, tree_sum)
         # The statistics are remembered for rounds in which no honest node sends.
         statistics = self._remember_or_recall_honest(of_honest_nodes, items)

@@ -51,12 +51,12 @@ class Budget:
         """Return the first count that has reached its bound."""
         return self._first_ending_budget(counts, lambda spent, bound: spent >= bound)
 
-    def _first_ending_budget(self, counts: Counts, ends: Callable[[float, float], bool]) -> str | None:
-        """Return the first count for which `ends(total of all ranks, bound)` holds, or None."""
+    def _first_ending_budget(self, counts: Counts, is_over: Callable[[float, float], bool]) -> str | None:
+        """Return the name of the first budget for which `is_over(spent on all ranks, bound)` holds, or None."""
         if not self.bounds:
             return None
         totals = reduce_counts(counts.as_dict(), self._layout)
-        return next((name for name, bound in self.bounds.items() if ends(totals[name], bound)), None)
+        return next((name for name, bound in self.bounds.items() if is_over(totals[name], bound)), None)
 
     def last_allowed(self, counts: Counts, time: Reals, costs: Mapping[str, Ints]) -> tuple[float, str] | None:
         """Return the time at which the budget ends, and the count that ends it; None: it allows all these events.

@@ -37,7 +37,7 @@ BUFFERS_FIELD = "model buffers"  # their name in a saved state
 NO_VALUES_YET = torch.empty(0, 0)
 
 
-class _Offer(NamedTuple):
+class _ProvisionalDownload(NamedTuple):
     """The buffers of each block before and after a `Serve`. Only later steps show whether clients needed new ones."""
 
     before: list[torch.Tensor]
@@ -53,20 +53,20 @@ class _Averaged(Feature):
     """Remembers the last exchange of a round, to average buffers in the same way."""
 
     def join(self, run: Run) -> None:
-        """Attach this feature to a run, and find how many of a model's buffer entries are sent to other nodes.
+        """Attach this feature to a run, and count the entries of a model's buffers that are sent to other nodes.
 
-        Buffers are numbers such as running statistics. The problem's `buffers` and `local_buffers` are counts of
-        entries.
+        Buffers are numbers such as running statistics.
         """
         self._run = run
         is_shared = run.algorithm.communicates and run.algorithm.shares_buffers
         if is_shared:
-            self._n_sent_buffers = run.problem.buffers - run.problem.local_buffers
+            n_entries = run.problem.buffers
+            n_personal_entries = run.problem.local_buffers
+            self._n_sent_buffers = n_entries - n_personal_entries
         else:
             self._n_sent_buffers = 0
         self._oracles = run.oracles
-        # Requests pass through a chain of features to the network. Buffers are sent by the rest of this chain, which
-        # is only known at the first call of `answer`. Until then they go directly to the network.
+        # This function sends the buffers. `answer` replaces it by one that first passes through the other features.
         self._pass_on: PassOn = run.network.respond
         self._is_training = False
         self._reset_round_state(oracles=())  # This creates the empty records. No round has begun yet.
@@ -77,11 +77,11 @@ class _Averaged(Feature):
     def _reset_round_state(self, oracles: Sequence[BlockOracle]) -> None:
         """Clear the records of the last round's exchanges, which say how the models' buffers are averaged."""
         self._averaging_requests: list[Any] = []
-        self._is_timed_separately = False
+        self._is_timed_separately = False  # whether the simulated clock treats buffers as messages of their own
         # A client whose buffers later differ from these has trained.
         self._buffers_when_last_received = [oracle.buffers for oracle in oracles]
-        # An offer is a provisional download of mean buffers. Its bytes only count if a client then trains with them.
-        self._offer: _Offer | None = None
+        # Clients may get mean buffers in the middle of a round. These bytes only count if a client then trains.
+        self._provisional_download: _ProvisionalDownload | None = None
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Pass the algorithm's requests on, and let the models' buffers follow the same path.
@@ -95,44 +95,46 @@ class _Averaged(Feature):
             return pass_on(requests)
         self._pass_on = pass_on  # The buffers are later sent through the same function.
         # The last exchange may have given clients mean buffers, in case they would train next. Now it is known
-        # whether they did, so that download is either counted or undone.
-        self._settle_offer()
+        # whether they did, because training changes buffers. So that download is either counted or undone.
+        self._settle_provisional_download()
         answers = pass_on(requests)
         if isinstance(first, Route):
             self._send_with_route(requests)
         else:
-            self._remember_exchange(requests)
+            self._plan_average_like_exchange(requests)
         return answers
 
-    def _remember_exchange(self, requests: list[Any]) -> None:
+    def _plan_average_like_exchange(self, requests: list[Any]) -> None:
         """Prepare the requests that will average the buffers in the same way as this exchange of the algorithm.
 
         They use the same nodes and weights. `NO_VALUES_YET` is replaced by the buffers when they are sent.
         """
         first = requests[0]
-        # A `Serve` may send nothing in one direction, so buffers cannot be timed as a part of its messages.
+        # The simulated clock usually adds the buffers to the exchange's own messages. In a `Serve` (a server's reply
+        # to its clients), one direction may have no message to which they could be added.
         self._is_timed_separately = isinstance(first, Serve)
         if isinstance(first, Collect | Serve):
-            self._remember_server_function(requests)
+            self._plan_average_after_server_function(requests)
         elif isinstance(first, Sum | Mean):
             self._averaging_requests = [Mean(NO_VALUES_YET, request.weight, request.rows) for request in requests]
         else:
             # Nodes on a graph average with their neighbours.
+            # The weights "row" add up to 1 for each receiver.
             self._averaging_requests = [Mix(NO_VALUES_YET, "row", rows=first.rows) for _ in requests]
 
-    def _remember_server_function(self, requests: list[Any]) -> None:
-        """Choose how to average the buffers after an exchange in which a server has applied a function of its own.
+    def _plan_average_after_server_function(self, requests: list[Any]) -> None:
+        """Choose how to average the buffers after a server has aggregated with a function of its own.
 
-        The averaging normally happens at the end of the round. Only a `Serve` during training gives out means at once.
+        The stored requests are normally sent at the end of the round, with the buffers in place of `NO_VALUES_YET`.
         """
         if self._run.algorithm.aggregates_robustly:
             # A server with a robust rule takes the median of the buffers.
             self._averaging_requests = [Collect(NO_VALUES_YET, _median) for _ in requests]
         elif isinstance(requests[0], Serve) and self._is_training:
             # Clients may train with the server's reply in this same round, so they get mean buffers now.
-            self._offer_mean_buffers()
+            self._download_mean_provisionally()
         else:
-            # Any other function of a server has no weights that could be copied.
+            # It is unknown how the function weights the clients, so the buffers get an unweighted mean.
             self._averaging_requests = [Mean(NO_VALUES_YET) for _ in requests]
 
     @contextmanager
@@ -147,27 +149,29 @@ class _Averaged(Feature):
         finally:
             self._is_training = False
 
-    def _offer_mean_buffers(self) -> None:
+    def _download_mean_provisionally(self) -> None:
         """Give all clients the mean buffers of those that have trained since they last received any.
 
-        This download is provisional, and is not counted here. `_settle_offer` later counts it if a client has trained
-        with these buffers, and otherwise undoes it.
+        This download is not counted here. It is counted later if a client trains with these buffers, and otherwise
+        undone.
         """
         network = self._run.network
         buffers = [oracle.buffers for oracle in self._oracles]
-        # A client that has trained has the weight 1, and all others have 0.
+        # Training changes buffers. So a client with changed buffers gets the weight 1, and all others get 0.
         weights = [
             (now != before).any(dim=1).to(now)
             for now, before in zip(buffers, self._buffers_when_last_received, strict=True)
         ]
         n_trained_here = sum(int(weight.sum()) for weight in weights)
-        n_trained, n_clients = self._run.total(np.array([n_trained_here, len(network.nodes)]))
+        n_trained, n_clients = self._run.total(np.array([n_trained_here, len(network.nodes)]))  # over all ranks
         self._prepare_weighted_means(weights, are_weights_equal=n_trained in (0, n_clients))
         if n_trained:
             sum_of_trained = network.total(torch.cat(buffers)[:, : self._n_sent_buffers] * torch.cat(weights)[:, None])
             mean = sum_of_trained / int(n_trained)
             self._receive([mean[None]] * len(buffers))
-            self._offer = _Offer(before=buffers, given=[oracle.buffers for oracle in self._oracles])
+            self._provisional_download = _ProvisionalDownload(
+                before=buffers, given=[oracle.buffers for oracle in self._oracles]
+            )
 
     def _prepare_weighted_means(self, weights: Sequence[torch.Tensor], are_weights_equal: bool) -> None:
         """Store each block's request for the mean of the buffers. Sending these requests later counts their costs."""
@@ -176,30 +180,36 @@ class _Averaged(Feature):
         is_unweighted = are_weights_equal or masks_absent_clients
         self._averaging_requests = [Mean(NO_VALUES_YET, None if is_unweighted else weight) for weight in weights]
 
-    def _settle_offer(self) -> None:
-        """Keep or undo an offer: a provisional download of mean buffers to the clients.
+    def _settle_provisional_download(self) -> None:
+        """Keep or undo a provisional download of mean buffers to the clients.
 
         When a server replies, it is not known whether clients will train next, and so need the mean buffers. They get
         them in any case. The download is kept and counted if any client has trained since.
         """
-        offer = self._offer
-        self._offer = None
-        if offer is None:
+        download = self._provisional_download
+        self._provisional_download = None
+        if download is None:
             return
         # Training replaces the tensor of buffers, so a block has trained if it no longer holds the offered tensor.
-        has_trained_here = any(f.buffers is not offered for f, offered in zip(self._oracles, offer.given, strict=True))
+        has_trained_here = any(
+            f.buffers is not offered for f, offered in zip(self._oracles, download.given, strict=True)
+        )
         n_ranks_that_trained = self._run.total(np.array([int(has_trained_here)]))[0]
         if n_ranks_that_trained:
-            self._count_offer(offer)
+            self._count_provisional_download(download)
         else:
-            for oracle, old_buffers in zip(self._oracles, offer.before, strict=True):
+            for oracle, old_buffers in zip(self._oracles, download.before, strict=True):
                 oracle.buffers = old_buffers
 
-    def _count_offer(self, offer: _Offer) -> None:
-        """Count the costs of mean buffers that the clients already have, by averaging their old ones on the network."""
-        self._send_buffers(self._averaging_requests, offer.before)
-        self._buffers_when_last_received = offer.given
-        # The weights of that transfer no longer apply, so the next average is unweighted. Its values are added later.
+    def _count_provisional_download(self, download: _ProvisionalDownload) -> None:
+        """Count the costs of a download of mean buffers that the clients have already got without charge.
+
+        For this, their earlier buffers (`download.before`) are averaged on the network, and the result is discarded.
+        The mean (`download.given`) becomes the reference that shows whether a client trains again.
+        """
+        self._send_buffers(self._averaging_requests, download.before)
+        self._buffers_when_last_received = download.given
+        # The weights of the clients that had trained no longer apply, so plan an unweighted mean for the next average.
         self._averaging_requests = [Mean(NO_VALUES_YET) for _ in self._averaging_requests]
 
     def _send_with_route(self, requests: list[Route]) -> None:
@@ -209,6 +219,7 @@ class _Averaged(Feature):
         """
         if not self._is_training or not self._can_carry_model(requests[0].v):
             return
+        # There is an oracle and a request for each block of nodes. `source` has the row that sends each message.
         senders_buffers = [
             oracle.buffers[request.source] for oracle, request in zip(self._oracles, requests, strict=True)
         ]
@@ -236,18 +247,21 @@ class _Averaged(Feature):
             oracle.buffers = torch.cat([mean, oracle.buffers[:, self._n_sent_buffers :]], dim=1)
 
     def _average(self) -> list[torch.Tensor] | None:
-        """Average the buffers in the same way as the round's last exchange.
+        """Average the buffers in the same way as the round's last exchange, and return the result by block.
 
-        Return the result by block, or None without one.
+        The result is None if the round had no such exchange.
         """
-        self._settle_offer()  # Count or take back any mean buffers that clients got on trial.
+        self._settle_provisional_download()  # Count a download of mean buffers if clients used it, or else undo it.
         if not self._averaging_requests:
             return None
         # The stored requests are means or mixing steps, so their answers are the averages.
         return self._send_buffers(self._averaging_requests, [oracle.buffers for oracle in self._oracles])
 
     def _send_buffers(self, requests: Sequence[Any], buffers: Sequence[torch.Tensor]) -> list[Any]:
-        """Make each block's request with its shared buffers in place of the values `v`, and return the answers."""
+        """Send each block's shared buffers in the same way as its request, and return the answers.
+
+        Only the bytes are counted, as if the buffers had been appended to the last messages.
+        """
         sent = [rows[:, : self._n_sent_buffers].contiguous() for rows in buffers]
         buffer_requests = [replace(request, v=v) for request, v in zip(requests, sent, strict=True)]
         with self._appending_to_last_messages():
@@ -256,7 +270,8 @@ class _Averaged(Feature):
     @contextmanager
     def _appending_to_last_messages(self) -> Iterator[None]:
         """Treat what is sent in this context as a part of the last messages: it costs bytes, but no further message."""
-        # The simulated clock reads this flag, and then times the bytes together with the last messages.
+        # With this flag, the simulated clock adds the bytes to the last messages. After a server's reply (`Serve`), the
+        # buffers are timed separately instead, because one direction may have had no message.
         self._run.extends_messages = not self._is_timed_separately
         with self._run.costs.only(("bytes", "bytes_up", "bytes_down")):
             yield
@@ -320,7 +335,8 @@ class ClientBuffers(_Averaged):
     def join(self, run: Run) -> None:
         """Attach this feature to a run, and split the initial buffers between the server and the clients.
 
-        The server holds the buffers that are sent. Each client has a row `[personal layers | all other buffers]`.
+        Buffers are numbers such as running statistics. The server holds those that are sent. Each client keeps the
+        local ones, in a row `[personal layers | local buffers]`.
         """
         super().join(run)
         problem = run.problem
@@ -338,7 +354,11 @@ class ClientBuffers(_Averaged):
         self._buffers_and_layers_before_training: list[tuple[Any, Any]] = []
 
     def _initial_client_rows(self, x0: torch.Tensor, local_buffers: torch.Tensor) -> ClientRows:
-        """Return each client's personal layers from its initial model, followed by the one row of `local_buffers`."""
+        """Return each client's personal layers from its initial model, followed by the one row of `local_buffers`.
+
+        The personal layers are the last columns of `x0`. If all clients start alike, they share one row, to save
+        memory.
+        """
         layers = x0[:, self._run.problem.dim - self._personal_layers_dim :]
         if alike(x0):
             rows = repeated(torch.cat([layers[:1], local_buffers], dim=1), len(x0))
@@ -359,9 +379,9 @@ class ClientBuffers(_Averaged):
             oracle.buffers = self._server_buffers.expand(len(oracle.nodes), -1)
         has_personal_state = self._client_row_length > 0
         if has_personal_state:
-            personal_states = self._client_rows.take(cohort.rows)  # of the participating clients that are stored here
-            personal_states = cohort.fetched(personal_states)  # of those that run here, which may be other clients
-            self._hand_out_own_rows(oracles, personal_states)
+            # A client may run on another rank than the one that stores its row. `fetched` moves the rows there.
+            rows_of_running_clients = cohort.fetched(self._client_rows.take(cohort.rows))
+            self._hand_out_own_rows(oracles, rows_of_running_clients)
         self._oracles = oracles
         self._reset_round_state(oracles)  # The last round's way of averaging buffers no longer applies.
         self._buffers_and_layers_before_training = [(oracle.buffers, oracle.layers) for oracle in oracles]
@@ -383,13 +403,15 @@ class ClientBuffers(_Averaged):
         assert cohort is not None
         averages = self._average()
         if averages is not None:
-            self._server_buffers = averages[0]  # All blocks have received the same average.
+            self._server_buffers = averages[0]  # All blocks of clients have received the same average.
         has_personal_state = self._client_row_length > 0
-        if not has_personal_state:
-            return
+        if has_personal_state:
+            self._store_personal_state(oracles, cohort)
+
+    def _store_personal_state(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
+        """Store the personal layers and local buffers of the round's clients (`cohort`), if they have changed."""
         # If clients ran on other ranks than those that store them, all ranks must send rows back, even unchanged ones.
-        clients_ran_elsewhere = cohort.has_moved_clients
-        if self._have_changed(oracles) or clients_ran_elsewhere:
+        if self._have_changed(oracles) or cohort.has_moved_clients:
             states_to_store_here = cohort.returned(self._own_rows(oracles))
             self._client_rows = self._client_rows.after(rows=cohort.rows, latest=states_to_store_here)
 
@@ -407,9 +429,10 @@ class ClientBuffers(_Averaged):
         return [torch.cat(parts, dim=1) for parts in zip(layers, local_buffers, strict=True)]
 
     def complete(self, x: torch.Tensor) -> Models:
-        """Return each client's whole model: `[common parameters | personal layers | server's buffers | local buffers]`.
+        """Return whole models: `[common parameters | personal layers | server's buffers | local buffers]`.
 
-        `x` has a row of parameters for each client. The result takes the form that needs the least memory.
+        `x` has a row of parameters for each client. To save memory, equal models are one broadcast row, and large
+        models that differ only in their personal state are assembled on demand. All others are a full array.
         """
         server_buffers = self._server_buffers.cpu()
         have_same_parameters = alike(x)
@@ -419,7 +442,7 @@ class ClientBuffers(_Averaged):
             return repeated(torch.cat([x[:1], server_buffers], dim=1), len(x))
 
         row_bytes = x[:1].nbytes
-        # The metrics of a custom problem always need one tensor. Otherwise large models are assembled on demand.
+        # Only the metrics of built-in problems accept models that are assembled on demand.
         is_lazy = have_same_parameters and are_large(len(x), row_bytes) and comes_with_fedsim(self._run.problem)
         if is_lazy:
             assemble_from_personal_state = partial(self._with_personal_state, x[:1], server_buffers)
@@ -432,7 +455,7 @@ class ClientBuffers(_Averaged):
         A model is `[common parameters | personal layers | server's buffers | local buffers]`. A client's stored row is
         `[personal layers | local buffers]`.
         """
-        clients = self._client_rows.as_saved()
+        stored_indices, stored_rows, default_row = self._client_rows.as_saved()
         n_personal = self._personal_layers_dim
         n_local_buffers = self._client_row_length - n_personal
         common_columns = slice(0, x.shape[1] - n_personal)
@@ -443,12 +466,12 @@ class ClientBuffers(_Averaged):
         models = zeros((len(x), local_columns.stop), server_buffers.dtype)
         models[:, common_columns] = x[:, common_columns].numpy()
         models[:, server_columns] = server_buffers
-        # First all clients get the default row, `others`.
-        models[:, personal_columns] = clients.others[:, :n_personal]
-        models[:, local_columns] = clients.others[:, n_personal:]
-        # Then the clients with the indices `at` get the rows that are stored for them.
-        models[clients.at, personal_columns] = clients.rows[:, :n_personal]
-        models[clients.at, local_columns] = clients.rows[:, n_personal:]
+        # First all clients get the default row.
+        models[:, personal_columns] = default_row[:, :n_personal]
+        models[:, local_columns] = default_row[:, n_personal:]
+        # Then the clients that have a stored row get that instead.
+        models[stored_indices, personal_columns] = stored_rows[:, :n_personal]
+        models[stored_indices, local_columns] = stored_rows[:, n_personal:]
         return models
 
     def _with_personal_state(
@@ -463,9 +486,10 @@ class ClientBuffers(_Averaged):
         return torch.cat([part.expand(len(client_rows), -1) for part in parts], dim=1)
 
     def fields(self) -> Mapping[str, Kept]:
-        """Return the clients' rows for a checkpoint, each `[server's buffers | personal layers | local buffers]`.
+        """Return the clients' rows for a checkpoint, with the server's buffers in front of each.
 
-        `Kept` is a sparse table: `rows` for the clients with the indices `at`, and one default row for all `others`.
+        A client's own row is `[personal layers | local buffers]`. `Kept` is a sparse table: `rows` for the clients with
+        the indices `at`, and one default row for all `others`.
         """
         clients = self._client_rows.as_saved()
         server_buffers = self._server_buffers.cpu().numpy()
