@@ -43,9 +43,10 @@ class GlobalGenerators(Feature):
         return nullcontext()
 
     def _seed_of(self, step: int) -> int:
-        """Return the seed of a round. Seeds are computed for `SEEDS_PER_CALL` rounds at once."""
+        """Return this rank's seed for the round `step`. Seeds are computed for `SEEDS_PER_CALL` rounds at once."""
         is_computed = 0 <= step - self._first_step < len(self._seeds)
         if not is_computed:
+            # A seed depends on a node and a round. The position of this rank's first node stands for the whole rank.
             nodes = np.full(SEEDS_PER_CALL, self._run.layout.lo)
             steps = step + np.arange(SEEDS_PER_CALL)
             self._first_step = step

@@ -69,7 +69,7 @@ class Guard(Feature):
         budget: float | None = None,
     ) -> None:
         self.privacy = privacy
-        self.multipliers = dict(multipliers)
+        self.multipliers = dict(multipliers)  # the noise's standard deviation divided by the sensitivity, by release
         self.budget = budget
         self._layout = layout
         self._worker_weights = problem.shares
@@ -82,17 +82,18 @@ class Guard(Feature):
         self.audit_callbacks: list[Tap] = []
         self.ledger: Ledger | None = None
         self.seconds = 0.0  # time spent on accounting
-        # If this is set to the last round of the run, the metrics show a fast upper bound instead of the exact epsilon.
+        # None: the metrics show the exact epsilon. A number: they show a fast upper bound, for a run of so many rounds.
         self.upper_bound_until: float | None = None
-        self._start_records_of_releases()
+        self._start_bookkeeping()
         if privacy is not None:
             self.ledger = self._new_ledger(privacy)
 
-    def _start_records_of_releases(self) -> None:
-        """Create the empty records by which releases (noisy results that the algorithm publishes) are checked."""
+    def _start_bookkeeping(self) -> None:
+        """Start the bookkeeping by which releases (noisy results that the algorithm publishes) are checked."""
         self._last_perturbed_round = -1  # the last round in which workers added noise to their own rows
-        self._is_releasing = False
-        self._unprotected_requests = set[str]()  # the kinds of requests that have sent data without any noise
+        self._is_inside_private_sum = False
+        self._unprotected_request_names = set[str]()  # the kinds of requests that have sent data without any noise
+        # The round and the description (charge) of each release that has privacy budget, but has not been made yet.
         self._reserved_charges: set[tuple[int, Charge]] = set()
         # The round, name, step and worker of all releases of this process.
         self._released: set[tuple[int, str, int, int | None]] = set()
@@ -101,17 +102,16 @@ class Guard(Feature):
         self._releases_without_sample = set[str]()
 
     def _new_ledger(self, privacy: Privacy) -> Ledger:
-        """Return an empty ledger, which knows how strongly each worker's data affects a release.
+        """Return an empty ledger of the privacy costs, which knows each worker's exposure.
 
-        A unit is what privacy protects: a record or a whole worker. A worker's exposure is the weight of one of its
-        units in a sum, relative to the largest such weight. With local trust, each message is seen alone, so every
-        exposure is 1.
+        Privacy protects units: records or whole workers. With local trust, the server sees each message alone, so every
+        exposure is 1. Otherwise, `exposure = weight of one of the worker's units in a sum / largest such weight`.
         """
         if privacy.trust == "local":
             exposure = np.ones(self._layout.n)
         else:
             exposure = self._unit_weights / self._unit_weights.max()
-        # Secure noise is fresh in every attempt, so a release that a resumed run repeats counts again.
+        # A resumed run may repeat rounds. With secure noise they get new noise, and so cost privacy a second time.
         return Ledger(privacy.delta, privacy.relation, exposure.tolist(), fresh=privacy.secure_noise)
 
     @property
@@ -143,10 +143,11 @@ class Guard(Feature):
 
     def _note_if_unprotected(self, request: Any) -> None:
         """Remember the type of a non-private request, such as `Mix`, if it may send data without any noise."""
-        sends_nothing = isinstance(request, Attacked)
+        sends_nothing = isinstance(request, Attacked)  # This request only lets an adversary change values.
         rows_got_noise_this_round = self._last_perturbed_round >= self._run.round
-        if not (self._is_releasing or sends_nothing or rows_got_noise_this_round):
-            self._unprotected_requests.add(type(request).__name__)
+        # A request from inside a private sum is the guard's own, and the guard adds the noise for that sum.
+        if not (self._is_inside_private_sum or sends_nothing or rows_got_noise_this_round):
+            self._unprotected_request_names.add(type(request).__name__)
 
     def _reserve_budget(self, request: Spend) -> None:
         """Write the charges of a round to the ledger before anything is released, unless they exceed the budget."""
@@ -162,21 +163,35 @@ class Guard(Feature):
         self._reserved_charges = {(request.round, charge) for charge in request.charges}
         self.seconds += time.perf_counter() - started
 
-    def _entry(self, number: int, charge: Charge) -> Entry:
+    def _entry(self, round_number: int, charge: Charge) -> Entry:
+        """Return the ledger's entry for one noisy result (release), which `charge` describes."""
         if charge.name not in self.multipliers:
             raise RunError(f"Spend: the release {charge.name!r} is not planned. Add a Planned of this name to plan()")
-        z = self.multipliers[charge.name]
-        return Entry(number, charge.name, charge.step, z, charge.rate, charge.worker, self._noise_source_name)
+        noise_multiplier = self.multipliers[charge.name]
+        return Entry(
+            round_number,
+            charge.name,
+            charge.step,
+            noise_multiplier,
+            charge.rate,
+            charge.worker,
+            self._noise_source_name,
+        )
 
     def _use_reserved_charge(self, request: Release | Perturb) -> None:
-        """Reject a release without reserved budget. Each charge allows one release: two would reveal the noise."""
-        place = request.round, request.charge
-        if self.ledger is not None and place not in self._reserved_charges:
+        """Use up the privacy budget that was reserved for this release (noisy result), or raise RunError.
+
+        Each reservation allows one release: two would reveal the noise. A run without privacy has no ledger, and needs
+        no reservations.
+        """
+        reservation = request.round, request.charge
+        if self.ledger is not None and reservation not in self._reserved_charges:
             raise RunError(
                 f"release {request.charge.name!r} of round {request.round} has no budget reserved. Await Spend"
                 " first, with one charge (name, step, worker) for each release"
             )
-        self._reserved_charges.discard(place)
+        self._reserved_charges.discard(reservation)
+        # Seeded noise would be the same in a repeated release, even if that had a reservation of its own.
         if self.privacy is not None and not self.privacy.secure_noise:
             self._refuse_repetition(request.round, request.charge)
 
@@ -213,7 +228,10 @@ class Guard(Feature):
             self._refuse_visible_sample(request)
 
     def _refuse_visible_sample(self, request: Release | Perturb) -> None:
-        """Raise RunError if only some workers send, because a server that is not trusted then sees their sample."""
+        """Raise RunError if only some workers send, because an untrusted server then sees who was sampled.
+
+        Sampling only lowers the privacy cost if it is secret. With the sampling rate 1, no such saving is claimed.
+        """
         n_senders = self._network.participants(request.rows if isinstance(request, Release) else None)
         if n_senders < self._layout.n:
             raise RunError(
@@ -230,25 +248,22 @@ class Guard(Feature):
     def message_deviations(self, charge: Charge, radius: float) -> NDArray[np.float64]:
         """Return the standard deviation of the noise that each worker of this rank adds to its message, `[rows]`.
 
-        The server sums the messages with the weights `shares`. `charge` has the name and the sampling rate of this sum.
-
-            local trust:  multiplier * sensitivity of the message, which the server sees
-            secure sum:   deviation that the sum needs / (share * sqrt(number of honest workers))
-
-        The sensitivity is the largest change by one protected unit (a record or a worker): `privacy.factor` clipping
-        radii, times the unit's weight in the message, divided by the sampling rate.
+        The server sums the messages with the workers' weights. `radius` is the clipping radius, and `charge` has the
+        name and the sampling rate of the sum. Privacy protects units: records or whole workers.
         """
         assert self.privacy is not None
         privacy = self.privacy
         # These are the workers that run on this rank now. If only some take part, they differ from `layout.nodes`.
         nodes = self._network.nodes
-        shares = self._worker_weights[nodes]
+        worker_weights = self._worker_weights[nodes]
         if privacy.trust == "local":
-            weight_in_message = self._unit_weights[nodes] / shares
-            return self.multipliers[charge.name] * privacy.factor * radius * weight_in_message / charge.rate
+            unit_weight_in_message = self._unit_weights[nodes] / worker_weights
+            # The server sees each message, so the deviation is the noise multiplier times the message's sensitivity.
+            # One unit can change a message by `privacy.factor` radii, times its weight, divided by the sampling rate.
+            return self.multipliers[charge.name] * privacy.factor * radius * unit_weight_in_message / charge.rate
         # With a secure sum, the noise of the honest workers adds up to that of a central release.
         n_honest = self._layout.n if privacy.honest is None else privacy.honest
-        return self.deviation(charge, radius) / (shares * math.sqrt(n_honest))
+        return self.deviation(charge, radius) / (worker_weights * math.sqrt(n_honest))
 
     def deviations(self, request: Release | Perturb) -> NDArray[np.float64]:
         """Return the standard deviations of the noise that an observer of a release sees.
@@ -263,9 +278,11 @@ class Guard(Feature):
         return np.array([self.deviation(request.charge, request.radius)])
 
     def _release(self, release: Release, requests: list[Any]) -> list[torch.Tensor]:
-        """Return the weighted sum of the workers' messages, with noise for privacy, once for each block of workers.
+        """Return the weighted sum of the workers' messages, with noise for privacy, once for each block.
 
-        `requests` has a request for each block. They only differ in their messages `v`, so `release` stands for all.
+        `requests` has a request for each block of workers. They only differ in their messages `v`, so the first one,
+        `release`, stands for all. With "central" trust, the server adds the noise. With "local" trust or with secure
+        aggregation ("secagg"), each worker adds its own.
         """
         self._use_reserved_charge(release)  # The algorithm must have reserved privacy budget for this sum.
         self._check_sampling(release)
@@ -294,9 +311,9 @@ class Guard(Feature):
         weights = [torch.from_numpy(self._worker_weights[network.nodes[rows]]) for rows in network.blocks]
         # The sum is a request like any other, so the features that follow see it, too.
         sums: list[Request] = [Sum(v, weight=w, rows=senders) for v, w in zip(values, weights, strict=True)]
-        self._is_releasing = True
-        total = network.answer(sums)[0]
-        self._is_releasing = False
+        self._is_inside_private_sum = True  # Otherwise, the guard would report its own `Sum` as a leak without noise.
+        total = network.answer(sums)[0]  # Every block receives the same total.
+        self._is_inside_private_sum = False
         return total
 
     def _with_server_noise(self, request: Release, total: torch.Tensor) -> torch.Tensor:
@@ -306,13 +323,14 @@ class Guard(Feature):
         return total + (deviation * torch.from_numpy(drawn)).to(total.dtype)
 
     def _with_own_noise(self, request: Release, values: list[torch.Tensor]) -> list[torch.Tensor]:
-        """Return the messages of each block with the noise that every worker adds itself."""
-        drawn = self.noise.normal(
-            request.charge.name, self._noise_counter(request), values[0].shape[1], self._network.nodes
-        )
-        noise = torch.from_numpy(self.message_deviations(request.charge, request.radius)[:, None] * drawn)
-        parts = noise.to(values[0].dtype).split([len(v) for v in values])
-        return [v + part for v, part in zip(values, parts, strict=True)]
+        """Add Gaussian noise to each worker's message. `values` and the result have a tensor for each block."""
+        dim = values[0].shape[1]
+        counter = self._noise_counter(request)  # a unique number for the request's round and step
+        standard_normal = self.noise.normal(request.charge.name, counter, dim, self._network.nodes)
+        deviations = self.message_deviations(request.charge, request.radius)
+        noise = torch.from_numpy(deviations[:, None] * standard_normal)
+        noise_by_block = noise.to(values[0].dtype).split([len(v) for v in values])
+        return [v + block_noise for v, block_noise in zip(values, noise_by_block, strict=True)]
 
     def _refuse_missing_workers(self, request: Release) -> None:
         """Raise an error if too few workers add their share of the noise to a secure sum."""
@@ -321,8 +339,10 @@ class Guard(Feature):
             return
         # Workers with the weight 0 send nothing.
         has_weight = self._worker_weights > 0
-        present = self._network.participants(has_weight if request.rows is None else has_weight & request.rows)
-        if present < (self.privacy.honest or self._layout.n):
+        is_sender = has_weight if request.rows is None else has_weight & request.rows
+        present = self._network.participants(is_sender)
+        n_required = self.privacy.honest or self._layout.n  # By default, the noise of all workers is needed.
+        if present < n_required:
             raise RunError(
                 f"secure aggregation: only {present} of {self._layout.n} workers take part in round {request.round}, so"
                 " the sum of their noise is too small. Set privacy.honest to the number that always participates"
@@ -339,10 +359,10 @@ class Guard(Feature):
         if self.privacy is None:
             return values
         _require_local_trust(first.charge, self.privacy)
-        self._last_perturbed_round = self._run.round
+        self._last_perturbed_round = self._run.round  # Later messages of this round then count as protected.
 
-        radii = torch.cat([request.radius for request in requests])
-        joint_request = Perturb(first.round, torch.cat(values), first.charge, radii)
+        clipping_radii = torch.cat([request.radius for request in requests])
+        joint_request = Perturb(first.round, torch.cat(values), first.charge, clipping_radii)
         noisy = self._noisy_rows(joint_request)
         self._notify_audits(joint_request, lambda: noisy)
         return list(noisy.split([len(v) for v in values]))
@@ -367,28 +387,30 @@ class Guard(Feature):
             adds_noise = np.full(len(nodes), True)
         else:
             adds_noise = nodes == charge.worker
-        units_per_row = 1 if self.privacy.unit == "user" else self._n_records_by_worker[nodes]
-        expected_sampled_units = charge.rate * units_per_row
-        unit_weight = np.where(adds_noise, 1.0, 0.0) / expected_sampled_units
-        radii_per_unit = self.privacy.factor  # Changing one unit moves its term by at most 1 or 2 radii.
+        n_units = 1 if self.privacy.unit == "user" else self._n_records_by_worker[nodes]
+        expected_sampled_units = charge.rate * n_units
+        # This is the weight of one unit in the row's mean. It is 0 for workers that add no noise.
+        weight_or_zero = np.where(adds_noise, 1.0, 0.0) / expected_sampled_units
+        max_change_in_radii = self.privacy.factor  # Changing one unit moves its term by at most 1 or 2 radii.
         with np.errstate(invalid="ignore"):  # The radius of a run that diverges may be infinite.
-            return self.multipliers[charge.name] * radii_per_unit * unit_weight * radius[:, 0].double().numpy()
+            return self.multipliers[charge.name] * max_change_in_radii * weight_or_zero * radius[:, 0].double().numpy()
 
     def _subsample(self, request: Subsample) -> list[Any]:
-        """Draw a secret random sample of workers or of records, and return it for each block of rows.
-
-        Workers are returned as a mask `[n]`, and records as weights. The request is remembered for later checks.
-        """
+        """Draw a secret random sample of workers or of records, and return it for each block of rows."""
+        self._remember_sample_request(request)
         blocks = self._network.blocks
-        # The requests of earlier rounds are no longer needed.
+        if request.of == "workers":
+            # Every block gets the same mask `[n]` of all workers.
+            is_sampled = self._draws_of_workers(request) < request.charge.rate
+            return [is_sampled] * len(blocks)
+        # Each block gets the weights of its own workers' records.
+        record_weights = self._sample_records(request)
+        return [record_weights[rows] for rows in blocks]
+
+    def _remember_sample_request(self, request: Subsample) -> None:
+        """Record a request for a random sample, for later checks. Forget the requests of earlier rounds."""
         self._sample_requests = [earlier for earlier in self._sample_requests if earlier.round == request.round]
         self._sample_requests.append(request)
-        if request.of == "workers":
-            probability = request.charge.rate
-            is_sampled = self._draws_of_workers(request) < probability
-            return [is_sampled] * len(blocks)
-        weights = self._sample_records(request)
-        return [weights[rows] for rows in blocks]
 
     def _sample_records(self, request: Subsample) -> NDArray[np.float64]:
         """Sample each record independently, and return its weight in its worker's mean, or 0 if it is not sampled.
@@ -411,7 +433,8 @@ class Guard(Feature):
         The round alone identifies the first sample, which uses the stream "workers". Each further one needs a stream
         with its own name, and a counter that encodes both its round and its step.
         """
-        first_of_round = next(sample for sample in self._sample_requests if sample.of == "workers")
+        requests_of_round = self._sample_requests  # Each asks for a sample `of` workers or of records.
+        first_of_round = next(sample for sample in requests_of_round if sample.of == "workers")
         if request.charge == first_of_round.charge:
             return self.noise.common_uniform("workers", request.round, self._layout.n)
         return self.noise.common_uniform(f"workers {request.charge.name}", self._noise_counter(request), self._layout.n)
@@ -442,7 +465,8 @@ class Guard(Feature):
         if self.ledger is None or self.privacy is None:
             return {}
         started = time.perf_counter()
-        last_round = self.upper_bound_until  # This is only set if an upper bound of epsilon is enough.
+        # A run that accepts a fast upper bound of epsilon states its last round, up to which the bound may look ahead.
+        last_round = self.upper_bound_until
         if last_round is None:
             epsilon = self.ledger.epsilon_so_far()
         else:
@@ -468,12 +492,13 @@ class Guard(Feature):
         if self.privacy is None or comes_with_fedsim(self._run.algorithm):
             return ()
         notes = []
-        if self._unprotected_requests:
-            names = ", ".join(sorted(self._unprotected_requests))
+        if self._unprotected_request_names:
+            names = ", ".join(sorted(self._unprotected_request_names))
             notes.append(
                 f"epsilon only covers Release and Perturb, but the algorithm also sends {names} without noise. If these"
                 " messages depend on records, the run is not differentially private"
             )
+        # A release is a noisy result. Its charge has its name and sampling rate, and links it to a `Subsample`.
         notes += [
             f"the release {name!r} has a rate below 1, but no Subsample with its charge. epsilon is too small unless"
             " each such release has its own secret Poisson sample"
@@ -482,7 +507,9 @@ class Guard(Feature):
         return notes
 
     def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
-        """Store the ledger in the run's folder. A resumed run continues the existing ledger.
+        """Open the ledger, the file that lists all noisy results (releases), in the run's folder.
+
+        A resumed run continues the existing ledger. Only rank 0 reads and writes the file.
 
         Args:
             folder: the run's folder.
@@ -491,8 +518,8 @@ class Guard(Feature):
             observed: returns the value that the metrics have already recorded in a column.
 
         Raises:
-            RunError: the ledger belongs to another run, has another privacy guarantee, or lacks releases of the
-                checkpoint or of the recorded epsilon.
+            RunError: the ledger belongs to another run, or has another privacy guarantee. Or it is incomplete: it has
+                fewer releases than the checkpoint, or too few to explain the epsilon in the metrics.
         """
         if self.ledger is None or self.privacy is None:
             return
@@ -518,6 +545,8 @@ class Guard(Feature):
             stored_header, _ = read(text)
             self._refuse_other_ledger(stored_header, header, file)
         checkpoint = _ledger_at_checkpoint(saved)
+        # The text must have at `least` the releases that the checkpoint had recorded, with the same hash (`seal`).
+        # The run may have `reached` fewer of them, if it was resumed before and was still repeating rounds.
         self.ledger.merge(text, least=checkpoint.n_recorded, seal=checkpoint.digest, reached=checkpoint.n_executed)
 
     def _refuse_missing_releases(self, recorded_epsilon: float, file: Path) -> None:
@@ -572,20 +601,22 @@ class Guard(Feature):
 
     def _facts(self, ledger: Ledger, p: Privacy) -> dict[str, Any]:
         """Return the privacy report. A trusted server sees messages without noise, so its epsilon is infinite."""
-        spent = ledger.by_worker()
+        epsilons = ledger.by_worker()
         if p.trust == "central":
-            server = [math.inf] * len(spent)
+            server_epsilons = [math.inf] * len(epsilons)
         else:
-            server = spent
+            server_epsilons = epsilons
+        # A secure sum relies on the noise of the honest workers. By default, these are all workers.
+        default_n_honest = len(epsilons) if p.trust == "secagg" else None
         return {
             "unit": p.unit,
             "relation": p.relation,
             "trust": p.trust,
-            "honest": p.honest or (len(spent) if p.trust == "secagg" else None),
+            "honest": p.honest or default_n_honest,
             "delta": p.delta,
-            "epsilon": max(spent),
-            "epsilon_server": max(server),
-            "epsilon_by_worker": {"broadcasts": spent, "server": server},
+            "epsilon": max(epsilons),
+            "epsilon_server": max(server_epsilons),
+            "epsilon_by_worker": {"broadcasts": epsilons, "server": server_epsilons},
             "budget": self.budget,
             "multipliers": self.multipliers,
             "releases": len(ledger.entries),
@@ -619,7 +650,10 @@ class _LedgerSummary(NamedTuple):
 
 
 def _ledger_at_checkpoint(saved: Mapping[str, NDArray]) -> _LedgerSummary:
-    """Read from a checkpoint how many releases the privacy ledger had, and their hash."""
+    """Read from a checkpoint the privacy ledger's numbers of recorded and of executed releases, and its hash.
+
+    Missing keys stand for an empty ledger. Without a separate number, all recorded releases count as executed.
+    """
     digest = saved["ledger.seal"].tobytes() if "ledger.seal" in saved else b""
     n_recorded = int(saved.get("ledger.entries", 0))
     # A resumed run repeats rounds that are already in the ledger. Until it catches up, it has executed fewer releases.

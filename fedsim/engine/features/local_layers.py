@@ -74,10 +74,11 @@ class _ServerWithoutLayers:
 
     def __init__(self, request: Any, pieces: Sequence[Pieces]) -> None:
         self._request = request
-        self._upload_shapes = [dense(part).shape[1:] for part in _parts(request.v)]
-        # For each uploaded tensor (part), its ranges of columns (pieces), which say how many columns are sent.
+        uploaded_tensors = _parts(request.v)
+        self._upload_shapes = [dense(tensor).shape[1:] for tensor in uploaded_tensors]
+        # For each uploaded tensor, its ranges of columns, which say how many columns are sent.
         self.pieces = pieces
-        # For each part of the server's result, the index of an uploaded part of the same shape; None if there is none.
+        # For each tensor of the server's result, `compute` appends the index of an upload of the same shape, or None.
         self.matching_uploads: list[int | None] = []
 
     def compute(self, uploads: Any, *client_ids: Any) -> Any:
@@ -92,9 +93,9 @@ class _ServerWithoutLayers:
             for upload, column_ranges in zip(_parts(uploads), self.pieces, strict=True)
         ]
         result = server_function(_packed_like(uploads, padded), *client_ids)
-        if isinstance(self._request, Collect):
+        if isinstance(self._request, Collect):  # The result is one vector for all clients, or a tuple of such vectors.
             return self._shortened_vectors(result)
-        # The function of a `Serve` returns rows for the clients, and what the server keeps to itself.
+        # The function of a `Serve` returns a row for each client (or None), and what the server keeps to itself.
         replies, server_memory = result
         return (None if replies is None else self._shortened_rows(replies)), server_memory
 
@@ -110,14 +111,15 @@ class _ServerWithoutLayers:
     def _shortened_part(self, tensor: Any, index: int) -> Any:
         """Cut the local layers from the tensor at `index` in the server's result, and record where they were.
 
-        The result does not say which columns are local layers. They are assumed to be as in a matching upload.
+        They are assumed to be in the same columns as in an uploaded tensor whose rows have the same shape. Without such
+        an upload, nothing is cut.
         """
         upload_index = self._matching_upload(tensor, index)
         self.matching_uploads.append(upload_index)  # The clients later put their own layers back into these columns.
         if upload_index is None:
             return tensor
         column_ranges = self.pieces[upload_index]
-        return _without_local_numbers(tensor, column_ranges)
+        return _without_local_layers(tensor, column_ranges)
 
     def _matching_upload(self, tensor: Any, preferred_index: int) -> int | None:
         """Return the index of an uploaded tensor whose rows have the same shape, or None if there is none."""
@@ -133,7 +135,10 @@ class LocalLayers(Feature):
     name: ClassVar[str] = "local_layers"
 
     def join(self, run: Run) -> None:
-        """Attach this feature to a run."""
+        """Attach this feature to a run, and prepare to find the models in messages, to cut their local layers.
+
+        A custom algorithm may send several tensors side by side. Its calls of `torch.cat` show where each model begins.
+        """
         self._run = run
         self._model_piece = _Piece(width=run.problem.dim, sent=run.problem.dim - run.problem.local_dim)
         self._concatenations = _Concatenations()  # records which tensors a custom algorithm passes to `torch.cat`
@@ -156,23 +161,23 @@ class LocalLayers(Feature):
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Cut the local layers from the requests, pass the rest on, and put the layers back into the answers.
 
-        Local layers are the last columns of a model, which a node never sends. A message may be a tuple of tensors.
-        Later features expect a single tensor, so `_pass_on_joined` joins the tuple, even if nothing was cut.
+        Local layers are the last columns of a model, which a node never sends. A message that is a tuple of tensors is
+        always joined into one tensor before it is passed on.
 
         Raises:
             Unsupported: the request does not support local layers.
         """
         first = requests[0]
-        if not isinstance(first, WithValues):
+        if not isinstance(first, WithValues):  # The request has no message from which to cut anything.
             return pass_on(requests)
-        column_ranges = self._pieces(first)  # a list for each tensor, which is empty if it holds no model
+        column_ranges = self._column_ranges(first)  # a list for each tensor, which is empty if it holds no model
         has_local_layers = any(column_ranges)
         if not has_local_layers:
             return _pass_on_joined(requests, pass_on)
 
         self._refuse_unsupported(first)
         shortened = [self._shortened(request, column_ranges) for request in requests]
-        if isinstance(first, Serve | Collect):
+        if isinstance(first, Serve | Collect):  # A function at the server needs whole models.
             return self._through_server(requests, shortened, column_ranges, pass_on)
         pairs = zip(_pass_on_joined(shortened, pass_on), requests, strict=True)
         return [self._with_local_layers(answer, request, column_ranges) for answer, request in pairs]
@@ -180,13 +185,14 @@ class LocalLayers(Feature):
     def _with_local_layers(self, answer: Any, request: Any, column_ranges: Sequence[Pieces]) -> Any:
         """Put the local layers, which were cut from a block's request before sending, back into its answer."""
         if isinstance(request, Gather | Route):
+            # A node receives several models, and adds its own local layers to each of them.
             return self._with_layers_of_receivers(answer, request, column_ranges)
-        own_rows = _rows_with_local_numbers(request)
+        own_rows = _rows_with_local_layers(request)
         if isinstance(request, Attacked):
             # `Attacked` returns the nodes' own messages, perhaps forged, and these always keep their local layers.
             return _with_layers_from(own_rows, answer, column_ranges)
-        # Nodes on a graph get their own layers back. A server's average has zeros in their place.
-        return self._completed(answer, column_ranges, own_rows)
+        # The answer is a sum or an average. The subclass for a server's clients overrides this call to insert zeros.
+        return self._with_own_layers(answer, column_ranges, own_rows)
 
     def _refuse_unsupported(self, request: Any) -> None:
         if isinstance(request, Sum):
@@ -200,23 +206,26 @@ class LocalLayers(Feature):
                 " decentralized_sgd, gradient_tracking or another algorithm that mixes whole models"
             )
 
-    def _pieces(self, request: Any) -> list[Pieces]:
-        """Find the models in a request's message. Return a list of column ranges (pieces) for each of its tensors.
+    def _column_ranges(self, request: Any) -> list[Pieces]:
+        """Find the models in a request's message. Return a list of column ranges for each of its tensors.
 
-        A model of 100 columns, whose last 10 are local layers, is the piece `(width=100, sent=90)`. A tensor with two
-        such models side by side has two pieces. A tensor without any model has none.
+        A model of 100 columns, whose last 10 are local layers, is the range `(width=100, sent=90)`. A tensor with two
+        such models side by side has two ranges. A tensor without any model has none.
         """
-        parts = _parts(request.v)
+        message = request.v
         dim = self._model_piece.width
-        # Declared models come first. Otherwise, a part counts as a model if it has the length of one.
-        has_model_shape = [dense(part).shape[1:] == (dim,) for part in parts]
-        if request.models is not None:
-            if any(declared and not fits for declared, fits in zip(request.models, has_model_shape, strict=True)):
+        has_model_shape = [dense(tensor).shape[1:] == (dim,) for tensor in _parts(message)]
+
+        is_declared_model = request.models  # a flag for each tensor, if the algorithm gives any
+        if is_declared_model is not None:
+            if any(declared and not fits for declared, fits in zip(is_declared_model, has_model_shape, strict=True)):
                 raise RunError(f"{type(request).__name__}: models names a part that does not have {dim} columns")
-            return self._one_piece_where(request.models)
-        if isinstance(request.v, tuple) or dense(request.v).shape[1:].numel() <= dim:
-            return self._one_piece_where(has_model_shape)
-        return [self._pieces_of_long_tensor(request)]
+            return self._one_piece_where(is_declared_model)
+
+        is_one_long_tensor = not isinstance(message, tuple) and dense(message).shape[1:].numel() > dim
+        if is_one_long_tensor:
+            return [self._pieces_of_long_tensor(request)]
+        return self._one_piece_where(has_model_shape)
 
     def _one_piece_where(self, are_models: Sequence[bool]) -> list[Pieces]:
         return [[self._model_piece] if is_model else [] for is_model in are_models]
@@ -244,11 +253,11 @@ class LocalLayers(Feature):
 
     def _shortened(self, request: Any, pieces: Sequence[Pieces]) -> Any:
         """Return the request without the local numbers."""
-        copies = {} if request.copies is None else {"copies": _without_local_numbers(request.copies, pieces[0])}
-        parts = [_without_local_numbers(part, own) for part, own in zip(_parts(request.v), pieces, strict=True)]
+        copies = {} if request.copies is None else {"copies": _without_local_layers(request.copies, pieces[0])}
+        parts = [_without_local_layers(part, own) for part, own in zip(_parts(request.v), pieces, strict=True)]
         return replace(request, v=_packed_like(request.v, parts), **copies)
 
-    def _completed(self, answer: Any, pieces: Sequence[Pieces], own: Sequence[torch.Tensor | None]) -> Any:
+    def _with_own_layers(self, answer: Any, pieces: Sequence[Pieces], own: Sequence[torch.Tensor | None]) -> Any:
         """Return the answer with the local numbers of the parts `own` in their places."""
         return _with_layers_from(own, answer, pieces)
 
@@ -258,7 +267,7 @@ class LocalLayers(Feature):
         The answer and `sent_columns` have an entry for each tensor of the message.
         """
         completed = []
-        # Receiver r has got the messages from `offsets[r]` up to `offsets[r + 1]`.
+        # Receiver r has got the messages from `offsets[r]` up to `offsets[r + 1]`. All tensors share these offsets.
         offsets = _parts(answer)[0].offsets
         n_messages_by_receiver = np.diff(offsets)
         receiver_of_message = np.repeat(np.arange(len(n_messages_by_receiver)), n_messages_by_receiver)
@@ -276,10 +285,12 @@ class LocalLayers(Feature):
             requests: the original request of each block.
             shortened: the same requests without the local layers, which nodes never send.
             pieces: for each tensor of the message, which of its columns are sent.
-            pass_on: answers requests, once the tensors of each message are joined into one.
+            pass_on: answers the requests: a `Collect` with a reply, and a `Serve` with `(reply, server's memory)`.
         """
         server = _ServerWithoutLayers(requests[0], pieces)
-        answers = _pass_on_joined([replace(request, of=server.compute) for request in shortened], pass_on)
+        # The field `of` is the server's function. Its wrapper pads the uploads, and cuts the result.
+        forwarded_requests = [replace(request, of=server.compute) for request in shortened]
+        answers = _pass_on_joined(forwarded_requests, pass_on)
         pairs = zip(answers, requests, strict=True)
         if isinstance(requests[0], Collect):
             return [self._completed_reply(answer, request, server) for answer, request in pairs]
@@ -300,8 +311,8 @@ class LocalLayers(Feature):
                 own_rows.append(None)
             else:
                 column_ranges.append(server.pieces[upload_index])
-                own_rows.append(_rows_with_local_numbers(request)[upload_index])
-        return self._completed(reply, column_ranges, own_rows)
+                own_rows.append(_rows_with_local_layers(request)[upload_index])
+        return self._with_own_layers(reply, column_ranges, own_rows)
 
 
 class ServerLayers(LocalLayers):
@@ -312,8 +323,8 @@ class ServerLayers(LocalLayers):
     def _refuse_unsupported(self, request: Any) -> None:
         """Accept every request that clients can make."""
 
-    def _completed(self, answer: Any, pieces: Sequence[Pieces], own: Sequence[torch.Tensor | None]) -> Any:
-        return super()._completed(answer, pieces, [None] * len(own))
+    def _with_own_layers(self, answer: Any, pieces: Sequence[Pieces], own: Sequence[torch.Tensor | None]) -> Any:
+        return super()._with_own_layers(answer, pieces, [None] * len(own))
 
 
 def _with_layers_from(own_rows: Sequence[torch.Tensor | None], answer: Any, column_ranges: Sequence[Pieces]) -> Any:
@@ -338,7 +349,7 @@ def _packed_like(v: Any, parts: Sequence[Any]) -> Any:
     return tuple(parts) if isinstance(v, tuple) else parts[0]
 
 
-def _rows_with_local_numbers(request: Any) -> list[torch.Tensor]:
+def _rows_with_local_layers(request: Any) -> list[torch.Tensor]:
     """Return the rows from which each part of the answer gets its local numbers."""
     return [dense(part) for part in _parts(request.v)] if request.copies is None else [request.copies]
 
@@ -346,16 +357,16 @@ def _rows_with_local_numbers(request: Any) -> list[torch.Tensor]:
 def _rows_of_receivers(request: Any, receivers: np.ndarray) -> list[torch.Tensor]:
     """Return the own model of each message's receiver, whose local layers will complete that message.
 
-    `receivers` has the receiving row of each message. The result has a tensor `[messages, width]` for each tensor of
-    the request.
+    For example, if node 3 receives two models, both lack local layers, and the result has the model of node 3 twice.
+    `receivers` has the receiving row of each message. There is a result `[messages, width]` for each sent tensor.
     """
     if isinstance(request, Gather):  # Each node sends its own model.
-        return [models[receivers] for models in _rows_with_local_numbers(request)]
+        return [models[receivers] for models in _rows_with_local_layers(request)]
     if request.own is not None:  # A `Route` may name the nodes' own models.
         return [models[receivers] for models in _parts(request.own)]
-    # Otherwise the first message that a receiver has sent stands for its own model.
+    # Otherwise every receiver must also be a sender. Its first outgoing message is taken to be its own model.
     message_indices = _first_message_sent_by(receivers, request.source)
-    return [models[message_indices] for models in _rows_with_local_numbers(request)]
+    return [models[message_indices] for models in _rows_with_local_layers(request)]
 
 
 def _first_message_sent_by(rows: np.ndarray, sender_of_message: np.ndarray) -> np.ndarray:
@@ -369,7 +380,7 @@ def _first_message_sent_by(rows: np.ndarray, sender_of_message: np.ndarray) -> n
     return first_message_by_sender[senders.searchsorted(rows)]
 
 
-def _without_local_numbers(message: Any, column_ranges: Pieces) -> Any:
+def _without_local_layers(message: Any, column_ranges: Pieces) -> Any:
     """Return a tensor or a compressed packet without the columns of the local layers, which are never sent.
 
     The consecutive `column_ranges` have `width` columns each, of which the first `sent` are kept. Without ranges,
@@ -385,7 +396,10 @@ def _without_local_numbers(message: Any, column_ranges: Pieces) -> Any:
 
 
 def _packet_without_local_layers(wrapped: Any, column_ranges: Pieces) -> Any:
-    """Return the compressed packet inside a wrapper of whole models. It must encode just the columns that are sent.
+    """Return a compressed message without the local layers.
+
+    `wrapped.dense` has whole models, while `wrapped.packet` must encode only the columns that are sent. On the CPU, the
+    result is that packet. On other devices, it is a new wrapper of the packet with shortened rows.
 
     Raises:
         Unsupported: the packet encodes the local layers.
@@ -399,7 +413,7 @@ def _packet_without_local_layers(wrapped: Any, column_ranges: Pieces) -> Any:
     if wrapped.dense.is_cpu:
         return wrapped.packet
     # The packet is on the CPU, so rows on another device still need a wrapper.
-    return WrappedPacket(_without_local_numbers(wrapped.dense, column_ranges), wrapped.packet)
+    return WrappedPacket(_without_local_layers(wrapped.dense, column_ranges), wrapped.packet)
 
 
 def _with_gaps_filled(answer: torch.Tensor, pieces: Pieces, own: torch.Tensor | None) -> torch.Tensor:

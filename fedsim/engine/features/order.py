@@ -175,7 +175,11 @@ class Features:
         return self._active.keys()
 
     def _connect(self) -> None:
-        """Sort the active features into the order of `FEATURES`, and fill `hooks` with their methods."""
+        """Sort the active features into the order of `FEATURES`, and fill `hooks` with their methods.
+
+        A feature that is only created on its first use gets a hook that creates it. The features' `answer` methods are
+        chained, so that each passes requests on to the next.
+        """
         self._active = {entry.name: self._active[entry.name] for entry in FEATURES if entry.name in self._active}
         if self._active:
             for hook in HOOKS:
@@ -197,10 +201,14 @@ class Features:
 
     def _chain_answers(self) -> None:
         """Have each feature that answers requests pass them on to the next one, and the last one to the network."""
-        answer = self._run.network.respond
-        for feature_answer in reversed(self._implementations("answer")):
-            answer = partial(feature_answer, pass_on=answer)
-            self.hooks.answer = answer
+        feature_handlers = self._implementations("answer")
+        if not feature_handlers:
+            return
+        # Build the chain backwards, from the network to the first feature.
+        chain = self._run.network.respond
+        for handler in reversed(feature_handlers):
+            chain = partial(handler, pass_on=chain)
+        self.hooks.answer = chain
 
     def _join_late(self, entry: Entry, *arguments: Any) -> Any:
         """Add a feature at the first call of the hook that it waits for, and answer this call."""
@@ -274,10 +282,10 @@ class Features:
         return np.logical_and.reduce(masks) if masks else None
 
     def complete(self, x: torch.Tensor) -> Models:
-        """Return whole models, given their parameters `[rows, dim]`."""
+        """Return whole models: the parameters `x [rows, dim]` with their buffers and any personal layers."""
         models: Models = x
-        for complete in self.hooks.complete:
-            models = complete(models)
+        for add_missing_columns in self.hooks.complete:
+            models = add_missing_columns(models)
         return models
 
     def reached_bound(self) -> Bound | None:

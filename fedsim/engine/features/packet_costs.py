@@ -42,11 +42,11 @@ class PacketStatistics(Feature):
     saved_as: ClassVar[str] = "packets."
 
     def __init__(self) -> None:
-        self.stats = CompressionStats()
-        self._accepted_stats = CompressionStats()
+        self.stats = CompressionStats()  # this rank's bytes so far
+        self._stats_before_round = CompressionStats()  # a snapshot, to undo a round
         # Sums over all ranks at the last record of metrics. A failing rank reports them without communicating.
         self._recorded_stats = CompressionStats()
-        self._has_warned = False
+        self._has_warned_of_long_packets = False
 
     def join(self, run: Run) -> None:
         self._layout = run.layout
@@ -55,20 +55,20 @@ class PacketStatistics(Feature):
         self.stats.add(sent, dense)
 
     def begin_round(self, k: int) -> None:
-        self._accepted_stats = replace(self.stats)
+        self._stats_before_round = replace(self.stats)
 
     def undo_round(self) -> None:
-        self.stats = self._accepted_stats
+        self.stats = self._stats_before_round
 
     def columns(self) -> Mapping[str, float]:
-        """Add up the bytes of all ranks for `facts`, and warn once if compression has made messages longer.
+        """Store the bytes of all ranks, and warn once if compression has made messages longer. Add no column.
 
-        The engine calls this hook whenever it records metrics, but the feature adds no column. `excess` counts the
-        bytes by which compressed messages were longer than uncompressed ones.
+        All ranks call this hook together whenever metrics are recorded, so they can add up their bytes here.
         """
         total = self._total()
         self._recorded_stats = total
-        if total.excess and not self._has_warned and self._layout.rank == 0:
+        has_long_packets = total.excess > 0  # Some packets were longer than their uncompressed values.
+        if has_long_packets and not self._has_warned_of_long_packets and self._layout.rank == 0:
             ratio = total.packed / total.dense
             warnings.warn(
                 "some compressed messages are longer than without compression (the total so far has"
@@ -76,7 +76,7 @@ class PacketStatistics(Feature):
                 stacklevel=2,
             )
         # `excess` only grows, so the flag stays set.
-        self._has_warned = total.excess > 0
+        self._has_warned_of_long_packets = has_long_packets
         return {}
 
     def facts(self) -> Mapping[str, Any]:

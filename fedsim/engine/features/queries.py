@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from copy import copy
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
@@ -78,15 +79,20 @@ class Queries:
         return _stacked_tables([self._columns_of(node, dim) for node in nodes.tolist()])
 
     def _columns_of(self, node: int, dim: int) -> dict[str, NDArray]:
-        """Return the log of one node as a table with a row for each value."""
-        log = self.log.get(node, [])
-        values_by_call = [values for _, values, _ in log]
-        values = np.concatenate(values_by_call) if log else np.empty(0)
-        round_of_call = [number for number, _, _ in log]
-        rounds = np.repeat(round_of_call, [len(of_call) for of_call in values_by_call]).astype(np.int64)
+        """Return the log of one node as a table with a row for each value. `number` is the value's index."""
+        round_by_call = []
+        values_by_call = []
+        points_by_call = []
+        for round_number, values_of_call, points_of_call in self.log.get(node, []):
+            round_by_call.append(round_number)
+            values_by_call.append(values_of_call)
+            if points_of_call is not None:
+                points_by_call.append(points_of_call)
+
+        values = np.concatenate(values_by_call) if values_by_call else np.empty(0)
+        rounds = np.repeat(round_by_call, [len(of_call) for of_call in values_by_call]).astype(np.int64)
         table = {"node": np.full(len(values), node), "number": np.arange(len(values)), "round": rounds, "value": values}
         if dim <= MAX_LOGGED_DIM:
-            points_by_call = [points for _, _, points in log if points is not None]
             table["x"] = np.concatenate(points_by_call) if points_by_call else np.empty((0, dim))
         return table
 
@@ -123,8 +129,8 @@ class FunctionValues(Feature):
         """Return counts and a log of queries for an oracle that has none yet, in a problem with n nodes."""
         if self._run is None:  # The oracle is used outside any run, so there are no earlier queries.
             return Queries(n, self._limit)
-        # `join` has given counts to the run's own oracles. An oracle for a round's clients normally gets a copy
-        # when the round begins. If the run's first query occurs in that round, there was nothing to copy yet.
+        # This oracle serves the clients of the round in which the run makes its first query. The run's counts did not
+        # exist when that round began, so the oracle inherits them now.
         queries_of_run = self._run.oracles[0].memory[self.name]
         return queries_of_run.copy()
 
@@ -144,7 +150,7 @@ class FunctionValues(Feature):
         points = points.cpu()  # Values and their log are on the CPU.
         is_asking = _participating(rows, oracle)
         allowed_by_node = history.allowed(is_asking, count)
-        values = self._first_values(oracle, history, points, allowed_by_node[oracle.nodes], batch)
+        values = self._values_within_budget(oracle, history, points, allowed_by_node[oracle.nodes], batch)
 
         history.asked += allowed_by_node
         n_asking = oracle.n if is_asking is None else int(np.count_nonzero(is_asking))
@@ -152,7 +158,7 @@ class FunctionValues(Feature):
             raise Spent("queries", str(self._limit))
         return values.to(device)
 
-    def _first_values(
+    def _values_within_budget(
         self, oracle: BlockOracle, history: Queries, points: torch.Tensor, allowed_by_row: Ints, batch: Minibatch | None
     ) -> torch.Tensor:
         """Evaluate the first `allowed_by_row[i]` of the `points [rows, count, dim]` of each row i. The rest get 0."""
@@ -167,7 +173,7 @@ class FunctionValues(Feature):
     def _values(
         self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, block_rows: Ints, batch: Minibatch | None
     ) -> torch.Tensor:
-        """Evaluate `points [len(block_rows), count, dim]` for some rows of the block, add noise, and log the values.
+        """Evaluate `points [len(block_rows), count, dim]` with the problem's noise. Log and count the values.
 
         A node's random draws depend on its number of earlier queries, which is `queries.asked[node]`.
         """
@@ -185,17 +191,18 @@ class FunctionValues(Feature):
         self._log_values(queries, nodes, points, values)
         # Each row is charged `count` evaluations, and the records that these have read.
         records_read = count * oracle.records_in(batch)[block_rows]
-        oracle.spend(block_rows, count, records_read, queries=count)
+        oracle.spend(block_rows, passes=count, records=records_read, queries=count)
         oracle.counts.charge(failures=n_failures)
         return values
 
     def _log_values(self, queries: Queries, nodes: Ints, points: torch.Tensor, values: torch.Tensor) -> None:
-        """Add an entry to the log of each node: the round, its values, and its points if these are short."""
-        round_number = -1 if self._run is None else self._run.round
+        """Add an entry to the log of each node: the round, its values, and its points if their dimension is low."""
+        round_number = -1 if self._run is None else self._run.round  # Outside a run, there are no rounds.
         are_points_logged = points.shape[2] <= MAX_LOGGED_DIM
-        for place, node in enumerate(nodes.tolist()):
-            logged_points = points[place].numpy().astype(np.float64) if are_points_logged else None
-            queries.log.setdefault(node, []).append((round_number, values[place].numpy().copy(), logged_points))
+        for index, node in enumerate(nodes.tolist()):
+            logged_points = points[index].numpy().astype(np.float64) if are_points_logged else None
+            logged_values = values[index].numpy().copy()
+            queries.log.setdefault(node, []).append((round_number, logged_values, logged_points))
 
     @property
     def asked(self) -> Ints:
@@ -233,19 +240,19 @@ class FunctionValues(Feature):
     def save(self) -> Mapping[str, NDArray]:
         """Return each node's number of queries (`asked`) and the log, for a checkpoint.
 
-        The log has one row per node, padded to the largest number of queries. The counts are the same on all ranks, and
-        are saved as a single row `[1, n]`.
+        Each column of the log is saved as an array with a row per node, padded to the largest number of queries.
+        `asked` is the same on all ranks, and is saved as a single row `[1, n]`.
         """
         if not self.asked.any():
             return {}
         assert self._run is not None
-        log = self.log()
+        log_table = self.log()
         longest = int(self.asked.max())
         nodes = np.concatenate([oracle.nodes for oracle in self._run.oracles])
         saved: dict[str, NDArray] = {"query.asked": self.asked[None]}
         for name in LOG_COLUMNS:
-            if name in log:
-                saved[f"query.{name}"] = _padded_by_node(log[name], log["node"], nodes, longest)
+            if name in log_table:
+                saved[f"query.{name}"] = _padded_by_node(log_table[name], log_table["node"], nodes, longest)
         return saved
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
@@ -326,11 +333,14 @@ def _restored(saved: Mapping[str, NDArray], row: int, count: int) -> list[Logged
     The node's `count` queries are at the start of its `row` in the saved arrays. The rest of the row is padding.
     """
     rounds = saved["query.round"][row, :count]
+    if not len(rounds):
+        return []
     values = saved["query.value"][row, :count]
-    round_starts = np.flatnonzero(np.diff(rounds)) + 1
-    if "query.x" in saved:
-        points_by_round = np.split(saved["query.x"][row, :count], round_starts)
-    else:
-        points_by_round = [None] * (len(round_starts) + 1)
-    groups = zip(np.split(rounds, round_starts), np.split(values, round_starts), points_by_round, strict=True)
-    return [(int(same_rounds[0]), its_values, points) for same_rounds, its_values, points in groups if len(same_rounds)]
+    points = saved["query.x"][row, :count] if "query.x" in saved else None
+
+    later_round_starts = np.flatnonzero(np.diff(rounds)) + 1
+    log: list[Logged] = []
+    for start, stop in pairwise([0, *later_round_starts, len(rounds)]):
+        points_of_round = None if points is None else points[start:stop]
+        log.append((int(rounds[start]), values[start:stop], points_of_round))
+    return log

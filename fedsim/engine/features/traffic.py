@@ -53,8 +53,9 @@ class Traffic(Feature):
         # An exchange is `(ends, sizes)`: the senders and receivers of its messages, and their bytes.
         self._exchanges_of_round: list[tuple[Ends, Ints]] = []
         # Most rounds repeat the very same arrays, so `id` recognises an exchange that has occurred before.
-        self._pending: dict[tuple[int, int], _Repeated] = {}  # exchanges that are not yet in `_bytes_by_edge`
-        self._edge_cache: dict[int, _KnownEdges] = {}
+        # The exchanges that are not yet in `_bytes_by_edge`, by the ids of their `ends` and `sizes`.
+        self._pending: dict[tuple[int, int], _Repeated] = {}
+        self._edge_cache: dict[int, _KnownEdges] = {}  # the edge of each message, by `id(ends)`
 
     def exchanged(self, ends: Ends, sizes: Ints) -> None:
         self._exchanges_of_round.append((ends, sizes))
@@ -86,6 +87,7 @@ class Traffic(Feature):
         """Add the bytes of the pending exchanges to their edges, and clear these exchanges."""
         for ends, sizes, repetitions in self._pending.values():
             edges = self._cached_edges_of(ends)
+            # `sizes` has the bytes of each message, or a single number for all of them.
             sent_bytes = np.full(len(edges), repetitions * sizes, float)
             # The last bin collects the messages between nodes without an edge.
             self._bytes_by_edge += np.bincount(edges, sent_bytes, len(self._bytes_by_edge) + 1)[:-1]
@@ -101,11 +103,13 @@ class Traffic(Feature):
         return self._edge_cache[id(ends)].edges
 
     def _edges_of(self, ends: Ends) -> Ints:
-        """Return the edge between each sender and receiver, or the number of all edges if they are no neighbours."""
-        keys = self._keys(*ends)
-        places = np.minimum(np.searchsorted(self._sorted_keys, keys), len(self._sorted_keys) - 1)
-        is_edge = self._sorted_keys[places] == keys
-        return np.where(is_edge, self._edge_of_sorted_key[places], len(self._bytes_by_edge))
+        """Return the edge between each sender and receiver. Pairs without an edge get the index after the last edge."""
+        no_edge_index = len(self._bytes_by_edge)
+        pair_keys = self._keys(*ends)  # one integer for each pair of nodes
+        # Search for each pair among the sorted keys of the edges. A key beyond the last one must still give an index.
+        candidates = np.minimum(np.searchsorted(self._sorted_keys, pair_keys), len(self._sorted_keys) - 1)
+        is_edge = self._sorted_keys[candidates] == pair_keys
+        return np.where(is_edge, self._edge_of_sorted_key[candidates], no_edge_index)
 
     def _keys(self, first: Ints, second: Ints) -> Ints:
         return np.minimum(first, second).astype(np.int64) * self._n + np.maximum(first, second)

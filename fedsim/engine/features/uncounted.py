@@ -70,12 +70,16 @@ class UncountedWork(Feature):
             for name in watched:
                 del attributes[name]
 
-    def _watcher(self, number: int, method: Callable[..., Any]) -> Callable[..., Any]:
-        """Return a wrapper of `method` that sets `_call_flags[number]` if the algorithm calls it directly."""
+    def _watcher(self, method_index: int, method: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a wrapper of a problem's `method` that sets a flag if the algorithm calls it directly.
+
+        `method_index` is its index in `COSTLY_METHODS`. The flags are integers, so that those of all ranks can be
+        summed.
+        """
 
         def call(*arguments: Any, **named: Any) -> Any:
             if _bypasses_oracle(sys._getframe(1)):
-                self._call_flags[number] = 1
+                self._call_flags[method_index] = 1
             return method(*arguments, **named)
 
         return call
@@ -87,10 +91,10 @@ class UncountedWork(Feature):
 
     def notes(self) -> Sequence[str]:
         """Return a warning if the algorithm has called the problem directly, instead of the oracle that counts work."""
-        # There is one count for each costly method, and a last one for `f.charge`.
+        # These are flags, summed over all ranks: one for each costly method, and a last one for the oracle's `charge`.
         *direct_calls_by_method, has_charged = self._call_flag_totals
         names = [f"problem.{name}" for name, count in zip(COSTLY_METHODS, direct_calls_by_method, strict=True) if count]
-        # An algorithm that calls `f.charge` counts this work itself.
+        # An algorithm that calls `charge` reports the costs of such work itself.
         if has_charged or not names:
             return []
         text = f"the algorithm calls {', '.join(names)} past the oracle, so this work is neither counted nor timed"

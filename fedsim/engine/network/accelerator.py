@@ -112,8 +112,12 @@ class DeviceNetwork(LocalNetwork):
         return self._neighbours(plan, lambda chosen: everything[torch.from_numpy(chosen).to(self._device)])
 
     def _rows_and_ghosts(self, requests: list[Any], plan: Plan) -> tuple[torch.Tensor, Callable[[], None]]:
-        """Return this process's rows followed by the ghosts, and a function that waits for the ghosts."""
-        values = [visible(request).detach() for request in requests]
+        """Start to exchange rows with other ranks, and count the messages along the edges.
+
+        Return this rank's rows followed by its ghosts (the neighbours' rows from other ranks), and a function that
+        waits for the ghosts to arrive.
+        """
+        values = [visible(request).detach() for request in requests]  # the rows as their receivers will use them
         self._charge_edges(requests, values, plan)
         local = torch.cat(values) if len(values) > 1 else values[0].contiguous()
         if self._layout.size == 1:

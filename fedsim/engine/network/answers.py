@@ -62,11 +62,19 @@ def _summable(values: torch.Tensor) -> torch.Tensor:
 
 
 def _senders(weight: torch.Tensor | None, mask: NDArray[np.bool_] | None) -> NDArray[np.bool_] | None:
-    """Return the mask of a sum without the rows of weight 0, whose values may be NaN. None stands for all rows."""
+    """Return a mask of the rows that enter a sum: those in `mask` with a nonzero weight. None means all rows.
+
+    Rows of weight 0 must be left out, because their values may be NaN.
+    """
     if weight is None or bool(weight.all()):
         return mask
     has_weight = weight.cpu().numpy() != 0
     return has_weight if mask is None else mask & has_weight
+
+
+def _sends_tuple(request: Any) -> bool:
+    """Return whether a request's message is a tuple of tensors."""
+    return isinstance(getattr(request, "v", None), tuple)
 
 
 def _messages_and_bytes(sizes: NDArray | None) -> tuple[int, int]:
@@ -126,14 +134,14 @@ class LocalNetwork:
         self._counts = counts
         self._plans = Plans(layout, matrices)
         self._row_numbers = np.arange(layout.rows, dtype=np.int64)
-        # Bytes from the first row to every row, for the row length of the last request: most requests repeat it.
+        # This caches each row's offset in bytes. The key is the latest row length, which most requests repeat.
         self._row_offsets_by_stride: dict[int, NDArray[np.int64]] = {}
         self._cohort: Cohort | None = None
         self.nodes = layout.nodes
         self.here: NDArray[np.bool_] | None = None  # mask of the nodes that take part in this round; None: all
         self.hooks: FeatureCalls = NO_HOOKS
         self.routes_anywhere = True  # whether `Route` may connect nodes that have no edge
-        self.joins_parts = True  # whether a tuple of tensors becomes one message before the features see it
+        self.joins_parts = True  # whether a tuple of tensors is joined into one before `hooks.answer` gets it
         self.dtype = torch.float64
         self._restart_request_numbers()
 
@@ -149,7 +157,10 @@ class LocalNetwork:
 
     @contextmanager
     def serving(self, cohort: Cohort, blocks: Sequence[slice]) -> Iterator[None]:
-        """Answer the blocks of some clients only. Inside, the network behaves as if there were no other nodes."""
+        """Restrict communication to the clients in `cohort`, for the duration of a `with` statement.
+
+        `blocks` are the ranges of rows into which these clients are divided.
+        """
         before = self._blocks, self.nodes
         self._blocks = blocks
         self.nodes = cohort.nodes
@@ -175,26 +186,26 @@ class LocalNetwork:
             RunError: blocks make different requests, or a request does not fit its block.
         """
         first = requests[0]
-        network_alone = self.respond
+        answer_without_features = self.respond
         uploads_nothing = isinstance(first, Serve) and first.v is None
         if uploads_nothing:  # Features act on the messages of nodes, and there are none.
-            return answered_together(requests, network_alone)
+            return answered_together(requests, answer_without_features)
 
-        features_then_network = self.hooks.answer or network_alone
-        if not isinstance(first, WithValues):
-            return features_then_network(requests)
+        answer_with_features = self.hooks.answer or answer_without_features
+        if not isinstance(first, WithValues):  # The request has no message to check or to join.
+            return answer_with_features(requests)
         self._check_requests(requests)
         may_have_tuples = isinstance(first.v, tuple) or isinstance(first, Serve | Collect)
         if may_have_tuples and self.joins_parts:  # If the network does not join tuples, a feature does.
-            return answered_together(requests, features_then_network)
-        return features_then_network(requests)
+            return answered_together(requests, answer_with_features)
+        return answer_with_features(requests)
 
     def _check_requests(self, requests: list[Any]) -> None:
-        """Raise RunError unless each request fits its block, all have one type, and all or none of them have parts."""
+        """Raise RunError unless each request fits its block, all have one type, and all or none send a tuple."""
         for request, rows in zip(requests, self._blocks, strict=True):
             refuse_misfit(request, rows.stop - rows.start, self._layout.n)
         if len(requests) > 1:
-            forms = {(type(request), isinstance(getattr(request, "v", None), tuple)) for request in requests}
+            forms = {(type(request), _sends_tuple(request)) for request in requests}
             if len(forms) > 1:
                 refuse_disagreement(requests)
 
@@ -211,6 +222,7 @@ class LocalNetwork:
         if len(requests) > 1:
             refuse_disagreement(requests)
         if self._layout.size > 1:
+            # Messages carry this description, so that a rank notices if another one makes a different request.
             self._layout.transport.next_request(describe(requests[0]))
         if isinstance(requests[0], Mix | Gather | Route):
             return self._respond_between_nodes(requests)
@@ -243,7 +255,10 @@ class LocalNetwork:
         self._plans.at_round(k)
 
     def _plan(self, request: Mix) -> Plan:
-        if request.copies is not None and (self._plans.change or request.rows is not None):
+        """Return the communication plan for the request's matrix and its participating nodes."""
+        sends_differences = request.copies is not None  # Receivers add them to their copies of the senders' models.
+        may_miss_nodes = request.rows is not None
+        if sends_differences and (self._plans.change or may_miss_nodes):
             raise Unsupported(
                 "compressed differences need the same neighbours in every round, because a node that misses a round has"
                 " outdated copies of its neighbours. Use a fixed mixing matrix, and let all nodes participate"
@@ -263,19 +278,21 @@ class LocalNetwork:
     def _exchange_and_mix(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> NDArray:
         """Exchange rows with other ranks, and return this rank's rows of the mixing matrix times all rows.
 
-        To avoid copies, the kernel reads row i where it is, at the memory address `base + row_offsets[i]`.
+        To avoid copies, the kernel reads each row where it is, at the memory address `base` plus the row's offset.
         """
-        base, row_offsets = self._addresses(values)
+        base, own_offsets = self._addresses(values)
         mixed = empty_array((self._layout.rows, *values[0].shape[1:]), NUMPY_DTYPES[values[0].dtype])
-        incoming = self._send(requests, values, base, row_offsets, plan)
+        incoming = self._send(requests, values, base, own_offsets, plan)
         if incoming is None:  # There are no other ranks.
-            mix_rows(0, *plan.csr, base, row_offsets, mixed)
+            first_row = 0
+            mix_rows(first_row, *plan.csr, base, own_offsets, mixed)
             return mixed
 
-        row_offsets = np.concatenate([row_offsets, incoming.addresses - base])
+        received_offsets = incoming.addresses - base
+        all_offsets = np.concatenate([own_offsets, received_offsets])
 
         def mix_range(start: int, stop: int) -> None:
-            mix_rows(start, *plan.csr, base, row_offsets, mixed[start:stop])
+            mix_rows(start, *plan.csr, base, all_offsets, mixed[start:stop])
 
         # The inner rows need nothing from other ranks, so they are mixed while the messages are on their way.
         mix_range(plan.inner.start, plan.inner.stop)
@@ -289,20 +306,22 @@ class LocalNetwork:
     ) -> Underway | None:
         """Start to exchange rows with other ranks. Return a handle to wait for theirs, or None for a single process.
 
-        Row i of `values` lies at the memory address `base + row_offsets[i]`.
+        `values` has the rows of each block. Row i of this rank lies at the memory address `base + row_offsets[i]`.
         """
         if self._layout.size == 1:
             return None
         exchange = plan.ghosts  # It knows which rows each rank needs.
-        is_compressed = not isinstance(requests[0].v, torch.Tensor)
-        if not is_compressed:
-            return exchange.send(base + row_offsets, like=values[0][0].detach().numpy())
+        first_block = values[0]
+
+        if isinstance(requests[0].v, torch.Tensor):  # The rows are not compressed.
+            return exchange.send(base + row_offsets, like=first_block[0].detach().numpy())
+
         packets = [request.v for request in requests]
-        # In some methods, receivers keep a copy of each sender's model, and a packet is a change of that copy.
-        updates_copies = requests[0].copies is not None
-        if not updates_copies:
+        if requests[0].copies is None:  # Each packet is a compressed row.
             return exchange.send_packed(packets, self._blocks)
-        first_row = values[0][0].detach().numpy()
+
+        # Receivers keep a copy of each sender's model, and each packet is a change of that copy.
+        first_row = first_block[0].detach().numpy()
         return exchange.send_copies(requests[0].name, base + row_offsets, first_row, packets, self._blocks)
 
     def forget(self) -> None:
@@ -341,20 +360,22 @@ class LocalNetwork:
         return self._neighbours(plan, rows_of=copy_rows_at)
 
     def _neighbours(self, plan: Plan, rows_of: Callable[[NDArray[np.int64]], torch.Tensor]) -> list[Gathered]:
-        """Return each block's neighbours. `rows_of` selects rows from this rank's rows, followed by the ghosts."""
+        """Return the values, node numbers and weights of every node's neighbours, for each block of nodes.
+
+        `plan.neighbours` is a sparse matrix in CSR form. Its columns are this rank's nodes, followed by their
+        neighbours on other ranks (ghosts). `rows_of` returns the values of the nodes in some of these columns.
+        """
         offsets, columns, weights = plan.neighbours
-        nodes = np.concatenate([self._layout.nodes, plan.ghosts.nodes])
+        node_of_column = np.concatenate([self._layout.nodes, plan.ghosts.nodes])
         answers = []
-        for rows in self._blocks:
-            begin = offsets[rows.start]
-            end = offsets[rows.stop]
-            chosen = columns[begin:end]
-            block_offsets = offsets[rows.start : rows.stop + 1] - begin
-            answers.append(
-                Gathered(
-                    rows_of(chosen), block_offsets, nodes[chosen], weights[begin:end].astype(NUMPY_DTYPES[self.dtype])
-                )
-            )
+        for block in self._blocks:
+            entries = slice(offsets[block.start], offsets[block.stop])
+            block_columns = columns[entries]
+            block_offsets = offsets[block.start : block.stop + 1] - entries.start
+            neighbour_values = rows_of(block_columns)
+            neighbour_nodes = node_of_column[block_columns]
+            edge_weights = weights[entries].astype(NUMPY_DTYPES[self.dtype])
+            answers.append(Gathered(neighbour_values, block_offsets, neighbour_nodes, edge_weights))
         return answers
 
     def senders(self, request: Mix | Gather) -> list[Gathered]:
@@ -392,11 +413,14 @@ class LocalNetwork:
     def _weighted_total_in_chunks(
         self, values: list[torch.Tensor], weight: torch.Tensor | None, mask: NDArray[np.bool_] | None
     ) -> torch.Tensor:
-        """Weight and sum the rows of all ranks a few columns at a time, so that the weighted copies stay small."""
+        """Return the weighted sum of the rows in `mask` over all ranks. `values` has a tensor for each block.
+
+        The sum takes a few columns at a time, so that the weighted copies stay small.
+        """
         contributes = _senders(weight, mask)  # This also leaves out rows of weight 0, whose values may be NaN.
 
-        def sum_chunk(columns: Sequence[torch.Tensor]) -> torch.Tensor:
-            return self.total(weighted(columns, weight, contributes))
+        def sum_chunk(chunk_by_block: Sequence[torch.Tensor]) -> torch.Tensor:
+            return self.total(weighted(chunk_by_block, weight, contributes))
 
         # `sum_columns` derives the width of a chunk from a number of rows. All ranks must cut at the same columns, so
         # they all pass the average.
@@ -409,8 +433,11 @@ class LocalNetwork:
         return self._cohort is None and values[0].is_cpu and values[0].ndim == 2
 
     def _collect(self, requests: list[Any], server_function: Callable[[torch.Tensor], Any]) -> list[torch.Tensor]:
-        """Return the server's function of all uploaded rows for each block. It costs as much as a sum."""
-        values = torch.cat([dense(r.v) for r in requests])
+        """Apply the server's function to the uploads of all nodes, and give every block the same result.
+
+        The messages and bytes are counted like those of a sum.
+        """
+        values = torch.cat([dense(request.v) for request in requests])
         uploads_of_all_ranks, _ = self.everyone(values)
         answer = server_function(uploads_of_all_ranks)[None].to(values.device)
         is_present = None if self.here is None else self.here[self.nodes]
@@ -543,11 +570,7 @@ class LocalNetwork:
         return float(self._cpu_total(present_weights[:, None])[0])
 
     def _charge_edges(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> None:
-        """Count one message for every pair of neighbours and direction, and report the messages to the features.
-
-        `plan.n_receivers` is the number of receivers of each row. Listeners get the bytes of each message, or a single
-        number if all messages are equally long.
-        """
+        """Count one message for every pair of neighbours and direction, and report the messages to the features."""
         row_bytes = values[0].nbytes // values[0].shape[0]
         uncompressed_bytes = plan.messages * row_bytes
         is_compressed = not isinstance(requests[0].v, torch.Tensor)
@@ -559,14 +582,22 @@ class LocalNetwork:
         else:
             sizes = same_size(row_bytes)  # a single one for all rows
             sent_bytes = uncompressed_bytes
-        for listener in self.hooks.exchanged:
-            senders_and_receivers = plan.outgoing_pairs  # two arrays, with an entry for each message
-            message_sizes = sizes if len(sizes) == 1 else np.repeat(sizes, plan.n_receivers)
-            listener(senders_and_receivers, message_sizes)
+        self._report_exchange(plan, sizes)
         self._counts.charge(messages=plan.messages, bytes=sent_bytes)
         # Counts are added up over ranks, so only one rank counts what all of them do together.
         if self._layout.rank == 0:
             self._counts.charge(communications=plan.n_pairs, exchanges=1)
+
+    def _report_exchange(self, plan: Plan, row_sizes: NDArray) -> None:
+        """Tell the listening features the senders, receivers and bytes of this rank's messages along edges.
+
+        `row_sizes` has the bytes of each row, or a single number if all rows are equally long. In that case, the
+        listeners also get a single number.
+        """
+        for listener in self.hooks.exchanged:
+            senders_and_receivers = plan.outgoing_pairs  # two arrays, with an entry for each message
+            message_sizes = row_sizes if len(row_sizes) == 1 else np.repeat(row_sizes, plan.n_receivers)
+            listener(senders_and_receivers, message_sizes)
 
     def _charge_sum(
         self, requests: list[Any], weight: torch.Tensor | None, mask: NDArray[np.bool_] | None, result_bytes: int
@@ -577,16 +608,18 @@ class LocalNetwork:
         sends = takes_part if weight is None else takes_part & (weight.cpu().numpy() != 0)
         sizes_up = sizes[sends]
         bytes_up = int(sizes_up.sum())
-        n_receivers = self._n_receivers_of_sum(takes_part)
+        n_charged_downloads = self._n_receivers_of_sum(takes_part)
         # With `forward`, the server passes on the uploaded packets if they are together shorter than their sum.
         size_down = self._shorter_reply(bytes_up, result_bytes) if requests[0].forward else result_bytes
-        self._counts.charge_sum(len(sizes_up), n_receivers, bytes_up, n_receivers * size_down)
+        self._counts.charge_sum(len(sizes_up), n_charged_downloads, bytes_up, n_charged_downloads * size_down)
         for listener in self.hooks.summed:
-            # Listeners, such as the simulated clock, only get the nodes that receive the result in this round.
+            # Clients that miss a deadline are charged for a later download. Listeners, such as the simulated clock,
+            # only get the nodes that receive the result in this round.
             receivers_now = self.nodes[takes_part]
             gradients_while_waiting = requests[0].behind
             listener(self.nodes[sends], sizes_up, receivers_now, size_down, gradients_while_waiting)
         if self._layout.rank == 0:
+            # There is one upload and one download. Counts are summed over ranks, so only one rank counts them.
             self._counts.charge(exchanges=2)
 
     def _n_receivers_of_sum(self, takes_part: NDArray[np.bool_]) -> int:

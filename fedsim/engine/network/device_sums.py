@@ -42,13 +42,15 @@ class Passes:
         return Passes(_to_device(rows, device), passes)
 
     def write(self, out: torch.Tensor, values: torch.Tensor) -> None:
-        """Write the rows `self.rows` of `matrix @ values` to `out`. Terms are added left to right, in their type.
+        """Compute the rows `self.rows` of a sparse matrix times `values [m, dim]`, and write them to `out`.
 
-        `values` is `[m, dim]`, and `out` is `[n, dim]`. `self.each` lists the passes, and pass p has the p-th entry of
-        every row that has one. Rows with more entries come first, so a pass always covers the first rows of `total`.
+        Pass p adds the p-th entry of every row that has one, in the dtype of `values`. Rows with more entries come
+        first. So for rows with 3, 2 and 1 entries, the passes cover the first three rows, the first two, and the first
+        one.
         """
         total = values.new_zeros(len(self.rows), values.shape[1])
-        for columns, weights in self.each:
+        passes = self.each
+        for columns, weights in passes:
             total[: len(columns)] += weights.to(values.dtype)[:, None] * values[columns]
         out[self.rows] = total
 

@@ -36,7 +36,8 @@ class Plan:
         self._layout = layout
         self._global_matrix = whole  # the matrix with the rows of all ranks
         self.on_device: Any = None  # a copy of the plan, which a network on an accelerator stores here
-        # A single process holds the whole matrix. Otherwise, the lazy property `ghosts` cuts out this rank's rows.
+        # `csr` has only this rank's rows. Its columns are renumbered: this rank's nodes come first, and then their
+        # neighbours on other ranks (ghosts). A single process can use the whole matrix as it is.
         self.csr = whole if layout.size == 1 else self.ghosts.local(whole)
 
     @cached_property
@@ -51,11 +52,12 @@ class Plan:
 
     @cached_property
     def _message_ends(self) -> tuple[Ints, Ints]:
-        """Receivers and senders of all messages between nodes, by position."""
-        offsets, columns, _ = self._global_matrix
-        rows = np.repeat(np.arange(len(offsets) - 1), np.diff(offsets))
-        is_off_diagonal = rows != columns
-        return rows[is_off_diagonal], columns[is_off_diagonal]
+        """Receivers and senders of all messages between nodes, as indices into the stored order of all nodes."""
+        # The matrix is in CSR form. Its rows are the receivers, and its columns are the senders.
+        row_offsets, senders, _ = self._global_matrix
+        receivers = np.repeat(np.arange(len(row_offsets) - 1), np.diff(row_offsets))
+        is_between_nodes = receivers != senders
+        return receivers[is_between_nodes], senders[is_between_nodes]
 
     @cached_property
     def n_pairs(self) -> int:
@@ -83,6 +85,7 @@ class Plan:
         receiver_positions, sender_positions = self._message_ends
         is_outgoing = (sender_positions >= self._layout.lo) & (sender_positions < self._layout.hi)
         outgoing = np.flatnonzero(is_outgoing)
+        # The messages are already sorted by receiver, and the stable sort keeps that order for each sender.
         outgoing = outgoing[np.argsort(sender_positions[outgoing], kind="stable")]
         node_at_position = self._layout.topology.order
         senders = node_at_position[sender_positions[outgoing]]
@@ -111,8 +114,10 @@ class Plans:
         self._layout = layout
         self._matrices_by_name = dict(given)
         if "W" in given and not isinstance(given["W"], WeightSequence):
+            # A fixed mixing matrix becomes a sequence that repeats this one matrix in every round.
             self._matrices_by_name["W"] = WeightSequence.in_turn([Weights.of(given["W"])])
         self._round = 0
+        # A key has the name of a matrix, and a value that tells its variants apart.
         self._plans_of_run: dict[tuple[str, int | bytes], Plan] = {}
         # Plans that are only used in this round, as the matrix or the participating nodes change.
         self._plans_of_round: dict[tuple[str, int | bytes], Plan] = {}
@@ -176,9 +181,8 @@ class Plans:
 
         `normalisation` says what must sum to 1: each row ("row"), each column ("column"), or both ("W").
         """
-        weight_sequence = self._matrices_by_name[
-            "W"
-        ]  # This one entry provides all three normalisations, where they exist.
+        # The scenario's weights are stored under the key "W". They provide all three normalisations, where these exist.
+        weight_sequence = self._matrices_by_name["W"]
         weights = weight_sequence.at(self._round)
         if awake is not None:
             weights = weights.only(_both_ends_awake(awake))

@@ -101,8 +101,10 @@ class Ghosts:
         self._rows_for_peer = _sent_rows_by_rank(
             sender_positions[is_sent_from_here], receiver_positions[is_sent_from_here], layout
         )
-        self.copies: dict[str, NDArray] = {}  # copies of the ghosts' models, which compressed messages update
-        self._messages_by_row_bytes: dict[int, Messages] = {}  # for the width of the last request
+        # Copies of the ghosts' models, by the name that the algorithm gives them. Compressed messages update them.
+        self.copies: dict[str, NDArray] = {}
+        # Reusable buffers for sending and receiving. Only those for the latest size of a row are kept.
+        self._messages_by_row_bytes: dict[int, Messages] = {}
 
     def local(self, csr: Csr) -> Csr:
         """Cut this rank's rows out of the matrix of all nodes, and renumber the columns for this rank.
@@ -125,11 +127,15 @@ class Ghosts:
         return offsets[layout.lo : layout.hi + 1] - begin, local_columns, weights[begin:end]
 
     def inner(self, csr: Csr) -> slice:
-        """Return the longest range of rows that need no ghost, given the matrix that `local` returned."""
+        """Return the longest range of rows that need no ghost, which is a node of another rank.
+
+        `csr` has this rank's rows of the matrix. Its first columns are this rank's own nodes, and the ghosts follow.
+        """
         offsets, columns, _ = csr
         n_rows = len(offsets) - 1
         row_of_entry = np.repeat(np.arange(n_rows), np.diff(offsets))
-        needs_ghost = np.bincount(row_of_entry[columns >= n_rows], minlength=n_rows) > 0
+        is_ghost_column = columns >= n_rows
+        needs_ghost = np.bincount(row_of_entry[is_ghost_column], minlength=n_rows) > 0
         # The range lies between two rows that need a ghost, or beyond the first or last of them.
         borders = np.concatenate([[-1], np.flatnonzero(needs_ghost), [n_rows]])
         longest = int(np.argmax(np.diff(borders)))
@@ -164,11 +170,12 @@ class Ghosts:
 
         Args:
             row_addresses: the memory address of each own row. Rows must not change until the exchange has finished.
-            like: this rank's first row. It shows the size of all rows.
+            like: this rank's first row. It shows the size of all rows, and is sent itself if it is the only one.
         """
         if self._layout.size == 1:
             return None
-        # Copying a long row behind a header takes longer than sending the header and the row separately.
+        # Usually, a message is a header that identifies the request, followed by copies of rows. A rank with one node
+        # can send its row without a copy. For a long row, that is faster despite the extra message for the header.
         has_one_node_per_rank = self._layout.size == self._layout.n
         if like.nbytes >= LONG_ROW_BYTES and has_one_node_per_rank:
             return self._send_only_row(like)
@@ -202,27 +209,34 @@ class Ghosts:
         """Start to exchange rows when each rank has a single node. The row is sent without copying it first."""
         # The message has no room for a header, so headers are exchanged and checked first.
         self.check_headers(row.nbytes)
-        # Only the receive buffers of the latest row size are kept, because most requests repeat it.
-        messages = self._messages_by_row_bytes.get(row.nbytes)
-        if messages is None:
-            receives = {peer: np.empty(row.nbytes, np.uint8) for peer in self._ghosts_from_peer}
-            buffer_addresses = np.array([buffer.ctypes.data for buffer in receives.values()], np.int64)
-            messages = Messages(sends={}, receives=receives, addresses=buffer_addresses)
-            self._messages_by_row_bytes = {row.nbytes: messages}
+        buffers = self._single_row_receive_buffers(row.nbytes)
         sends = dict.fromkeys(self._rows_for_peer, as_bytes(row))
-        wait = self._layout.transport.start(sends, messages.receives)
-        return Underway(messages.addresses, wait)
+        wait = self._layout.transport.start(sends, buffers.receives)
+        return Underway(buffers.addresses, wait)
+
+    def _single_row_receive_buffers(self, row_bytes: int) -> Messages:
+        """Return buffers that receive one row from each peer rank, and their addresses. There are none for sending."""
+        # Only the buffers of the latest row size are kept, because most requests repeat it.
+        buffers = self._messages_by_row_bytes.get(row_bytes)
+        if buffers is None:
+            receives = {peer: np.empty(row_bytes, np.uint8) for peer in self._ghosts_from_peer}
+            addresses = np.array([buffer.ctypes.data for buffer in receives.values()], np.int64)
+            buffers = Messages(sends={}, receives=receives, addresses=addresses)
+            self._messages_by_row_bytes = {row_bytes: buffers}
+        return buffers
 
     def _buffers(self, width: int) -> Messages:
-        """Return memory for messages with rows of `width` bytes, and the address at which each ghost will arrive."""
+        """Allocate messages for rows of `width` bytes, and find the address of each ghost (received row) in them."""
         sends = {
             peer: np.empty(HEADER_BYTES + len(rows) * width, np.uint8) for peer, rows in self._rows_for_peer.items()
         }
         receives = {}
         addresses = np.empty(len(self.positions), np.int64)
-        for peer, place in self._ghosts_from_peer.items():
-            message = receives[peer] = np.empty(HEADER_BYTES + len(place) * width, np.uint8)
-            addresses[place] = message.ctypes.data + HEADER_BYTES + np.arange(len(place)) * width
+        for peer, ghost_indices in self._ghosts_from_peer.items():
+            n_rows = len(ghost_indices)
+            receives[peer] = np.empty(HEADER_BYTES + n_rows * width, np.uint8)
+            first_row_address = receives[peer].ctypes.data + HEADER_BYTES
+            addresses[ghost_indices] = first_row_address + np.arange(n_rows) * width
         return Messages(sends, receives, addresses)
 
     def send_packed(
@@ -253,9 +267,11 @@ class Ghosts:
         receives = {rank: np.empty(int(length.sum()), np.uint8) for rank, length in lengths.items()}
         wait = self._layout.transport.start(sends, receives)
         dense = packets[0].dense
-        received_rows = torch.empty(len(self.positions), *dense.shape[1:], dtype=dense.dtype).numpy()
+        n_received_rows = len(self.positions)
+        received_rows = torch.empty(n_received_rows, *dense.shape[1:], dtype=dense.dtype).numpy()
 
         def finish() -> None:
+            """Wait for the packets, and decode them. If they are changes of earlier copies, add these copies."""
             wait()
             # All packets share one format, so the first local packet can decode any row.
             self._decode_into(received_rows, receives, lengths, decoder=packets[0])
