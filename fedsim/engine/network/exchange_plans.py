@@ -117,7 +117,7 @@ class Plans:
             # A fixed mixing matrix becomes a sequence that repeats this one matrix in every round.
             self._matrices_by_name["W"] = WeightSequence.in_turn([Weights.of(given["W"])])
         self._round = 0
-        # A key has the name of a matrix, and a value that tells its variants apart.
+        # A key is the name of a matrix, with the round within its period, or with the mask of participants as bytes.
         self._plans_of_run: dict[tuple[str, int | bytes], Plan] = {}
         # Plans that are only used in this round, as the matrix or the participating nodes change.
         self._plans_of_round: dict[tuple[str, int | bytes], Plan] = {}

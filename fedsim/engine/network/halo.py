@@ -329,16 +329,24 @@ class Ghosts:
             RunError: as `Underway.finish`.
         """
         old_copies = self.copies.get(name)
-        if old_copies is not None:
-            return self.send_packed(packets, blocks, old_copies, name)
-        transfer = self.send(own_row_addresses, like)
+        if old_copies is None:
+            return self._send_whole_models(name, own_row_addresses, first_model=like)
+        return self.send_packed(packets, blocks, previous_copies=old_copies, copies_name=name)
+
+    def _send_whole_models(self, name: str, own_row_addresses: Ints, first_model: NDArray) -> Underway | None:
+        """Start to exchange uncompressed models with other ranks. Return a handle to wait, or None for a single rank.
+
+        Once they have arrived, the other ranks' models are stored as `self.copies[name]`.
+        """
+        transfer = self.send(own_row_addresses, first_model)
         if transfer is None:
             return None
-        remote_models = np.empty((len(self.positions), *like.shape), like.dtype)
+        n_remote_models = len(self.positions)
+        remote_models = np.empty((n_remote_models, *first_model.shape), first_model.dtype)
 
         def finish() -> None:
             transfer.finish()
-            copy_rows(transfer.addresses, like.nbytes, remote_models.ctypes.data)
+            copy_rows(transfer.addresses, first_model.nbytes, remote_models.ctypes.data)
             self.copies[name] = remote_models
 
         return Underway(addresses_of(remote_models), finish)

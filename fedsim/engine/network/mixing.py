@@ -133,8 +133,8 @@ def _fence(_context: Any = None) -> Any:
 def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma: no cover - compiled
     """Write rows `first..first + len(out)` of `W v` to `out [count, dim]`.
 
-    `offsets`, `columns` and `weights` are the CSR rows of this process. `addresses [rows + ghosts]` has the start of
-    each row of v, relative to `base`.
+    `offsets`, `columns` and `weights` are this process's rows of W in CSR form. `addresses` has the start of each row
+    of v, relative to `base`: first the rows of this process, and then those received from others.
 
     If v is large, the sums are computed for a few columns at a time, so that these columns of all rows fit into the
     second-level cache. Each number is then loaded from memory once, not once per neighbour. If this cache is too small,
@@ -158,17 +158,17 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     elif not prefetches:
         pass_width = TILE
     # Part of a sum that is then written directly to memory.
-    piece = np.empty(STREAMED_COLUMNS if bypasses_caches else 1, out.dtype)
+    streaming_buffer = np.empty(STREAMED_COLUMNS if bypasses_caches else 1, out.dtype)
     # For rows of a length within `PREFETCHED_ROW_BYTES`, the output row after the next is prefetched for writing.
     if PREFETCHED_ROW_BYTES[0] <= dim * itemsize <= PREFETCHED_ROW_BYTES[1]:
         output_prefetch_bytes = dim * itemsize
     else:
         output_prefetch_bytes = 0
-    for start in range(0, dim, pass_width):
-        n = min(pass_width, dim - start)  # the columns of this pass
-        column_offset = start * itemsize
+    for first_column in range(0, dim, pass_width):
+        n = min(pass_width, dim - first_column)  # the columns of this pass
+        column_offset = first_column * itemsize
         input_base = base + column_offset
-        input_prefetch_bytes = min(pass_width, dim - start - n) * itemsize if prefetches else 0
+        input_prefetch_bytes = min(pass_width, dim - first_column - n) * itemsize if prefetches else 0
         for row in range(out.shape[0]):
             # Ask the CPU for the cache lines (64 bytes each) that will be needed soon. This changes no result.
             for line in range(0, input_prefetch_bytes, 64):
@@ -178,7 +178,7 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
             entry = offsets[first + row]  # the next entry of this row of the matrix
             end = offsets[first + row + 1]
             target = out_address + row * dim * itemsize + column_offset
-            total = _pointer(piece.ctypes.data if bypasses_caches else target, out)
+            total = _pointer(streaming_buffer.ctypes.data if bypasses_caches else target, out)
             # Start the row's sum with five terms, with its only three, or with 0. This is unrolled for speed.
             if entry + 5 <= end:
                 a = _pointer(input_base + addresses[columns[entry]], out)
@@ -223,7 +223,7 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
                 _add(n, total, _pointer(input_base + addresses[columns[entry]], out), weights[entry])
                 entry += 1
             if bypasses_caches:
-                _stream_to_memory(piece, n, target)
+                _stream_to_memory(streaming_buffer, n, target)
     if bypasses_caches:
         _fence()
 
@@ -243,8 +243,8 @@ def _stream_to_memory(piece, count, target_address):  # pragma: no cover - compi
     lines_end = lines_begin + (count - lines_begin) * itemsize // 64 * 64 // itemsize
     for i in range(lines_begin):
         target_pointer[i] = piece[i]
-    for line in range(lines_begin * itemsize, lines_end * itemsize, 64):
-        _stream(target_address + line, source_address + line)
+    for byte_offset in range(lines_begin * itemsize, lines_end * itemsize, 64):
+        _stream(target_address + byte_offset, source_address + byte_offset)
     for i in range(lines_end, count):
         target_pointer[i] = piece[i]
 
@@ -290,13 +290,17 @@ def _add(count, total, a, wa):  # pragma: no cover - compiled
 
 
 def by_position(matrix: Any, topology: Topology) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.float64]]:
-    """Convert a sparse matrix over node numbers to CSR format over positions, with ascending columns."""
+    """Renumber a sparse matrix from node numbers to positions, and return it as CSR `(offsets, columns, weights)`.
+
+    A node's position is its index in the order in which nodes are stored. The columns of each row are ascending.
+    """
     from scipy.sparse import csr_array
 
     by_node = csr_array(matrix)
     n = topology.n
     rows = np.repeat(topology.position, np.diff(by_node.indptr))
     columns = topology.position[by_node.indices]
-    order = np.argsort(rows * n + columns)
+    order = np.argsort(rows * n + columns)  # by row, and then by column
     offsets = np.concatenate([[0], np.cumsum(np.bincount(rows, minlength=n))])
-    return offsets, columns[order], by_node.data[order].astype(np.float64)
+    weights = by_node.data[order].astype(np.float64)
+    return offsets, columns[order], weights

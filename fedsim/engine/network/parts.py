@@ -52,7 +52,8 @@ def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable
     `forms` has the shape and type of each part as it was sent. The answer may need other types for integers.
     """
     first = requests[0]
-    if first.copies is not None:  # These are the receivers' copies of a model, which a single packet updates.
+    # With `copies`, a message is a compressed change of one model that receivers store. It cannot have several parts.
+    if first.copies is not None:
         raise RunError("Mix: got copies for a message with several parts. Use one request for each packet")
     if isinstance(first, Gather | Route):
         return [_split_received(received, forms) for received in answer(requests)]
@@ -66,7 +67,7 @@ def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable
     elif isinstance(first, Mean):
         answer_forms = _with_integers_as(torch.float64, forms)
         _declare_reply_bytes(requests, answer_forms)
-    else:  # `Mix` averages over neighbours.
+    else:  # `Mix` averages over neighbours. It has no server, and so no reply whose bytes must be declared.
         answer_forms = _with_integers_as(torch.float64, forms)
     return [_split(joined, answer_forms) for joined in answer(requests)]
 
@@ -100,7 +101,8 @@ def _served(requests: list[Any], forms: Sequence[_Form] | None, answer: Callable
     server = _TupleServer(server_function=requests[0].of, upload_forms=forms)
     # The network only calls the server function (`of`) of the first request, so only that one is wrapped.
     answers = answer([replace(requests[0], of=server.serve), *requests[1:]])
-    return [(_split(reply, server.reply_forms), memory) for reply, memory in answers]
+    reply_forms = server.reply_forms  # `server.serve` has recorded these shapes and types during the call above.
+    return [(_split(reply, reply_forms), server_memory) for reply, server_memory in answers]
 
 
 class _TupleServer:
@@ -124,19 +126,19 @@ class _TupleServer:
         replies, memory = result
         if not isinstance(replies, tuple):
             return result  # There is nothing to join.
-        self.reply_forms = _forms(replies)
-        rows = max(len(dense(part)) for part in replies)
-        return _joined([_repeated_for_clients(part, rows) for part in replies], request_name="Serve"), memory
+        self.reply_forms = _forms(replies)  # With these shapes and types, the joined replies are split again later.
+        # Each tensor has a row for every client, or one row for all. To be joined, they need equally many rows.
+        n_rows = max(len(dense(part)) for part in replies)
+        broadcast_replies = [_repeated_for_clients(part, n_rows) for part in replies]
+        return _joined(broadcast_replies, request_name="Serve"), memory
 
 
 def _collected(
     requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
 ) -> list[Any]:
-    """Answer `Collect`, although its uploads and result may be tuples of tensors (parts), and the network's are not.
+    """Answer `Collect` requests whose uploads or result may be tuples, by packing each tuple into one tensor.
 
-    `forms` has the shape and type of each uploaded part, or is None for a single tensor. The network only calls the
-    server function (`of`) of the first request, so only that one is wrapped. The wrapper leaves the forms of its result
-    in `result_forms`.
+    `forms` has the shape and type of each uploaded tensor, or is None if the upload is no tuple.
     """
     function = requests[0].of
     result_forms = None
@@ -155,6 +157,7 @@ def _collected(
         result_forms = _forms(parts)
         return dense(_joined(parts, "Collect"))[0]
 
+    # The network only calls the server function (`of`) of the first request, so only that one is wrapped.
     answers = answer([replace(requests[0], of=server), *requests[1:]])
     return [_split(one, result_forms) for one in answers]
 

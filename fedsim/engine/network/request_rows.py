@@ -32,10 +32,11 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
     """
     what = type(request).__name__
     if not isinstance(request, WithValues):
-        return  # `refuse_disagreement` explains this error.
+        return  # There is no message to check. An object that is no valid request is rejected later.
     is_tuple = isinstance(request.v, tuple)
     parts: Any = request.v if is_tuple else (request.v,)
-    if not parts or (request.models is not None and len(request.models) != len(parts)):
+    has_wrong_number_of_flags = request.models is not None and len(request.models) != len(parts)
+    if not parts or has_wrong_number_of_flags:
         raise RunError(f"{what} got {len(parts)} parts, and models={request.models}. Give one truth value for each")
     for part in parts:
         values = part if isinstance(part, torch.Tensor) else getattr(part, "dense", None)
@@ -49,8 +50,7 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
 def _refuse_misfit_rows(request: Any, values: torch.Tensor, is_in_tuple: bool, n_block_rows: int, n: int) -> None:
     """Raise RunError if a request does not fit a block of `n_block_rows` nodes, in a run of n nodes.
 
-    `values` must be a matrix, unless it is one of a tuple of tensors. The options are checked too: the weights, the
-    number of gradients to compute while waiting (`behind`), and the mask of participating nodes (`request.rows`).
+    `values` must be a matrix. Only a tensor in a tuple may have other axes, because tuples are flattened and joined.
     """
     name = type(request).__name__
     has_allowed_axes = is_in_tuple or values.ndim == 2
@@ -61,6 +61,16 @@ def _refuse_misfit_rows(request: Any, values: torch.Tensor, is_in_tuple: bool, n
         )
     if name == "Mix" and values.dtype not in NUMPY_DTYPES:
         raise RunError(f"Mix got {values.dtype}. Give it float64 or float32; Sum and Gather accept other types, too")
+    _refuse_misfit_options(request, values, n)
+
+
+def _refuse_misfit_options(request: Any, values: torch.Tensor, n: int) -> None:
+    """Raise RunError if an option of a request does not fit its `values`, or a run of n nodes.
+
+    The options are the rows' weights, the number of gradients to compute while waiting (`behind`), and the mask of
+    participating nodes (`rows`).
+    """
+    name = type(request).__name__
     if request.weight is not None:
         _refuse_misfit_weights(name, request.weight, values)
     if request.behind < 0:
@@ -96,12 +106,15 @@ def served(
     Raises:
         RunError: the node of the server does not participate, or the result of the function does not fit.
     """
-    if request.at is not None and request.at not in clients:
+    host_node = request.at
+    if host_node is not None and host_node not in clients:
         raise RunError(f"Serve: got at={request.at}, but this node does not participate. Include it in every cohort")
-    result: Any = request.of(uploads, clients)
+    server_function = request.of
+    result: Any = server_function(uploads, clients)
     if not isinstance(result, tuple) or len(result) != 2:
         raise RunError(f"Serve: the server returned {type(result).__name__}. Return a pair (replies, memory)")
-    values = None if result[0] is None else dense(result[0])
+    replies, _memory = result
+    values = None if replies is None else dense(replies)
     if values is not None and (values.dim() != 2 or len(values) not in (1, len(clients))):
         raise RunError(
             f"Serve: got replies of shape {tuple(values.shape)}. Return [1, length] for all clients, or one row for"
@@ -132,18 +145,18 @@ def lengths_of(v: torch.Tensor | Packet) -> NDArray[np.int64]:
 def describe(request: Request) -> str:
     """Describe the kind of a request. All blocks and ranks must make the same kind of request at the same time.
 
-    `copies` are the neighbours' copies of a model, onto which a compressed message is added. `behind` is the number of
-    gradients that a node computes while its message is on the way.
+    The text is the request's type, the shape of its values, and a phrase for each option that is set.
     """
     name = type(request).__name__
     words = [f"{name}[{request.matrix}]" if request.matrix else name]
     if isinstance(request, OfRows | Route) and request.v is not None:
         words.append(_describe_values(request.v))
     if request.copies is not None:
+        # Neighbours keep copies of the sender's model under `request.name`, and add the message to them.
         words.append(f"onto copies {request.name!r}")
     if request.weight is not None:
         words.append("with weights")
-    if request.behind:
+    if request.behind:  # A node computes so many gradients while its message is on the way.
         words.append(f"behind {request.behind} gradients")
     if request.rows is not None:
         checksum = zlib.crc32(np.packbits(request.rows).tobytes())

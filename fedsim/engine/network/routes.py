@@ -72,27 +72,30 @@ class Routes:
         return taken(values, order)
 
     def _addresses(self, requests: list[Any], n_items: int) -> tuple[Ints, Ints]:
-        """Check the destination and the source of each item in the `Route` requests, and return both as indices.
+        """Check the `Route` requests, and return an index for each item's destination and one for its source.
 
-        Returns:
-            Each destination's position in the stored order of all nodes, and each source's index among this rank's
-            nodes, sorted by node number.
+        A destination is indexed in the stored order of all nodes. A source is indexed in the ascending list of this
+        rank's node numbers.
         """
         destination_nodes = np.concatenate([request.to for request in requests]).astype(np.int64)
         # A request counts its sources from the first row of its block.
-        pairs = list(zip(requests, self._blocks, strict=True))
+        pairs = zip(requests, self._blocks, strict=True)
         source_rows = np.concatenate([request.source + block.start for request, block in pairs])
-        for request, block in pairs:
+        self._refuse_wrong_addresses(requests, destination_nodes, n_sources=len(source_rows), n_items=n_items)
+        return self._layout.topology.position[destination_nodes], self._source_index_of_row[source_rows]
+
+    def _refuse_wrong_addresses(
+        self, requests: list[Any], destination_nodes: Ints, n_sources: int, n_items: int
+    ) -> None:
+        """Raise RunError unless every item of the `Route` requests has one existing source and destination."""
+        for request, block in zip(requests, self._blocks, strict=True):
             _refuse_outside("source", np.asarray(request.source), block.stop - block.start, "rows in its block")
         _refuse_outside("to", destination_nodes, self._layout.n, "nodes")
-        if not len(destination_nodes) == len(source_rows) == n_items:
+        if not len(destination_nodes) == n_sources == n_items:
             raise RunError(
-                f"Route: got {n_items} items, {len(destination_nodes)} destinations and {len(source_rows)} sources."
+                f"Route: got {n_items} items, {len(destination_nodes)} destinations and {n_sources} sources."
                 " Use equal numbers"
             )
-        destination_positions = self._layout.topology.position[destination_nodes]
-        source_indices = self._source_index_of_row[source_rows]
-        return destination_positions, source_indices
 
     def _exchange_across_ranks(
         self, values: torch.Tensor, order: Ints | None, table: Ints
@@ -110,8 +113,8 @@ class Routes:
         """
         outgoing_counts = table
         incoming_counts_by_rank = self._exchange_counts(outgoing_counts, _width(values))
-        # Rank r gets the sorted items from `bounds[r]` up to `bounds[r + 1]`.
-        bounds = [int(outgoing_counts[:first_node].sum()) for first_node in self._layout.ranges]
+        # Each rank holds one range of the destinations. So rank r gets the sorted items `bounds[r]:bounds[r + 1]`.
+        bounds = [int(outgoing_counts[:first_destination].sum()) for first_destination in self._layout.ranges]
         if order is None:
             items, counts = self._exchange_sorted(values, bounds, incoming_counts_by_rank)
         else:
@@ -128,13 +131,17 @@ class Routes:
     def _sort_and_exchange(
         self, items: torch.Tensor, send_order: Ints, bounds: list[int], incoming_counts_by_rank: list[Ints]
     ) -> tuple[torch.Tensor, Ints]:
-        """Exchange items between ranks. Return this rank's items, sorted by destination and source, and their counts.
+        """Exchange items between ranks, and return this rank's items, sorted by destination and source.
 
-        Rank r gets the range `bounds[r]:bounds[r + 1]` of `items[send_order]`. Items that stay on this rank are copied
-        once, directly to their final place.
+        The second result counts them, `[this rank's nodes, all sources]`. Items that stay on this rank are copied once,
+        directly to their final place.
+
+        Args:
+            send_order, bounds: rank r gets the range `bounds[r]:bounds[r + 1]` of `items[send_order]`.
+            incoming_counts_by_rank: the numbers of items from each rank, `[this rank's nodes, the sender's nodes]`.
         """
         rank = self._layout.rank
-        final_order, counts = self._order_with_own_items_last(incoming_counts_by_rank)
+        final_order, counts = self._sorting_of_received_items(incoming_counts_by_rank)
 
         n_sent = np.diff(bounds)
         n_received = [incoming.sum() for incoming in incoming_counts_by_rank]
@@ -149,10 +156,11 @@ class Routes:
             addresses = addresses[final_order]
         return rows_at(addresses, like=items), counts
 
-    def _order_with_own_items_last(self, incoming_counts_by_rank: list[Ints]) -> tuple[Ints | None, Ints]:
-        """Return the indices that sort incoming items by destination and source (None: sorted), and their counts.
+    def _sorting_of_received_items(self, incoming_counts_by_rank: list[Ints]) -> tuple[Ints | None, Ints]:
+        """Return the indices that sort received items by destination and source, and the number for each pair.
 
-        Before sorting, the items from other ranks come first, rank by rank, and those from this rank come last.
+        In the unsorted input, the items from other ranks come first, rank by rank, and those from this rank come last.
+        The indices are None if no item has to move. The numbers are `[this rank's nodes, all sources]`.
         """
         own_rank = self._layout.rank
         ranks = [peer for peer in range(self._layout.size) if peer != own_rank] + [own_rank]
@@ -171,7 +179,8 @@ class Routes:
         """Tell all ranks how many items they will get. Return how many items this rank will get from each rank.
 
         Args:
-            sent_counts: the number of items that this rank sends, `[position of the destination, own source]`.
+            sent_counts: the numbers of items to send, with a row for every receiving node (in the stored order of all
+                nodes), and a column for each sending node of this rank.
             item_bytes: goes into the header of each message, by which ranks check that they make the same request.
 
         Returns:
@@ -184,10 +193,10 @@ class Routes:
             for begin, end in pairwise(layout.ranges)
         ]
         # A message is the header and the counts, all as int64. The transport counts in bytes, 8 for each.
-        sent_bytes = [message.nbytes for message in messages]
-        received_bytes = [own_header.nbytes + 8 * layout.rows * len(sources) for sources in self._sources]
-        received = layout.transport.all_to_all(as_bytes(np.concatenate(messages)), sent_bytes, received_bytes)
-        received_messages = np.split(received, np.cumsum(received_bytes)[:-1])
+        send_sizes = [message.nbytes for message in messages]
+        receive_sizes = [own_header.nbytes + 8 * layout.rows * len(sources) for sources in self._sources]
+        received = layout.transport.all_to_all(as_bytes(np.concatenate(messages)), send_sizes, receive_sizes)
+        received_messages = np.split(received, np.cumsum(receive_sizes)[:-1])
         return [self._unpack_counts(message, rank, own_header) for rank, message in enumerate(received_messages)]
 
     def _unpack_counts(self, message: NDArray[np.uint8], sender: int, own_header: NDArray[np.uint8]) -> Ints:
@@ -219,17 +228,17 @@ class Routes:
         """
         topology = self._layout.topology
         node_of_column = np.sort(self._layout.nodes)
-        remote = sizes.copy()
+        bytes_between_nodes = sizes.copy()
         # Items that a node sends to itself are no messages.
-        remote[topology.position[node_of_column], np.arange(len(node_of_column))] = 0
-        pairs = int(np.count_nonzero(remote))
-        self._counts.charge(messages=pairs, communications=pairs, bytes=int(remote.sum()))
+        bytes_between_nodes[topology.position[node_of_column], np.arange(len(node_of_column))] = 0
+        n_messages = int(np.count_nonzero(bytes_between_nodes))
+        self._counts.charge(messages=n_messages, communications=n_messages, bytes=int(bytes_between_nodes.sum()))
         for listener in listeners:
-            positions, columns = np.nonzero(remote)
+            receiver_positions, columns = np.nonzero(bytes_between_nodes)
             senders = node_of_column[columns]
-            receivers = topology.order[positions]
-            listener((senders, receivers), remote[positions, columns])
-        # Counts are summed over ranks.
+            receivers = topology.order[receiver_positions]
+            listener((senders, receivers), bytes_between_nodes[receiver_positions, columns])
+        # The whole request is one exchange. Counts are summed over ranks, so only one rank counts it.
         if self._layout.rank == 0:
             self._counts.charge(exchanges=1)
 
@@ -327,12 +336,13 @@ def _counting_sort(to, source, table, order):  # pragma: no cover - compiled
 def merged(counts_by_rank: list[Ints], source_order: Ints) -> tuple[Ints | None, Ints]:
     """Return the indices that sort the items from all ranks by destination, and then by source node.
 
-    The items arrive one rank after the other. Those of each rank are already sorted in this way. For example, if two
-    ranks each send one item to each of two destinations, the indices are `[0, 2, 1, 3]` or `[2, 0, 3, 1]`.
+    The items arrive one rank after the other. Those of each rank are already sorted in this way. For example, let node
+    0 on rank 0 and node 1 on rank 1 each send one item to A and one to B. The items arrive as `[0A, 0B, 1A, 1B]`, and
+    the indices `[0, 2, 1, 3]` sort them into `[0A, 1A, 0B, 1B]`.
 
     Args:
         counts_by_rank: for each sending rank, how many items it sends, `[destinations, its sources]`.
-        source_order: the indices that sort the columns of all these arrays, side by side, by node number.
+        source_order: the `argsort` of the node numbers of all sources, which are listed rank by rank.
 
     Returns:
         The indices, or None if the items are already sorted, and the counts `[destinations, sorted sources]`.

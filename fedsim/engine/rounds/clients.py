@@ -70,6 +70,7 @@ class Clients:
         self._cohort_needs_state = "s" in signature(run.algorithm.cohort).parameters
         self._rows_per_block: int | Literal["auto"] = block
         self.idle: bool | None = None  # whether all rounds so far had no client; None before the first round
+        # The states that the blocks of clients returned in the last round, with their node numbers. It starts empty.
         self.played = _Played()
 
     def start(self, algorithm: SyncAlgorithm, step: int) -> Any:
@@ -79,10 +80,12 @@ class Clients:
         """
         everybody = Cohort(self._layout, np.arange(self._layout.n))
 
-        def points_of(blocks: Sequence[slice]) -> list[torch.Tensor]:
+        def initial_models_by_block(blocks: Sequence[slice]) -> list[torch.Tensor]:
             return [self._x0[rows] for rows in blocks]
 
-        state = self._play(everybody, before=None, step=step, arguments=points_of, begin=algorithm.start)
+        state = self._play(
+            everybody, before=None, step=step, inputs_by_block=initial_models_by_block, run_block=algorithm.start
+        )
         self._x0 = self._x0[:0].clone()  # Only the type and the length of a row are needed from now on.
         return state
 
@@ -106,7 +109,7 @@ class Clients:
             return state
 
         work = algorithm.work(self._oracle_of_all.problem.records[members])
-        cohort = Cohort(self._layout, members, work, shared=True)
+        cohort = Cohort(self._layout, members, work, shared=True)  # The ranks share the clients' work evenly.
         states_of_blocks = partial(self._protected_states, state, cohort, needs_old_state)
         try:
             # Only built-in algorithms may reuse the memory of the old state, and only if all clients replace theirs.
@@ -116,7 +119,7 @@ class Clients:
         except TooFewClients:
             return state
         finally:
-            self._network.here = None
+            self._network.here = None  # A deadline may have masked out late clients during this round.
             self._oracle_of_all.may_overwrite = False
 
     def _update_idle(self, n_members: int) -> None:
@@ -133,11 +136,13 @@ class Clients:
 
         def protected(tensor: torch.Tensor) -> torch.Tensor:
             """Return the tensor, or a copy if it is needed again and a custom algorithm could change it in place."""
-            # One expanded row is always needed again, because all clients that have never taken part share it.
-            is_needed_again = needs_old_state or (tensor.dim() > 0 and alike(tensor))
+            # A row that is broadcast to several clients is always needed again: all that never took part share it.
+            is_broadcast_row = tensor.dim() > 0 and alike(tensor)
+            is_needed_again = needs_old_state or is_broadcast_row
             return self._player.kept_safe(tensor) if is_needed_again else tensor
 
-        return copies(taken(state, cohort, blocks), protected)
+        states_by_block = taken(state, cohort, blocks)
+        return copies(states_by_block, protected)  # This applies `protected` to the states' tensors.
 
     def _sample_clients(self, algorithm: SyncAlgorithm, state: Any, k: int) -> NDArray[np.int64]:
         """Return the clients that the algorithm selects for round k."""
@@ -156,15 +161,15 @@ class Clients:
         cohort: Cohort,
         before: Any,
         step: int,
-        arguments: Callable[[Sequence[slice]], list[Any]],
-        begin: Begin,
+        inputs_by_block: Callable[[Sequence[slice]], list[Any]],
+        run_block: Begin,
     ) -> Any:
         """Run the clients of a cohort, and return the state of all nodes.
 
         Args:
             before: the state before the round; None: this is the start.
-            arguments: returns each block's state or initial models, given the blocks' rows in the cohort.
-            begin: the algorithm's start or round. It gets a block's state or initial models, its oracle and its draws.
+            inputs_by_block: returns each block's state or initial models, given the blocks' rows in the cohort.
+            run_block: the algorithm's start or round. It gets a block's input, its oracle and its random draws.
 
         Raises:
             TooFewClients: too many clients were late.
@@ -175,7 +180,7 @@ class Clients:
         oracles = self._prepare_oracles(cohort, blocks, before)
         try:
             with self._network.serving(cohort, blocks):
-                states = self._player.play(step, begin, arguments(blocks), oracles)
+                states = self._player.play(step, run_block, inputs_by_block(blocks), oracles)
                 for finish in self._network.hooks.end_blocks:
                     finish(oracles, cohort)
         finally:

@@ -118,7 +118,9 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player) -> list[Any]:
 
 
 def _resume_all(blocks: Sequence[Block], answers: list[Any]) -> tuple[list[Any], list[Any]]:
-    """Send each block its answer. Return the next requests of the blocks that wait, and the results of the others.
+    """Send each block's coroutine its answer, and run it until its next request or its end.
+
+    Return the requests of the coroutines that wait, and the results of those that have finished.
 
     Raises:
         Spent: a budget has ended for all blocks.
@@ -138,6 +140,7 @@ def _resume_all(blocks: Sequence[Block], answers: list[Any]) -> tuple[list[Any],
             for other in blocks:
                 other.close()
             raise
+    # All blocks share the budget, and should raise `Spent` together. If only some do, they are in neither list.
     if len(budget_ends) == len(blocks):
         raise budget_ends[0]
     return requests, results

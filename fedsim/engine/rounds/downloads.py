@@ -86,7 +86,10 @@ class Downloads:
         self._fields_read = read_before_request
 
     def receive(self, answer: Any) -> None:
-        """Count the numbers in the answer to one client."""
+        """Count the numbers that one client receives in an answer: one row of each tensor `[clients, ...]`.
+
+        Anything but a tensor or a tuple of them, such as None for no reply, counts as 0.
+        """
         if isinstance(answer, torch.Tensor):
             self._n_numbers_received += answer.shape[1:].numel()
         elif isinstance(answer, tuple):
@@ -94,9 +97,10 @@ class Downloads:
                 self.receive(part)
 
     def unsent(self, state: Any) -> list[str]:
-        """Return the names of shared fields that clients have used in this round, but apparently have not received.
+        """Return the names of shared fields that clients have used in this round, but may not have received.
 
-        A client must download each field that it uses and that the round changes. Only total sizes can be compared.
+        A client must download each field that it uses and that the round changes. It is unknown which field a download
+        contains. So if clients have received too few numbers in total, all these fields are returned.
         """
         changed_fields = []
         for name in sorted(self._fields_needed_by_clients & self._fingerprint_by_field.keys()):

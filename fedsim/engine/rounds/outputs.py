@@ -52,8 +52,10 @@ class Outputs:
         self._streams = streams
         self._has_no_custom_code = comes_with_fedsim(run.problem) and comes_with_fedsim(run.algorithm)
         self._has_state_metrics = type(run.algorithm).state_metrics is not SyncAlgorithm.state_metrics
-        self._row_bytes = run.problem.dim * run.start.element_size()
-        self._oracles = [self._oracle_of(f.nodes) for f in run.oracles]
+        initial_models = run.start
+        self._row_bytes = run.problem.dim * initial_models.element_size()
+        # Observing must not add to the run's costs. So each block of nodes gets a second oracle, which is not counted.
+        self._oracles = [self._oracle_of(oracle.nodes) for oracle in run.oracles]
 
     def _oracle_of(self, nodes: NDArray[np.int64]) -> BlockOracle:
         """Return an oracle that does not add to the counts of the run."""
@@ -62,19 +64,24 @@ class Outputs:
         return f
 
     def models(self, blocks: Sequence[Any], k: int, name: str | None = None) -> Models:
-        """Return every node's model with its buffers, `[rows, dim + buffers]`: the one that it uses, or a named one.
+        """Return every node's model with its buffers, `[rows, dim + buffers]`.
 
         If all nodes have the server's model, the result is one row, expanded to all of them. Large models, and those on
-        a device, stay in their blocks. `k` is the latest round, whose step sizes apply.
+        a device, stay in their blocks.
+
+        Args:
+            blocks: the state of each block of nodes.
+            k: the latest round, whose step sizes apply.
+            name: which of the algorithm's named models, if it has any; None: the one that each node uses.
         """
         algorithm = self._run.algorithm._for_output_models(k)
         functions_by_name = algorithm.models()
-        if not functions_by_name:
+        if not functions_by_name:  # The algorithm has no named models to choose from.
             return self._default_models(blocks, algorithm)
         if name is not None:
             return self._computed_models(blocks, functions_by_name[name])
         field = self._field_to_read_directly(algorithm)
-        if field:
+        if field:  # Large models are read from the state, which saves a copy.
             return self._models_in_field(getattr(blocks[0], field))
         return self._computed_models(blocks, algorithm.local_model)
 
@@ -87,7 +94,9 @@ class Outputs:
     def _computed_models(self, blocks: Sequence[Any], compute: Model) -> Models:
         """Return the models that a function of the algorithm computes from the state. It may communicate, or train."""
         if iscoroutinefunction(compute):
+            # An `async` function may communicate. It returns parameters, to which the stored buffers are added.
             return self._with_buffers_and_layers(self._models_of_coroutine(blocks, compute))
+        # A plain function may train, and so change buffers. The result already contains them.
         models = self._trained_models(blocks, compute)
         # Training may have changed Python attributes of the nodes' networks, but observing must not change the run.
         node_states = self._run.problem.node_states
@@ -100,7 +109,7 @@ class Outputs:
         return self._as_models(field.blocks()) if isinstance(field, ClientRows) else self._models_of_server(field)
 
     def _default_models(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
-        """Return the models of an algorithm that has just one kind: from `final_model`, or else from `local_model`.
+        """Return the models of an algorithm without named models: from `final_model`, or else from `local_model`.
 
         `blocks` has the state of each block of nodes. To save memory, local models are computed for some rows at a
         time.
@@ -111,26 +120,30 @@ class Outputs:
         parts = []
         for _rows, state, oracle in self._states_by_range(blocks):
             x = algorithm.local_model(state, oracle)
-            uses_servers_model = algorithm.plays_in_cohorts and states.is_shared(x, blocks[0])
+            has_server = algorithm.plays_in_cohorts
+            uses_servers_model = has_server and states.is_shared(x, blocks[0])  # x is a shared field of the state.
             if uses_servers_model:
                 return self._models_of_server(x.detach())  # All other clients use it too.
             parts.append(x.detach() if x.requires_grad else x)
         return self._with_buffers_and_layers(parts)
 
-    def _trained_models(self, blocks: Sequence[Any], model: Model) -> Models:
-        """Return the results of the function `model`. It may fine-tune, so it gets copies of layers and buffers."""
+    def _trained_models(self, blocks: Sequence[Any], compute_models: Model) -> Models:
+        """Return the results of `compute_models` with their buffers, computed for some nodes at a time.
+
+        The function may fine-tune, so its oracle has copies of the nodes' personal layers and buffers.
+        """
         parts = []
         stored = self._stored_layers_and_buffers()
         for rows, state, block_oracle in self._states_by_range(blocks):
             stored_rows = stored.between(rows.start, rows.stop)
             oracle = self._observing_oracle(block_oracle.nodes, stored_rows)
-            x = model(state, oracle).detach()
+            x = compute_models(state, oracle).detach()
             self._check_model_shape(x, stored_rows)
             if _is_servers_model(x, blocks[0]):
                 return self._models_of_server(x)  # All other nodes use it too.
             lacks_buffers = x.shape[1] == self._run.problem.dim
             if lacks_buffers:
-                parts.append(oracle.whole(x))
+                parts.append(oracle.whole(x))  # This appends the buffers as fine-tuning has left them.
             else:
                 parts.append(x.expand(len(stored_rows), -1))
         return self._as_models(parts)
@@ -151,11 +164,14 @@ class Outputs:
         problem = self._run.problem
         device = self._run.start.device
         oracle = self._oracle_of(nodes)
-        # A batch is drawn from its number. So every observation gets the same batches, which training never reaches.
+        # The counter `draws` determines the next minibatch. Every observation starts it at the same number, which
+        # training never reaches.
         oracle.draws = FIRST_OBSERVATION_BATCH
         oracle.buffers = whole_models[:, problem.dim :].to(device)
-        if problem.local_dim and self._run.algorithm.plays_in_cohorts:
-            oracle.layers = whole_models[:, problem.dim - problem.local_dim : problem.dim].to(device)
+        are_clients_of_server = self._run.algorithm.plays_in_cohorts
+        if problem.local_dim and are_clients_of_server:
+            personal_columns = slice(problem.dim - problem.local_dim, problem.dim)
+            oracle.layers = whole_models[:, personal_columns].to(device)
         return oracle
 
     def _check_model_shape(self, x: torch.Tensor, whole_models: torch.Tensor) -> None:
@@ -209,7 +225,11 @@ class Outputs:
         return self._as_models(parts)
 
     def _as_models(self, parts: list[torch.Tensor]) -> Models:
-        """Combine the models of all blocks into one tensor, or keep them as `RowBlocks` if that saves a costly copy."""
+        """Combine the models of all blocks into one tensor, or keep them as `RowBlocks` if a copy would be costly.
+
+        Custom code could change the models in place. So they are always copied for a custom problem, and for a custom
+        algorithm unless that is costly.
+        """
         if self._run.algorithm.plays_in_cohorts:  # The models of a server's clients are always observed on the CPU.
             parts = [moved(part, "cpu") for part in parts]
         has_custom_problem = not comes_with_fedsim(self._run.problem)
@@ -219,7 +239,7 @@ class Outputs:
         is_copy_costly = not parts[0].is_cpu or are_large(self._run.layout.rows, self._row_bytes)
         if is_copy_costly:
             return RowBlocks(parts)
-        has_custom_algorithm = not self._has_no_custom_code
+        has_custom_algorithm = not comes_with_fedsim(self._run.algorithm)
         if has_custom_algorithm:
             return torch.cat(parts)  # Its next round could change the models, so they are copied.
         return joined(parts)  # This avoids a copy where possible.

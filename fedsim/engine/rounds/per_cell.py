@@ -50,12 +50,13 @@ class PerCell:
         Each run must get the same bits as with a plain Python number. Where torch would round a tensor operand
         differently, the result is `NotImplemented`.
         """
-        # torch divides a number by a tensor with the reciprocal, and has special cases for powers.
+        # torch computes `number / tensor` as `number * (1 / tensor)`, and has shortcuts for powers with a number.
         divides_by_tensor = operation is operator.truediv and is_self_left
         if divides_by_tensor or operation is operator.pow:
             return NotImplemented
         # `_column [nodes * runs, 1]` has the number for each row, so the tensor must be `[nodes * runs, dim]`.
         has_matching_rows = rows.ndim == 2 and len(rows) == len(self._column)
+        # `_column` is float64. It would widen a tensor of another type, which a plain number does not do.
         if rows.dtype is not torch.float64 or not has_matching_rows:
             return NotImplemented
         return operation(self._column, rows) if is_self_left else operation(rows, self._column)
@@ -97,8 +98,8 @@ def is_built_in(value: Any) -> bool:
 def merged(values: Sequence[Any], n: int) -> Any:
     """Merge the algorithms of several runs of a sweep (cells), with `n` nodes each, into one algorithm.
 
-    Dataclasses are merged field by field. Floats that differ become a `PerCell`. All other values, including integers,
-    must be equal.
+    `values` has one object for each run: at first its algorithm, and in recursive calls one field of a dataclass.
+    Floats that differ become a `PerCell`. All other values, including integers, must be equal.
 
     Raises:
         TypeError: the values differ in more than floats, or contain an object that a run could change.
@@ -111,8 +112,10 @@ def merged(values: Sequence[Any], n: int) -> Any:
         names = vars(first).keys() - {"_changing"}
         by_field = {name: [vars(value)[name] for value in values] for name in names}
         return with_fields(first, **{name: merged(of_cells, n) for name, of_cells in by_field.items()})
-    if isinstance(first, float) and len(set(values)) > 1:
+    # For a mutable object, such as a list, `set` raises a TypeError. This is intended, since runs must not share one.
+    are_different = len(set(values)) > 1
+    if isinstance(first, float) and are_different:
         return PerCell(values, n)
-    if len(set(values)) > 1:
+    if are_different:
         raise TypeError("the cells differ in more than numbers")
     return first
