@@ -75,13 +75,17 @@ def _algorithm_as_started(
     """
     section = prepared.scenario.algorithm or {}
     parameters = {name: value for name, value in old_defaults.items() if name not in section}
-    # The round trip through JSON turns texts such as "inf" back into numbers.
-    parameters.update(from_json(to_json(recorded_parameters)))
+    parameters.update(_with_numbers_decoded(recorded_parameters))
     algorithm = prepared.algorithm
-    if not parameters or not is_dataclass(algorithm):
+    if not parameters or not is_dataclass(algorithm):  # Only the fields of a dataclass can be restored.
         return algorithm
     scheduled_values = parameters.get("_changing", {})  # the value of each scheduled parameter in every round
     return _with_schedule(_restored(algorithm, parameters), scheduled_values)
+
+
+def _with_numbers_decoded(recorded: Mapping[str, Any]) -> Any:
+    """Turn recorded texts such as "inf" back into numbers, which `from_json` does while it reads."""
+    return from_json(to_json(recorded))
 
 
 def _with_noise_multipliers(prepared: Prepared, multipliers: Any) -> Prepared:
@@ -111,9 +115,15 @@ def _read_start_facts(folder: Path) -> dict[str, Any]:
         "version": version,
         "notes": notes_on_continuation(facts),
         "parameters": checkpoint.get("parameters") or facts.get("parameters", {}),
-        "defaults": first_defaults(read_yaml(folder / SCENARIO)[0], facts) if version == "0.1.0" else {},
+        "defaults": _defaults_of_first_version(folder, facts) if version == "0.1.0" else {},
         "multipliers": facts.get("privacy", {}).get("multipliers"),
     }
+
+
+def _defaults_of_first_version(folder: Path, facts: dict[str, Any]) -> Mapping[str, Any]:
+    """Return the default parameters that version 0.1.0 gave to the algorithm of the run in this folder."""
+    scenario_content = read_yaml(folder / SCENARIO)[0]
+    return first_defaults(scenario_content, facts)
 
 
 def _plain(value: Any) -> Any:

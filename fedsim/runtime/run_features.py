@@ -25,11 +25,10 @@ if TYPE_CHECKING:
 def features_of(p: Prepared) -> Iterator[Feature]:
     """Yield the features that the scenario asks for: the optional parts that the engine calls during a run.
 
-    The guard adds the noise of a private algorithm, and the pace slows gradients down. `Traffic` counts the bytes on
-    each edge, for runs that record frames. They come in any order; `engine/features/order.py` has the order of all.
+    Their order here does not matter; `engine/features/order.py` decides it.
     """
     yield from _features_with_sections(p.scenario)
-    guard = guard_of(p)
+    guard = guard_of(p)  # adds the noise of a private algorithm
     if guard is not None:
         yield guard
     attack = p.setting.adversary
@@ -39,11 +38,11 @@ def features_of(p: Prepared) -> Iterator[Feature]:
         yield Adversary(attack, p.scenario.base)
     if p.platform is not None:
         yield from _features_of_cluster(p, p.platform)
-    pace = pace_of(p.scenario, p.layout)
+    pace = pace_of(p.scenario, p.layout)  # slows gradients down
     if pace is not None:
         yield pace
     if most_frames(p) > 0:
-        yield Traffic()
+        yield Traffic()  # counts the bytes on each edge, for the snapshots (frames) of the run
 
 
 def _features_with_sections(scenario: Scenario) -> Iterator[Feature]:
@@ -88,8 +87,8 @@ def guard_of(p: Prepared) -> Guard | None:
     guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
     is_noise_calibrated_to_budget = privacy is not None and budget == privacy.epsilon  # `stop.epsilon` may be lower.
     if guard.ledger is not None and is_noise_calibrated_to_budget:
-        # The planned releases are then known to fit into the budget. While the run stays within them, the ledger,
-        # which checks the budget, need not compute epsilon.
+        # `promised` are the planned releases, which fit into the budget. The ledger checks the budget, and need not
+        # compute epsilon while the run stays within this plan.
         guard.ledger.promised = promised(noise_multipliers, p.algorithm.plan(p.setting))
     return guard
 

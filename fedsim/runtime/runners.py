@@ -84,7 +84,10 @@ def _pooled_start(p: Prepared, x0: torch.Tensor) -> torch.Tensor:
 
 
 def matrices_of(setting: RunSetting) -> dict[str, Any]:
-    """Return the matrices with which a synchronous method can mix, by name."""
+    """Return the matrices with which a synchronous method can mix, by name.
+
+    The graph's Laplacian is only offered if the graph is undirected and the mixing is the same in every round.
+    """
     from fedsim.topology.spectral import laplacian
 
     if setting.mixing is None:
@@ -150,13 +153,20 @@ def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:
     assert isinstance(p.algorithm, ServerAlgorithm)
     assert p.platform is not None
     sampling.check(p.algorithm.declared_batch, p.problem)
-    s = p.scenario
-    common = p.setting.common_start
-    unit = s.schedule.get("unit")
+    scenario = p.scenario
     attack = p.setting.adversary
-    adversary = Adversary(attack, s.base) if attack is not None and attack.forges_messages else None
+    adversary = Adversary(attack, scenario.base) if attack is not None and attack.forges_messages else None
     return ServerEvents(
-        p.algorithm, p.problem, p.layout, separate(x0), common, s.seed, p.platform, unit, s.stop, adversary
+        p.algorithm,
+        p.problem,
+        p.layout,
+        x0=separate(x0),  # Equal starting points may share their memory, but each client must change its own.
+        common=p.setting.common_start,
+        seed=scenario.seed,
+        platform=p.platform,
+        unit=scenario.schedule.get("unit"),
+        stop=scenario.stop,
+        adversary=adversary,
     )
 
 

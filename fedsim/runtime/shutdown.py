@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 PIECE_SECONDS = 0.4  # seconds of simulation between two checks for signals and checkpoints
+FIRST_PIECE_SHARE = 1 / 64  # share of the simulated time to the first stop after which the first check is made
 # Why `GracefulShutdown.advance` returned early.
 SIGNAL, CHECKPOINT = "signal", "checkpoint"
 # The same for live runs, which must pause for a check. Schedulers usually wait 30 s before they kill a job.
@@ -45,11 +46,11 @@ class GracefulShutdown:
 
     def __init__(self) -> None:
         self.has_signal = False  # whether a signal has asked this process to stop
-        self.seconds_left = math.inf
+        self.seconds_left = math.inf  # real time until the run reaches its limit `stop.seconds`
         self.is_checkpoint_due: Callable[[], bool] = lambda: False  # whether a checkpoint is due
-        # A piece is the simulation between two checks. Its length and progress are in rounds or units of time.
-        self._piece_length = 0.0
-        self._piece_progress = 0.0
+        # A piece is the simulation between two checks for signals.
+        self._piece_length = 0.0  # rounds or units of time that are planned for the current piece
+        self._piece_progress = 0.0  # how many of them have been simulated
         self._piece_started_at = time.perf_counter()
 
     def ask(self, number: int, frame: object) -> None:
@@ -75,15 +76,13 @@ class GracefulShutdown:
         begun = time.perf_counter() - COMPILATION.seconds
         is_live = runner.seconds_per_unit is not None
         if self._piece_length == 0:  # The very first piece is short, since the speed is not known yet.
-            self._piece_length = 1.0 if whole else (until - runner.now) / 64
+            self._piece_length = 1.0 if whole else (until - runner.now) * FIRST_PIECE_SHARE
         while runner.now < until:
             before = runner.now
             runner.advance(min(until, before + self._plan_rest_of_piece(runner, whole)))
             self._piece_progress += runner.now - before
             if self._piece_has_ended(layout, is_live, is_at_observation=runner.now >= until):
-                is_time_up_here = time.perf_counter() - COMPILATION.seconds - begun >= self.seconds_left
-                proposed_length = self._restart_piece_timer(whole)
-                requests = self._agree_with_other_ranks(layout, proposed_length, is_time_up_here)
+                requests = self._end_piece(layout, begun, in_whole_rounds=whole)
                 if requests.has_signal:
                     return SIGNAL
                 if requests.is_time_up:
@@ -94,13 +93,23 @@ class GracefulShutdown:
                 break
         return None
 
+    def _end_piece(self, layout: Layout, begun: float, in_whole_rounds: bool) -> _PauseRequests:
+        """After a short piece of simulation, plan the next one, and return the reasons of all ranks to pause.
+
+        `begun` is the time from which `seconds_left` counts, on a clock that stands still during compilation.
+        """
+        seconds_used = time.perf_counter() - COMPILATION.seconds - begun
+        is_time_up_here = seconds_used >= self.seconds_left
+        proposed_length = self._length_of_next_piece(in_whole_rounds)
+        self._piece_progress = 0.0
+        return self._agree_with_other_ranks(layout, proposed_length, is_time_up_here)
+
     def _plan_rest_of_piece(self, runner: Runner, in_whole_rounds: bool) -> float:
         """Return how many rounds or units of time to simulate before the next check for signals.
 
-        A piece is the simulation between two checks. A live run, which follows real time and has `seconds_per_unit`,
-        starts a new piece of `LIVE_PIECE_SECONDS` in every call.
+        A piece is the simulation between two such checks. A run that follows real time begins a new piece here.
         """
-        if runner.seconds_per_unit is not None:
+        if runner.seconds_per_unit is not None:  # The run follows real time.
             self._piece_length = LIVE_PIECE_SECONDS / runner.seconds_per_unit
             self._piece_progress = 0.0
         rest = self._piece_length - self._piece_progress
@@ -124,14 +133,19 @@ class GracefulShutdown:
         )
         return ends_at_observations and is_at_observation
 
-    def _restart_piece_timer(self, in_whole_rounds: bool) -> float:
-        """Start timing a new piece of simulation. Return the rounds or time that would take about `PIECE_SECONDS`."""
+    def _length_of_next_piece(self, in_whole_rounds: bool) -> float:
+        """Return the rounds or time to simulate until the next check for signals, and restart the timer.
+
+        This piece of simulation should take about `PIECE_SECONDS` at the speed of the last one.
+        """
         now = time.perf_counter()
-        ideal_length = self._piece_progress * PIECE_SECONDS / max(now - self._piece_started_at, 1e-6)
-        # The length changes only by limited factors, since one measurement may be an outlier.
-        length = min(max(ideal_length, self._piece_length / 4), 16 * self._piece_length)
+        seconds_taken = max(now - self._piece_started_at, 1e-6)
         self._piece_started_at = now
-        self._piece_progress = 0.0
+        ideal_length = self._piece_progress * PIECE_SECONDS / seconds_taken
+        # The length changes only by limited factors, since one measurement may be an outlier.
+        shortest = self._piece_length / 4
+        longest = 16 * self._piece_length
+        length = min(max(ideal_length, shortest), longest)
         return max(1, math.floor(length)) if in_whole_rounds else length
 
     def _agree_with_other_ranks(self, layout: Layout, proposed_length: float, is_time_up_here: bool) -> _PauseRequests:

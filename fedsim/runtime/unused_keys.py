@@ -69,8 +69,9 @@ def cluster_notes(topology: Topology, platform: Platform | None) -> list[str]:
     """Return the notes on the cluster that do not depend on the method. Each one starts with `NETWORK_NOTE_PREFIX`."""
     if platform is None:
         return []
-    has_values = topology.link_speeds is not None or topology.link_latencies is not None
-    if has_values and platform.sites is None:
+    graph_describes_links = topology.link_speeds is not None or topology.link_latencies is not None
+    has_physical_network = platform.sites is not None
+    if graph_describes_links and not has_physical_network:
         unused = f"{NETWORK_NOTE_PREFIX}: missing, so the speeds and latencies in the topology's file have no effect"
         return [f"{unused}. Give this file as cluster.network.file"]
     return list(platform.notes)

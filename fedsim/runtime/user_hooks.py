@@ -12,6 +12,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,7 +33,10 @@ HOOKS_ENV_VARIABLE = "FEDSIM_HOOKS"
 
 @contextmanager
 def hooks(names: Sequence[str]) -> Iterator[None]:
-    """Have all runs call the hooks of these names: `file.py:name` or `package.module:name`, seen from this folder.
+    """Have all runs inside the `with` statement call the hooks of these names.
+
+    A name is `file.py:name` or `package.module:name`, relative to the working directory. The names are put into an
+    environment variable, so that they also reach runs in worker processes.
 
     Raises:
         InputError: there is no such hook.
@@ -89,7 +93,8 @@ class Watchers:
         # `--hook` passes the names of the hooks, and the folder they refer to, in this environment variable.
         from_environment = json.loads(os.environ.get(HOOKS_ENV_VARIABLE, "{}"))
         for name in from_environment.get("names", ()):
-            self._call_safely(name, self._load_hook, name, Path(from_environment["base"]))
+            load = partial(self._load_hook, name, base=Path(from_environment["base"]))
+            self._call_safely(name, load)
 
     def _load_hook(self, name: str, base: Path) -> None:
         with trusting():

@@ -30,8 +30,8 @@ def code_of_app(problem: Mapping[str, Any] | None, base: Path) -> str:
 def with_app(merged: Mapping[str, Any], errors: ValidationErrors) -> dict[str, Any]:
     """Return the sections of a run, completed if they describe a Flower app. The app is also the algorithm.
 
-    Users write the short kind `flower` (`APP_KIND`). Completed sections, which may be read again, name the classes of
-    the app's problem and method instead (`PROBLEM_CLASS` and `METHOD_CLASS`).
+    The short kind `flower` (`APP_KIND`) is replaced by the classes of the app's problem and method. Applying this
+    function to its own result changes nothing.
     """
     problem = merged.get("problem")
     if not isinstance(problem, Mapping) or problem.get("kind") not in (APP_KIND, PROBLEM_CLASS):

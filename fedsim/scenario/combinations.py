@@ -41,12 +41,18 @@ def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjec
     if why_cluster and not has_cluster:
         errors.add(("cluster",), f"this section is missing. {why_cluster}")
         return
-    kind = _set_kind(schedule, _name_of(cls), _has_rounds(cls), has_cluster, errors)
-    _refuse_keys_of_other_clocks(sections, kind, errors)
-    if _has_rounds(cls):
+    has_rounds = _has_rounds(cls)
+    kind = _set_kind(schedule, _name_of(cls), has_rounds, has_cluster, errors)
+    _refuse_keys_of_other_clocks(sections, kind, errors)  # keys that only other kinds of schedule use
+    if has_rounds:
         _refuse_fractional_rounds(sections, errors)
-    if _has_rounds(cls) or issubclass(cls, ServerAlgorithm):
+    if has_rounds or issubclass(cls, ServerAlgorithm):
         _refuse_keys_of_gossip(sections, _name_of(cls), errors)
+    _refuse_needless_mixing(sections, cls, errors)
+
+
+def _refuse_needless_mixing(sections: dict[str, Any], cls: type[Algorithm], errors: ValidationErrors) -> None:
+    """Add an error if the scenario has a section `mixing`, but the algorithm uses no mixing matrix."""
     why_no_mixing = instead_of_mixing(cls) if _has_rounds(cls) else "is asynchronous and has no mixing matrix"
     if why_no_mixing and "mixing" in sections:
         errors.add(("mixing",), f"{_name_of(cls)} {why_no_mixing}. Remove this section")
@@ -194,12 +200,13 @@ def _refuse_unsuitable_algorithm(scenario: Scenario, problem: Problem, algorithm
     _refuse_no_prox(problem, algorithm, scenario.base)
     if problem.unseen_clients:
         _refuse_training_on_all_nodes(algorithm, is_private="privacy" in scenario.components)
-    # `virtual` says that asynchronous events follow Poisson clocks or a trace, and not a cluster or real time.
-    virtual = scenario.schedule.get("kind") not in ("live", "cluster")
-    _refuse_unsupported_layers(problem, algorithm, scenario.components.get("privacy"), virtual)
+    # Whether a model's local layers are supported also depends on how asynchronous events are timed.
+    uses_virtual_time = scenario.schedule.get("kind") not in ("live", "cluster")
+    _refuse_unsupported_layers(problem, algorithm, scenario.components.get("privacy"), uses_virtual_time)
     if isinstance(algorithm, SyncAlgorithm):
         return
-    for name in order.sections():
+    sections_that_need_rounds = order.sections()
+    for name in sections_that_need_rounds:
         if scenario.sections.get(name) is not None:
             raise InputError(f"{name}: {algorithm.called} is asynchronous, but this section needs rounds. Remove it")
 
@@ -243,10 +250,11 @@ def _refuse_network(cluster: Cluster, algorithm: Algorithm) -> None:
     network = cluster.network
     if network is None:
         return
-    is_app = algorithm._is_app
-    if network.sum != "server" and (is_app or algorithm.aggregates_robustly):
+    is_flower_app = algorithm._is_app
+    uses_all_reduce = network.sum != "server"  # The nodes add up their messages among themselves.
+    if uses_all_reduce and (is_flower_app or algorithm.aggregates_robustly):
         raise no_all_reduce(network.sum, f"the server of {algorithm.called} needs the message of every node")
-    if is_app and network.server is None:
+    if is_flower_app and network.server is None:
         raise InputError(
             "cluster.network.server: missing, and fedsim cannot choose it, because only the app knows the size of its"
             " model. Name the site of the server"
@@ -308,21 +316,24 @@ def _check_faults_are_tolerated(cluster: Cluster, algorithm: Algorithm) -> None:
 
 
 def refuse_revealing_absences(scenario: Scenario, algorithm: Algorithm, setting: Setting) -> None:
-    """Reject absent clients if epsilon would not remain an upper bound. The algorithm must be resolved.
+    """Reject absent clients if the reported epsilon would no longer bound the loss of privacy.
 
-    An absent client adds 0 to a published noisy sum, which keeps its sensitivity and its noise. This is unsafe in two
-    cases. With `secagg`, the clients add the noise, so a part of it would be missing. With `churn`, absences depend on
-    the duration of rounds, which may reveal the size of a random sample (`secret_counts`) or a user's data.
+    Absences are normally safe: an absent client adds 0 to a noisy sum, which keeps its sensitivity and its noise. The
+    algorithm must already have its derived parameters.
     """
     cluster = scenario.components.get("cluster")
     privacy = setting.privacy
     if cluster is None or privacy is None or not isinstance(algorithm, PrivateAlgorithm):
         return
-    if (cluster.offline or cluster.churn) and privacy.trust == "secagg":
+    # With secure aggregation, the clients add the noise, so the part of an absent one would be missing.
+    has_absences = cluster.offline or cluster.churn
+    if has_absences and privacy.trust == "secagg":
         raise InputError(
             "privacy.trust: with secagg, the noise of absent clients would be missing. Use central or local, or remove"
             " offline and churn from the cluster"
         )
+    # With `churn`, clients come and go over time, so absences show how long the rounds took. That duration may reveal
+    # the size of a random sample (`secret_counts`) or a user's data.
     if cluster.churn and (algorithm.secret_counts(setting) or privacy.unit == "user"):
         raise InputError(
             f"cluster.churn: the duration of a round of {algorithm.called} depends on secrets, and decides who is"

@@ -58,35 +58,43 @@ class _Content(pickle.Pickler):
         return sorted(map(fingerprint, obj))
 
     def reducer_override(self, obj: Any) -> Any:
+        """Tell pickle to write an object's content in place of the object. The output is hashed, and never loaded."""
         content = _values_to_hash(obj)
         if content is None:
             return NotImplemented
-        # The content is pickled as the state of an empty list, which allows it to refer to this object again.
+        # Pickle expects (constructor, arguments, state), and `list` is only a dummy. Unlike arguments, a state may
+        # refer back to the object, so content with cycles causes no endless recursion.
         return (list, (), content)
 
 
 def _function_content(function: FunctionType) -> Any:
-    """Return the name of an installed function, or the code of any other one with the values that it uses."""
+    """Return the values that identify a function in a hash.
+
+    A function of an installed package is identified by its name, and by the functions in its closure, because it may
+    wrap the user's code. Any other function is identified by its code and the values that it uses.
+    """
     closure = [cell.cell_contents for cell in function.__closure__ or ()]
     if _is_installed(function.__module__):
-        return function.__module__, function.__qualname__, [part for part in closure if isinstance(part, FunctionType)]
-    used = {name: function.__globals__[name] for name in _names(function.__code__) if name in function.__globals__}
-    return function.__code__, function.__defaults__, function.__kwdefaults__, closure, used
+        wrapped_functions = [value for value in closure if isinstance(value, FunctionType)]
+        return function.__module__, function.__qualname__, wrapped_functions
+    global_values = function.__globals__
+    used_globals = {name: global_values[name] for name in _names(function.__code__) if name in global_values}
+    return function.__code__, function.__defaults__, function.__kwdefaults__, closure, used_globals
 
 
 def _values_to_hash(obj: Any) -> Any:
     """Return the values to hash in place of an object, or None to hash its ordinary pickle.
 
-    A module stands for its name and, if it is the user's, the hashes of its files. A wrapper, such as a property,
-    stands for what it wraps. An object with cached properties is hashed without their values, which only appear with
-    use.
+    A wrapper, such as a property, is represented by what it wraps. The values of cached properties are left out, since
+    they only appear with use.
     """
     torch = sys.modules.get("torch")
     if torch and isinstance(obj, torch.Tensor):
         data = obj.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
         return str(obj.dtype), tuple(obj.shape), obj.requires_grad, data
     if isinstance(obj, ModuleType):
-        return obj.__name__, _own_modules([obj.__name__]) or None
+        file_hashes = _own_modules([obj.__name__]) or None  # Only the user's own modules have any.
+        return obj.__name__, file_hashes
     if isinstance(obj, CodeType):
         return _of_code(obj)
     if isinstance(obj, FunctionType):

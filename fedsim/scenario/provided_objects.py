@@ -74,13 +74,13 @@ class ProvidedObjects:
 
 
 def objects_in(sections: Mapping[str, Any], base: Path) -> ProvidedObjects:
-    """Return the topology, problem and algorithm of a run, as far as a script has given them as objects.
+    """Return the topology, problem and algorithm of a run, as far as they involve a script's Python objects.
 
-    Keys that a sweep sets in such an object are applied to a copy. An algorithm's section that contains functions, and
-    a problem's section that contains arrays, are built into objects here, too.
+    Such an object is wrapped in `Provided`. It may be a whole section, a function inside the section `algorithm`, or
+    the arrays of `problem.data`. In the last two cases, the section is built here.
 
     Raises:
-        InputError: the algorithm cannot be built, or an object does not accept the keys of a cell.
+        InputError: the algorithm cannot be built, or an object does not accept a key that a sweep sets.
     """
     objects = {
         name: _with_swept_keys(name, sections[name], base)
@@ -104,8 +104,9 @@ def extract_score_functions(sections: dict[str, Any]) -> dict[str, Any]:
     functions = {}
     texts = dict(scores)
     for name, score in scores.items():
+        # A score is written as a function, or as `{function: ..., best: ...}`.
         function = score.get("function") if isinstance(score, Mapping) else score
-        if isinstance(function, Provided):
+        if isinstance(function, Provided):  # a script's function, rather than the name of one
             functions[name] = function.value
             text = f"{OF_SCRIPT} {function.fingerprint[:16]}"
             texts[name] = {**score, "function": text} if isinstance(score, Mapping) else text
@@ -114,18 +115,21 @@ def extract_score_functions(sections: dict[str, Any]) -> dict[str, Any]:
 
 
 def _with_swept_keys(name: str, given: Provided, base: Path) -> Any:
-    """Return an object, or a copy with the keys that a cell sets."""
+    """Return the script's object for the section `name`, or a copy with the values that a sweep sets in it."""
     if not given.changes:
         return given.value
     from fedsim.problems.network import Network
 
-    if isinstance(given.value, Network):
+    if isinstance(given.value, Network):  # This problem has its own method to change keys.
         return given.value.with_keys(_unwrapped(given.changes))
     return with_keys(given.value, _unwrapped(given.changes), base, (name,))
 
 
 def content_of(value: Any) -> Any:
-    """Return sections as plain data, in which hashes stand for Python objects."""
+    """Return sections as plain data that can be hashed.
+
+    A script's Python object becomes a pair: the hash of the unchanged object, and the values that a sweep sets in it.
+    """
     if isinstance(value, Provided):
         return [value.original.fingerprint, content_of(value.changes)]
     if not isinstance(value, Mapping):
@@ -216,16 +220,15 @@ def _problem(given: Any) -> Problem | ProblemSpec:
 
 
 def _algorithm(given: Any) -> Algorithm:
-    """Return a script's algorithm object, with its components built where it still holds them as plain data.
+    """Return a script's algorithm object, after building its components that are still plain data.
 
-    For example, a script may pass `compress={"kind": "top_k", ...}`. `build_described_fields` builds such fields, and
-    `derived` returns a copy of the algorithm that has them.
+    For example, `compress={"kind": "top_k", ...}` becomes a compressor, in a copy of the algorithm.
     """
     from fedsim.api.algorithm import Algorithm
 
     if isinstance(given, Algorithm):
-        described = build_described_fields(given, ("algorithm",))
-        return given.derived(**described) if described else given
+        built_components = build_described_fields(given, ("algorithm",))
+        return given.derived(**built_components) if built_components else given
     raise InputError(f"algorithm: got {_named(given)}. Give a section (a dictionary) or an Algorithm object")
 
 

@@ -21,9 +21,9 @@ def section_at(merged: Mapping[str, Any], path: tuple[str, ...]) -> Mapping[str,
 
 
 def settings_worth_warning(old_section: Mapping[str, Any], new_section: Any, base: Path) -> dict[str, Any]:
-    """Return the settings of a replaced algorithm whose loss deserves a warning, together with its kind.
+    """Return the settings of a replaced algorithm whose loss deserves a warning. Its "kind" is always included.
 
-    These are the keys that the new method also has, but with a different default.
+    A setting is returned if the new method has the same key, and its default differs from the old value.
     """
     cls = class_of(new_section, base)
     new_defaults = {field.name: field.default for field in fields(cls)} if cls else {}
@@ -38,23 +38,30 @@ def settings_worth_warning(old_section: Mapping[str, Any], new_section: Any, bas
 
 
 def warnings_on_dropped_keys(merged: Mapping[str, Any], origin: Origin, base: Path) -> Iterator[str]:
-    """Yield a warning for each section in which a new kind has removed keys that the run does not set again."""
-    for path, before in origin.dropped.items():
-        now = section_at(merged, path)
-        had_values = {key for key, value in before.items() if value is not None}
-        lost = had_values - {*now, "kind", "file"}
+    """Yield a warning for each section that has lost keys because its kind was changed.
+
+    For example, a variant that sets `algorithm.kind` removes `algorithm.batch`, unless it sets that key again.
+    `origin.dropped` has the sections as they were before.
+    """
+    for path, old_section in origin.dropped.items():
+        current = section_at(merged, path)
+        old_keys = {key for key, value in old_section.items() if value is not None}
+        lost = old_keys - {*current, "kind", "file"}
         # A step size is not lost if the new method has got one under another name.
         if lost and path == ("algorithm",):
-            lost -= _obsolete_step_keys(before, now, base)
-        if lost and now:  # A section that is gone altogether has no new kind to warn about.
+            lost -= _obsolete_step_keys(old_section, current, base)
+        if lost and current:  # A section that is gone altogether has no new kind to warn about.
             yield (
-                f"{now.get('kind') or now.get('file')}: a new {'.'.join(path)}.kind removes the other keys:"
+                f"{current.get('kind') or current.get('file')}: a new {'.'.join(path)}.kind removes the other keys:"
                 f" {', '.join(sorted(lost))}. Repeat them in the variant"
             )
 
 
 def _obsolete_step_keys(old_section: Mapping[str, Any], new_section: Mapping[str, Any], base: Path) -> set[str]:
-    """Return the keys that may have held the old method's step size, if the new method's section sets one, too."""
+    """Return the old method's keys for the step size, which need no warning if the new method has a step size.
+
+    These are `lr`, the old method's own name for it, and a section `optimiser` that says no more than the step of SGD.
+    """
     old_class = class_of(old_section, base)
     new_class = class_of(new_section, base)
     if old_class is None or new_class is None:
@@ -81,6 +88,7 @@ def replaced_by_axes(merged: Mapping[str, Any], origin: Origin, axes: Mapping[st
             if is_inside_swept_section:
                 reason = f"since the sweep replaces {swept_key}"
                 yield f"{'.'.join(block)}: {changed_key} has no effect, {reason}. Set it on that axis"
+            # Other overrides of a swept key are handled elsewhere: they narrow the axis, or get the variant's warning.
             elif changed_key == swept_key and block == ("short",):
                 yield from _replaced_in_short(merged, path, swept_values)
 
@@ -112,11 +120,13 @@ def warnings_on_sweep_losses(
     algorithm = merged.get("algorithm")
     has_own_sweep = "sweep" in changes
     if has_own_sweep:
-        is_swept = _is_swept_by_key(common, variant_axes, algorithm, base)
-        yield from _warning_on_lost_axes(variant, [key for key in is_swept if not is_swept[key]], variant_axes)
+        status_of_file_axes = _is_swept_by_key(common, variant_axes, algorithm, base)
+        lost_axes = [key for key, is_still_swept in status_of_file_axes.items() if not is_still_swept]
+        yield from _warning_on_lost_axes(variant, lost_axes, variant_axes)
     else:
-        is_swept = _is_swept_by_key(changes, variant_axes, algorithm, base)
-        yield from _warnings_on_replaced_values(variant, [key for key in is_swept if is_swept[key]])
+        status_of_overrides = _is_swept_by_key(changes, variant_axes, algorithm, base)
+        replaced_keys = [key for key, is_swept in status_of_overrides.items() if is_swept]
+        yield from _warnings_on_replaced_values(variant, replaced_keys)
 
 
 def _is_swept_by_key(keys: Iterable[str], axes: Iterable[str], algorithm: Any, base: Path) -> dict[str, bool]:

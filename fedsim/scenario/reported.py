@@ -93,7 +93,10 @@ def _expanded(
 
 
 def _axes(section: Any, parts: Sequence[Part], base: Path) -> dict[str, dict[str, Any]]:
-    """Return the values that the section `report` lists for each key, by their titles in figures and tables."""
+    """Read the section `report`, which lists values for which all variants (`parts`) are repeated.
+
+    Each value gets a title for figures: `{topology.n: [8, 16]}` gives {"topology.n": {"n = 8": 8, "n = 16": 16}}.
+    """
     if not isinstance(section, Mapping):
         raise InputError(f"got {quoted(section)}. Give keys with lists of values, such as topology.n: [8, 16]")
     axes = {}
@@ -128,9 +131,9 @@ def _for_each_combination(
             variant=name,
             merged=sections,
             origin=origin,
-            method=part.variant,
-            value=joined_labels,
-            reported=changes,
+            method=part.variant,  # the name without the labels, such as `fedavg`
+            value=joined_labels,  # such as `n = 8`
+            reported=changes,  # such as {"topology.n": 8}
         )
 
 
@@ -159,25 +162,29 @@ def _check_key(key: str, part: Part, errors: ValidationErrors, base: Path) -> No
 
 
 def _check_not_overridden(reported_key: str, variant: Part, errors: ValidationErrors, base: Path) -> None:
-    """Add an error for each override that a reported key would replace, as `topology` replaces `topology.n`."""
+    """Add an error for each override that a key of the section `report` would replace.
+
+    For example, `report` lists values for `topology`, and an override sets `topology.n`.
+    """
     path = _own_path(reported_key, variant, base)
-    # A reported kind replaces its whole section.
+    # A key such as `topology.kind` replaces its whole section.
     replaced_path = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
-    for changed_path, (block, place_of_override) in variant.origin.changed.items():
+    for changed_path, (source_of_override, place_of_override) in variant.origin.changed.items():
         if _lies_in(changed_path, replaced_path):
-            is_from_command_or_script = block == ("override",)
+            is_from_command_or_script = source_of_override == ("override",)
             advice = f"Use report.{reported_key}=..." if is_from_command_or_script else "Remove it here, or from report"
             errors.add(place_of_override, f"{reported_key} is in report, which gives its values. {advice}")
 
 
 def _check_not_swept(reported_key: str, variant: Part, errors: ValidationErrors, base: Path) -> None:
-    """Add an error for each swept key that would replace a reported key, as `topology` replaces `topology.n`."""
+    """Add an error if a key of the section `report`, such as `topology.n`, is swept or lies in a swept section."""
     axes = variant.merged.get("sweep")
     if not isinstance(axes, Mapping):
         return
-    path = _own_path(reported_key, variant, base)
+    reported_path = _own_path(reported_key, variant, base)  # such as ("topology", "n")
     for swept_key in axes:
-        if _lies_in(path, _own_path(str(swept_key), variant, base)):
+        swept_path = _own_path(str(swept_key), variant, base)
+        if _lies_in(reported_path, outer=swept_path):
             errors.add(("report", reported_key), "is in sweep as well. Tune over it, or report each value")
 
 
@@ -198,6 +205,7 @@ def _without_swept_keys(key: str, variants: Sequence[Part], base: Path, value: A
     A swept kind replaces its whole section, so with `topology.kind` nothing remains, and the result is None.
     """
     for variant in variants:
+        # The method decides which parameter a swept `lr` means. If `report` lists methods, `value` is that method.
         algorithm = value if key == "algorithm" else variant.merged.get("algorithm")
         for swept_key in _swept_keys(variant, algorithm, base):
             if swept_key == f"{key}.kind":
@@ -231,10 +239,12 @@ def _without(section: Any, key: str) -> Any:
 
 
 def _values_by_title(key: str, given: Any, without_swept_keys: Callable[[Any], Any]) -> dict[str, Any]:
-    """Return the values that the section `report` gives for `key`, by their titles in figures and tables.
+    """Return the values that the section `report` has `given` for `key`, by their titles in figures and tables.
+
+    `without_swept_keys` is a function that removes from a value the inner keys that a sweep replaces.
 
     Raises:
-        InputError: the values are invalid, or a sweep makes two of them equal.
+        InputError: the values are invalid, or only differ in swept keys, such as two sizes of a ring if n is swept.
     """
     titles, values = _titles_and_values(key, given, without_swept_keys)
     # Values are counted by their texts, since sections are not hashable.
@@ -248,9 +258,10 @@ def _values_by_title(key: str, given: Any, without_swept_keys: Callable[[Any], A
 def _titles_and_values(
     key: str, given: Any, without_swept_keys: Callable[[Any], Any]
 ) -> tuple[list[str], Sequence[Any]]:
-    """Read the values of a reported key: a list, `{log: [a, b, n]}`, or named values such as `{small: ..., big: ...}`.
+    """Return the titles and the values that the section `report` has `given` for `key`.
 
-    Unnamed values get titles from their content, without the keys that a sweep replaces.
+    They are written as a list, as `{log: [a, b, n]}`, or with names, as in `{small: ..., big: ...}`. Unnamed values get
+    titles from their content, from which the function `without_swept_keys` removes the keys that a sweep replaces.
     """
     if isinstance(given, Mapping):
         is_search_range = any(isinstance(given.get(kind), list) for kind in RANGES)
@@ -263,7 +274,9 @@ def _titles_and_values(
             return [printable(str(name)) for name in given], list(given.values())
     values = axes_of({key: given})[key]
     assert isinstance(values, tuple)
-    return _distinguishing_titles(key.rpartition(".")[2], [*map(without_swept_keys, values)]), values
+    last_part_of_key = key.rpartition(".")[2]
+    shown_contents = [without_swept_keys(value) for value in values]
+    return _distinguishing_titles(last_part_of_key, shown_contents), values
 
 
 def _distinguishing_titles(key: str, values: Sequence[Any]) -> list[str]:

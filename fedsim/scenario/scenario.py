@@ -174,13 +174,12 @@ class Scenario:
         return marks | {name: dict(value) for name, value in optional.items() if value}
 
     def loaded_code(self) -> dict[str, Any]:
-        """Return the entry of `run.json` for the files that custom code has loaded without an import statement.
+        """Return the entry of `run.json` for the files that the user's code has loaded dynamically, as by `importlib`.
 
-        Custom code comes from named files (`sources`), imported modules (`modules`) or a script's objects
-        (`needs_script`). A run without any has nothing to list. `dynamic_import_hashes` finds the loaded files whose
-        hashes are not known yet.
+        Files whose hashes the scenario already has are left out. The result is empty if no file remains.
         """
-        if not (self.sources or self.modules or self.needs_script):
+        has_custom_code = self.sources or self.modules or self.needs_script  # named files, modules or Python objects
+        if not has_custom_code:
             return {}
         known_hashes = {*self.sources.values(), *self.modules.values()}
         loaded = user_code.dynamic_import_hashes(self.base, known_hashes)
@@ -189,18 +188,18 @@ class Scenario:
     def key(self) -> str:
         """Return the SHA-256 of everything that affects the result files. Runs with equal keys are not repeated.
 
-        In addition to `digest`, it covers recorded metrics, relevant engine options, used files (`_hashes`) and
-        fedsim's version. Where present, it covers the cluster, the score that the run is tuned on, the section `keep`,
-        and the code of the user's modules or Flower app. Python objects (`given`) add their content and the default
-        weights of the nodes, which no section shows for them.
+        This is more than `digest` covers, since the files also depend on what is recorded and saved.
         """
-        engine = {name: value for name, value in (self.engine or {}).items() if name not in NOT_IN_KEY}
-        parts = [self.digest(), dict(self.record or {}), engine, self._hashes(), __version__]
+        engine_options = {name: value for name, value in (self.engine or {}).items() if name not in NOT_IN_KEY}
+        parts = [self.digest(), dict(self.record or {}), engine_options, self._hashes(), __version__]
+        # The metric that the run is tuned on only counts if it is a score, such as an accuracy.
         tuned_score = self.tuned_on if score_in(self.tuned_on) else None
         optional_parts = [self.cluster, tuned_score, self.keep, dict(self.modules), self.app_code()]
         parts += [part for part in optional_parts if part]
-        if self.given:
-            parts += [content_of(self.given), self.weights]
+        python_objects = self.given
+        if python_objects:
+            # No section shows their content, or the default weights of the nodes.
+            parts += [content_of(python_objects), self.weights]
         return hashlib.sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()
 
     def app_code(self) -> str:

@@ -117,18 +117,21 @@ def _sections_of_components(definitions: dict[str, Any]) -> dict[str, Any]:
 
 
 def _problem(definitions: dict[str, Any]) -> dict[str, Any]:
-    """Return the schema of the section `problem`, with the arguments of each model, and with Flower apps.
-
-    `_component` gives one alternative for each registered kind, and `_kind_schema` builds a further one. For Flower
-    apps, `apps.APP_KIND` is the kind that users write, and `apps.KEYS_CLASS` names the class that declares its keys.
-    """
-    definitions["model"], arguments_of_models = _models()
+    """Return the schema of the section `problem`, and add the schemas that it refers to to `definitions`."""
+    model_name_schema, argument_schemas = _models()
+    definitions["model"] = model_name_schema
     problem = _component("problem", definitions)
-    (module,) = (choice for choice in problem["anyOf"] if choice.get("title") == "module")
-    module["allOf"] = arguments_of_models
-    app = registry.find("problem", apps.KEYS_CLASS, Path())
-    problem["anyOf"].append(_kind_schema(apps.APP_KIND, app, _summary(app), definitions))
+    alternatives = problem["anyOf"]  # one for each kind of problem
+    (module_alternative,) = (choice for choice in alternatives if choice.get("title") == "module")
+    module_alternative["allOf"] = argument_schemas
+    alternatives.append(_flower_app_schema(definitions))
     return problem
+
+
+def _flower_app_schema(definitions: dict[str, Any]) -> dict[str, Any]:
+    """Return the schema of a section `problem` that names a Flower app."""
+    class_with_keys = registry.find("problem", apps.KEYS_CLASS, Path())
+    return _kind_schema(apps.APP_KIND, class_with_keys, _summary(class_with_keys), definitions)
 
 
 def _for_all_methods() -> list[dict[str, Any]]:
@@ -169,10 +172,10 @@ def _search_range() -> dict[str, Any]:
 
 
 def _around_schema() -> dict[str, Any]:
-    """Return the schema of an axis such as `{around: 0.1}`: a start value that a search scales up and down.
+    """Return the schema of a swept key such as `{around: 0.1}`, whose value a search scales up and down.
 
-    This search is called open, because it needs no range; `low` and `high` are optional limits. It tunes the step size
-    first, and holds this axis at `neutral` until its turn comes. With `momentum: true`, it scales `1 - value` instead.
+    `around` is the first value. `low` and `high` are optional limits. `neutral` is the value that is used while the
+    search still tunes the step size. With `momentum: true`, the search scales `1 - value`, as from 0.9 to 0.99.
     """
     numbers = {name: {"type": "number"} for name in ("around", "low", "high", "neutral")}
     return {
@@ -196,9 +199,9 @@ def _overrides() -> dict[str, Any]:
 def _topology() -> dict[str, Any]:
     """Return the schema of a topology: a kind with its parameters, a file, or a generator of networkx.
 
-    fedsim's own kinds are the graphs that have a short form such as `ring:8` (`BUILT_IN_GENERATORS`), and `server`.
-    Each is described by the docstring of the function that builds it (`generator_of_kind`). Nested definitions are
-    discarded.
+    fedsim's own kinds are the graphs with a short form such as `ring:8`, and `server`. Each is described by the
+    docstring of its generator. The schemas of nested classes are not kept, so they go into a throwaway
+    `definitions={}`.
     """
     from fedsim.topology.generators import BUILT_IN_GENERATORS, generator_of_kind, keys_of_kind
 
@@ -206,8 +209,10 @@ def _topology() -> dict[str, Any]:
     choices = [
         _kind_schema(kind, keys_of_kind(kind), _summary(generator_of_kind(kind)), definitions={}) for kind in names
     ]
-    other = {"properties": {"kind": {"type": "string", "not": {"enum": names}}}, "required": ["kind"]}
-    return {"type": "object", "anyOf": [*choices, _schema_of_class(GraphFile, definitions={}), other]}
+    any_other_name = {"type": "string", "not": {"enum": names}}
+    networkx_generator = {"properties": {"kind": any_other_name}, "required": ["kind"]}
+    graph_file = _schema_of_class(GraphFile, definitions={})
+    return {"type": "object", "anyOf": [*choices, graph_file, networkx_generator]}
 
 
 def _summary(documented: Any) -> str:
@@ -239,7 +244,10 @@ def _component(section: str, definitions: dict[str, Any]) -> dict[str, Any]:
 
 
 def _registered_choice(section: str, kind: str, definitions: dict[str, Any]) -> dict[str, Any]:
-    """Return the schema of a registered kind, with its traits if it has any."""
+    """Return the JSON schema of a section with this registered `kind`, as one alternative of an `anyOf`.
+
+    If the class declares `traits`, a summary of its properties, they are listed under the extra key "x-traits".
+    """
     cls = registry.find(section, kind, Path())
     traits = getattr(cls, "traits", None)
     trait_keys = {"x-traits": traits.columns()} if traits else {}
@@ -262,19 +270,21 @@ def _alias_choice(section: str, name: str, choices: list[dict[str, Any]]) -> dic
 
 def _models() -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Return the schema of a model's name, and the schemas of the `arguments` of each model."""
-    names, arguments = [], []
+    name_schemas, argument_schemas = [], []
     for kind in registry.kinds("model"):
         model = registry.find("model", kind, Path())
-        names.append({"const": kind, "title": kind, "description": _summary(model)})
+        name_schemas.append({"const": kind, "title": kind, "description": _summary(model)})
         if kind in PERCEPTRONS:
-            of_arguments = {"maxProperties": 0}
+            arguments_schema = {"maxProperties": 0}
         else:
-            # The first 2 parameters of a model come from the data, and not from the scenario.
-            of_arguments = _schema_of_class(keys_of(model, 2, typed=True), {})
+            # The first parameters of a model come from the data, and not from the scenario.
+            n_parameters_from_data = 2
+            class_of_arguments = keys_of(model, n_parameters_from_data, typed=True)
+            arguments_schema = _schema_of_class(class_of_arguments, definitions={})
         is_this_model = {"properties": {"model": {"const": kind}}, "required": ["model"]}
-        arguments.append({"if": is_this_model, "then": {"properties": {"arguments": of_arguments}}})
+        argument_schemas.append({"if": is_this_model, "then": {"properties": {"arguments": arguments_schema}}})
     custom_model = {"type": "string", "pattern": ":"}  # such as `file.py:Class`
-    return {"anyOf": [*names, custom_model]}, arguments
+    return {"anyOf": [*name_schemas, custom_model]}, argument_schemas
 
 
 class _KeysOnly(GenerateJsonSchema):

@@ -99,10 +99,11 @@ class Select:
 
     def _check_search(self) -> None:
         """Raise an error if the keys of a search do not fit each other."""
-        if self.trials is None:
+        is_search = self.trials is not None
+        if not is_search:
             for key in SEARCH_ONLY_KEYS:
-                # The attributes of the class are the defaults.
-                if vars(self)[key] != vars(Select)[key]:
+                default = vars(Select)[key]
+                if vars(self)[key] != default:
                     raise refusal([((key,), "is for a search. Add the number of its cells, such as trials: 36")])
             return
         if self.compares_seconds:
@@ -111,14 +112,18 @@ class Select:
         self._check_halving()
 
     def _check_halving(self) -> None:
-        """Raise an error unless `halving` is missing, or has increasing budgets of one cost and no target."""
+        """Check `halving`, the budgets at which a search stops its worse runs, such as `{round: [3, 9]}`.
+
+        It needs one cost with increasing amounts, and cannot be combined with a target precision (`to`).
+        """
         if self.halving is None:
             return
         if self.to is not None:
             raise refusal([(("halving",), "does not go with to, which needs whole runs. Remove one of them")])
         cost, amounts = next(iter(self.halving.items()), ("", []))
         has_one_known_cost = len(self.halving) == 1 and cost in COSTS_OF_SELECTION
-        if not has_one_known_cost or not amounts or amounts != sorted(set(amounts)):
+        is_valid = has_one_known_cost and bool(amounts) and amounts == sorted(set(amounts))  # strictly increasing
+        if not is_valid:
             text = f"got {self.halving}. Give one cost with increasing budgets, such as {{round: [3, 9]}}"
             raise refusal([(("halving",), text)])
 
@@ -142,7 +147,8 @@ class Select:
         facts = {"metric": self.judged, "best": "highest" if self.highest else "lowest", "at": self.at}
         if self.goal is None:
             return facts
-        return facts | {"to": "{}={:.12g}".format(*self.goal), "cost": self.cost}
+        metric, target_value = self.goal
+        return facts | {"to": f"{metric}={target_value:.12g}", "cost": self.cost}
 
     def n_cells_tried(self, axes: Axes) -> int:
         """Return the number of cells that are tried on these axes. A search tries no cell twice."""
@@ -220,13 +226,14 @@ def score_directions(record: Any) -> dict[str, str | None]:
 def higher_is_better(name: str, declared: Mapping[str, str | None]) -> bool:
     """Return whether higher values of the column `name` are better.
 
-    `declared` has `highest`, `lowest` or None for each custom score. `score_in` splits the name of a score's column:
-    its part `score` is the score itself, and `over` says how the nodes' values are combined, such as by their spread.
+    `declared` has `highest`, `lowest` or None for each custom score.
     """
-    score = score_in(name)
-    # A lower spread is better, whatever the direction of its score.
-    if score and score["over"] != "spread" and declared.get(score["score"]):
-        return declared[score["score"]] == "highest"
+    if match := score_in(name):  # such as `own_test_f1.spread`
+        score_name = match["score"]
+        summary_over_nodes = match["over"]
+        # A lower spread is better, whatever the direction of its score.
+        if summary_over_nodes != "spread" and declared.get(score_name):
+            return declared[score_name] == "highest"
     return column_of(name).higher_is_better
 
 

@@ -39,9 +39,11 @@ class SharedSections:
         self._last: dict[str, tuple[tuple[Any, ...], Any]] = {}
 
     def once(self, name: str, inputs: tuple[Any, ...], make: Callable[[], T]) -> T:
-        """Return the result of `make`, or the cached result if the last `inputs` of this section were the same."""
-        before, result = self._last.get(name, ((), None))
-        if len(before) != len(inputs) or any(old is not new for old, new in zip(before, inputs, strict=True)):
+        """Return the result of `make`, or the cached one if the section's last `inputs` were the very same objects."""
+        last_inputs, result = self._last.get(name, ((), None))  # A new section has no inputs and no result yet.
+        has_same_length = len(last_inputs) == len(inputs)
+        is_cached = has_same_length and all(old is new for old, new in zip(last_inputs, inputs, strict=True))
+        if not is_cached:
             result = make()
             self._last[name] = inputs, result
         return result  # pyright: ignore[reportReturnType]

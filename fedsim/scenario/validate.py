@@ -68,10 +68,11 @@ class Origin:
         return self.changed.get(tuple(section), ((), ("",)))[1][-1] == ".".join(section)
 
     def _layer_and_file_path(self, parts: KeyPath) -> tuple[KeyPath, KeyPath]:
-        """Return which layer has set a key, and the key's path in the file. `parts` is the key, split at its dots.
+        """Return the block of overrides that has set a key, and the chain of keys under which it was written.
 
-        A layer is, for example, `("variants", "fast")` or `("override",)`; it is empty for an unchanged key. The
-        innermost overridden section that contains the key decides.
+        `parts` is the key, split at its dots. The block (layer) is, for example, `("variants", "fast")` or
+        `("override",)`, and is empty for an unchanged key. The innermost overridden section that contains the key
+        decides.
         """
         for length in range(len(parts), 0, -1):
             if parts[:length] in self.changed:
@@ -81,23 +82,27 @@ class Origin:
 
     @contextmanager
     def with_source_location(self, *section: str) -> Iterator[None]:
-        """Add file and line of `section` to an `InputError` that is raised inside."""
+        """Add the file and line of `section` to an `InputError` that is raised inside.
+
+        An error that means a lack of memory becomes such an `InputError`, too.
+        """
         try:
             yield
         except InputError as error:
             if not error.placed:
                 # The key that the error names gives a more exact line, if it lies in this section.
                 path = _path_named_by(error)
-                position, _ = self.of(path if path[:1] == section[:1] else section)
+                is_in_section = path[:1] == section[:1]
+                position, _ = self.of(path if is_in_section else section)
                 error.args = (f"{position}: {error}",)
                 error.placed = True
             raise
         except (MemoryError, OverflowError, ValueError, RuntimeError) as error:
             if not is_too_large(error):
                 raise
-            place, key = self.of(section)
+            position, key = self.of(section)
             raise InputError(
-                f"{place}: {key}: too large for this machine: {str(error)[:200] or 'no memory'}"
+                f"{position}: {key}: too large for this machine: {str(error)[:200] or 'no memory'}"
             ) from error
 
 
@@ -166,7 +171,10 @@ class ValidationErrors:
 
     @contextmanager
     def in_variant(self, variant: str | None) -> Iterator[None]:
-        """Add the variant's name to the block's errors about unknown overridden keys, which other variants may have."""
+        """Add a hint with the variant's name to each error about an unknown override that is collected inside.
+
+        An override such as `algorithm.gamma=1` applies to all variants, and may suit the others.
+        """
         hint_by_error = self.found  # The report prints each error directly followed by its hint.
         n_earlier_errors = len(hint_by_error)
         yield
@@ -236,7 +244,10 @@ def _without_none(value: Any) -> Any:
 
 
 def checked_component(section: str, values: Mapping[str, Any], base: Path, errors: ValidationErrors) -> Any | None:
-    """Return the object of a section for a component, graph, rates or weights, or None if the section has errors."""
+    """Build the object of the section `algorithm`, `problem`, `topology`, `rates` or `mixing`.
+
+    If that fails, add the error to `errors`, and return None.
+    """
     with errors.collecting():
         if section == "algorithm":
             return _algorithm(values, base)
@@ -247,7 +258,7 @@ def checked_component(section: str, values: Mapping[str, Any], base: Path, error
         if section == "topology":
             return check_topology(values)
         return make(GRAPH_SECTIONS[section], values, at=(section,))
-    return None
+    return None  # `collecting` has caught an error.
 
 
 def _algorithm(values: Mapping[str, Any], base: Path) -> Any:

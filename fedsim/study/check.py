@@ -58,12 +58,9 @@ def check(
         raise InputError(f"check: got the precision {precision:g}. Use a number between 0 and 1")
     prepare_machine()
     study = scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short)
-    study = fitted_to_problem(
-        study
-    )  # This fits the search spaces to the problem, and drops baselines that do not apply.
-    is_tuned_automatically = study.uses_builtin_search  # fedsim's own search then chooses which values to try.
-    if is_tuned_automatically:
-        announce(study, has_plan=True)
+    study = fitted_to_problem(study)  # This also drops the baselines that do not apply.
+    if study.uses_builtin_search:
+        announce(study, has_plan=True)  # prints the plan of the search
     # The privacy settings of the runs must be comparable.
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
     return map_variants(study, lambda p: describe(p, precision, ranks), shared={})
@@ -217,13 +214,13 @@ def _agreement(gap: float, rounds: int | None) -> str:
 
 def _rate_lines(rates: dict[str, Any], schedule: dict[str, float]) -> list[str]:
     """Return the lines about the gossip rates, and about the costs that they cause up to the horizon."""
-    gap = "" if rates["gap"] is None else f", certified gap {rates['gap']:.1e}"
-    exact = "" if rates["exact"] else " (upper bounds)"
-    costs = {name: amount for name, amount in schedule.items() if name != "horizon"}
+    gap_suffix = "" if rates["gap"] is None else f", certified gap {rates['gap']:.1e}"
+    bounds_suffix = "" if rates["exact"] else " (upper bounds)"
+    expected_costs = {name: amount for name, amount in schedule.items() if name != "horizon"}
     return [
         f"  rates      {rates['kind']}: {rates['communications']:.6g} communications per unit of time,"
-        f" chi1 = {rates['chi1']:.6g}, chi2 = {rates['chi2']:.6g}{exact}{gap}",
-        f"  schedule   {schedule['horizon']:g} units of time: {_costs_as_text(costs)} expected",
+        f" chi1 = {rates['chi1']:.6g}, chi2 = {rates['chi2']:.6g}{bounds_suffix}{gap_suffix}",
+        f"  schedule   {schedule['horizon']:g} units of time: {_costs_as_text(expected_costs)} expected",
     ]
 
 
@@ -254,8 +251,10 @@ def _heading_lines(facts: dict[str, Any]) -> list[str]:
     topology = facts["topology"]
     problem = facts["problem"]
     name = f"variant {facts['variant']}" if facts["variant"] else "scenario"
-    # Most methods follow their paper, so only mention other sources.
-    sources = [text for text in dict.fromkeys((facts["paper"], facts["provenance"])) if text != "paper"]
+    citation = facts["paper"]
+    followed_source = facts["provenance"]  # "paper", or else what the code follows, such as the authors' code
+    distinct_sources = dict.fromkeys((citation, followed_source))
+    sources = [text for text in distinct_sources if text != "paper"]  # Following the paper needs no mention.
     return [
         f"{name}: {facts['algorithm']} ({'; '.join(sources)})",
         f"  topology   {topology['name']}: {topology['summary']}",

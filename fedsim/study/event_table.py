@@ -59,13 +59,15 @@ def _table(runner: Events, end: float, nodes: np.ndarray) -> pd.DataFrame:
     import pandas as pd
 
     batch = runner.clocks().until(end)
-    gossip = batch.b != NO_PEER
+    node_rows = batch.a
+    peer_rows = batch.b
+    is_gossip = peer_rows != NO_PEER
     return pd.DataFrame(
         {
             "time": batch.time,
-            "kind": pd.Categorical.from_codes(gossip.astype(int), ["gradient", "gossip"]),
-            "node": nodes[batch.a],
-            "peer": np.where(gossip, nodes[batch.b], -1),
+            "kind": pd.Categorical.from_codes(is_gossip.astype(int), ["gradient", "gossip"]),
+            "node": nodes[node_rows],
+            "peer": np.where(is_gossip, nodes[peer_rows], -1),  # A gradient has no peer.
             "edge": batch.edge,
         }
     )

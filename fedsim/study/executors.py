@@ -138,20 +138,14 @@ class Workers:
     def _submit(self, folders: Sequence[Path], until: Until | None, shipment: Shipment) -> list[Any]:
         """Submit the runs of these folders as tasks, one for each job of the executor, and return their futures.
 
-        The `shipment` has the user's code and Python objects. Two environment variables are passed on:
-        `HOOKS_ENV_VARIABLE` lists the hooks, and `UNTRUSTED` the code that a copied folder may run. A unique token
-        keeps Dask from answering a repeated task from its cache.
+        The `shipment` has the user's code and Python objects.
         """
         submitit = sys.modules.get("submitit")
         executor: Any = self.executor
         has_job_arrays = submitit is not None and isinstance(executor, submitit.Executor)
         default_jobs = DEFAULT_JOBS if has_job_arrays else len(folders)
         jobs = min(self.jobs or default_jobs, len(folders))
-        environment = {name: os.environ[name] for name in (HOOKS_ENV_VARIABLE, UNTRUSTED) if name in os.environ}
-        tasks = [
-            Task(share, until, shipment, environment, version=__version__, sweep=self._sweep, token=uuid.uuid4().hex)
-            for share in _shares_of_tasks(folders, jobs)
-        ]
+        tasks = self._tasks(folders, jobs, until, shipment)
         try:
             with executor.batch() if has_job_arrays else nullcontext():
                 return [executor.submit(advance, task) for task in tasks]
@@ -160,6 +154,15 @@ class Workers:
                 f"executor: it accepts no tasks ({type(error).__name__}: {str(error).strip()}). Correct this, or"
                 f" use fewer than {jobs} jobs (--jobs). Then repeat the sweep, which keeps all results and checkpoints"
             ) from error
+
+    def _tasks(self, folders: Sequence[Path], jobs: int, until: Until | None, shipment: Shipment) -> list[Task]:
+        """Return one task for each job. A unique token keeps Dask from answering a repeated task from its cache."""
+        # These variables tell a worker the user's hooks, and which code a copied folder may run.
+        environment = {name: os.environ[name] for name in (HOOKS_ENV_VARIABLE, UNTRUSTED) if name in os.environ}
+        return [
+            Task(share, until, shipment, environment, version=__version__, sweep=self._sweep, token=uuid.uuid4().hex)
+            for share in _shares_of_tasks(folders, jobs)
+        ]
 
 
 def _shares_of_tasks(folders: Sequence[Path], jobs: int) -> list[tuple[str, ...]]:
@@ -200,7 +203,11 @@ def _objects_of(run: Scenario) -> dict[str, Any]:
 
 
 def _wait_for(futures: Sequence[Any], collect: Callable[[], bool]) -> list[str]:
-    """Wait for all tasks, and return their errors. If `collect` says that all runs have ended, cancel the others."""
+    """Wait for all tasks, and return their errors.
+
+    `collect` reports the runs that have ended, and returns whether all have. The wait then ends early, and the tasks
+    that still run are cancelled.
+    """
     errors: list[str] = []
     waiter = threading.Thread(target=_gather_errors, args=(futures, errors), daemon=True)
     waiter.start()
@@ -209,7 +216,8 @@ def _wait_for(futures: Sequence[Any], collect: Callable[[], bool]) -> list[str]:
     finally:
         # Tasks that have just finished their last run need a moment to return.
         waiter.join(PAUSE_SECONDS)
-        if waiter.is_alive():
+        some_tasks_still_run = waiter.is_alive()
+        if some_tasks_still_run:
             for future in futures:
                 with suppress(Exception):
                     future.cancel()
@@ -252,10 +260,9 @@ def _is_free(folder: Path) -> bool:
 
 
 def _update_if_unlocked(folder: Path, statuses: Sequence[str], **facts: Any) -> bool:
-    """Write `facts` into a run's `run.json` if the run has one of these statuses, and is free.
+    """Return whether a run is free: it has not ended, and no other process has locked it.
 
-    A run is free if it has not ended, and no other process has locked it. Return whether it is free, whether or not
-    anything was written.
+    If it is free and has one of these `statuses`, also write `facts` into its `run.json`.
     """
     with claim(folder) as state:
         files = RunFolder(folder)
@@ -272,22 +279,35 @@ def _saved_work(folders: Sequence[Path]) -> dict[Path, float]:
 
 
 def _mark_killed_and_describe(folders: Sequence[Path], task_errors: Sequence[str]) -> RunError:
-    """Return the error for runs that made no progress in two attempts, and mark the lost ones as killed.
+    """Return the error for runs that made no progress in two attempts, and mark the silent ones as killed.
 
-    A run counts as lost with its task if it has recorded no error of its own. `task_errors` come from the executor.
+    A run that has recorded no error was ended from outside, together with its task. The first run's error, or else the
+    executor's first one (`task_errors`), serves as the reason for all.
     """
     run_errors = {folder: RunFolder(folder).read_run().get("error") for folder in folders}
     first_task_error = task_errors[0] if task_errors else "its time ended before the first checkpoint"
     reason = run_errors[folders[0]] or first_task_error
     for folder, error in run_errors.items():
         if not error:
-            _update_if_unlocked(
-                folder, ("running", "interrupted"), status="killed", error=f"its task was lost ({reason})"
-            )
+            _mark_killed(folder, reason)
     return RunError(
         f"{len(folders)} runs made no progress in two attempts, such as {folders[0].name}: {reason}\nThe others have"
         " ended. Repeat the sweep to try these again"
     )
+
+
+def _mark_killed(folder: Path, reason: str) -> None:
+    """Record that the task of a running or interrupted run was lost, unless another process has taken the run."""
+    _update_if_unlocked(
+        folder, statuses=("running", "interrupted"), status="killed", error=f"its task was lost ({reason})"
+    )
+
+
+def _object_cache_of(sweep: str) -> dict[str, Any]:
+    """Return the problems and topologies that this worker has built for a sweep. Those of other sweeps are dropped."""
+    if sweep not in _cache_by_sweep:
+        _cache_by_sweep.clear()
+    return _cache_by_sweep.setdefault(sweep, {})
 
 
 def advance(task: Task) -> str:
@@ -299,25 +319,29 @@ def advance(task: Task) -> str:
     with _ONE_AT_A_TIME, suppress(Stopped), stopped_on_sigterm("stopped"):
         _set_up_worker(task)
         prepare()
-        if task.sweep not in _cache_by_sweep:
-            _cache_by_sweep.clear()
-        shared = _cache_by_sweep.setdefault(task.sweep, {})
-        with task.shipment.opened() as objects:
-            for name in task.folders:
-                _simulate_in_worker(Path(name), objects.get(name, {}), shared, task.until)
+        object_cache = _object_cache_of(task.sweep)
+        with task.shipment.opened() as objects_by_folder:
+            for folder in task.folders:
+                _simulate_in_worker(Path(folder), objects_by_folder.get(folder, {}), object_cache, task.until)
     return ""
 
 
-def _simulate_in_worker(folder: Path, objects: Mapping[str, Any], shared: dict[str, Any], until: Until | None) -> None:
-    """Simulate one run of a task with its Python objects, unless another task has tried it and failed."""
-    if len(shared) > MOST_CACHED_OBJECTS:
-        shared.clear()
+def _simulate_in_worker(
+    folder: Path, objects: Mapping[str, Any], object_cache: dict[str, Any], until: Until | None
+) -> None:
+    """Simulate the run in `folder`, unless it has already been tried and has recorded an error.
+
+    `objects` are the script's Python objects for this run. `object_cache` has what this worker has built for earlier
+    runs, such as problems. A task is a list of runs that the executor gives to a worker.
+    """
+    if len(object_cache) > MOST_CACHED_OBJECTS:
+        object_cache.clear()
     facts = RunFolder(folder).read_run()
     # Every task may have this run in its list, so only the submitting process may repeat a failed one.
     if facts["status"] in ("failed", "interrupted") and facts.get("error"):
         return
     # The cache identifies objects by address, which a later task may reuse. So runs with objects bypass it.
-    simulate_folder(folder, shared={} if objects else shared, until=until, objects=objects)
+    simulate_folder(folder, shared={} if objects else object_cache, until=until, objects=objects)
 
 
 def _set_up_worker(task: Task) -> None:
@@ -325,7 +349,8 @@ def _set_up_worker(task: Task) -> None:
     if "SUBMITIT_EXECUTOR" in os.environ and threading.current_thread() is threading.main_thread():
         # submitit announces the time limit with SIGUSR2. As SIGTERM, it makes the run save a checkpoint and stop.
         signal.signal(signal.SIGUSR2, lambda *_: signal.raise_signal(signal.SIGTERM))
-    # These variables list the hooks, and the code that a copied folder may run. An earlier task's values must not stay.
+    # The first environment variable lists the user's hooks. The second is set for an untrusted folder, and lists the
+    # only code that may run for it. The values of an earlier task must not stay.
     for name in (HOOKS_ENV_VARIABLE, UNTRUSTED):
         os.environ.pop(name, None)
     os.environ.update(task.environment)

@@ -46,27 +46,39 @@ def longer_scenario(run: Result, objects: Mapping[str, Any], overrides: Mapping[
     """
     if others := [key for key in overrides if key != HORIZON]:
         raise InputError(f"{others[0]}: a resumed run can only change {HORIZON}. Start a new run with this value")
-    short = read_pending_run(run.folder, objects)
+    old = read_pending_run(run.folder, objects)
     study = load_study(run.folder / SCENARIO, overrides={**objects, **overrides}, base=run.base)
-    inherited = {"variant": short.variant, "warnings": short.warnings, "reported_as": short.reported_as}
-    long = replace(study.runs[0], **inherited, weights=short.weights, tuned_on=short.tuned_on)
-    old_horizon = short.schedule["horizon"]
-    new_horizon = long.schedule["horizon"]
+    new = _with_fields_of_study(study.runs[0], old)
+    old_horizon = old.schedule["horizon"]
+    new_horizon = new.schedule["horizon"]
     if new_horizon == old_horizon:
         return None
     if new_horizon < old_horizon:
         raise InputError(
             f"{HORIZON}: got {new_horizon:g}, but the run has the horizon {old_horizon:g}. Give a larger one"
         )
-    if reason := _reason_not_to_extend(run, short):
+    if reason := _reason_not_to_extend(run, old):
         raise InputError(f"{run.folder}: {reason}")
-    _refuse_other_parameters(run, short, long)
-    return long
+    _refuse_other_parameters(run, old, new)
+    return new
+
+
+def _with_fields_of_study(new: Scenario, old: Scenario) -> Scenario:
+    """Return the new scenario with the fields that the old run got from its study, and that `scenario.yaml` lacks."""
+    return replace(
+        new,
+        variant=old.variant,
+        warnings=old.warnings,
+        reported_as=old.reported_as,
+        weights=old.weights,
+        tuned_on=old.tuned_on,
+    )
 
 
 def _reason_not_to_extend(run: Result, scenario: Scenario) -> str:
     """Return the reason why a run cannot be extended, or an empty text."""
-    if scenario.cell:
+    is_in_sweep = bool(scenario.cell)  # The names of such folders have a hash that covers the horizon.
+    if is_in_sweep:
         return "the folders of a sweep are named by their content, with the horizon. Repeat the sweep with the new one"
     if run.status != "finished":
         return f"this run is {run.outcome}, and only finished runs can be extended. Resume it first, or start a new run"
@@ -81,17 +93,19 @@ def _reason_not_to_extend(run: Result, scenario: Scenario) -> str:
     return ""
 
 
-def _refuse_other_parameters(run: Result, short: Scenario, long: Scenario) -> None:
-    """Check that the algorithm has the same derived parameters and step sizes with both horizons."""
-    shared: dict[str, Any] = {}
-    before = prepare(short, shared)
-    now = prepare(long, shared)
-    # In an asynchronous run, fast nodes have passed the old horizon and kept the last planned step size, so the
-    # comparison of step sizes must cover the new horizon.
-    compared = short if before.kind.in_rounds else long
-    _check_same_schedules(before.algorithm, now.algorithm, steps=math.ceil(compared.schedule["horizon"]))
-    _check_same_derived_values(before.algorithm, now.algorithm)
-    _check_recorded_parameters(run, before.algorithm)
+def _refuse_other_parameters(run: Result, old_scenario: Scenario, new_scenario: Scenario) -> None:
+    """Check that the algorithm has the same derived parameters and step sizes with the old and the new horizon."""
+    object_cache: dict[str, Any] = {}
+    old = prepare(old_scenario, object_cache)
+    new = prepare(new_scenario, object_cache)
+    if old.kind.in_rounds:
+        horizon_to_compare = old_scenario.schedule["horizon"]
+    else:
+        # Fast asynchronous nodes have made more steps than were planned, all with the last planned step size.
+        horizon_to_compare = new_scenario.schedule["horizon"]
+    _check_same_schedules(old.algorithm, new.algorithm, steps=math.ceil(horizon_to_compare))
+    _check_same_derived_values(old.algorithm, new.algorithm)
+    _check_recorded_parameters(run, old.algorithm)
 
 
 def _check_same_schedules(old: Algorithm, new: Algorithm, steps: int) -> None:
@@ -107,8 +121,10 @@ def _check_same_schedules(old: Algorithm, new: Algorithm, steps: int) -> None:
 
 def _check_same_derived_values(old: Algorithm, new: Algorithm) -> None:
     """Raise an error if a parameter without a schedule differs between the old and the new horizon."""
+    # These hold the schedules, which are compared separately, and the number of rounds itself.
+    allowed_to_differ = ("_changing", "_rounds_planned")
     for name, old_value in vars(old).items():
-        if name in ("_changing", "_rounds_planned"):
+        if name in allowed_to_differ:
             continue
         new_value = vars(new).get(name)
         if old_value is not new_value and fingerprint(old_value) != fingerprint(new_value):
@@ -159,7 +175,7 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     if (copy / RUN).exists() and Result(copy).facts.get("scenario_digest") == scenario.digest():
         return
     shutil.rmtree(copy, ignore_errors=True)
-    # The report shows the shorter run. `run.json` is written last, and marks the copy as complete.
+    # Two files are not copied: the report would be outdated, and `run.json` is written last to mark a complete copy.
     shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, "report.html"))
     files = RunFolder(copy)
     usable = _usable_checkpoints(run, scenario, files)
@@ -174,13 +190,14 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
 
 
 def _usable_checkpoints(short: Result, long: Scenario, files: RunFolder) -> list[dict[str, Any]]:
-    """Return the checkpoints of a finished run from which the longer run can continue.
+    """Return the checkpoints of the finished run `short` from which the longer run can continue.
 
-    The short run has a last row of metrics at its horizon, which the longer run may not record. So only checkpoints
-    from before that row are usable. If the run keeps its best model, which may be from such an extra row, none is.
+    The finished run has observed its metrics at its horizon, which the longer run may not do.
     """
-    if long.keep is not None and not _observes_at(long, short.settings["schedule"]["horizon"]):
-        return []
+    old_horizon = short.settings["schedule"]["horizon"]
+    if long.keep is not None and not _observes_at(long, old_horizon):
+        return []  # The saved best model may stem from an observation that the longer run does not make.
+    # Only checkpoints from before the last observation are usable.
     n_rows_of_short_run = short.observations
     return [checkpoint for checkpoint in files.checkpoints() if checkpoint["rows"] < n_rows_of_short_run]
 

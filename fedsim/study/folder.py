@@ -122,19 +122,25 @@ def attach_folder_to_errors(root: Path, removes_if_rejected: bool) -> Iterator[N
         RunError: replaces an `OSError` if the disk is full or has become read-only.
     """
     try:
-        try:
-            with with_user_traceback():
-                yield
-        except OSError as error:
-            if error.errno not in UNWRITABLE:
-                raise
-            raise unwritable(Path(error.filename or root), error) from error
+        with _explaining_unwritable_disk(root), with_user_traceback():
+            yield
     except BaseException as error:
         _attach_results(error, root)
         if removes_if_rejected and isinstance(error, InputError) and connected().rank == 0:
             with suppress(OSError):  # It fails unless the folder is empty.
                 root.rmdir()
         raise
+
+
+@contextmanager
+def _explaining_unwritable_disk(root: Path) -> Iterator[None]:
+    """Replace an `OSError` by a `RunError` if it means that the disk is full or has become read-only."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in UNWRITABLE:
+            raise
+        raise unwritable(Path(error.filename or root), error) from error
 
 
 def _attach_results(error: BaseException, root: Path) -> None:
@@ -176,13 +182,15 @@ def _read_descriptions(root: Path) -> dict[str, str]:
 
 def write_study_digest(study: StudyResult, tuning: Sequence[Path] = ()) -> StudyResult:
     """Write the study's digest, and the total privacy cost of its private runs, including the tuning."""
-    privacy = composed([*tuning, *(run.folder for run in study.runs)])
-    digests = [run.digest for run in study.runs if (run.folder / RUN).exists()]
+    total_privacy_cost = composed([*tuning, *(run.folder for run in study.runs)])
+    recorded_digests = [run.digest for run in study.runs if (run.folder / RUN).exists()]
+    digests = [digest for digest in recorded_digests if digest]  # Only finished runs have one.
     totals: dict[str, Any] = {}
-    if privacy is not None:
-        totals["privacy"] = privacy
-    if len(digests) == len(study.runs) and all(digests):
-        totals["digest"] = combined(filter(None, digests))
+    if total_privacy_cost is not None:
+        totals["privacy"] = total_privacy_cost
+    all_runs_have_finished = len(digests) == len(study.runs)
+    if all_runs_have_finished:
+        totals["digest"] = combined(digests)
     if totals:
         write_facts(study.folder / STUDY, {**study.facts, **totals})
     return StudyResult(study.folder)

@@ -80,13 +80,14 @@ class Fork:
                 sys.stdout.flush()
             os._exit(code)
 
-    def _redirect_streams(self, questions: int, answers: int) -> None:
-        """Make these two descriptors the standard input and output of the copy, and close the original's pipes."""
-        # Threads of the original may hold the locks of its file objects, so these are neither used nor closed.
+    def _redirect_streams(self, input_descriptor: int, output_descriptor: int) -> None:
+        """In the forked child, make two descriptors the standard input and output, and close the parent's pipes."""
+        # Threads of the parent may have held the locks of these file objects, so they must be neither used nor closed.
+        # This reference keeps the garbage collector from closing them.
         self._unused = sys.stdin, sys.stdout, sys.stderr
         for pipe in Fork._pipes:
             os.close(pipe.fileno())
-        for descriptor, standard in ((questions, 0), (answers, 1)):
+        for descriptor, standard in ((input_descriptor, 0), (output_descriptor, 1)):
             os.dup2(descriptor, standard)
             os.close(descriptor)
         sys.stdin = os.fdopen(0)

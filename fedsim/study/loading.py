@@ -20,9 +20,10 @@ Source = str | PathLike[str] | Mapping[str, Any] | Study | None
 def study_of(
     scenario: Source, sections: Mapping[str, Any], overrides: Sequence[str] | Mapping[str, Any], short: bool
 ) -> Study:
-    """Return the study of a file or a dictionary, whose sections are replaced by `sections`. See `fedsim.run`.
+    """Load the study of a file or a dictionary. A study that is already loaded accepts no changes.
 
-    A dictionary is merged with `sections`, whereas a file gets them as overrides. A loaded study accepts no changes.
+    `sections` replace those of the scenario, and `overrides` take precedence over both. `short` applies the scenario's
+    block for a short version.
 
     Raises:
         InputError: the scenario is invalid.

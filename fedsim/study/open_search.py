@@ -7,7 +7,7 @@ workers, and a restarted search finds its cells again in the folders of its runs
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -50,10 +50,9 @@ def open_search(
     simulate_runs: Callable[[Sequence[Scenario]], None],
     on_trials_saved: Callable[[int], None],
 ) -> tuple[Study, list[Choice]]:
-    """Search until every variant has converged, or has tried `select.trials` cells (combinations of values).
+    """Tune every variant with fedsim's own search, which is called open because it needs no fixed ranges.
 
-    `study` is the plan, and `search.study` grows by the tuning runs. At the end, the scenario is loaded once more for
-    the runs of the selected cells.
+    It tries one cell (combination of values) after another, until it has converged or has tried `select.trials` cells.
 
     Args:
         study: the study.
@@ -73,6 +72,7 @@ def open_search(
         simulate_runs(new_runs)
         search.record_scores(cells, new_runs)
     chosen_cells = {variant: [choice.cell] for variant, choice in search.choices.items()}
+    # A study creates its runs when it is loaded, so it is loaded again for the runs of the chosen cells.
     reported = load_study(**study.source, cells=chosen_cells)
     return replace(search.study, runs=reported.runs), [search.choices[variant] for variant in tunings]
 
@@ -102,11 +102,15 @@ class _Search:
         return self.study.select
 
     def propose_cells(self) -> dict[str | None, Cell]:
-        """Return the next cell of each variant. Those that have converged or have no trials left end their search."""
+        """Return the next swept values to try for each variant whose search continues.
+
+        A variant's search ends here if it has converged, or has no trials left.
+        """
         assert self.select.trials
         cells = {}
         for variant, tuning in self.tunings.items():
-            if variant in self.choices:
+            has_ended = variant in self.choices
+            if has_ended:
                 continue
             cell = next_cell(tuning.axes, tuning.history)
             if cell is not None and len(tuning.history) < self.select.trials:
@@ -129,12 +133,12 @@ class _Search:
     def _report_end(self, name: str, tuning: _Tuning, choice: Choice) -> None:
         """Take a variant's unused trials off the total of the progress display, and print its best values."""
         n_allowed_trials = self.select.n_cells_tried(tuning.axes)
-        lower_progress_total = self.on_trials_saved
-        lower_progress_total(n_allowed_trials - len(tuning.history))
+        n_unused_trials = n_allowed_trials - len(tuning.history)
+        self.on_trials_saved(n_unused_trials)
         best_values = ", ".join(
             f"{key.removeprefix('algorithm.')}={written(value)}" for key, value in choice.cell.items()
         )
-        n_tried = choice.cells
+        n_tried = choice.cells  # The message calls a trial a cell.
         progress = f"{len(self.choices)} of {len(self.tunings)}"
         say("tuned", f"{progress}: {name} in {n_tried} cells: {best_values or 'no keys'}")
 
@@ -155,26 +159,28 @@ class _Search:
 
 
 def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Scenario]:
-    """Yield the runs of a generation. A cell has none if its method rejects a value."""
+    """Yield the runs that try the next swept values (`cells`) of each variant, unless its method rejects them."""
+    proposals = {variant: [cell] for variant, cell in cells.items()}
     try:
-        yield from load_study(**study.source, cells={variant: [cell] for variant, cell in cells.items()}).tuning
+        yield from load_study(**study.source, cells=proposals).tuning
     except InputError:
-        # The error does not say which cell was rejected, so each one is loaded alone.
-        if len(cells) > 1:
-            for variant, cell in cells.items():
-                yield from _tuning_runs(study, {variant: cell})
+        if len(cells) <= 1:
+            return  # These are the rejected values, which get no runs.
+        # The error does not say whose values were rejected, so each variant is loaded alone.
+        for variant, cell in cells.items():
+            yield from _tuning_runs(study, {variant: cell})
 
 
 def _scores(
-    select: Select, folder: Path, cells: Mapping[str | None, Cell], runs: Sequence[Scenario]
+    select: Select, folder: Path, variants: Iterable[str | None], runs: Sequence[Scenario]
 ) -> list[list[float]]:
-    """Return a score for each variant that is a key of `cells`, from its finished runs.
+    """Return a score for each variant, from its finished runs. A variant without runs gets the worst score.
 
-    A score is a list that compares entry by entry, and lower is better. A variant without runs had a cell that its
-    method rejected, and gets the worst score.
+    Scores compare entry by entry, and lower is better. A score is `[metric]`, or, if `select` has a target,
+    `[seeds that miss the target, cost to reach it, metric]`. A variant has no runs if its method rejected a value.
     """
     scores = []
-    for variant in cells:
+    for variant in variants:
         results = [Result(folder / run.folder) for run in runs if run.parent_variant == variant]
         scores.append(score_of(Question.of(select), results) if results else INVALID_SCORE)
     return scores
@@ -187,6 +193,7 @@ def _choice_fields(select: Select, name: str, tuning: _Tuning, folder: Path, has
         (choice,) = choose(select, {name: runs}, {name: tuning.axes})
     except RunError:
         choice = _first_cell_as_choice(select, name, runs, n_cells=len(tuning.history))
+    # A search that ran out of trials only gets a caveat if more trials look promising.
     if not has_converged and _needs_more_trials(tuning):
         caveats = [*choice.edges, UNSETTLED_CAVEAT]  # the reasons why better values may exist
         choice = replace(choice, edges=caveats)
@@ -214,7 +221,11 @@ def _needs_more_trials(tuning: _Tuning) -> bool:
 
 
 def _still_gains(scores: Sequence[list[float]]) -> bool:
-    """Return whether the last quarter of the trials has clearly improved the best score. Lower scores are better."""
+    """Return whether the last quarter of the trials has clearly improved the best score.
+
+    A score is `[metric]`, or, if there is a target, `[seeds that miss it, cost to reach it, metric]`. Scores compare
+    entry by entry, and lower is better.
+    """
     if len(scores) < 4:
         return True
     last_quarter = len(scores) // 4

@@ -54,7 +54,8 @@ def note_failure(folder: Path, error: Exception) -> None:
     else:
         failed_while_running = facts["status"] == "failed"  # A run that has started writes this status itself.
         was_rejected_before_start = isinstance(error, InputError) and not failed_while_running
-        # `is_result` says that the failure is the run's own outcome.
+        # `is_result` says that the scenario is to blame and not the machine, so the run does not count as missing.
+        # This also holds for a rejected input.
         facts |= {"status": "failed", "error": error_text, "is_result": True, "refused": was_rejected_before_start}
     if is_unexpected:
         facts["traceback"] = traceback.format_exception(error)

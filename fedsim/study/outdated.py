@@ -28,11 +28,13 @@ def renew_outdated(runs: Sequence[Scenario], root: Path) -> None:
     if not runs or not (root / STUDY).exists():
         return
     current_folders = {run.folder for run in runs}
+    # A run that gets a new folder replaces an old run. The old one's file hashes show which files have changed.
     replaced = [run.facts for run in StudyResult(root).runs if run.folder.name not in current_folders]
     earlier_facts = {(facts["variant"], facts["seed"]): facts for facts in replaced}
-    changes = [
-        _reset_if_outdated(run, root / run.folder, earlier_facts.get((run.variant, run.seed), {})) for run in runs
-    ]
+    changes = []  # the changed files of each run
+    for run in runs:
+        facts_of_replaced_run = earlier_facts.get((run.variant, run.seed), {})
+        changes.append(_reset_if_outdated(run, root / run.folder, facts_of_replaced_run))
     n_repeated = sum(1 for files in changes if files)
     if n_repeated > 0:
         names = few(dict.fromkeys(name for files in changes for name in files))
@@ -40,10 +42,13 @@ def renew_outdated(runs: Sequence[Scenario], root: Path) -> None:
 
 
 def _reset_if_outdated(run: Scenario, folder: Path, earlier_facts: Mapping[str, Any]) -> Sequence[str]:
-    """Remove a run's results if they are outdated, and return the changed files that make it run again.
+    """Return the changed files that make a run repeat, and remove its outdated results.
 
-    If its folder does not exist yet, there is nothing to remove, and the files are compared with `earlier_facts`, those
-    of the run that it replaces. Otherwise only the files that custom code has `loaded` without an import can differ.
+    A run with a new folder has no results yet. Its files are compared with the hashes in `earlier_facts`, the
+    `run.json` of the run that it replaces.
+
+    A run with an existing folder has the same named files, since their hash is in the folder's name. Only files that
+    the user's code has loaded dynamically can differ.
     """
     has_new_folder = not (folder / RUN).exists()
     if has_new_folder:

@@ -69,7 +69,11 @@ class Waiting(Generic[T]):
         return run in self._runs
 
     def take(self, preferred: Iterable[T] = (), avoided: Container[T] = ()) -> T:
-        """Remove and return the next run: if possible a preferred one, or else one that is not avoided."""
+        """Remove and return the next run: if possible a preferred one, or else one that is not avoided.
+
+        Another command that works on the same study may have locked runs. After a locked run, the preferences are
+        ignored. If all runs were locked, this call first sleeps briefly.
+        """
         self._pause_if_all_are_locked()
         last_run_was_locked = self._n_locked_in_a_row > 0
         candidates: Iterable[T]
@@ -106,10 +110,12 @@ def write_pending_run(scenario: Scenario, folder: Path) -> None:
 
 
 def read_run_of_study(folder: Path, objects: Mapping[str, Any] | None = None) -> Scenario:
-    """Return the scenario of `read_pending_run`, named after its folder in the study.
+    """Read the scenario of a study's waiting run from its folder, possibly on another machine.
+
+    The scenario's field `folder` gets the folder's name, which identifies the run in its study.
 
     Raises:
-        Unavailable: it cannot be read here, although it was valid when the folder was written.
+        Unavailable: this process cannot read the scenario, although it was valid when the folder was written.
     """
     try:
         return replace(read_pending_run(folder, objects), folder=folder.name)
@@ -168,7 +174,7 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     if _matches_recorded_facts(scenario, facts):
         return replace(scenario, original_digest=facts["scenario_digest"])  # The run keeps its original digest.
     # The difference may be harmless, if an earlier version of fedsim has started the run.
-    return _as_of_earlier_version(scenario, folder, facts)
+    return _accept_earlier_version_or_raise(scenario, folder, facts)
 
 
 def _matches_recorded_facts(scenario: Scenario, facts: Mapping[str, Any]) -> bool:
@@ -195,7 +201,7 @@ def _with_facts_of_study(scenario: Scenario, facts: Mapping[str, Any]) -> Scenar
     )
 
 
-def _as_of_earlier_version(scenario: Scenario, folder: Path, facts: Mapping[str, Any]) -> Scenario:
+def _accept_earlier_version_or_raise(scenario: Scenario, folder: Path, facts: Mapping[str, Any]) -> Scenario:
     """Return the scenario of a run that an earlier version, with fewer defaults or checks, may have started.
 
     Defaults that were added since then change the digest, but not the run, which then keeps its old digest.
@@ -207,30 +213,32 @@ def _as_of_earlier_version(scenario: Scenario, folder: Path, facts: Mapping[str,
     sections = {name: written.get(name, section) for name, section in scenario.sections.items()}
     without_new_defaults = replace(scenario, sections=sections)
     old_style_digest = without_new_defaults.digest()
-    matches_old_digest = old_style_digest == facts.get("scenario_digest")
-    compared = without_new_defaults if matches_old_digest else scenario
-    # This raises the error if the digest, the files or the metrics differ from the recorded ones.
-    _check_recorded_marks(compared, _files_to_compare(scenario, facts), folder, facts)
-    return replace(scenario, original_digest=old_style_digest) if matches_old_digest else scenario
+    files = _files_to_compare(scenario, facts)
+    if old_style_digest == facts.get("scenario_digest"):
+        _check_unchanged_since_start(without_new_defaults, files, folder, facts)
+        return replace(scenario, original_digest=old_style_digest)
+    _check_unchanged_since_start(scenario, files, folder, facts)
+    return scenario
 
 
-def _check_recorded_marks(scenario: Scenario, files: set[str], folder: Path, facts: Mapping[str, Any]) -> None:
-    """Raise an error if the scenario's digest, file hashes or other `marks` differ from those in `facts`.
+def _check_unchanged_since_start(scenario: Scenario, files: set[str], folder: Path, facts: Mapping[str, Any]) -> None:
+    """Raise an error if the scenario's digest, file hashes or metrics differ from those in `run.json` (`facts`).
 
-    Only these `files` count. The marks pass through JSON, so that they have the same types as the recorded ones.
+    The hashes of files outside of `files` are ignored, since an earlier version may not have recorded them.
     """
-    marks = from_json(to_json(scenario.resume_fingerprints()))
-    marks["files"] = {name: hashed for name, hashed in marks["files"].items() if name in files}
-    for name, current_value in marks.items():
+    fingerprints = from_json(to_json(scenario.resume_fingerprints()))  # with the types of the recorded values
+    fingerprints["files"] = {name: hashed for name, hashed in fingerprints["files"].items() if name in files}
+    for name, current_value in fingerprints.items():
         if name in facts and facts[name] != current_value:
             raise _error_on_change(folder, _changed_part(name, facts[name], current_value))
 
 
 def _files_to_compare(scenario: Scenario, facts: Mapping[str, Any]) -> set[str]:
-    """Return the files that must be unchanged for a run to continue: the recorded ones, and new ones next to them.
+    """Return the files that must be unchanged for a run to continue.
 
-    An unrecorded file counts as new if it has the folder and the suffix of a recorded one. Other unrecorded files are
-    ignored, since an earlier version may have used them without recording them, as it did in the home folder.
+    These are the recorded files, and any file with the folder and the suffix of one: `data/b.csv` counts if
+    `data/a.csv` was recorded. Other files are ignored, since an earlier version may have used them without recording
+    them.
     """
     from fedsim.scenario.scenario import named_files
 
@@ -268,11 +276,14 @@ def is_settled(folder: Path, until: Until | None = None) -> bool:
 def _was_observed_at(folder: Path, until: Until | None) -> bool:
     """Return whether the last observation of a run has reached the budget `until`."""
     run = Result(folder)
-    return (
-        until is not None
-        and "topology" in run.facts
-        and has_reached(run.summary()["last"], run.facts["topology"]["n"], until)
-    )
+    if until is None:
+        return False
+    has_started = "topology" in run.facts  # A run records its graph when it starts.
+    if not has_started:
+        return False
+    last_observation = run.summary()["last"]
+    n_nodes = run.facts["topology"]["n"]  # needed for a budget per node
+    return has_reached(last_observation, n_nodes, until)
 
 
 def prune(folder: Path, until: Until) -> None:
@@ -342,7 +353,7 @@ def simulate_folder(
         errors: receives the error of a failed run, unless it diverged.
         until: the budget at which the run pauses.
         objects: without `scenario`, the Python objects of the run.
-        siblings: the cells of a sweep with which the run may share its rounds.
+        siblings: similar runs of a sweep, whose rounds may be computed together with those of this run.
 
     Returns:
         FREE if this call has got the lock and simulated the run, HELD if another command has the lock, and ENDED if

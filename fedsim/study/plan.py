@@ -43,8 +43,8 @@ def fitted_to_problem(study: Study) -> Study:
     Raises:
         InputError: the problem cannot be built, no method applies, or a baseline that the user has named does not.
     """
-    is_surveyed_already = "survey" in study.source
-    if not study.baselines or is_surveyed_already:
+    is_fitted_already = "survey" in study.source  # This argument of `load_study` holds the findings of this function.
+    if not study.baselines or is_fitted_already:
         return study
     object_cache: dict[str, Any] = {}
     constants = {variant: as_facts(_problem_scales(run, object_cache)) for variant, run in _first_runs(study).items()}
@@ -74,7 +74,7 @@ def _unsuitable_baselines(study: Study, object_cache: dict[str, Any]) -> dict[st
 
 
 def _first_runs(study: Study) -> dict[str | None, Scenario]:
-    """Return the first run of each variant."""
+    """Return the first tuning run of each variant. In a study without tuning, return its first ordinary run."""
     firsts: dict[str | None, Scenario] = {}
     for run in study.tuning or study.runs:
         firsts.setdefault(run.parent_variant, run)
@@ -139,9 +139,12 @@ def _reason_not_applicable(study: Study, run: Scenario, shared: dict[str, Any]) 
         if str(error).startswith("select"):
             raise
         return reason_without_location(str(error), run.origin.file)
-    total_of_cost_per_node = count_of(question.cost)  # "gradients" for "gradients_per_node", or None
-    cost_column = total_of_cost_per_node or recorded_as(question.cost)
-    return _uncounted_cost(prepared, kind, cost_column)
+    return _uncounted_cost(prepared, kind, _column_of_cost(question))
+
+
+def _column_of_cost(question: Question) -> str:
+    """Return the recorded column behind the cost that a study compares, such as `gradients` for a count per node."""
+    return count_of(question.cost) or recorded_as(question.cost)
 
 
 def _topology_mismatch(algorithm: Any, has_server: bool) -> str:
@@ -166,19 +169,21 @@ def _prepare_and_try_start(study: Study, run: Scenario, shared: dict[str, Any]) 
 def _other_purpose(run: Scenario, algorithm: Any, kind: str, question: Question, has_gradient: bool) -> str:
     """Return why `baselines: all` leaves out a method that is meant for other scenarios, or an empty text.
 
-    `question` has the metric and the cost that the study compares. Scores of personal models have the prefix `own_` or
-    `pooled_`. `WORK` says what a method computes, if that is not gradients.
+    `question` has the metric and the cost that the study compares.
     """
     score = score_in(question.metric)
     if isinstance(algorithm, PrivateAlgorithm) and run.privacy is None:
         return "it is for scenarios with privacy"
     if kind in ROBUST and run.adversary is None:
         return "it is for scenarios with an adversary"
-    if kind in PERSONALISED and not (score and score["scope"] in ("own_", "pooled_")):
+    compares_personal_models = score is not None and score["scope"] in ("own_", "pooled_")
+    if kind in PERSONALISED and not compares_personal_models:
         return "it is for scores of personal models, such as own_validation_accuracy"
-    if WORK.get(kind) == "queries" and has_gradient and question.cost != "queries":
+    only_queries_values = WORK.get(kind) == "queries"
+    if only_queries_values and has_gradient and question.cost != "queries":
         return "it is for problems without gradients"
-    if WORK.get(kind) == "dual_gradients" and question.cost == "cluster_seconds":
+    solves_local_problems = WORK.get(kind) == "dual_gradients"  # A dual gradient is the solution of such a problem.
+    if solves_local_problems and question.cost == "cluster_seconds":
         return "a cluster does not know the time of its exact local solutions"
     return ""
 
@@ -209,13 +214,14 @@ def reduced_steps(study: Study) -> dict[str | None, str]:
     for variant, run in _first_runs(study).items():
         runs_of_variant = [other for other in (*study.tuning, *study.runs) if other.parent_variant == variant]
         has_varying_data = len({other.data_seed for other in runs_of_variant}) > 1
-        algorithm = run.provided.algorithm or run.components["algorithm"]  # a script's object, or one from a section
-        spellings_of_step = (LR, f"algorithm.{step_key(type(algorithm))}")  # such as algorithm.lr, algorithm.gamma
         if not has_varying_data:
             continue
+        algorithm = run.provided.algorithm or run.components["algorithm"]  # a script's object, or one from a section
+        spellings_of_step = (LR, f"algorithm.{step_key(type(algorithm))}")  # such as algorithm.lr, algorithm.gamma
         for key in spellings_of_step:
             axis = study.axes[variant].get(key)
-            if isinstance(axis, Around) and not axis.low:
+            is_searched_without_lower_limit = isinstance(axis, Around) and not axis.low
+            if is_searched_without_lower_limit:
                 keys[variant] = key
     return keys
 

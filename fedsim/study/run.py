@@ -108,12 +108,14 @@ def _restricting_custom_code(folder: str | Path, changes: Mapping[str, Any]) -> 
     the user names in `changes` may run. Such names are relative to the base folders of the runs.
     """
 
-    def look() -> dict[str, Any]:
+    def read_ownership_and_bases() -> dict[str, Any]:
         results = load(folder)
+        is_users_own = is_own(results)
         # Without changes, no code is named, so no base folders are needed.
-        return {"is_own": is_own(results), "bases": sorted({str(run.base) for run in results.runs if changes})}
+        bases = {str(run.base) for run in results.runs} if changes else set()
+        return {"is_own": is_users_own, "bases": sorted(bases)}
 
-    facts = on_root(look)
+    facts = on_root(read_ownership_and_bases)
     allowed = [code for base in facts["bases"] for code in named_by_user(changes, Path(base))]
     return guarded(folder, allowed, facts["is_own"])
 
@@ -179,9 +181,11 @@ def _changed_study_and_old_runs(
 ) -> tuple[Study, dict[str, Result]]:
     """Return the study of a result folder with overrides, and all its old runs by the names of their folders.
 
+    `short` is the option `--short`, and is passed on to `load_study`.
+
     Raises:
-        InputError: there are no overrides, the folder is not trusted, or its tuning has not ended. Also if an
-            override adds seeds or a sweep, or if sections were Python objects.
+        InputError: there are no overrides, the folder is not trusted, or its tuning has not ended. Also if an override
+            adds seeds or a sweep, or if the runs need a script's Python objects, which folders do not store.
     """
     if not overrides:
         raise InputError(
@@ -201,7 +205,11 @@ def _changed_study_and_old_runs(
 
 
 def _changed_scenario(result: Result, overrides: dict[str, Any], short: bool, root: Path) -> Scenario:
-    """Return the scenario of a finished run of the folder `root` with overrides, under its old names."""
+    """Return the scenario of a finished run, with the overrides applied.
+
+    It keeps its variant, its folder name, its labels in reports, and the metric that it was tuned on. `root` is the
+    folder that an error names.
+    """
     facts = result.facts
     refuse_objects(result.folder, facts)
     changed = load_study(result.folder / SCENARIO, overrides=overrides, short=short, base=result.base)
@@ -217,15 +225,14 @@ def _changed_scenario(result: Result, overrides: dict[str, Any], short: bool, ro
 
 
 def _question_of(results: Result | StudyResult) -> dict[str, Any]:
-    """Return what finished results compare, from their `select` or `question`, as plain data; else empty.
-
-    The metric is that of reports (`stated_question`): a score on test records replaces one on validation records.
-    """
-    select = results.facts.get("select") or results.facts.get("question") or {}
-    question = {key: select[key] for key in ("metric", "best", "at", "to", "cost") if key in select}
-    if asked := stated_question([results]):
-        question["metric"] = asked.metric
-    return question
+    """Return the criterion by which finished results compare methods, such as a metric, or {} if they have none."""
+    # A tuned study has recorded its criterion under "select", and another one under "question".
+    recorded = results.facts.get("select") or results.facts.get("question") or {}
+    criterion = {key: recorded[key] for key in ("metric", "best", "at", "to", "cost") if key in recorded}
+    # Reports show a score on test records in place of the one on validation records.
+    if shown_in_reports := stated_question([results]):
+        criterion["metric"] = shown_in_reports.metric
+    return criterion
 
 
 @user_code.pinning()
@@ -282,9 +289,9 @@ def _resume(
         saved = _load_saved_runs(root, readable, changes, common_objects, variant_objects)
         if changes:
             return saved.extend(changes, progress)
-        if isinstance(saved.results, Result) and saved.results.status == "finished":
+        if isinstance(saved.results, Result) and saved.results.status == "finished":  # a single, finished run
             return Result(root)
-        sweep_arguments = saved.sweep_source()
+        sweep_arguments = saved.sweep_source()  # None unless the folder holds a sweep
         waiting = [] if sweep_arguments else saved.pending()
     # The runs continue in the real folder, after the temporary copy has been removed.
     if sweep_arguments:
@@ -301,11 +308,13 @@ def _load_saved_runs(
 ) -> _SavedRuns:
     """Read the runs of the folder `root` from `readable`, which is the folder itself or a copy.
 
-    Folders store no Python objects, so each variant gets its objects from those that the script has passed again.
+    Folders store no Python objects, so the script passes them again: `common_objects` for all variants, and
+    `variant_objects` for single ones. `changes` are the overrides that extend the horizon.
     """
     results = load(readable)
     _check_sweep_can_resume(results, changes)
     is_unfinished = any(run.status != "finished" for run in results.runs)
+    # If nothing is left to simulate and no objects were passed, missing objects are no error.
     needs_objects = bool(common_objects or variant_objects or changes or is_unfinished)
     objects_by_variant = objects_needed_again(results, common_objects, variant_objects) if needs_objects else {}
     return _SavedRuns(results, root, readable, objects_by_variant)
@@ -320,7 +329,8 @@ def _continue_runs(
         if is_single_run:
             scenario, folder = waiting[0]
             return run_one(scenario, folder, progress=progress, again=True)
-        return end_study(root, simulate(waiting, report_to(progress), progress))
+        errors = simulate(waiting, ended=report_to(progress), progress=progress)
+        return end_study(root, errors)
 
 
 @dataclass(frozen=True)
@@ -344,9 +354,12 @@ class _SavedRuns:
         runs = self.results.runs
         longer = [longer_scenario(run, self.objects[run.facts.get("variant")], changes) for run in runs]
         for scenario, run in zip(longer, runs, strict=True):
-            if scenario is not None:
-                extend(*self._with_real_folder(scenario, run), progress)
-        return Result(self.root) if isinstance(self.results, Result) else end_study(self.root, errors=())
+            if scenario is None:  # The run already has this horizon.
+                continue
+            named_scenario, folder = self._with_real_folder(scenario, run)
+            extend(named_scenario, folder, progress)  # the function of `study/extend.py`
+        is_single_run = isinstance(self.results, Result)
+        return Result(self.root) if is_single_run else end_study(self.root, errors=())
 
     def sweep_source(self) -> dict[str, Any] | None:
         """Return the arguments with which a sweep is loaded again, or None if this is no sweep."""
@@ -355,10 +368,10 @@ class _SavedRuns:
         return self.results.facts["source"] | {"base": str(self.results.cells[0].base)}
 
     def pending(self) -> list[tuple[Scenario, Path]]:
-        """Return the scenario and the real folder of each run to continue.
+        """Return the scenario and the folder of each run to continue, with the Python objects of its variant.
 
-        For a study, these are the runs that have not ended. A single run is always returned, so only call this if it is
-        unfinished. Each scenario gets the Python objects that `self.objects` has for its variant.
+        This rank may have read the runs from a temporary copy, but the returned folders are the real ones. A study
+        gives its runs that have not ended. A single run is always returned, so only call this if it is unfinished.
         """
         is_single_run = isinstance(self.results, Result)
         runs = [run for run in self.results.runs if is_single_run or not has_ended(run.folder)]
@@ -373,7 +386,11 @@ class _SavedRuns:
 
 
 def _check_sweep_can_resume(results: Result | StudyResult, changes: Mapping[str, Any]) -> None:
-    """Raise an error if the results are a sweep that is to be extended, or whose runs need Python objects."""
+    """Raise an error if the results are a sweep that `resume` cannot continue.
+
+    A sweep cannot get a longer horizon (`changes`). Nor can it be resumed if a script has passed Python objects, such
+    as a problem, since the folder does not store them.
+    """
     if isinstance(results, Result) or "sweep" not in results.facts:
         return
     if changes:
@@ -388,6 +405,13 @@ def _check_sweep_can_resume(results: Result | StudyResult, changes: Mapping[str,
         )
 
 
+def _is_half_created_study(root: Path) -> bool:
+    """Return whether a folder has a scenario or folders of runs, but lacks the `study.json` that is written last."""
+    if (root / STUDY).exists():
+        return False
+    return (root / SCENARIO).exists() or any(root.glob(f"*/{RUN}"))
+
+
 def _repair_and_check_folder(folder: str | Path, trust: bool) -> None:
     """Prepare a folder for `resume`, and raise an error if it cannot be written to or is unsafe to run.
 
@@ -400,7 +424,7 @@ def _repair_and_check_folder(folder: str | Path, trust: bool) -> None:
     if (root / RUN).exists():
         refuse_unwritable(root)
         RunFolder(root).finish_pending()
-    elif not (root / STUDY).exists() and ((root / SCENARIO).exists() or any(root.glob(f"*/{RUN}"))):
+    elif _is_half_created_study(root):
         raise InputError(
             f"{folder}: this study was interrupted before its first run started. Repeat its command with this folder"
         )

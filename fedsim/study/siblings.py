@@ -20,28 +20,37 @@ MOST_STACKED_CELLS = 12  # cells of a stack, beyond which a further one saves li
 
 
 def families(cells: Iterable[tuple[Scenario, Path]], workers: int) -> dict[Path, list[Path]]:
-    """Return the family of each cell: itself and others that differ only in real numbers of the algorithm.
+    """Map the folder of each run to its family: the folders of runs that differ only in float hyper-parameters.
 
-    Families are small enough to leave work for every worker. A run with `stop.seconds` has none, because its time
-    would depend on the others.
+    `cells` has the scenario and the folder of each run. Families are small enough to leave work for every worker.
     """
-    similar: dict[str, list[Path]] = defaultdict(list)
-    for run, folder in cells:
-        if "seconds" in (run.stop or {}):
-            continue
-        sections = {**run.sections, "algorithm": _without_reals(run.algorithm)}
-        similar[json.dumps([run.seed, run.data_seed, sections], sort_keys=True, default=str)].append(folder)
-    n_cells = sum(map(len, similar.values()))
-    largest_size = min(MOST_STACKED_CELLS, math.ceil(n_cells / workers))
+    groups = _similar_runs(cells)
+    n_runs = sum(map(len, groups))
+    largest_size = min(MOST_STACKED_CELLS, math.ceil(n_runs / workers))
     family_of = {}
-    for folders in similar.values():
-        # Similar cells are split into as few families as possible, of about equal size.
+    for folders in groups:
+        # Similar runs are split into as few families as possible, of about equal size.
         n_families = math.ceil(len(folders) / largest_size)
         size = math.ceil(len(folders) / n_families)
         for begin in range(0, len(folders), size):
             family = folders[begin : begin + size]
-            family_of |= dict.fromkeys(family, family)
+            for folder in family:
+                family_of[folder] = family
     return family_of
+
+
+def _similar_runs(runs_with_folders: Iterable[tuple[Scenario, Path]]) -> list[list[Path]]:
+    """Group the folders of runs that differ only in float hyper-parameters.
+
+    A run with `stop.seconds` is left out, because its time would depend on the others.
+    """
+    similar: dict[str, list[Path]] = defaultdict(list)
+    for run, folder in runs_with_folders:
+        if "seconds" in (run.stop or {}):
+            continue
+        sections = {**run.sections, "algorithm": _without_reals(run.algorithm)}
+        similar[json.dumps([run.seed, run.data_seed, sections], sort_keys=True, default=str)].append(folder)
+    return list(similar.values())
 
 
 def _without_reals(value: Any) -> Any:
@@ -56,8 +65,8 @@ class Family:
     def __init__(self, folders: Sequence[str], shared: dict[str, Any]) -> None:
         """Remember the folders of similar runs, whose rounds can be computed together. Nothing is read yet.
 
-        `shared` is the worker's cache of objects that are built from sections. `Siblings` coordinates the joint
-        computation, and calls the method `_read_algorithms` when it needs the algorithms of all runs.
+        This class reads and starts the runs, while `Siblings` does the joint computation in the engine. `shared` is the
+        worker's cache of built problems and topologies.
         """
         self.folders = folders
         self._shared = shared

@@ -54,9 +54,10 @@ class ModelSaver:
         self._best = broadcast_scalar(self._best_recorded(observed), prepared.layout)
 
     def _best_recorded(self, n_observed: int) -> float:
-        """Return on rank 0 the best signed value of the first observations, which a resumed run must beat, or else NaN.
+        """Return on rank 0 the best value of the metric before the run was resumed, or NaN if there is none.
 
-        No value counts as worse than NaN. So the first model is saved even if it violates a constraint (infinite loss).
+        Values are multiplied by `_sign` (1 or -1), so that higher is better. Any value beats NaN, so the first model is
+        saved even if it violates a constraint (infinite loss).
         """
         if not (self._metric and n_observed and self._prepared.layout.rank == 0):
             return math.nan
@@ -64,11 +65,14 @@ class ModelSaver:
         return max((self._sign * value for value in values if value is not None), default=math.nan)
 
     def observed(self, x: Models, row: dict[str, Any]) -> None:
-        """Save the mean of the models x if the metric in their row is the best so far."""
+        """Save the mean of the models x if they are the best so far. `row` has their metrics by name."""
         value = None if self._metric is None else row.get(self._metric)
-        if value is None or self._sign * value <= self._best:
+        if value is None:
             return
-        self._best = self._sign * value
+        score = self._sign * value  # The sign makes higher scores better.
+        if score <= self._best:
+            return
+        self._best = score
         mean = self._observer.common(x)
         if self._prepared.layout.rank == 0:
             write_rows(self._folder / BEST, self._without_private_variables(mean[0].numpy()))
@@ -87,30 +91,26 @@ class ModelSaver:
             write_points(self._folder, p.problem.in_user_units)
 
     def _write_final_models(self, models: Models) -> None:
-        """Write the common model, and cache the trained module for this process.
-
-        The common model is the server's if there is one, and otherwise the mean. The models of all nodes are written,
-        too, if they differ, are wanted and are small enough.
-        """
+        """Write the common model, which is the server's or else the mean, and the nodes' models if they differ."""
         p = self._prepared
         common = self._observer.common(models)[0].numpy()
         are_equal = self._all_equal_server_model(models)
+        self._save_common_model(common, is_used_by_all_nodes=are_equal)
+        if self._wants_node_models() and not are_equal and p.layout.n * common.nbytes <= MOST_NODE_MODEL_BYTES:
+            rows = gather_rows(as_tensor(models).numpy(), p.layout)
+            if rows is not None:  # Only rank 0 gets them.
+                write_rows(self._folder / NODES, rows, p.topology.position)
+
+    def _save_common_model(self, common: NDArray[Any], is_used_by_all_nodes: bool) -> None:
+        """Write the server's or the mean model on rank 0, and cache the trained module in this process."""
+        p = self._prepared
         tensor_layout, shared_tensors = p.problem.tensors()
         # Every rank caches the module: under a launcher, each runs the user's script, which may use it at its end.
         remember(self._folder, p.problem.module, p.problem.node_states)
         if p.layout.rank == 0:
-            n_nodes_using_common = p.layout.n if are_equal else 0
-            write_mean(
-                self._folder,
-                self._without_private_variables(common),
-                tensor_layout,
-                shared_tensors,
-                n_nodes_using_common,
-            )
-        if self._wants_node_models() and not are_equal and p.layout.n * common.nbytes <= MOST_NODE_MODEL_BYTES:
-            rows = gather_rows(as_tensor(models).numpy(), p.layout)
-            if rows is not None:
-                write_rows(self._folder / NODES, rows, p.topology.position)
+            parameters = self._without_private_variables(common)
+            n_nodes_using_common = p.layout.n if is_used_by_all_nodes else 0
+            write_mean(self._folder, parameters, tensor_layout, shared_tensors, n_nodes_using_common)
 
     def _wants_node_models(self) -> bool:
         """Return whether the model of each node is worth saving.
@@ -141,13 +141,17 @@ class ModelSaver:
         # If all rows of a block are views of one stored row (`alike`), only that one is compared.
         distinct = (block[:1] if alike(block) else block for block in in_blocks(models).blocks)
         is_equal = all(torch.equal(rows, reference.to(rows.device).expand_as(rows)) for rows in distinct)
+        return self._ranks_have_same_model(reference, is_equal_on_this_rank=is_equal)
+
+    def _ranks_have_same_model(self, reference: torch.Tensor, is_equal_on_this_rank: bool) -> bool:
+        """Return whether the nodes of every rank equal that rank's `reference`, and all references are the same."""
         # The ranks compare hashes of their models, which are much shorter than the models.
-        if is_equal:
+        if is_equal_on_this_rank:
             digest = hashlib.sha256(reference.contiguous().numpy().data).digest()
         else:
-            digest = b"-"
-        digests = p.layout.transport.all_gather(np.frombuffer(digest, np.uint8).copy())
-        return is_equal and all(other.tobytes() == digest for other in digests)
+            digest = b"-"  # equals no hash, so the other ranks answer no as well
+        digests = self._prepared.layout.transport.all_gather(np.frombuffer(digest, np.uint8).copy())
+        return is_equal_on_this_rank and all(other.tobytes() == digest for other in digests)
 
     def _without_private_variables(self, mean: NDArray[Any]) -> NDArray[Any]:
         """Return the mean model without the private variables of the nodes, whose mean has no meaning."""
@@ -168,11 +172,15 @@ class ModelSaver:
             self._write_clients(dict(zip(values, by_node_number.T, strict=True)))
 
     def _should_save_client_scores(self) -> bool:
-        """Return whether the clients can be scored on records of their own, and the scores may be saved."""
+        """Return whether to save the final scores of each client on its own held-out records.
+
+        A privacy guarantee does not cover such scores. A private run therefore only saves them if the scenario already
+        records an `own_test` metric.
+        """
         p = self._prepared
         are_client_scores_recorded = any(name.startswith("own_test") for name in self._observer.names)
         if p.setting.privacy is not None and not are_client_scores_recorded:
-            return False  # The user keeps these metrics out of the results, because the guarantee does not cover them.
+            return False
         return bool(self._observer.client_metrics or p.problem.has_records("validation", own=True))
 
     def _write_clients(self, by_client: dict[str, NDArray[Any]]) -> None:

@@ -72,13 +72,16 @@ def _f1(p: Predictions) -> float:
 
 
 def _has_diverged(p: Predictions) -> bool:
+    """Return whether a loss or an output is nan, or both the outputs and the losses have an infinite value."""
     if p.losses.isnan().any():
         return True
     if p.outputs is None:
         return False
-    # Masked classes have infinite outputs, but a finite loss.
-    is_infinite = not p.outputs.isfinite().all() and not p.losses.isfinite().all()
-    return is_infinite or bool(p.outputs.isnan().any())
+    if p.outputs.isfinite().all():
+        return False
+    # An infinite output alone is no divergence: masked classes have infinite outputs, but a finite loss.
+    has_infinite_loss = not p.losses.isfinite().all()
+    return has_infinite_loss or bool(p.outputs.isnan().any())
 
 
 def _auc(p: Predictions) -> float:
@@ -207,9 +210,9 @@ class Scores:
             self._custom_scores.append(score)
             self._functions[name] = partial(_of_user, name, score)
         self.custom_names = tuple(custom)  # only the names
-        self._needs_outputs = False
-        self._undefined: dict[str, str] = {}
-        self._notes_on_definitions: dict[str, str] = {}
+        self._needs_outputs = False  # whether predictions must keep the model's raw outputs for some score
+        self._undefined: dict[str, str] = {}  # for each metric, a note on the clients for which it is undefined
+        self._notes_on_definitions: dict[str, str] = {}  # for each score, a note on how it averages several labels
 
     @property
     def notes(self) -> list[str]:
@@ -223,8 +226,11 @@ class Scores:
         Only the scores in `deciding` matter: the metrics by which a run stops, keeps its best model, or is tuned. A
         metric such as `test_mine` contains the score `mine`. The guess is the direction of the column `test_NAME`.
         """
-        for name in dict.fromkeys(score["score"] for score in map(score_in, deciding) if score):
-            if name in self.directions and self.directions[name] is None:
+        matches = [score_in(metric) for metric in deciding]
+        score_names = [match["score"] for match in matches if match]
+        for name in dict.fromkeys(score_names):  # without repetitions
+            is_direction_undeclared = name in self.directions and self.directions[name] is None
+            if is_direction_undeclared:
                 best = "highest" if column_of(f"test_{name}").higher_is_better else "lowest"
                 self._notes_on_guesses.append(
                     f"record.scores.{name}: by its name, the {best} value counts as best. Declare this as "
@@ -243,10 +249,16 @@ class Scores:
             return False
         parts = self._parts(name)
         self._check_computable(name, parts)
-        self._needs_outputs |= parts.function not in SCORES_WITHOUT_OUTPUTS
-        if not parts.suffix:
-            return True
-        # A suffix summarises the nodes or selects some, so it needs a value for each node.
+        if parts.function not in SCORES_WITHOUT_OUTPUTS:
+            self._needs_outputs = True
+        return not parts.suffix or self._is_suffix_valid(parts)
+
+    def _is_suffix_valid(self, parts: _ScoreName) -> bool:
+        """Return whether a score may have its suffix, such as `.worst` or the number of a node.
+
+        A suffix summarises the nodes or selects some, so it needs a value for each node. Only scores whose names start
+        with `own_` or `node_` have these.
+        """
         has_value_per_node = parts.scope in ("own_", "node_")
         names_unknown_node = parts.suffix.isdigit() and int(parts.suffix) >= self._problem.n
         return has_value_per_node and not names_unknown_node
@@ -300,7 +312,7 @@ class Scores:
         """
         parts = self._parts(name)
         if parts.scope in ("own_", "node_"):
-            # Each node's model is scored, and the values are summarised.
+            # Each node's model is scored on its own records (`own_`) or on the common ones (`node_`).
             counted = self._counted_nodes(parts.suffix, left_out)
             return self.summary(name, parts.suffix, self.of_nodes(name, x, cache), counted)
         if parts.scope == "pooled_":
@@ -308,6 +320,7 @@ class Scores:
             by_node = self._predictions("own_", parts.split, x, cache)
             predictions = self._pooled_predictions(by_node, self._counted_nodes(parts.suffix, left_out))
         else:
+            # The name has no prefix: the common model is scored on the common records.
             (predictions,) = self._predictions("", parts.split, common, cache)
         value = self._score(parts.function, predictions)
         return None if math.isnan(value) else value
@@ -327,14 +340,14 @@ class Scores:
         Args:
             name: the name of the metric.
             over: the suffix of this name. "spread" gives the standard deviation, "worst" the mean of the worst tenth,
-                and anything else the mean. A number says that `counted` only has that node.
+                and anything else the mean. A number, such as "3", asks for the value of that node alone.
             own: the values `[rows]` of this rank's nodes.
             counted: a mask `[n]` of all nodes.
         """
         values = self._values_of_all_ranks(own, counted)
         ranked = np.sort(values[~np.isnan(values)])
-        # The undefined value of a single node needs no note.
-        n_undefined = 0 if over.isdigit() else len(values) - len(ranked)
+        is_single_node = over.isdigit()  # Its undefined value needs no note.
+        n_undefined = 0 if is_single_node else len(values) - len(ranked)
         self._note_undefined(name, n_undefined=n_undefined, n_clients=len(values))
         if len(ranked) == 0:
             return None
@@ -386,10 +399,12 @@ class Scores:
         return _ScoreName(scope, split, function, suffix)
 
     def _predictions(self, scope: str, split: str, x: Models, cache: Cache) -> list[Predictions]:
-        """Return the predictions on the records `split`, such as "test", and compute them only once for a cache.
+        """Return the predictions on the records `split`, such as "test". They are computed once, and then cached.
 
-        With an empty `scope`, x is the common model, and the list has one item. Otherwise, it has one for each of this
-        rank's nodes. A node predicts its own records if the scope is `own_`, and otherwise the common ones.
+        Args:
+            scope: "" for one prediction of the common model. "own_" for one for each of this rank's nodes, on its own
+                records. "node_" for one for each of these nodes, on the common records.
+            x: the common model if `scope` is empty, and otherwise the models of this rank's nodes.
         """
         if (scope, split) not in cache:
             if scope:
@@ -411,41 +426,55 @@ class Scores:
         with states.viewing(node) if states else nullcontext():
             if PREDICTION not in cache:
                 return self._problem.predictions(x[row], split, owner_of_records, self._needs_outputs)
-            # The algorithm has its own function to predict, which the cache returns for a node's row, or for None.
-            function = cache[PREDICTION](None if node is None else row)
-            return self._problem.predictions_by(function, x[row], split, owner_of_records, self._needs_outputs)
+            # The algorithm predicts in its own way, with one predictor for each node and one for the common model.
+            predictor_of_row = cache[PREDICTION]
+            is_common_model = node is None
+            predictor = predictor_of_row(None if is_common_model else row)
+            return self._problem.predictions_by(predictor, x[row], split, owner_of_records, self._needs_outputs)
 
-    def _score(self, score: str, p: Predictions) -> float:
+    def _score(self, score_name: str, p: Predictions) -> float:
         """Return a score of some predictions: nan without labels, and the worst value if the model has diverged.
 
-        Loss and accuracy are exempt from both rules, and are always computed. The worst value is 0 for scores from 0 to
-        1 (`SCORES_FROM_0_TO_1`). If a record has several labels, `f1` and `auc` also get a note on how they are
-        averaged.
+        Loss and accuracy are exempt from both rules, and are always computed.
         """
-        if score in ("loss", "accuracy"):
-            return self._functions[score](p)
+        if score_name in ("loss", "accuracy"):
+            return self._functions[score_name](p)
         if not (p.labels != IGNORED).any():
             return math.nan
-        if score in ("f1", "auc") and _has_several_labels(p):
-            self._notes_on_definitions[score] = (
-                f"{score} is a mean over the columns of the labels, each of which is a separate question. If they are "
-                "the positions of a sequence, flatten outputs and labels in step"
-            )
+        if score_name in ("f1", "auc") and _has_several_labels(p):
+            self._note_mean_over_labels(score_name)
         if _has_diverged(p):
-            if score in SCORES_FROM_0_TO_1:
-                return 0.0
-            return -math.inf if higher_is_better(f"test_{score}", self.directions) else math.inf
-        return self._functions[score](p)
+            return self._worst_value(score_name)
+        return self._functions[score_name](p)
 
-    def _pooled_predictions(self, own: Sequence[Predictions], counted: NDArray[np.bool_]) -> Predictions:
-        """Return the predictions of all nodes in the mask `counted`."""
-        owners = np.repeat(self._layout.nodes, [len(one.labels) for one in own])
-        # Each field of the predictions, such as the labels, is joined over the nodes.
-        fields: Any = []
-        for of_nodes in zip(*own, strict=True):
-            is_missing = of_nodes[0] is None
-            fields.append(None if is_missing else self._gathered(torch.cat(of_nodes), owners, counted))
-        return Predictions(*fields)
+    def _note_mean_over_labels(self, score_name: str) -> None:
+        """Tell the user how a score is averaged if each record has several labels of yes or no."""
+        self._notes_on_definitions[score_name] = (
+            f"{score_name} is a mean over the columns of the labels, each of which is a separate question. If they are "
+            "the positions of a sequence, flatten outputs and labels in step"
+        )
+
+    def _worst_value(self, score_name: str) -> float:
+        """Return the value that a diverged model gets for this score."""
+        if score_name in SCORES_FROM_0_TO_1:
+            return 0.0
+        return -math.inf if higher_is_better(f"test_{score_name}", self.directions) else math.inf
+
+    def _pooled_predictions(self, local_predictions: Sequence[Predictions], counted: NDArray[np.bool_]) -> Predictions:
+        """Join the predictions of the nodes in the mask `counted`, from all ranks.
+
+        `local_predictions` has one item for each of this rank's nodes.
+        """
+        records_per_node = [len(predictions.labels) for predictions in local_predictions]
+        node_of_record = np.repeat(self._layout.nodes, records_per_node)
+        joined_fields: Any = []
+        # `Predictions` is a tuple, so `zip` gives one field at a time, such as the labels, for all nodes.
+        for field_of_each_node in zip(*local_predictions, strict=True):
+            if field_of_each_node[0] is None:
+                joined_fields.append(None)
+            else:
+                joined_fields.append(self._gathered(torch.cat(field_of_each_node), node_of_record, counted))
+        return Predictions(*joined_fields)
 
     def _gathered(self, rows: torch.Tensor, owners: NDArray[np.int64], counted: NDArray[np.bool_]) -> torch.Tensor:
         """Return the rows of all ranks whose owners are in the mask `counted`, in the order of the node numbers."""
@@ -463,22 +492,29 @@ class Scores:
 
 def _load_custom_score(name: str, entry: Any, base: Path, objects: Mapping[str, Any]) -> CustomScore:
     """Return the score of an entry of `record.scores`. A script's function in `objects` takes precedence."""
-    function = entry["function"] if isinstance(entry, Mapping) else entry
-    function = objects.get(name, function)
-    # `function` is now a callable, or its name, or the placeholder that a saved scenario has for a script's function.
-    if str(function).startswith(OF_SCRIPT):
-        raise InputError(
-            f"record.scores.{name}: it was a function of a script, which the folder does not contain. Run the "
-            "script again, or name such functions as file.py:function"
-        )
-    if isinstance(function, str):
-        function = registry.find("model", function, base)  # Names are resolved like those of models: file.py:function
-    if name in BUILT_IN or not name.isidentifier() or not callable(function):
+    written = entry["function"] if isinstance(entry, Mapping) else entry
+    function = _resolve_score_function(name, objects.get(name, written), base)
+    is_name_usable = name not in BUILT_IN and name.isidentifier()
+    if not is_name_usable or not callable(function):
         raise InputError(
             f"record.scores.{name}: give a function of outputs and labels, under a name of letters and digits "
             f"other than {', '.join(BUILT_IN)}"
         )
     return CustomScore(name, function)
+
+
+def _resolve_score_function(score_name: str, function_or_name: Any, base: Path) -> Any:
+    """Load the function that a text such as `file.py:function` names. Any other value is returned unchanged."""
+    # A saved scenario only has a placeholder for a function that a script has passed as an object.
+    is_placeholder = str(function_or_name).startswith(OF_SCRIPT)
+    if is_placeholder:
+        raise InputError(
+            f"record.scores.{score_name}: it was a function of a script, which the folder does not contain. Run the "
+            "script again, or name such functions as file.py:function"
+        )
+    if isinstance(function_or_name, str):
+        return registry.find("model", function_or_name, base)  # Names are resolved like those of models.
+    return function_or_name
 
 
 def _of_user(name: str, score: CustomScore, p: Predictions) -> float:

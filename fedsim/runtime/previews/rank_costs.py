@@ -22,6 +22,10 @@ MIXED_BYTES_PER_SECOND = 5e9  # bytes of rows that one process can mix or update
 def spread(p: Prepared, ranks: int) -> dict[str, Any]:
     """Return how the nodes and the traffic are split over `ranks` processes, and whether this is faster.
 
+    Returns:
+        For each process: its number of nodes ("rows"), of processes that it sends to ("neighbours"), and its traffic
+        ("sent") in the period "per". "share" is the largest ratio of a process's traffic to its work.
+
     Raises:
         InputError: there are more ranks than nodes.
     """
@@ -108,11 +112,13 @@ def _verdict_for_rounds(share: float, model_bytes: int) -> str:
 
 
 def _verdict_for_events(share: float) -> str:
-    """Return whether several processes speed up an asynchronous run, if this share of events involves two of them."""
-    faster_up_to = FASTER_UP_TO_SHARE / 2  # half the limit that was measured for rounds
+    """Return a sentence on the speed of several processes, if this share of the events involves two of them."""
+    # Asynchronous runs get half the limits that were measured for rounds.
+    faster_up_to = FASTER_UP_TO_SHARE / 2
+    slower_above = SLOWER_ABOVE_SHARE / 2
     if share <= faster_up_to:
         return f"faster if cores are free: {100 * share:.2g} % of a process's events involve another process"
-    if share <= 4 * faster_up_to:
+    if share <= slower_above:
         return (
             f"faster only for large models or slow gradients: {100 * share:.2g} % of a process's events involve others"
         )
@@ -120,7 +126,10 @@ def _verdict_for_events(share: float) -> str:
 
 
 def as_lines(facts: dict[str, Any]) -> list[str]:
-    """Return a table of the nodes, neighbours and traffic of each process, from the result of `spread`."""
+    """Return a table of the nodes, neighbours and traffic of each process, from the result of `spread`.
+
+    `facts["per"]` is the period in which traffic is counted: "mixing" in a run with rounds, or else "unit of time".
+    """
     nodes_per_process = facts["rows"]
     columns = [nodes_per_process, facts["neighbours"], facts["sent"]]
     labels = [str(rank) for rank in range(facts["ranks"])]

@@ -41,9 +41,10 @@ def rehearse(p: Prepared) -> None:
     themselves. A black box may be expensive, so its first evaluation deliberately ends the trial with `_Queried`.
     Divergence ends it too, and is no error in the setup.
     """
-    if _is_too_large(p) or not p.kind.has_models:
+    is_flower_app = not p.kind.has_models
+    if _is_too_large(p) or is_flower_app:
         return
-    p = replace(p, problem=_aborting_at_evaluation(p.problem))
+    p = replace(p, problem=_aborting_if_black_box(p.problem))
     with suppress(Diverged, _Queried):
         if p.kind.in_rounds:
             _try_until_first_active_round(p)
@@ -80,8 +81,11 @@ def _try_first_gradient(p: Prepared) -> None:
     first_node_twice = [0, 0]  # gives a batch of more than one model, whatever the number of nodes is
     x = start_rows(p.scenario, p.problem, p.layout)[first_node_twice]
     nodes = p.layout.nodes[first_node_twice]
-    only_communicates = isinstance(p.algorithm, DynamicsAlgorithm) and not p.algorithm.dynamics(p.setting).node_clocks
-    if not only_communicates:
+    computes_gradients = True
+    if isinstance(p.algorithm, DynamicsAlgorithm):
+        # A node computes gradients when its own clock ticks. A method without such clocks only communicates.
+        computes_gradients = bool(p.algorithm.dynamics(p.setting).node_clocks)
+    if computes_gradients:
         p.problem.gradient(x, nodes)
     elif p.scenario.record.get("metrics") is None:
         p.problem.loss(x, nodes)  # The default metrics include the loss.
@@ -93,10 +97,10 @@ def activity(runner: Runner, layout: Layout) -> int:
     return counts["gradients"] + counts["queries"] + counts["messages"]
 
 
-def _aborting_at_evaluation(problem: Problem) -> Problem:
-    """Return the problem, or a copy of a black box that ends the rehearsal instead of evaluating its function."""
+def _aborting_if_black_box(problem: Problem) -> Problem:
+    """Return a copy of a black box that raises `_Queried` when it is evaluated. Other problems stay the same."""
     if isinstance(problem, Regularised):
-        return Regularised(_aborting_at_evaluation(problem.smooth), problem.term)
+        return Regularised(_aborting_if_black_box(problem.smooth), problem.term)
     if not isinstance(problem, BlackBox):
         return problem
 
@@ -105,8 +109,8 @@ def _aborting_at_evaluation(problem: Problem) -> Problem:
 
     stub: Any = copy(problem)
     stub.answers = end
-    # `answers` only adds retries to `values`, which evaluates the function. A gradient differentiates `values`, and
-    # the rehearsal shall try gradients, so `values` stays if there are any.
+    # Queries through `answers` always abort. `values` must still work if the problem has a gradient, because the
+    # gradient differentiates `values`, and the trial shall test it.
     if not problem.has_gradient:
         stub.values = end
     return stub
