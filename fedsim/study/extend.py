@@ -180,13 +180,18 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     files = RunFolder(copy)
     usable = _usable_checkpoints(run, scenario, files)
     if usable:
-        # Without saved parameters, the step sizes of the new rounds follow from the scenario.
-        files.write_manifest([{**saved, "scenario": scenario.digest(), "parameters": {}} for saved in usable])
+        _assign_checkpoints_to(scenario, usable, files)
     else:
         shutil.rmtree(copy / CHECKPOINT, ignore_errors=True)
         print(f"fedsim: {folder} has no suitable checkpoint, so the run is repeated from its start", file=sys.stderr)
     inherited = {name: run.facts[name] for name in ("topology", "problem", "versions")}
     files.write_pending(scenario, **inherited, started_with=version_of(run.facts) if usable else __version__)
+
+
+def _assign_checkpoints_to(scenario: Scenario, checkpoints: list[dict[str, Any]], files: RunFolder) -> None:
+    """Rewrite a folder's list of checkpoints, so that the run with the new horizon accepts them as its own."""
+    # Without saved parameters, the step sizes of the new rounds follow from the scenario.
+    files.write_manifest([{**saved, "scenario": scenario.digest(), "parameters": {}} for saved in checkpoints])
 
 
 def _usable_checkpoints(short: Result, long: Scenario, files: RunFolder) -> list[dict[str, Any]]:

@@ -153,7 +153,10 @@ def _run_single(study: Study, root: Path, progress: Progress | None, earlier: Ma
 
 
 def _n_usable_threads() -> int:
-    """Return the number of threads for runs outside of a sweep. It is 1 if the cores may be in use."""
+    """Return the number of threads for runs outside of a sweep. It is 1 if the cores may be in use.
+
+    With `FEDSIM_THREADS`, the user has given the cores to torch's own threads, so fedsim adds none.
+    """
     is_child_process = multiprocessing.parent_process() is not None
     is_side_thread = threading.current_thread() is not threading.main_thread()
     is_worker = is_child_process or is_side_thread
