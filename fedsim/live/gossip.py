@@ -169,14 +169,12 @@ class Gossip:
         # `mesh.OFFER` is the kind of a frame, whereas `OFFER` is that of an entry in the log.
         frame = Frame(mesh.OFFER, edge, number, depth, message)
         receiving_side = 1 - self._starting_side[edge]
-        if self._is_on_this_rank(node=self._ends[edge, receiving_side]):
+        receiver = self._ends[edge, receiving_side]
+        is_on_this_rank = self._row_of_node[receiver] >= 0  # The nodes of other ranks have a negative row.
+        if is_on_this_rank:
             self._receive_offer(frame)
         else:
             self._mesh.send(int(self._rank_of_end[edge, receiving_side]), frame)
-
-    def _is_on_this_rank(self, node: int) -> bool:
-        """Return whether this rank simulates a node. The nodes of other ranks have a negative row."""
-        return self._row_of_node[node] >= 0
 
     def _outgoing_buffer(self, row: int, edge: int) -> NDArray:
         """Return the buffer for the messages that a row sends over an edge."""
@@ -214,14 +212,11 @@ class Gossip:
             self._log.add(int(self._nodes[row]), ACCEPT, t, edge, offer.number)
         if is_end_0:
             self.n_exchanges_by_edge[edge] += 1  # Only one end counts the exchange, so that it does not count twice.
-        self._send_answer(Frame(mesh.ANSWER, edge, offer.number, depth, message))
-
-    def _send_answer(self, answer: Frame) -> None:
-        """Deliver an answer to the node that has made the offer, on this rank or on another one."""
-        edge = answer.edge
-        offering_end = self._starting_side[edge]  # 0 or 1
+        # Deliver the answer to the node that has made the offer.
+        answer = Frame(mesh.ANSWER, edge, offer.number, depth, message)
         offering_node = self._ends[edge, offering_end]
-        if self._is_on_this_rank(offering_node):
+        is_on_this_rank = self._row_of_node[offering_node] >= 0  # The nodes of other ranks have a negative row.
+        if is_on_this_rank:
             self._receive_answer(answer)
         else:
             self._mesh.send(int(self._rank_of_end[edge, offering_end]), answer)

@@ -183,7 +183,10 @@ class Mesh:
                 return
 
             # The frame keeps the buffer, so the bytes after the frame move to a new one.
-            self._start_new_inbox(rank, first_bytes=buffer[frame_bytes:n_received])
+            n_left = n_received - frame_bytes
+            next_buffer = np.empty(self._full_frame_bytes, np.uint8)
+            next_buffer[:n_left] = buffer[frame_bytes:n_received]
+            self._inbox[rank] = next_buffer, n_left
 
             is_in_shared_memory = edge in self.slots
             if is_in_shared_memory:
@@ -192,12 +195,6 @@ class Mesh:
                 message = buffer[header_bytes:frame_bytes].view(self._dtype)
             yield Frame(kind, edge, offer_number, depth, message)
             buffer, n_received = self._inbox[rank]  # More bytes may have arrived while the caller handled the frame.
-
-    def _start_new_inbox(self, rank: int, first_bytes: NDArray) -> None:
-        """Give a rank a new receive buffer, which begins with a copy of `first_bytes`."""
-        buffer = np.empty(self._full_frame_bytes, np.uint8)
-        buffer[: len(first_bytes)] = first_bytes
-        self._inbox[rank] = buffer, len(first_bytes)
 
     def _is_header_only(self, kind: bytes, edge: int) -> bool:
         """Whether the connection only carries the header of a message."""
