@@ -123,7 +123,7 @@ def _predicted_seconds(
     message_bytes = np.full(len(source), size)
     # All nodes are ready at time 0, and no link is busy.
     ready_times = zeros.copy()
-    finish_times = wiring.send(links, message_bytes, ready_times, wiring.idle())
+    finish_times = wiring.send(links, message_bytes, ready_times, wiring.initial_free_times())
     return float(finish_times.max())
 
 
