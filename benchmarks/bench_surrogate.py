@@ -18,7 +18,6 @@ import pytest
 import torch
 
 from fedsim.parallel.machine import prepare
-from fedsim.runtime.build import Live
 from fedsim.runtime.build import prepare as prepared
 from fedsim.scenario.load import load_study
 from fedsim.surrogate.history import History
@@ -105,7 +104,7 @@ def _player(dim: int, **algorithm: Any) -> Any:
         "algorithm": {"kind": "fzoos", **algorithm},
         "schedule": {"horizon": 1000},
     }
-    player = prepared(load_study(scenario).runs[0], Live()).runner()
+    player = prepared(load_study(scenario).runs[0]).runner()
     player.start()
     return player
 

@@ -180,3 +180,14 @@ def test_a_plain_run_executes_no_feature(tmp_path):
         finally:
             sys.setprofile(None)
     assert not executed & files
+
+
+def test_the_benchmarks_import_names_that_exist():
+    """No test runs the benchmarks, so a name that leaves fedsim would break them unnoticed."""
+    files = sorted((Path(__file__).parents[1] / "benchmarks").glob("*.py"))
+    statements = [node for file in files for node in ast.walk(ast.parse(file.read_text(encoding="utf-8")))]
+    from_imports = [node for node in statements if isinstance(node, ast.ImportFrom)]
+    of_fedsim = [node for node in from_imports if (node.module or "").partition(".")[0] == "fedsim"]
+    assert of_fedsim
+    for statement in of_fedsim:
+        exec(ast.unparse(statement), {})

@@ -139,13 +139,15 @@ class ExactDiffusion(BoundedStep):
     def _check_plain_mixing_converges(self, setting: Setting) -> None:
         """Raise an error if `lazy: false`, which averages with the mixing matrix itself, could diverge.
 
-        The matrix must be symmetric, with all eigenvalues above -1/3. Unknown eigenvalues count as the worst case, -1.
+        The matrix must be symmetric, with all eigenvalues above -1/3.
         """
         setting.require(f"{self.kind} with lazy: false", "symmetric mixing")
         if setting.mixing_eigenvalues is None:
-            smallest_eigenvalue = -1.0  # the worst case
-        else:
-            smallest_eigenvalue, _ = setting.mixing_eigenvalues
+            raise InputError(
+                "algorithm.lazy: false needs a mixing matrix with all eigenvalues above -1/3, but its "
+                "eigenvalues are not known. Remove lazy"
+            )
+        smallest_eigenvalue, _ = setting.mixing_eigenvalues
         if smallest_eigenvalue <= -1 / 3 + 1e-9:
             raise InputError(
                 "algorithm.lazy: false needs a mixing matrix with all eigenvalues above -1/3, but the "

@@ -398,10 +398,10 @@ def _of_archive(file: str, data: bytes) -> Any:
     is_sparse_matrix = "format" in archive.files or "data" in archive.files
     if is_sparse_matrix:
         return load_npz(io.BytesIO(data))
-    # A file that ends in .npy should be a plain array. An archive with this ending is refused, even with one array.
-    has_wrong_ending = file.lower().endswith(".npy")
-    if len(archive.files) != 1 or has_wrong_ending:
+    if len(archive.files) != 1:
         raise ValueError(f"it holds the arrays {', '.join(archive.files)}; save one")
+    if file.lower().endswith(".npy"):
+        raise ValueError("it is an archive, and no plain array; give it the ending .npz")
     return archive[archive.files[0]]
 
 
