@@ -318,3 +318,24 @@ def test_centralised_training_has_a_timeline_and_the_note_on_a_budget(tmp_path):
     assert timeline(fedsim.run(pooled, folder=tmp_path / "a").folder, out=tmp_path / "timeline.svg")
     stopped = fedsim.run(pooled, stop={"samples": 1}, folder=tmp_path / "b")
     assert any("before its first round" in note for note in stopped.facts["notes"])
+
+
+@pytest.mark.slow
+@needs_mpi
+def test_centralised_training_resumes_in_several_processes():
+    """Every process continues from the saved model, although a checkpoint lists it as that of the first client."""
+    scenario = {
+        "name": "s",
+        "topology": {"kind": "server", "n": 7},
+        "problem": {
+            "kind": "logistic",
+            "l2": 0.1,
+            "data": {"kind": "synthetic_classification", "dim": 3, "samples": 12},
+        },
+        "algorithm": {"kind": "centralised", "local_steps": 2, "optimiser": {"kind": "sgd", "step": 0.05}},
+        "schedule": {"horizon": 6},
+        "record": {"every": 2},
+        "seed": 20,
+    }
+    outcome = check_all(Draft(scenario, []))
+    compare_processes([outcome, outcome], 2)  # The second one is resumed.

@@ -55,6 +55,7 @@ class PooledRounds(Runner):
         """Prepare the rounds of one node that has all records. Every process runs them on its own."""
         single_process_layout = Layout(SINGLE_NODE)
         self._rows = layout.rows
+        self._transport = layout.transport
         self._is_first_rank = layout.rank == 0
         if x0.device.type == "cpu":
             links = None
@@ -126,7 +127,11 @@ class PooledRounds(Runner):
         return self._rounds.save()
 
     def load(self, saved: dict[str, NDArray]) -> None:
-        self._rounds.load(saved)
+        """Continue from a checkpoint. All processes call this.
+
+        The checkpoint lists the single node as the first client, so only process 0 has received its state.
+        """
+        self._rounds.load(self._transport.broadcast_object(saved if self._is_first_rank else None))
 
     def final(self) -> dict[str, NDArray]:
         return self._rounds.final()

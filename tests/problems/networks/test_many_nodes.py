@@ -53,7 +53,7 @@ def test_a_large_node_does_not_pad_all_others():
 def test_lack_of_memory_is_no_failure_of_a_shortcut(monkeypatch):
     """If several rows do not fit, they are computed one by one. If a single one does not, the run reports this."""
 
-    def exhausted(*_):
+    def exhausted(*_, **__):
         raise torch.OutOfMemoryError("CUDA out of memory")
 
     monkeypatch.setattr(RowGradients, "_gradient", exhausted)
