@@ -52,7 +52,7 @@ def mean_slowdowns(
 def count_finished(
     seconds_available, usual_seconds, seed, nodes, n_earlier, n_planned, jitter, probability, straggler_factor
 ):  # pragma: no cover - compiled
-    """Return how many of its `n_planned` gradients each of the `nodes` finishes within `seconds_available`.
+    """Return the number of `n_planned` gradients that each of the `nodes` finishes within `seconds_available`.
 
     A gradient takes `usual_seconds` times a random `slowdown_factor`, which gets the last three arguments. `n_earlier`
     counts each node's earlier gradients. All arrays have one entry for each of the `nodes`.

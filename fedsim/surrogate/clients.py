@@ -15,7 +15,7 @@ from fedsim.surrogate.history import History
 def _counts_before_and_after(
     f: Oracle, counts: NDArray[np.int64], n_new_queries: int, memory: int | None
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return how many old queries each client keeps, and how many it stores after the new queries of this round.
+    """Return the number of old queries that each client keeps, and its total with the new ones of this round.
 
     Participating clients drop their oldest queries, so that they never store more than `memory`.
     """

@@ -623,7 +623,7 @@ class LocalNetwork:
             self._counts.charge(exchanges=2)
 
     def _n_receivers_of_sum(self, takes_part: NDArray[np.bool_]) -> int:
-        """Return how many of this rank's nodes are charged for downloading a sum, given the mask of participants.
+        """Count this rank's nodes that are charged for downloading a sum, given the mask of participants.
 
         Sampled clients that have missed a deadline take no part, but download the result before their next round.
         """

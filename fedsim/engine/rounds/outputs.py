@@ -52,8 +52,7 @@ class Outputs:
         self._streams = streams
         self._has_no_custom_code = comes_with_fedsim(run.problem) and comes_with_fedsim(run.algorithm)
         self._has_state_metrics = type(run.algorithm).state_metrics is not SyncAlgorithm.state_metrics
-        initial_models = run.start
-        self._row_bytes = run.problem.dim * initial_models.element_size()
+        self._row_bytes = run.problem.dim * run.start.element_size()
         # Observing must not add to the run's costs. So each block of nodes gets a second oracle, which is not counted.
         self._oracles = [self._oracle_of(oracle.nodes) for oracle in run.oracles]
 
@@ -239,10 +238,9 @@ class Outputs:
         is_copy_costly = not parts[0].is_cpu or are_large(self._run.layout.rows, self._row_bytes)
         if is_copy_costly:
             return RowBlocks(parts)
-        has_custom_algorithm = not comes_with_fedsim(self._run.algorithm)
-        if has_custom_algorithm:
-            return torch.cat(parts)  # Its next round could change the models, so they are copied.
-        return joined(parts)  # This avoids a copy where possible.
+        if self._has_no_custom_code:
+            return joined(parts)  # This avoids a copy where possible.
+        return torch.cat(parts)  # A custom algorithm's next round could change the models, so they are copied.
 
     def _models_of_coroutine(self, blocks: Sequence[Any], model: Callable[[Any, Any], Any]) -> list[torch.Tensor]:
         """Return the models of each block from an algorithm's method that may communicate.

@@ -131,7 +131,7 @@ class PooledRounds(Runner):
 
         The checkpoint lists the single node as the first client, so only process 0 has received its state.
         """
-        self._rounds.load(self._transport.broadcast_object(saved if self._is_first_rank else None))
+        self._rounds.load(self._transport.broadcast_object(saved))
 
     def final(self) -> dict[str, NDArray]:
         return self._rounds.final()

@@ -369,7 +369,7 @@ def _distance(attack: _Attack, kind: str) -> _Distance:
 def _sampled_distance(
     statistic: NDArray[np.float64], claimed_shifts: NDArray[np.float64], is_present: NDArray[np.bool_]
 ) -> _Distance:
-    """Return how far a planted record shifts the sampled releases, in standard deviations of their noise.
+    """Return the shift of the sampled releases by a planted record, in standard deviations of their noise.
 
     Each array has one entry per planted record. A record that is not present was left out or replaced.
     """

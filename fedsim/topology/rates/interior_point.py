@@ -240,7 +240,9 @@ class _Point:
     def _take_primal_step(self, change: _Direction) -> float:
         """Move the primal variables along a direction while the rates and slacks stay positive. Return the length."""
         length = self._longest_primal_step(change)
-        old_rates, old_threshold, old_multiple = self.arc_rates, self.threshold, self.cap_multiple
+        old_rates = self.arc_rates
+        old_threshold = self.threshold
+        old_multiple = self.cap_multiple
         old_slack = self.resistance_slack
         # The resistances are not linear in the rates. So the step shrinks until their slack keeps 2 % of its old value.
         while True:
