@@ -20,6 +20,11 @@ def repeated(row: torch.Tensor, count: int) -> torch.Tensor:
     return row.as_strided((count, *row.shape[1:]), (0, *row.stride()[1:]))
 
 
+def cloned(rows: torch.Tensor) -> torch.Tensor:
+    """Return a copy of rows. If a single stored row represents all of them, only that row is copied."""
+    return repeated(rows[:1].clone(), len(rows)) if alike(rows) else rows.clone()
+
+
 def alike(rows: torch.Tensor) -> bool:
     """Return whether a single stored row represents all rows, such as the server model that every client holds."""
     return rows.stride(0) == 0

@@ -29,6 +29,7 @@ Block = Coroutine[Any, Any, Any]
 Begin = Callable[..., Block]  # returns the coroutine of a block, given its state or x0, its oracle and its draws
 # The concrete type comes first, because it is the fastest to test.
 COROUTINE_TYPES = CoroutineType, Coroutine, Generator
+SAME_FLOW = "Control flow may depend on the round and on shared values, but not on rows"
 
 
 class Player:
@@ -111,7 +112,7 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player) -> list[Any]:
         if results:
             raise RunError(
                 f"blocks disagree: {len(results)} of {len(blocks)} finished while others still made requests."
-                " Control flow may depend on the round and on shared values, but not on rows"
+                f" {SAME_FLOW}"
             )
         answers = network.answer(requests)
         del requests  # Their values can be freed while the blocks compute.
@@ -124,6 +125,7 @@ def _resume_all(blocks: Sequence[Block], answers: list[Any]) -> tuple[list[Any],
 
     Raises:
         Spent: a budget has ended for all blocks.
+        RunError: it has ended for only some of them.
     """
     requests = []
     results = []
@@ -140,10 +142,11 @@ def _resume_all(blocks: Sequence[Block], answers: list[Any]) -> tuple[list[Any],
             for other in blocks:
                 other.close()
             raise
-    # All blocks share the budget, and should raise `Spent` together. If only some do, they are in neither list.
-    if len(budget_ends) == len(blocks):
-        raise budget_ends[0]
-    return requests, results
+    if not budget_ends:
+        return requests, results
+    if len(budget_ends) < len(blocks):
+        raise RunError(f"blocks disagree: the budget ended for only {len(budget_ends)} of {len(blocks)}. {SAME_FLOW}")
+    raise budget_ends[0]
 
 
 def drive_one(block: Block, network: LocalNetwork | Player) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from copy import copy
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
 
@@ -50,7 +51,8 @@ class Outputs:
         self._run = run
         self._features = features
         self._streams = streams
-        self._has_no_custom_code = comes_with_fedsim(run.problem) and comes_with_fedsim(run.algorithm)
+        self._has_custom_algorithm = not comes_with_fedsim(run.algorithm)
+        self._has_no_custom_code = comes_with_fedsim(run.problem) and not self._has_custom_algorithm
         self._has_state_metrics = type(run.algorithm).state_metrics is not SyncAlgorithm.state_metrics
         self._row_bytes = run.problem.dim * run.start.element_size()
         # Observing must not add to the run's costs. So each block of nodes gets a second oracle, which is not counted.
@@ -192,7 +194,7 @@ class Outputs:
         """
         run = self._run
         if run.algorithm.plays_in_cohorts and are_large(run.layout.rows, self._row_bytes):
-            copies = not comes_with_fedsim(run.algorithm)  # A custom algorithm could change the rows in place.
+            copies = self._has_custom_algorithm  # It could change the rows in place.
             for rows, s in pieces_of_clients(blocks[0], run.layout.rows, self._row_bytes, copies):
                 yield rows, s, self._oracle_of(run.layout.nodes[rows])
             return
@@ -280,7 +282,9 @@ class Outputs:
         The engine stores the rows of a server's clients compactly, and not as tensors. A `View` builds the tensor of a
         field when the field is read.
         """
-        if not self._run.algorithm.plays_in_cohorts:
-            return blocks
-        rows = np.arange(self._run.layout.rows)
-        return [states.View(s, rows) for s in blocks]
+        if self._run.algorithm.plays_in_cohorts:
+            rows = np.arange(self._run.layout.rows)
+            return [states.View(s, rows, copies=self._has_custom_algorithm) for s in blocks]
+        if self._has_custom_algorithm:
+            return [copy(s) for s in blocks]  # An assignment such as `s.x = ...` must not reach the next round.
+        return blocks

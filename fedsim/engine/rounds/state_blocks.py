@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.rows import moved, repeated
+from fedsim.api.rows import cloned, moved
 from fedsim.engine import states
 from fedsim.engine.client_rows import ClientRows, Kept
 from fedsim.engine.row_blocks import RowBlocks, are_large, rows_of_piece
@@ -49,9 +49,9 @@ def pieces_of_clients(state: Any, rows: int, row_bytes: int, copies: bool) -> It
     Args:
         rows: the number of clients.
         row_bytes: the size of a model.
-        copies: whether to copy the rows of the later ranges, because the caller may write to them.
+        copies: whether to copy the rows, because the caller may write to them.
     """
-    yield slice(0, 1), states.View(state, np.arange(1))
+    yield slice(0, 1), states.View(state, np.arange(1), copies)
     yield from _ranges_after_first_client(state, n_clients=rows, row_bytes=row_bytes, copies=copies)
 
 
@@ -65,7 +65,7 @@ def _ranges_after_first_client(state: Any, n_clients: int, row_bytes: int, copie
             name: moved(rows.between(begin, end), client_fields[name].device) for name, rows in stored_rows.items()
         }
         if copies:
-            rows_by_field = {name: _copy_of(value) for name, value in rows_by_field.items()}
+            rows_by_field = {name: cloned(value) for name, value in rows_by_field.items()}
         yield slice(begin, end), replace(state, **rows_by_field)
 
 
@@ -79,7 +79,3 @@ def _borders_after_first_client(fields: Sequence[RowBlocks], n_clients: int, row
     for field in fields:
         borders.update(field.ends[1:])  # `ends` starts with 0, but client 0 is left out.
     return sorted(borders)
-
-
-def _copy_of(rows: torch.Tensor) -> torch.Tensor:
-    return rows.clone() if rows.stride(0) else repeated(rows[:1].clone(), len(rows))

@@ -20,6 +20,8 @@ from fedsim import Mean, Mix, Route, Rows, Serve, Shared, SyncAlgorithm, testing
 from fedsim.algorithms.fedavg import FedAvg
 from fedsim.algorithms.optimisers import SGD
 from fedsim.compression import QSGD, Packed, compressed, compressed_by_server
+from fedsim.engine.bounds import Spent
+from fedsim.engine.rounds.coroutines import drive
 from fedsim.engine.rounds.run import Rounds
 from fedsim.parallel.layout import Layout
 from fedsim.system.debuggers import before_debugging
@@ -118,6 +120,84 @@ def test_a_change_in_place_by_an_observation_is_a_note():
             return s.x.mul_(0.5)
 
     assert last(Shrinking(nothing)).notes[0].startswith("State.x was changed in place by an observation")
+
+
+@dataclass(frozen=True)
+class AssignsInLocalModel(Doing):
+    def local_model(self, s, f):
+        s.x = s.x / 2
+        return s.x
+
+
+@dataclass(frozen=True)
+class AssignsInFinalModel(Doing):
+    async def final_model(self, s, f):
+        s.x = s.x / 2
+        return s.x
+
+
+@dataclass(frozen=True)
+class AssignsInMetrics(Doing):
+    def state_metrics(self, s, f):
+        s.x = s.x / 2
+        return {"size": s.x.norm(dim=1)}
+
+
+@pytest.mark.parametrize("cls", [AssignsInLocalModel, AssignsInFinalModel, AssignsInMetrics])
+def test_an_observation_that_assigns_a_field_does_not_change_the_run(tmp_path, cls):
+    """A run that is observed in every round ends in the state of the same method without that observation."""
+    plain = fedsim.run(algorithm=Doing(nothing), folder=tmp_path / "plain", **PLAIN)
+    observed = fedsim.run(algorithm=cls(nothing), record={"every": 1}, folder=tmp_path / "observed", **PLAIN)
+    assert observed.digest == plain.digest
+
+
+@dataclass(frozen=True)
+class Clients(Doing):
+    """Clients of a server, of whom the first `count` take part."""
+
+    count: int = N
+
+    async def start(self, x0, f, rng):
+        return await super().start(x0 + rng.normal(x0.shape[1]), f, rng)
+
+    async def cohort(self, k, n, rng):
+        return np.arange(self.count)
+
+
+@dataclass(frozen=True)
+class ClientsHalvedInPlace(Clients):
+    def local_model(self, s, f):
+        s.x.mul_(0.5)
+        return s.x
+
+
+@dataclass(frozen=True)
+class ClientsHalved(Clients):
+    def local_model(self, s, f):
+        return s.x * 0.5
+
+
+@pytest.mark.parametrize("count", [2, N])
+def test_an_observation_changes_its_own_copy_of_the_rows_of_clients(tmp_path, count):
+    """Halving the rows in place gives the state and the losses of returning halved rows."""
+    sections = PLAIN | {"topology": {"kind": "server", "n": N}, "record": {"every": 1}}
+    right = fedsim.run(algorithm=ClientsHalved(nothing, count=count), folder=tmp_path / "right", **sections)
+    in_place = fedsim.run(algorithm=ClientsHalvedInPlace(nothing, count=count), folder=tmp_path / "other", **sections)
+    assert in_place.digest == right.digest
+    assert in_place.metrics["loss"].tolist() == right.metrics["loss"].tolist()
+
+
+def test_a_budget_that_ends_for_some_blocks_only_is_an_error():
+    """The other blocks must not continue as if they were all nodes."""
+
+    async def spends():
+        raise Spent("queries", "10")
+
+    async def finishes():
+        return None
+
+    with pytest.raises(fedsim.RunError, match="the budget ended for only 1 of 2"):
+        drive([spends(), finishes()], network=None)
 
 
 def test_a_late_mean_over_a_block_is_a_note_if_the_run_has_several(tmp_path):
