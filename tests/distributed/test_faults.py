@@ -139,7 +139,10 @@ def test_a_rank_that_raises_ends_the_job_by_name(here, kind):
 
 
 @slow
-@pytest.mark.parametrize(("kind", "rank"), [pytest.param("mpi", 0, marks=needs_mpi), ("torch", 0), ("torch", 1)])
+@pytest.mark.parametrize(
+    ("kind", "rank"),
+    [pytest.param("mpi", 0, marks=needs_mpi), ("torch", 0), pytest.param("torch", 1, marks=pytest.mark.long)],
+)
 def test_a_killed_rank_ends_the_job(here, kind, rank):
     """SIGKILL: within seconds the whole job is gone, nothing is half-written, and the result names the rank."""
     process = start(kind, 3, "run", "s.yaml", "schedule.horizon=100000", "--folder", "out", "--json", cwd=here)

@@ -24,7 +24,12 @@ def alone(tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "size"), [pytest.param("mpi", 2, marks=needs_mpi), pytest.param("mpi", 4, marks=needs_mpi), ("torch", 3)]
+    ("kind", "size"),
+    [
+        pytest.param("mpi", 2, marks=[needs_mpi, pytest.mark.long]),
+        pytest.param("mpi", 4, marks=needs_mpi),
+        ("torch", 3),
+    ],
 )
 def test_every_launcher_gives_the_results_of_one_process(alone, tmp_path, kind, size):
     """Each algorithm and problem has the same digest, metrics and ledger for every distribution of the nodes."""
