@@ -73,10 +73,10 @@ def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
         InputError: they give different names to the same number, in any column.
     """
     datasets = [source for part in parts for source in sources(part)]
-    names_by_column = _agreed_names_by_column(datasets)
+    longest_names_by_column = _agreed_names_by_column(datasets)
     for dataset in datasets:
-        if classes := _label_column_and_names(dataset, label):
-            return names_by_column[classes.column]
+        if classes := _label_column_and_names(dataset, label):  # Any Dataset with names shows the label column.
+            return longest_names_by_column[classes.column]
     return ()
 
 

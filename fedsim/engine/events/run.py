@@ -413,12 +413,16 @@ class Events(Runner):
         return self._gradients.samples(rows, self._earlier_gradients(rows))
 
     def _earlier_gradients(self, rows: Ints) -> Ints:
-        """Return the number of earlier gradients of each row, for a sequence of rows in the order of their events."""
-        drawn = np.empty(len(rows), np.int64)
+        """Return, for each of the coming gradient events, the number of gradients that its node has computed before.
+
+        `rows` has the node of each event, in the order of time. A node may occur several times.
+        """
+        n_earlier = np.empty(len(rows), np.int64)
         for row in np.unique(rows):
-            places = np.flatnonzero(rows == row)
-            drawn[places] = self.state.gradients[row] + np.arange(len(places))
-        return drawn
+            events_of_node = np.flatnonzero(rows == row)
+            n_so_far = self.state.gradients[row]
+            n_earlier[events_of_node] = n_so_far + np.arange(len(events_of_node))
+        return n_earlier
 
     def play(self, kind: Ints, a: Ints, b: Ints, time: Reals) -> None:
         """Run a recorded trace, with one entry per event, ordered by time. The clocks continue after it.

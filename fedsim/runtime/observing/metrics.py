@@ -250,14 +250,13 @@ class Observer:
         standard_scores = ["accuracy", "loss"] if has_accuracy else ["loss"]
         main_score = "accuracy" if has_accuracy else "loss"
         custom_scores = self._scores.custom_names
-        return [
-            # The standard scores on test records are metrics of the problem already.
-            *self._score_names("test", custom_scores),
-            *self._score_names("validation", [*standard_scores, *custom_scores]),
-            *(f"test_{test_set}_{main_score}" for test_set in problem.test_sets),
-            # The suffix means the clients that never train.
-            *(f"{name}.unseen" for name in self.client_metrics if problem.unseen_clients),
-        ]
+        # On test records, the problem itself records the standard scores, so only the custom ones are missing.
+        names = [*self._score_names("test", custom_scores)]
+        names += self._score_names("validation", [*standard_scores, *custom_scores])
+        names += [f"test_{test_set}_{main_score}" for test_set in problem.test_sets]
+        if problem.unseen_clients:  # clients that never train
+            names += [f"{name}.unseen" for name in self.client_metrics]
+        return names
 
     def _score_names(self, split: str, scores: Sequence[str]) -> list[str]:
         """Return the metrics for these scores on the "test" or "validation" records, as far as the problem has any.

@@ -340,7 +340,7 @@ class Scores:
         Args:
             name: the name of the metric.
             over: the suffix of this name. "spread" gives the standard deviation, "worst" the mean of the worst tenth,
-                and anything else the mean. A number, such as "3", asks for the value of that node alone.
+                and anything else the mean. For a number, such as "3", `counted` has only that node.
             own: the values `[rows]` of this rank's nodes.
             counted: a mask `[n]` of all nodes.
         """
@@ -450,8 +450,8 @@ class Scores:
     def _note_mean_over_labels(self, score_name: str) -> None:
         """Tell the user how a score is averaged if each record has several labels of yes or no."""
         self._notes_on_definitions[score_name] = (
-            f"{score_name} is a mean over the columns of the labels, each of which is a separate question. If they are "
-            "the positions of a sequence, flatten outputs and labels in step"
+            f"{score_name} is a mean over the columns of the labels, each scored on its own. If they are the "
+            "positions of a sequence, flatten the outputs and the labels in the function `step`"
         )
 
     def _worst_value(self, score_name: str) -> float:
