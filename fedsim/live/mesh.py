@@ -194,7 +194,7 @@ class Mesh:
             else:
                 message = buffer[header_bytes:frame_bytes].view(self._dtype)
             yield Frame(kind, edge, offer_number, depth, message)
-            buffer, n_received = self._inbox[rank]  # More bytes may have arrived while the caller handled the frame.
+            buffer, n_received = self._inbox[rank]  # The remaining bytes may hold another frame.
 
     def _is_header_only(self, kind: bytes, edge: int) -> bool:
         """Whether the connection only carries the header of a message."""

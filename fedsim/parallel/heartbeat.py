@@ -84,7 +84,7 @@ class Watch:
         self._heartbeat_seconds = min(1.0, timeout / 4)
         self._parent = os.getppid()
         self.on_failure: Callable[[str], None] = lambda message: None
-        self.checks_progress = False  # Only during a run does missing progress count as a failure.
+        self.checks_progress = False  # Missing progress is only a failure in a run or a training script.
         self._is_finished = False
         self._lock = threading.Lock()
         # Number of signs of life that were sent while a kernel was compiled.
@@ -238,7 +238,6 @@ class Watch:
     def _record_heartbeat(self, peer: _Peer, heartbeat: _Heartbeat) -> None:
         """Store what a peer's heartbeat reports, and restart the timeouts for the failures that this rules out."""
         now = time.monotonic()
-        # Outside the rounds (`checks_progress`), missing progress is no failure.
         counts_as_progress = heartbeat.progress != peer.progress or not self.checks_progress
         if counts_as_progress:
             # This rules out both failures: the peer is not stuck, and the job is not deadlocked.
@@ -275,7 +274,6 @@ class Watch:
         silent_seconds = time.monotonic() - peer.last_heartbeat_at
         # Measure only up to the last heartbeat, because the peer may have made progress since then.
         seconds_without_progress = peer.last_heartbeat_at - peer.last_progress_at
-        # Only rank 0 checks the progress, and only during the rounds of a run.
         checks_progress = self._transport.rank == 0 and self.checks_progress
         if silent_seconds > self._timeout:
             self._end_job(
@@ -298,8 +296,7 @@ class Watch:
         calls = self._transport.calls
         has_communicated = calls != self._n_communications_seen
         is_active = has_communicated or not self._transport.waiting
-        is_outside_run = not self.checks_progress  # Long waits are normal there.
-        if is_active or is_outside_run:
+        if is_active or not self.checks_progress:
             self._n_communications_seen = calls
             self._last_activity = now
         if now - self._last_activity > self._timeout:
