@@ -325,10 +325,23 @@ def write_facts(file: Path, facts: Mapping[str, Any]) -> None:
 
 
 def _with_own_hash(text: str) -> str:
-    """Append the entry "sha256" to the text of a JSON object. It covers the other entries as a reader parses them."""
-    sha256 = _hash(json.loads(text))
-    unclosed_text = text.removesuffix("\n}")
-    return f'{unclosed_text},\n  "sha256": "{sha256}"\n}}\n'
+    """Append the entry "sha256" to an object from `to_json`. It covers the other entries, written on one line."""
+    sha256 = _hash(_on_one_line(text))
+    return text.removesuffix("\n}") + _ending_with(sha256)
+
+
+def _ending_with(sha256: str) -> str:
+    """Return the last entry and the closing brace of a file with this hash."""
+    return f',\n  "sha256": "{sha256}"\n}}\n'
+
+
+def _on_one_line(text: str) -> str:
+    """Return a text of `to_json` in the layout of `json.dumps`, without the time for parsing a large table.
+
+    JSON escapes the line breaks in strings, so all line breaks and indents belong to the layout.
+    """
+    lines = text.replace(",\n", ", \n").split("\n")
+    return "".join(line.lstrip(" ") for line in lines)
 
 
 def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:
@@ -350,7 +363,7 @@ def _parse_facts(text: str, needed: Sequence[str]) -> dict[str, Any]:
     for name in needed:
         if name not in facts:
             raise ValueError(f"it has no {name}")
-    if stored_hash not in (None, _hash(facts)):
+    if stored_hash is not None and not _has_hash(text, facts, stored_hash):
         raise ValueError("it is not what was written")
     # Non-finite numbers are stored as `NON_FINITE_TEXTS`, such as "inf". `from_json` restores them while it parses,
     # which needs a second pass. Few files contain them, and a search is faster than a check of each value.
@@ -358,8 +371,17 @@ def _parse_facts(text: str, needed: Sequence[str]) -> dict[str, Any]:
     return from_json(json.dumps(facts)) if may_have_non_finite else facts
 
 
-def _hash(plain: Any) -> str:
-    return hashlib.sha256(json.dumps(plain).encode()).hexdigest()
+def _has_hash(text: str, facts: dict[str, Any], sha256: str) -> bool:
+    """Return whether a file has this hash. `text` is the whole file, and `facts` are its other entries."""
+    text_without_hash = text.removesuffix(_ending_with(sha256)) + "\n}"
+    if _hash(_on_one_line(text_without_hash)) == sha256:
+        return True
+    # Another program may have changed only the layout.
+    return _hash(json.dumps(facts)) == sha256
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
 def write_whole(path: Path, text: str) -> None:
