@@ -30,6 +30,8 @@ def levels_of(values: NDArray[Any]) -> tuple[Sequence[Any], NDArray[np.int64]]:
 
     Objects are compared as text. The running time is linear in the number of cells, even with many distinct values.
     """
+    if _are_small_indices(values):
+        return _levels_of_indices(values)
     if values.dtype.kind != "O":
         levels, codes = np.unique(values, return_inverse=True)
         return levels.tolist(), codes.reshape(-1).astype(np.int64)
@@ -41,6 +43,21 @@ def levels_of(values: NDArray[Any]) -> tuple[Sequence[Any], NDArray[np.int64]]:
     code_by_cell = {cell: code_by_level[text] for cell, text in text_by_cell.items()}
     code_by_cell[None] = -1
     return levels, np.fromiter(map(code_by_cell.__getitem__, cells), np.int64, len(cells))
+
+
+def _are_small_indices(values: NDArray[Any]) -> bool:
+    """Return whether all values are integers from 0 and below their count, as numbers of classes or clients are."""
+    if values.dtype.kind not in "iu" or not values.size:
+        return False
+    return int(values.min()) >= 0 and int(values.max()) < values.size
+
+
+def _levels_of_indices(indices: NDArray[Any]) -> tuple[list[int], NDArray[np.int64]]:
+    """Return the result of `levels_of` from a table with an entry for each index, which needs no sorting."""
+    is_level = np.zeros(int(indices.max()) + 1, bool)
+    is_level[indices] = True
+    code_by_index = is_level.cumsum(dtype=np.int64) - 1
+    return np.flatnonzero(is_level).tolist(), code_by_index[indices.reshape(-1)]
 
 
 def categories(key: str, values: NDArray[Any], name: str, remedy: str) -> Levels:
