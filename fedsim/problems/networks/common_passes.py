@@ -5,6 +5,7 @@ The passes are fixed ranges of all records, so that the loss of a node does not 
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -13,10 +14,9 @@ from numpy.typing import NDArray
 
 from fedsim.api.problem import Nodes
 from fedsim.data.record_lists import RecordLists
-from fedsim.problems.held_out import hits_of
+from fedsim.problems.held_out import count_hits
 from fedsim.problems.networks.row_gradients import RowGradients
-from fedsim.problems.networks.steps import Outcome
-from fedsim.problems.networks.tasks import Answers, Task
+from fedsim.problems.networks.tasks import Task
 
 RECORDS_PER_PASS = 1024  # records of a pass
 
@@ -97,8 +97,10 @@ class CommonPasses:
 
     def _count_correct(self, losses: torch.Tensor, outputs: Any, labels: Any) -> None:
         """Add the correct predictions and the labels of one chunk of records to the running totals."""
-        answers = Answers(self._task)
-        answers.add(Outcome(losses.mean(), outputs, labels, len(losses)))
-        n_correct, n_labels = hits_of(answers.predictions())
+        assert self._task.rule is not None
+        outputs, labels = self._task.compared(outputs, labels)
+        classes = self._task.rule(outputs, labels)
+        has_diverged = math.isnan(losses.mean())
+        n_correct, n_labels = count_hits(classes.numpy(force=True), labels.numpy(force=True), has_diverged)
         self._n_correct += n_correct
         self._n_labels += n_labels

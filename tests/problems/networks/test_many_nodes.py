@@ -40,6 +40,12 @@ def test_loss_and_accuracy_of_a_common_model_equal_those_of_torch(monkeypatch):
         assert torch.equal(some, losses[[77, 6]])
 
 
+def test_a_diverged_common_model_is_never_right():
+    """The accuracy is 0 if the losses are nan, although `argmax` still predicts a class."""
+    _, problem = problem_of(np.array([200, *range(1, 6)] * 20))
+    assert problem.metrics()["accuracy"](torch.nan * problem.initial[None]) == 0
+
+
 def test_a_large_node_does_not_pad_all_others():
     """A table of 5,000 nodes with 5,000 places would take 200 MB."""
     problem_of(np.array([2, 2]))
