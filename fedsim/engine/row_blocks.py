@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.rows import alike, empty_rows, joined, repeated, separate
+from fedsim.api.rows import alike, empty_rows, joined, moved, repeated, separate
 from fedsim.engine.sums import finish, intervals, over_ranks, total_of_equal, tree_sum
 
 if TYPE_CHECKING:
@@ -211,6 +211,18 @@ Models = torch.Tensor | RowBlocks
 def in_blocks(models: Models) -> RowBlocks:
     """Return the models as blocks, without a copy."""
     return models if isinstance(models, RowBlocks) else RowBlocks([models])
+
+
+def each_model(models: Models, device_of_shared: str) -> Iterator[torch.Tensor]:
+    """Yield the model of one node after another.
+
+    A model that consecutive nodes share is copied to `device_of_shared`, once for all of them. The others stay where
+    they are, because that device may not have room for a whole block.
+    """
+    for block in in_blocks(models).blocks:
+        rows = moved(block, device_of_shared) if alike(block) else block
+        for row in range(len(rows)):
+            yield rows[row]
 
 
 def as_tensor(models: Models) -> torch.Tensor:

@@ -23,6 +23,7 @@ from fedsim.api.problem import Predictions
 from fedsim.columns import SCORED, column_of, score_in
 from fedsim.components import registry
 from fedsim.data.table import IGNORED
+from fedsim.engine.row_blocks import each_model
 from fedsim.errors import InputError, did_you_mean
 from fedsim.parallel.transport import as_bytes
 from fedsim.problems.held_out import accuracy_of, loss_of
@@ -176,6 +177,7 @@ class Scores:
             optionally as `{function: ..., best: ...}`.
         base: folder of the files in these names.
         objects: the functions of a script, which replace those in `custom`.
+        device: the device on which the problem computes.
 
     Attributes:
         directions: `highest`, `lowest` or None for each custom score.
@@ -191,10 +193,13 @@ class Scores:
         custom: Mapping[str, Any],
         base: Path,
         objects: Mapping[str, Any] | None = None,
+        device: str = "cpu",
     ) -> None:
         """Collect the built-in scores that fit the problem's predictions, and load the user's `custom` ones."""
         self._problem = problem
         self._layout = layout
+        # A custom problem may expect its models on the CPU.
+        self._device_of_shared_models = device if registry.comes_with_fedsim(problem) else "cpu"
         # Each built-in function needs one kind of prediction, such as classes or numbers. Only the loss needs none.
         available_kinds = problem.answer_kinds()
         self._functions = {
@@ -408,29 +413,30 @@ class Scores:
         """
         if (scope, split) not in cache:
             if scope:
-                nodes = enumerate(self._layout.nodes.tolist())
+                nodes = self._layout.nodes.tolist()
+                models = each_model(x, self._device_of_shared_models)
                 cache[scope, split] = [
-                    self._predict(x, split, cache, row=row, node=node, on_own_records=scope == "own_")
-                    for row, node in nodes
+                    self._predict(model, split, cache, row=row, node=nodes[row], on_own_records=scope == "own_")
+                    for row, model in enumerate(models)
                 ]
             else:
-                cache[scope, split] = [self._predict(x, split, cache, row=0, node=None, on_own_records=False)]
+                cache[scope, split] = [self._predict(x[0], split, cache, row=0, node=None, on_own_records=False)]
         return cache[scope, split]
 
     def _predict(
-        self, x: Models, split: str, cache: Cache, row: int, node: int | None, on_own_records: bool
+        self, model: torch.Tensor, split: str, cache: Cache, row: int, node: int | None, on_own_records: bool
     ) -> Predictions:
-        """Return the predictions of the model `x[row]`. It is that of `node`, or the common model if `node` is None."""
+        """Return the predictions of the model of `node`, which has this `row`, or of the common model for None."""
         states = self._problem.node_states
         owner_of_records = node if on_own_records else None
         with states.viewing(node) if states else nullcontext():
             if PREDICTION not in cache:
-                return self._problem.predictions(x[row], split, owner_of_records, self._needs_outputs)
+                return self._problem.predictions(model, split, owner_of_records, self._needs_outputs)
             # The algorithm predicts in its own way, with one predictor for each node and one for the common model.
             predictor_of_row = cache[PREDICTION]
             is_common_model = node is None
             predictor = predictor_of_row(None if is_common_model else row)
-            return self._problem.predictions_by(predictor, x[row], split, owner_of_records, self._needs_outputs)
+            return self._problem.predictions_by(predictor, model, split, owner_of_records, self._needs_outputs)
 
     def _score(self, score_name: str, p: Predictions) -> float:
         """Return a score of some predictions: nan without labels, and the worst value if the model has diverged.
