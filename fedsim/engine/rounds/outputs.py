@@ -125,7 +125,7 @@ class Outputs:
             uses_servers_model = has_server and states.is_shared(x, blocks[0])  # x is a shared field of the state.
             if uses_servers_model:
                 return self._models_of_server(x.detach())  # All other clients use it too.
-            parts.append(x.detach() if x.requires_grad else x)
+            parts.append(self._on_observing_device(x.detach() if x.requires_grad else x))
         return self._with_buffers_and_layers(parts)
 
     def _trained_models(self, blocks: Sequence[Any], compute_models: Model) -> Models:
@@ -144,10 +144,18 @@ class Outputs:
                 return self._models_of_server(x)  # All other nodes use it too.
             lacks_buffers = x.shape[1] == self._run.problem.dim
             if lacks_buffers:
-                parts.append(oracle.whole(x))  # This appends the buffers as fine-tuning has left them.
+                whole_models = oracle.whole(x)  # This appends the buffers as fine-tuning has left them.
             else:
-                parts.append(x.expand(len(stored_rows), -1))
+                whole_models = x.expand(len(stored_rows), -1)
+            parts.append(self._on_observing_device(whole_models))
         return self._as_models(parts)
+
+    def _on_observing_device(self, models: torch.Tensor) -> torch.Tensor:
+        """Return the models of a server's clients on the CPU, and those of other nodes where they are.
+
+        Call it for each range of clients as soon as it is computed, because a device may not have room for all.
+        """
+        return moved(models, "cpu") if self._run.algorithm.plays_in_cohorts else models
 
     def _stored_layers_and_buffers(self) -> RowBlocks:
         """Return a model for each node that is zero, except for the node's personal layers and buffers."""
@@ -217,11 +225,8 @@ class Outputs:
     def _with_buffers_and_layers(self, parts: list[torch.Tensor]) -> Models:
         """Return the models of all nodes, given their parameters by block. Features add buffers and personal layers."""
         if self._lacks_buffers(parts[0]):
-            parameters = joined(parts)
-            # The models of a server's clients are observed on the CPU.
-            whole_models = self._features.complete(
-                parameters.cpu() if self._run.algorithm.plays_in_cohorts else parameters
-            )
+            parameters = self._on_observing_device(joined(parts))
+            whole_models = self._features.complete(parameters)
             parts = list(in_blocks(whole_models).blocks)
         return self._as_models(parts)
 
@@ -231,8 +236,7 @@ class Outputs:
         Custom code could change the models in place. So they are always copied for a custom problem, and for a custom
         algorithm unless that is costly.
         """
-        if self._run.algorithm.plays_in_cohorts:  # The models of a server's clients are always observed on the CPU.
-            parts = [moved(part, "cpu") for part in parts]
+        parts = [self._on_observing_device(part) for part in parts]
         has_custom_problem = not comes_with_fedsim(self._run.problem)
         if has_custom_problem:
             # Its metrics could change the models, so they always get a copy, as one tensor.
