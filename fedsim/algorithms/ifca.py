@@ -80,6 +80,7 @@ class IFCA(Personalised):
     lacks: ClassVar[Mapping[str, str]] = {"safeguard": "its server has several models, and each client uses only one"}
     scalars: ClassVar[int] = 1
     scalars_are: ClassVar[str] = "number of the cluster"
+    _model_field: ClassVar[str | None] = "models"
 
     clusters: Count = 2
     spread: Positive = 0.1

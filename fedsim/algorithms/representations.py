@@ -15,6 +15,7 @@ from fedsim.api.algorithm import Draws, Model, Oracle, Provenance, Setting
 from fedsim.api.problem import Problem
 from fedsim.api.ranges import NonNegativeFloat, Positive
 from fedsim.api.requests import Rows, Shared, Sum
+from fedsim.api.rows import alike
 from fedsim.errors import InputError, did_you_mean, few
 
 FAR = 1e4  # distance from the prototype of a class that no client has sent
@@ -313,9 +314,11 @@ class FedProto(OnFeatures):
         if n_biases != len(centres) or n_weights != centres.numel():
             raise InputError("algorithm.predict: nearest needs a linear head with one output for each class")
 
-        x = client_models.clone()
+        # Clients that have never taken part share one stored row, which needs only one copy.
+        distinct_models = client_models[:1] if alike(client_models) else client_models
+        x = distinct_models.clone()
         x[:, weight_columns], x[:, bias_columns] = _nearest_centre_layer(centres, is_known)
-        return x
+        return x.expand_as(client_models)
 
     def models(self) -> Mapping[str, Model]:
         return {"tuned": lambda s, f: self.tuned(s.own, f)}

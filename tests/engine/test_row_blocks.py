@@ -21,6 +21,7 @@ DATA = {"kind": "synthetic_classification", "samples": 8, "dim": 4, "classes": 3
 NETWORK = {"kind": "module", "hidden": [3], "data": DATA, "partition": {"kind": "iid", "held_out": 0.3}}
 LOCAL = {"participants": 3, "local_steps": 2, "lr": 0.1, "batch": {"size": 2}}
 SERVER = {"topology": {"kind": "server", "n": 21}, "problem": NETWORK}
+OWN_MODELS = {"metrics": ["consensus", "loss", "own_test_loss"]}
 CASES = {
     "ditto": {
         **SERVER,
@@ -28,6 +29,8 @@ CASES = {
         "adversary": {"nodes": [2, 9]},
         "record": {"metrics": ["consensus", "loss", "own_test_loss", "tuned.own_test_loss", "tuned.consensus"]},
     },
+    "ifca": {**SERVER, "algorithm": {"kind": "ifca", "clusters": 3, **LOCAL}, "record": OWN_MODELS},
+    "fedproto": {**SERVER, "algorithm": {"kind": "fedproto", "predict": "nearest", **LOCAL}, "record": OWN_MODELS},
     "scaffold": {**SERVER, "algorithm": {"kind": "scaffold", **LOCAL}},
     "fedrep": {**SERVER, "problem": {**NETWORK, "local": ["2"]}, "algorithm": {"kind": "fedrep", **LOCAL}},
     "fedper": {

@@ -21,7 +21,7 @@ from fedsim.engine.features.order import STANDALONE, Features
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.coroutines import drive
 from fedsim.engine.rounds.state_blocks import pieces_of_clients
-from fedsim.engine.row_blocks import Models, RowBlocks, are_large, in_blocks
+from fedsim.engine.row_blocks import Models, RowBlocks, are_large, deferred, in_blocks
 from fedsim.engine.sums import total
 from fedsim.errors import RunError
 
@@ -82,15 +82,34 @@ class Outputs:
         if name is not None:
             return self._computed_models(blocks, functions_by_name[name])
         field = self._field_to_read_directly(algorithm)
-        if field:  # Large models are read from the state, which saves a copy.
-            return self._models_in_field(getattr(blocks[0], field))
-        return self._computed_models(blocks, algorithm.local_model)
+        if not field:
+            return self._computed_models(blocks, algorithm.local_model)
+        # Large models are read from the state, which saves a copy.
+        stored_models = getattr(blocks[0], field)
+        choose = getattr(algorithm, "chosen", None)
+        if choose is not None:
+            return self._chosen_models(blocks, stored_models[0], choose)
+        return self._models_in_field(stored_models)
 
     def _field_to_read_directly(self, algorithm: SyncAlgorithm) -> str | None:
         """Return the field of the state that holds large models, if a built-in method names one. This saves a copy."""
         if self._has_no_custom_code and are_large(self._run.layout.rows, self._row_bytes):
             return getattr(algorithm, "_model_field", None)
         return None
+
+    def _chosen_models(self, blocks: Sequence[Any], candidates: torch.Tensor, choose: Model) -> Models:
+        """Return the models of clients that each use one of the server's models, such as that of their cluster.
+
+        Only the choices are stored. The models of a range of clients are built when they are read.
+
+        Args:
+            candidates: the server's models, `[models, dim + buffers]`.
+            choose: returns the number of each client's model, `[rows]`.
+        """
+        choices = [choose(state, oracle) for _, state, oracle in self._states_by_range(blocks)]
+        self._undo_changes_of_networks()
+        candidates_on_cpu = candidates.cpu()
+        return deferred(choices, lambda numbers: candidates_on_cpu[numbers], self._row_bytes)
 
     def _computed_models(self, blocks: Sequence[Any], compute: Model) -> Models:
         """Return the models that a function of the algorithm computes from the state. It may communicate, or train."""
@@ -99,11 +118,14 @@ class Outputs:
             return self._with_buffers_and_layers(self._models_of_coroutine(blocks, compute))
         # A plain function may train, and so change buffers. The result already contains them.
         models = self._trained_models(blocks, compute)
-        # Training may have changed Python attributes of the nodes' networks, but observing must not change the run.
+        self._undo_changes_of_networks()
+        return models
+
+    def _undo_changes_of_networks(self) -> None:
+        """Restore the Python attributes of the nodes' networks, because observing must not change the run."""
         node_states = self._run.problem.node_states
         if node_states is not None:
             node_states.undo()
-        return models
 
     def _models_in_field(self, field: ClientRows | torch.Tensor) -> Models:
         """Return the models in a field of the state. A call of `local_model` would copy each one from the device."""
@@ -176,11 +198,11 @@ class Outputs:
         # The counter `draws` determines the next minibatch. Every observation starts it at the same number, which
         # training never reaches.
         oracle.draws = FIRST_OBSERVATION_BATCH
-        oracle.buffers = whole_models[:, problem.dim :].to(device)
+        oracle.buffers = moved(whole_models[:, problem.dim :], device)
         are_clients_of_server = self._run.algorithm.plays_in_cohorts
         if problem.local_dim and are_clients_of_server:
             personal_columns = slice(problem.dim - problem.local_dim, problem.dim)
-            oracle.layers = whole_models[:, personal_columns].to(device)
+            oracle.layers = moved(whole_models[:, personal_columns], device)
         return oracle
 
     def _check_model_shape(self, x: torch.Tensor, whole_models: torch.Tensor) -> None:
