@@ -11,6 +11,7 @@ import sys
 import time
 import traceback
 from pathlib import Path
+from unittest import mock
 
 import far
 import torch
@@ -21,10 +22,18 @@ far.install()
 from device_cases import CASES  # noqa: E402
 
 import fedsim  # noqa: E402
+from fedsim.engine import row_blocks  # noqa: E402
 from fedsim.testing import devices  # noqa: E402
 from fedsim.testing.device_cases import MLP, network  # noqa: E402
 
 PERSONAL = {"fedper": ["2.bias"], "fedrep": ["2.bias"], "ditto": []}  # methods and their personal layers
+# For each method, its options and the number of clients that an observation computes together.
+OBSERVED = {
+    "fedavg": ({}, 12),
+    "fedproto": ({"predict": "nearest"}, 12),
+    "ifca": ({}, 12),
+    "fedavg_ft": ({"tune_steps": 1}, 3),
+}
 
 
 def differences(name, folder):
@@ -73,6 +82,46 @@ def transfers(folder):
     return results
 
 
+def observation(name, folder):
+    """Return the models that an observation of 12 clients uploads and downloads, and its peak of models on the device.
+
+    One client takes part in a round. Ranges of clients have the size in `OBSERVED`.
+    """
+    options, clients_in_range = OBSERVED[name]
+    problem = {**MLP, "hidden": [600], "partition": {"kind": "iid", "held_out": 0.3}}
+    model_size = 6003
+    model_bytes = 8 * model_size
+    counts = []
+    peaks = []
+
+    def measure(*_):
+        counts.append(far.COUNTS.copy())
+        peaks.append(far.Far.memory.peak)
+        far.Far.memory = far.Memory()
+
+    with (
+        mock.patch.multiple(row_blocks, LARGE=0, PIECE_BYTES=clients_in_range * model_bytes),
+        mock.patch.object(far.Far, "memory", far.Memory()),
+    ):
+        fedsim.run(
+            topology={"kind": "server", "n": 12},
+            problem=problem,
+            algorithm={**CASES[name]["algorithm"], "participants": 1, **options},
+            engine={"device": "cuda"},
+            schedule={"horizon": 1},
+            record={"metrics": ["own_test_accuracy"]},
+            folder=folder / f"observation {name}",
+            progress=measure,
+        )
+    last = counts[-1] - counts[-2]
+    copies = {direction: last[direction] / model_size for direction in ("uploaded", "downloaded")}
+    return {**copies, "peak": peaks[-1] / model_bytes}
+
+
+def observations(folder):
+    return {name: observation(name, folder) for name in OBSERVED}
+
+
 def doctor(_folder):
     """Return the problems that `fedsim doctor --gpu` finds if the device computes a wrong tanh."""
     run = far._run
@@ -84,10 +133,13 @@ def doctor(_folder):
         far._run = run
 
 
+SPECIAL_RUNS = {"slow": slow_process, "transfers": transfers, "observations": observations, "doctor": doctor}
+
+
 def main(folder, names):
     results = {}
     for name in names:
-        special = {"slow": slow_process, "transfers": transfers, "doctor": doctor}.get(name)
+        special = SPECIAL_RUNS.get(name)
         results[name] = (special(folder) or "") if special else differences(name, folder)
         if results[name]:
             print(f"=== {name}\n{results[name]}", flush=True)

@@ -12,6 +12,7 @@ It does not imitate Triton, CUDA graphs, streams, limits of memory, or autocast.
 
 import contextlib
 import types
+import weakref
 from collections import Counter
 
 import torch
@@ -25,14 +26,30 @@ PRODUCTS = {"mm", "bmm", "addmm", "mv", "addmv", "baddbmm", "dot"}
 UNREADABLE = 1 << 60
 _libraries = []
 # The host waits for the device in every copy between them, and whenever it reads a value.
-COUNTS = Counter()  # waits, and numbers that were copied to the host
+COUNTS = Counter()  # waits, and numbers that were copied to the host and from it
 READS = {"_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2", "bincount"}
+
+
+class Memory:
+    """Measures the `peak` of the bytes on the device, apart from tensors that are older than this object."""
+
+    def __init__(self):
+        self.peak = 0
+        self._bytes_by_address = {}
+
+    def add(self, storage):
+        address = storage.data_ptr()
+        if address not in self._bytes_by_address:
+            self._bytes_by_address[address] = storage.nbytes()
+            weakref.finalize(storage, self._bytes_by_address.pop, address)
+            self.peak = max(self.peak, sum(self._bytes_by_address.values()))
 
 
 class Far(torch.Tensor):
     """A tensor on `far:0`. Its numbers are in `inner`."""
 
     __torch_function__ = torch._C._disabled_torch_function_impl
+    memory = None  # a `Memory`, while a test measures it
 
     @staticmethod
     def __new__(cls, inner):
@@ -48,6 +65,8 @@ class Far(torch.Tensor):
 
     def __init__(self, inner):
         self.inner = inner
+        if Far.memory is not None:
+            Far.memory.add(inner.untyped_storage())
 
     def untyped_storage(self):
         return self.inner.untyped_storage()
@@ -137,7 +156,8 @@ def _count(name, args, to):
         COUNTS["waits"] += name in READS
         return
     if not stays:
-        COUNTS.update(waits=1, downloaded=source.inner.numel() if isinstance(source, Far) else 0)
+        direction = "downloaded" if isinstance(source, Far) else "uploaded"
+        COUNTS.update({"waits": 1, direction: source.numel()})
 
 
 def _imitate_cudnn():

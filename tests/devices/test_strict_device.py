@@ -77,8 +77,13 @@ def test_the_device_rejects_what_cuda_rejects():
 @pytest.mark.slow
 @needs_far
 def test_models_stay_on_the_device_and_doctor_finds_a_fault(tmp_path):
-    """Of a round and its observation, only mean models reach the host. A wrong operation fails its case."""
-    results = differences(tmp_path, names=("transfers", "doctor", "moe_training"))
+    """Observations copy no shared model for each client, and fine-tune in ranges. A wrong operation fails its case."""
+    results = differences(tmp_path, names=("transfers", "observations", "doctor", "moe_training"))
     assert max(counts["models"] for counts in results["transfers"].values()) < 3
+    observations = results["observations"]  # of 12 clients
+    assert observations["fedavg"]["uploaded"] < 2
+    assert observations["fedproto"]["downloaded"] < 7
+    assert observations["ifca"]["downloaded"] < 7
+    assert observations["fedavg_ft"]["peak"] < 18
     assert [problem.partition(":")[0] for problem in results["doctor"]] == ["frozen"]
     assert results["moe_training"] == ""
