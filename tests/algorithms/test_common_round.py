@@ -516,3 +516,21 @@ def test_fedbuff_compresses_and_aggregates_robustly(tmp_path):
     assert whole["distance"] == pytest.approx(plain["distance"], rel=1e-9)
     assert sparse["bytes"] < plain["bytes"]
     assert defended["distance"] < attacked["distance"] / 10
+
+
+def test_at_most_all_clients_work_at_the_same_time(tmp_path):
+    """A `concurrency` of all clients is the default, and a larger one is an error."""
+
+    def run(concurrency):
+        return fedsim.run(
+            topology={"kind": "server", "n": 3},
+            problem={"kind": "quadratic", "dim": 2},
+            algorithm={"kind": "fedasync", "concurrency": concurrency, "optimiser": {"kind": "sgd", "step": 0.02}},
+            cluster={"compute": {"gradient_seconds": 0.1}, "links": {"upload": 1}},
+            schedule={"horizon": 3},
+            folder=tmp_path / str(concurrency),
+        )
+
+    assert run(3).digest == run(None).digest
+    with pytest.raises(fedsim.InputError, match="concurrency: got 4, but there are only 3 clients"):
+        run(4)

@@ -46,6 +46,12 @@ CASES = {
         "algorithm": {"kind": "fedrep", "personal": 1, "tune_steps": 1, **LOCAL},
         "record": {"metrics": ["consensus", "test_loss", "node_test_loss", "tuned.node_test_loss"]},
     },
+    "clusters with statistics": {
+        "topology": {"kind": "server", "n": 7},
+        "problem": network(lambda: nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3), nn.Dropout(0.3)))(),
+        "algorithm": {"kind": "ifca", "clusters": 3, **LOCAL},
+        "record": {"metrics": ["consensus", "loss", "node_test_loss"]},
+    },
     "ring": {
         "topology": {"kind": "ring", "n": 11},
         "problem": NETWORK,

@@ -85,6 +85,17 @@ def test_records_and_workers_are_sampled_at_the_rate(run):
     assert np.mean(workers) == pytest.approx(0.2, abs=0.04)
 
 
+def test_each_release_of_a_round_has_its_own_sample_of_workers(run):
+    """Two samples at the rate 0.5 agree on half of the workers. A repeated request gets its earlier sample."""
+    _, ask, _ = guarded(run)
+    first, second = Charge("r", rate=0.5), Charge("r", rate=0.5, step=1)
+    samples = np.array(
+        [[ask(Subsample(number, charge, "workers")) for charge in (first, second, first)] for number in range(100)]
+    )
+    assert np.mean(samples[:, 0] == samples[:, 1]) == pytest.approx(0.5, abs=0.08)
+    assert np.array_equal(samples[:, 0], samples[:, 2])
+
+
 def test_every_round_and_step_has_its_own_place():
     """Two releases with one place would have the same noise."""
     places = [(number, step) for number in (0, 1, 2**24 - 1) for step in (0, 1, 255)]

@@ -160,3 +160,21 @@ def test_running_statistics_and_local_layers_are_treated_as_in_a_mean(local, num
     mean, served = last(by_mean), last(by_server)
     assert served.loss == pytest.approx(mean.loss, rel=1e-12)
     assert served.bytes == mean.bytes >= 3 * 4 * 2 * 8 * numbers
+
+
+@dataclass(frozen=True)
+class SteppingWithThree(Stepping):
+    async def cohort(self, k, n, rng):
+        return np.arange(3)
+
+
+def test_a_sampled_client_that_a_mean_leaves_out_is_not_charged(tmp_path):
+    """Of three sampled clients, the two in `rows` send three numbers each, and receive as many."""
+
+    async def step(x, f, rng):
+        return x + await Mean(x, rows=np.array([True, False, True, False]))
+
+    problem = {"kind": "quadratic", "dim": 3}
+    algorithm = SteppingWithThree(step)
+    result = fedsim.run(algorithm=algorithm, topology=SERVER, problem=problem, schedule={"horizon": 1}, folder=tmp_path)
+    assert result.metrics["bytes"].iloc[-1] == (2 + 2) * 3 * 8
