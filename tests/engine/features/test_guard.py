@@ -85,15 +85,19 @@ def test_records_and_workers_are_sampled_at_the_rate(run):
     assert np.mean(workers) == pytest.approx(0.2, abs=0.04)
 
 
-def test_each_release_of_a_round_has_its_own_sample_of_workers(run):
-    """Two samples at the rate 0.5 agree on half of the workers. A repeated request gets its earlier sample."""
+def samples_of_workers(run, rounds):
+    """Return the masks `[rounds, 2, workers]` that a new guard draws for two releases in each of these rounds."""
     _, ask, _ = guarded(run)
-    first, second = Charge("r", rate=0.5), Charge("r", rate=0.5, step=1)
-    samples = np.array(
-        [[ask(Subsample(number, charge, "workers")) for charge in (first, second, first)] for number in range(100)]
-    )
+    charges = Charge("r", rate=0.5), Charge("r", rate=0.5, step=1)
+    return np.array([[ask(Subsample(number, charge, "workers")) for charge in charges] for number in rounds])
+
+
+def test_each_release_of_a_round_has_its_own_sample_of_workers(run):
+    """Two samples at the rate 0.5 agree on half of the workers. They do not depend on the round of a resume."""
+    samples = samples_of_workers(run, range(100))
     assert np.mean(samples[:, 0] == samples[:, 1]) == pytest.approx(0.5, abs=0.08)
-    assert np.array_equal(samples[:, 0], samples[:, 2])
+    for first_round in (97, 98, 99):
+        assert np.array_equal(samples_of_workers(run, range(first_round, 100)), samples[first_round:])
 
 
 def test_every_round_and_step_has_its_own_place():
