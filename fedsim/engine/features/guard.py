@@ -90,7 +90,7 @@ class Guard(Feature):
 
     def _start_bookkeeping(self) -> None:
         """Start the bookkeeping by which releases (noisy results that the algorithm publishes) are checked."""
-        self._last_perturbed_round = -1  # the last round in which workers added noise to their own rows
+        self._last_perturbed_round: int | None = None  # the last round in which workers added noise to their own rows
         self._is_inside_private_sum = False
         self._unprotected_request_names = set[str]()  # the kinds of requests that have sent data without any noise
         # The round and the description (charge) of each release that has privacy budget, but has not been made yet.
@@ -144,7 +144,7 @@ class Guard(Feature):
     def _note_if_unprotected(self, request: Any) -> None:
         """Remember the type of a non-private request, such as `Mix`, if it may send data without any noise."""
         sends_nothing = isinstance(request, Attacked)  # This request only lets an adversary change values.
-        rows_got_noise_this_round = self._last_perturbed_round >= self._run.round
+        rows_got_noise_this_round = self._last_perturbed_round == self._run.round
         # A request from inside a private sum is the guard's own, and the guard adds the noise for that sum.
         if not (self._is_inside_private_sum or sends_nothing or rows_got_noise_this_round):
             self._unprotected_request_names.add(type(request).__name__)

@@ -8,6 +8,7 @@ import torch
 from private_cases import LOGISTIC, played, prepared
 
 from fedsim.api.privacy import Charge, Perturb, Privacy, Release, Spend, Subsample
+from fedsim.api.requests import Mean
 from fedsim.engine.features.guard import Guard
 from fedsim.errors import RunError
 from fedsim.parallel.layout import Layout
@@ -86,18 +87,59 @@ def test_records_and_workers_are_sampled_at_the_rate(run):
 
 
 def samples_of_workers(run, rounds):
-    """Return the masks `[rounds, 2, workers]` that a new guard draws for two releases in each of these rounds."""
+    """Return the masks `[rounds, 3, workers]` that a new guard draws for three releases in each of these rounds."""
     _, ask, _ = guarded(run)
-    charges = Charge("r", rate=0.5), Charge("r", rate=0.5, step=1)
+    charges = [Charge("r", rate=0.5, step=step) for step in range(3)]
     return np.array([[ask(Subsample(number, charge, "workers")) for charge in charges] for number in rounds])
 
 
 def test_each_release_of_a_round_has_its_own_sample_of_workers(run):
     """Two samples at the rate 0.5 agree on half of the workers. They do not depend on the round of a resume."""
     samples = samples_of_workers(run, range(100))
-    assert np.mean(samples[:, 0] == samples[:, 1]) == pytest.approx(0.5, abs=0.08)
+    for one, other in ((0, 1), (0, 2), (1, 2)):
+        assert np.mean(samples[:, one] == samples[:, other]) == pytest.approx(0.5, abs=0.08)
     for first_round in (97, 98, 99):
         assert np.array_equal(samples_of_workers(run, range(first_round, 100)), samples[first_round:])
+
+
+@pytest.mark.parametrize("sampled_step", [0, 1])
+def test_a_rate_without_its_own_sample_gets_a_note(run, monkeypatch, sampled_step):
+    """The sample of another step does not justify the rate of a custom method's release."""
+    monkeypatch.setattr("fedsim.engine.features.guard.comes_with_fedsim", lambda _: False)
+    guard, ask, _ = guarded(run)
+    ask(Subsample(0, Charge("r", rate=RATE, step=sampled_step)))
+    release(ask, Release(0, ZEROS, Charge("r", rate=RATE), RADIUS))
+    has_note = any("no Subsample with its charge" in note for note in guard.notes())
+    assert has_note == (sampled_step != 0)
+
+
+@pytest.mark.parametrize("is_perturbed", [False, True])
+def test_a_message_without_noise_gets_a_note(run, monkeypatch, is_perturbed):
+    """A custom method may send rows that got noise, but no others. This holds before round 0, too."""
+    monkeypatch.setattr("fedsim.engine.features.guard.comes_with_fedsim", lambda _: False)
+    guard, ask, _ = guarded(run, trust="local")
+    rows = release(ask, Perturb(0, ZEROS, Charge("r"), torch.full((5, 1), RADIUS))) if is_perturbed else ZEROS
+    ask(Mean(rows))
+    has_note = any("also sends Mean without noise" in note for note in guard.notes())
+    assert has_note != is_perturbed
+
+
+def test_a_release_cannot_be_repeated_with_the_same_noise(run):
+    """A second reservation does not allow the same round, name and step again."""
+    _, ask, _ = guarded(run)
+    request = Release(0, ZEROS, Charge("r"), RADIUS)
+    release(ask, request)
+    with pytest.raises(RunError, match="is repeated"):
+        release(ask, request)
+
+
+def test_an_untrusted_server_must_not_see_which_workers_were_sampled(run):
+    """If only the sampled workers send, the sample is not secret, and lowers no epsilon."""
+    _, ask, _ = guarded(run, unit="user", trust="local")
+    charge = Charge("r", rate=RATE)
+    is_sampled = ask(Subsample(0, charge, "workers"))
+    with pytest.raises(RunError, match="their sample is not secret"):
+        release(ask, Release(0, ZEROS, charge, RADIUS, rows=is_sampled))
 
 
 def test_every_round_and_step_has_its_own_place():
