@@ -24,7 +24,10 @@ STORED_NUMBERS = "tests/test_golden.py"
 # The source files of each area, and the tests that must notice their faults, in addition to the stored numbers.
 AREAS = {
     "algorithms": (["algorithms/*.py"], ["tests/algorithms"]),
-    "privacy": (["privacy/*.py", "engine/features/guard.py"], ["tests/privacy", "tests/engine/features"]),
+    "privacy": (
+        ["privacy/*.py", "engine/features/guard.py", "engine/features/leaks.py"],
+        ["tests/privacy", "tests/engine/features"],
+    ),
     "counts": (
         ["engine/costs.py", "engine/oracle.py", "engine/network/answers.py", "engine/features/budget.py"],
         [f"tests/engine/{name}" for name in ("features", "network", "rounds", "test_costs.py", "test_oracle.py")],

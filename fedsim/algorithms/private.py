@@ -11,8 +11,7 @@ import torch
 
 from fedsim.api.algorithm import Constant, Setting, SyncAlgorithm
 from fedsim.api.frozen import field_values
-from fedsim.api.privacy import Planned, Privacy, refuse_contradictions
-from fedsim.api.requests import Mean
+from fedsim.api.privacy import MeanOfStarts, Planned, Privacy, refuse_contradictions
 from fedsim.errors import InputError
 from fedsim.privacy.noise_multipliers import multipliers, spent
 
@@ -92,7 +91,7 @@ class PrivateAlgorithm(SyncAlgorithm):
 
     async def begin(self, x0: torch.Tensor) -> torch.Tensor:
         """Return the server's first point `[1, dim]`: the common start, or the mean of the workers' starts."""
-        return x0[:1].clone() if self._common else await Mean(x0)
+        return x0[:1].clone() if self._common else await MeanOfStarts(x0)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the largest weight of one protected record or user, and the noise of each kind of private output."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import Field
 
 from fedsim.api.ranges import Count, Positive
-from fedsim.api.requests import Request
+from fedsim.api.requests import Mean, Request
 from fedsim.errors import InputError
 
 if TYPE_CHECKING:
@@ -138,6 +138,11 @@ class Charge:
     step: int = 0
     rate: float = 1.0
     worker: int | None = None
+
+
+@dataclass(frozen=True, eq=False)
+class MeanOfStarts(Mean):
+    """The mean of the initial models. It needs no noise, because they do not depend on records."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -19,10 +19,11 @@ from numpy.typing import NDArray
 
 from fedsim.api.frozen import field_values
 from fedsim.api.privacy import Charge, Perturb, PrivateRequest, Release, Spend, Subsample
-from fedsim.api.requests import Attacked, Request, Sum
+from fedsim.api.requests import Request, Sum
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.bounds import Spent
 from fedsim.engine.feature import Feature, PassOn, Run
+from fedsim.engine.features.leaks import Leaks
 from fedsim.engine.features.noise import Noise
 from fedsim.errors import RunError
 from fedsim.privacy.ledger import FILE, Entry, Ledger, read
@@ -90,16 +91,13 @@ class Guard(Feature):
 
     def _start_bookkeeping(self) -> None:
         """Start the bookkeeping by which releases (noisy results that the algorithm publishes) are checked."""
-        self._last_perturbed_round: int | None = None  # the last round in which workers added noise to their own rows
+        self._leaks: Leaks | None = None  # only for custom algorithms
         self._is_inside_private_sum = False
-        self._unprotected_request_names = set[str]()  # the kinds of requests that have sent data without any noise
         # The round and the description (charge) of each release that has privacy budget, but has not been made yet.
         self._reserved_charges: set[tuple[int, Charge]] = set()
         # The round, name, step and worker of all releases of this process.
         self._released: set[tuple[int, str, int, int | None]] = set()
         self._sample_requests: list[Subsample] = []  # the latest round's requests for random samples, in order
-        # The names of the releases that declare a sampling rate below 1, but for which no sample was drawn.
-        self._releases_without_sample = set[str]()
 
     def _new_ledger(self, privacy: Privacy) -> Ledger:
         """Return an empty ledger of the privacy costs, which knows each worker's exposure.
@@ -123,13 +121,15 @@ class Guard(Feature):
 
     def join(self, run: Run) -> None:
         self._network: LocalNetwork = run.network
-        self._run = run
+        if self.privacy is not None and not comes_with_fedsim(run.algorithm):
+            self._leaks = Leaks(run)
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Return each block's answer to its private request. Other requests are passed on."""
         first = requests[0]
         if not isinstance(first, PrivateRequest):
-            self._note_if_unprotected(first)
+            if self._leaks and not self._is_inside_private_sum:
+                self._leaks.see_plain_request(requests)
             return pass_on(requests)
         if isinstance(first, Spend):
             self._reserve_budget(first)
@@ -140,14 +140,6 @@ class Guard(Feature):
             return self._perturb(first, requests)
         assert isinstance(first, Release)
         return self._release(first, requests)
-
-    def _note_if_unprotected(self, request: Any) -> None:
-        """Remember the type of a non-private request, such as `Mix`, if it may send data without any noise."""
-        sends_nothing = isinstance(request, Attacked)  # This request only lets an adversary change values.
-        rows_got_noise_this_round = self._last_perturbed_round == self._run.round
-        # A request from inside a private sum is the guard's own, and the guard adds the noise for that sum.
-        if not (self._is_inside_private_sum or sends_nothing or rows_got_noise_this_round):
-            self._unprotected_request_names.add(type(request).__name__)
 
     def _reserve_budget(self, request: Spend) -> None:
         """Write the charges of a round to the ledger before anything is released, unless they exceed the budget."""
@@ -220,8 +212,8 @@ class Guard(Feature):
         sample_requests = [
             earlier for earlier in self._sample_requests if (earlier.round, earlier.charge) == (request.round, charge)
         ]
-        if not sample_requests:
-            self._releases_without_sample.add(charge.name)
+        if self._leaks and not sample_requests:
+            self._leaks.see_missing_sample(charge)
         has_sampled_workers = any(earlier.of == "workers" for earlier in sample_requests)
         server_sees_who_sends = self.privacy.trust == "local"
         if has_sampled_workers and server_sees_who_sends:
@@ -286,6 +278,8 @@ class Guard(Feature):
         """
         self._use_reserved_charge(release)  # The algorithm must have reserved privacy budget for this sum.
         self._check_sampling(release)
+        if self._leaks:
+            self._leaks.see_release(requests)
         messages = [request.v for request in requests]
         trust = None if self.privacy is None else self.privacy.trust
         workers_add_noise = trust in ("secagg", "local")
@@ -359,7 +353,8 @@ class Guard(Feature):
         if self.privacy is None:
             return values
         _require_local_trust(first.charge, self.privacy)
-        self._last_perturbed_round = self._run.round  # Later messages of this round then count as protected.
+        if self._leaks:
+            self._leaks.see_noise(first.charge)
 
         clipping_radii = torch.cat([request.radius for request in requests])
         joint_request = Perturb(first.round, torch.cat(values), first.charge, clipping_radii)
@@ -484,27 +479,8 @@ class Guard(Feature):
         return ledger.rough_epsilon(largest_rounding_factor)
 
     def notes(self) -> Sequence[str]:
-        """Warn of ways in which a custom algorithm may leak more than its epsilon says. Built-in ones are trusted.
-
-        It may send data without noise. Or it may claim to use only a random sample of the data (a rate below 1),
-        without drawing that sample by a `Subsample` request.
-        """
-        if self.privacy is None or comes_with_fedsim(self._run.algorithm):
-            return ()
-        notes = []
-        if self._unprotected_request_names:
-            names = ", ".join(sorted(self._unprotected_request_names))
-            notes.append(
-                f"epsilon only covers Release and Perturb, but the algorithm also sends {names} without noise. If these"
-                " messages depend on records, the run is not differentially private"
-            )
-        # A release is a noisy result. Its charge has its name and sampling rate, and links it to a `Subsample`.
-        notes += [
-            f"the release {name!r} has a rate below 1, but no Subsample with its charge. epsilon is too small unless"
-            " each such release has its own secret Poisson sample"
-            for name in sorted(self._releases_without_sample)
-        ]
-        return notes
+        """Warn of ways in which a custom algorithm may leak more than its epsilon says."""
+        return self._leaks.notes() if self._leaks else ()
 
     def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
         """Open the ledger, the file that lists all noisy results (releases), in the run's folder.
@@ -586,7 +562,15 @@ class Guard(Feature):
             return {}
         seal = np.frombuffer(self.ledger.seal, np.uint8)
         reached = np.array(self.ledger.reached)
-        return {"ledger.entries": np.array(len(self.ledger.entries)), "ledger.reached": reached, "ledger.seal": seal}
+        saved = {"ledger.entries": np.array(len(self.ledger.entries)), "ledger.reached": reached, "ledger.seal": seal}
+        if self._leaks:
+            saved |= self._leaks.save()
+        return saved
+
+    def load(self, saved: Mapping[str, NDArray]) -> None:
+        """Restore the notes. The ledger continues in `open`."""
+        if self._leaks:
+            self._leaks.load(saved)
 
     def close(self) -> None:
         """Close the ledger."""

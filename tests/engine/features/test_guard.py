@@ -8,7 +8,6 @@ import torch
 from private_cases import LOGISTIC, played, prepared
 
 from fedsim.api.privacy import Charge, Perturb, Privacy, Release, Spend, Subsample
-from fedsim.api.requests import Mean
 from fedsim.engine.features.guard import Guard
 from fedsim.errors import RunError
 from fedsim.parallel.layout import Layout
@@ -111,17 +110,6 @@ def test_a_rate_without_its_own_sample_gets_a_note(run, monkeypatch, sampled_ste
     release(ask, Release(0, ZEROS, Charge("r", rate=RATE), RADIUS))
     has_note = any("no Subsample with its charge" in note for note in guard.notes())
     assert has_note == (sampled_step != 0)
-
-
-@pytest.mark.parametrize("is_perturbed", [False, True])
-def test_a_message_without_noise_gets_a_note(run, monkeypatch, is_perturbed):
-    """A custom method may send rows that got noise, but no others. This holds before round 0, too."""
-    monkeypatch.setattr("fedsim.engine.features.guard.comes_with_fedsim", lambda _: False)
-    guard, ask, _ = guarded(run, trust="local")
-    rows = release(ask, Perturb(0, ZEROS, Charge("r"), torch.full((5, 1), RADIUS))) if is_perturbed else ZEROS
-    ask(Mean(rows))
-    has_note = any("also sends Mean without noise" in note for note in guard.notes())
-    assert has_note != is_perturbed
 
 
 def test_a_release_cannot_be_repeated_with_the_same_noise(run):
