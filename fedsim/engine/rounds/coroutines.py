@@ -70,6 +70,9 @@ class Player:
         """Return a tensor that is needed again, for the algorithm. Built-in methods never change one."""
         return tensor
 
+    def watch_replaced(self, states: Sequence[Any]) -> None:
+        """Take note of the states by which the engine has replaced those of the last round."""
+
     def for_round(self, k: int) -> SyncAlgorithm:
         """Return the algorithm that runs round k."""
         return self._run.algorithm.in_round(k)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from copy import copy
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
@@ -75,7 +76,19 @@ class Outputs:
             k: the latest round, whose step sizes apply.
             name: which of the algorithm's named models, if it has any; None: the one that each node uses.
         """
-        algorithm = self._run.algorithm._for_output_models(k)
+        with self._networks_unchanged():
+            return self._models(blocks, self._run.algorithm._for_output_models(k), name)
+
+    @contextmanager
+    def _networks_unchanged(self) -> Iterator[None]:
+        """Restore the Python attributes of the nodes' networks afterwards, which a gradient may change."""
+        yield
+        node_states = self._run.problem.node_states
+        if node_states is not None:
+            node_states.undo()
+
+    def _models(self, blocks: Sequence[Any], algorithm: SyncAlgorithm, name: str | None) -> Models:
+        """Return the models with this name, or for None those that the nodes use."""
         functions_by_name = algorithm.models()
         if not functions_by_name:  # The algorithm has no named models to choose from.
             return self._default_models(blocks, algorithm)
@@ -107,7 +120,6 @@ class Outputs:
             choose: returns the number of each client's model, `[rows]`.
         """
         choices = [choose(state, oracle) for _, state, oracle in self._states_by_range(blocks)]
-        self._undo_changes_of_networks()
         candidates_on_cpu = candidates.cpu()
         return deferred(choices, lambda numbers: candidates_on_cpu[numbers], self._row_bytes)
 
@@ -117,15 +129,7 @@ class Outputs:
             # An `async` function may communicate. It returns parameters, to which the stored buffers are added.
             return self._with_buffers_and_layers(self._models_of_coroutine(blocks, compute))
         # A plain function may train, and so change buffers. The result already contains them.
-        models = self._trained_models(blocks, compute)
-        self._undo_changes_of_networks()
-        return models
-
-    def _undo_changes_of_networks(self) -> None:
-        """Restore the Python attributes of the nodes' networks, because observing must not change the run."""
-        node_states = self._run.problem.node_states
-        if node_states is not None:
-            node_states.undo()
+        return self._trained_models(blocks, compute)
 
     def _models_in_field(self, field: ClientRows | torch.Tensor) -> Models:
         """Return the models in a field of the state. A call of `local_model` would copy each one from the device."""
@@ -287,9 +291,9 @@ class Outputs:
         if not self._has_state_metrics:
             return {}
         algorithm = self._run.algorithm.in_round(k)
-        by_block = [
-            algorithm.state_metrics(s, f) for s, f in zip(self._readable_states(blocks), self._oracles, strict=True)
-        ]
+        pairs = zip(self._readable_states(blocks), self._oracles, strict=True)
+        with self._networks_unchanged():
+            by_block = [algorithm.state_metrics(s, f) for s, f in pairs]
         return {name: self._mean_over_nodes([metrics[name] for metrics in by_block]) for name in by_block[0]}
 
     def _mean_over_nodes(self, by_block: Sequence[torch.Tensor | None]) -> float | None:

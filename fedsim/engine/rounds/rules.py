@@ -125,6 +125,10 @@ class CheckedPlayer(Player):
         self._watch_given(states)
         return states
 
+    def watch_replaced(self, states: Sequence[Any]) -> None:
+        self._watched = []
+        self._watch_given(states)
+
     def _recording_read_fields(self) -> AbstractContextManager[Any]:
         """Return a context that records which shared fields the clients read, if their downloads are checked."""
         return self._download_checker.watching() if self._download_checker else nullcontext()

@@ -431,6 +431,7 @@ class Rounds(Runner):
         """Give the nodes outside the mask `present [n]` their rows of `old_states` back."""
         blocks = zip(self._states, old_states, self._oracles, strict=True)
         self._states = [states.stay(new, old, present[oracle.nodes]) for new, old, oracle in blocks]
+        self.player.watch_replaced(self._states)
 
     def _let_take_part(self, here: NDArray[np.bool_] | None) -> None:
         """Let only some nodes compute and communicate, bool `[n]`; None: all of them."""

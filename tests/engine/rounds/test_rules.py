@@ -151,6 +151,57 @@ def test_an_observation_that_assigns_a_field_does_not_change_the_run(tmp_path, c
     assert observed.digest == plain.digest
 
 
+class WarmingUp(nn.Module):
+    """Scales its inputs by the number of its training steps so far."""
+
+    def __init__(self):
+        super().__init__()
+        self.steps = 0
+
+    def forward(self, inputs):
+        if self.training:
+            self.steps += 1
+        return inputs * (1 + self.steps) / 20
+
+
+@dataclass(frozen=True)
+class TunesInLocalModel(Doing):
+    def local_model(self, s, f):
+        return s.x - 0.1 * f.gradient(s.x)
+
+
+@dataclass(frozen=True)
+class MeasuresGradients(Doing):
+    def state_metrics(self, s, f):
+        return {"slope": f.gradient(s.x).norm(dim=1)}
+
+
+def test_gradients_of_an_observation_do_not_change_the_attributes_of_a_network(tmp_path):
+    """A network that counts its steps ends in the same state, whatever is observed."""
+    sections = PLAIN | {"schedule": {"horizon": 2}, "record": {"every": 1}}
+    digests = set()
+    for cls in (Doing, TunesInLocalModel, MeasuresGradients):
+        problem = network(middle=WarmingUp)
+        result = fedsim.run(sections | {"problem": problem}, algorithm=cls(nothing), folder=tmp_path / cls.__name__)
+        digests.add(result.digest)
+    assert len(digests) == 1
+
+
+def test_a_change_by_an_observation_is_also_noted_if_nodes_are_offline():
+    """The engine then builds new states from the rows of present and of absent nodes."""
+
+    @dataclass(frozen=True)
+    class Shrinking(Doing):
+        tolerates_faults = True
+
+        def local_model(self, s, f):
+            return s.x.mul_(0.5) if s.x.any() else s.x
+
+    cluster = {"offline": 0.3, "compute": {"gradient_seconds": 1}, "links": {"upload": 10}}
+    step = last(Shrinking(nothing), topology={"kind": "ring", "n": 20}, cluster=cluster, schedule={"horizon": 3})
+    assert step.notes[0].startswith("State.x was changed in place by an observation")
+
+
 @dataclass(frozen=True)
 class Clients(Doing):
     """Clients of a server, of whom the first `count` take part."""
