@@ -49,7 +49,7 @@ def broken_bits(p: Prepared) -> str | None:
     with unseen():  # hides the prints, logs and warnings of these trials
         findings = {
             "problem": _finding_in_problem(p.problem),
-            "algorithm": _finding_in_algorithm(_independent_copy(p.algorithm), p.problem),
+            "algorithm": _finding_in_algorithm(_independent_copy(p.algorithm), p.problem, p.device.name),
         }
         findings["algorithm"] = findings["algorithm"] or _finding_in_late_rounds(p)
     for what, finding in findings.items():
@@ -111,17 +111,18 @@ def _gradient_seconds(problem: Problem) -> float:
     return took
 
 
-def _finding_in_algorithm(algorithm: Algorithm, problem: Problem) -> str | None:
+def _finding_in_algorithm(algorithm: Algorithm, problem: Problem, device: str) -> str | None:
     """Return the finding for a custom algorithm, or None. It is tried on the run's problem, too, if that is cheap."""
     if comes_with_fedsim(algorithm):
         return None
     from fedsim.invariants.problems import default_problem
 
-    is_cheap = _is_cheap(problem)
+    # Trials run on the CPU, and would take the run's problem off its device.
+    uses_problem = device == "cpu" and _is_cheap(problem)
     if isinstance(algorithm, EventAlgorithm):
-        return _finding_in_functions(algorithm, problem if is_cheap else default_problem(ROWS))
+        return _finding_in_functions(algorithm, problem if uses_problem else default_problem(ROWS))
     if isinstance(algorithm, SyncAlgorithm):
-        return _finding_in_rounds(algorithm, [problem, default_problem()] if is_cheap else [default_problem()])
+        return _finding_in_rounds(algorithm, [problem, default_problem()] if uses_problem else [default_problem()])
     return None
 
 
