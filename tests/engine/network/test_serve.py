@@ -169,7 +169,7 @@ class SteppingWithThree(Stepping):
 
 
 def test_a_sampled_client_that_a_mean_leaves_out_is_not_charged(tmp_path):
-    """Of three sampled clients, the two in `rows` send three numbers each, and receive as many."""
+    """Of three sampled clients, the two in `rows` each send and receive three numbers."""
 
     async def step(x, f, rng):
         return x + await Mean(x, rows=np.array([True, False, True, False]))
