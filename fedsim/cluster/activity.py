@@ -135,11 +135,9 @@ class Activity:
         for kind, sizes in ((UP, up), (DOWN, down)):
             if sizes is not None:
                 nodes_index = self._store(nodes)
-                empty_index = self._store(NOTHING)  # the count of gradients computed meanwhile: none
+                n_gradients_index = self._store(NOTHING)
                 sizes_index = self._store_compactly(np.where(sizes > 0, sizes, NO_MESSAGE))
-                self._append_step(
-                    _encoded_kind(kind, is_sum=False), who=nodes_index, count=empty_index, size=sizes_index
-                )
+                self._append_step(_encoded_kind(kind, is_sum=False), nodes_index, n_gradients_index, sizes_index)
 
     def sent_up(self, nodes: Ints, sizes: Ints) -> None:
         """Add messages of some nodes to a server."""
@@ -197,9 +195,9 @@ class Activity:
         """Whether the record is long enough to be taken. The answer is the same on all ranks."""
         return len(self._steps) * self._layout.n > MAX_STORED_NUMBERS
 
-    def _append_step(self, kind: int, who: int, count: int, size: int) -> None:
+    def _append_step(self, encoded_kind: int, nodes_index: int, count_index: int, size_index: int) -> None:
         self._record_computations()
-        self._steps.append((kind, who, count, size))
+        self._steps.append((encoded_kind, nodes_index, count_index, size_index))
 
     def _extend_last_messages(self, kind: int, sizes: Ints) -> None:
         """Add `sizes` bytes to the messages of the last step of a kind."""
@@ -220,7 +218,6 @@ class Activity:
         nodes = np.flatnonzero(self._gradients)
         n_gradients = self._gradients[nodes]
         n_samples = self._records[nodes]
-        # A step refers to stored arrays by index. A compact array has one number if all are equal.
         nodes_index = self._store(nodes)
         n_gradients_index = self._store_compactly(n_gradients)
         n_samples_index = self._store_compactly(n_samples)
@@ -248,48 +245,41 @@ class Reader:
         self._arrays_by_rank: list[list[Ints]] = []
 
     def read(self, parts: Sequence[Ints]) -> Iterator[Step]:
-        """Yield the steps of all nodes. `parts` contains the result of `Activity.take` on every rank.
-
-        A rank sends each array of nodes, counts or sizes once, and later only its index. So `_arrays_by_rank` collects
-        all arrays that have arrived.
-        """
+        """Yield the steps of all nodes. `parts` contains the result of `Activity.take` on every rank."""
         # A resumed run may have another number of ranks, which send all their arrays again.
         if len(parts) != len(self._arrays_by_rank):
             self._arrays_by_rank = [[] for _ in parts]
-        steps_by_rank = [self._unpacked(arrays, part) for arrays, part in zip(self._arrays_by_rank, parts, strict=True)]
+        steps_by_rank = [self._read_report(rank, part) for rank, part in enumerate(parts)]
         for step_of_ranks in zip(*steps_by_rank, strict=True):
             yield self._joined(step_of_ranks)
 
     def _joined(self, step_of_ranks: Sequence[list[int]]) -> Step:
-        """Join the parts that all ranks have recorded of one step.
-
-        Each rank gives the kind, and three indices into its own arrays. `NOTHING` is the empty array, for steps without
-        counts or sizes.
-        """
+        """Join the parts that all ranks have recorded of one step."""
         nodes = []
         counts = []
         sizes = []
-        for arrays, (_, who_index, count_index, size_index) in zip(self._arrays_by_rank, step_of_ranks, strict=True):
-            length = len(arrays[who_index])
-            nodes.append(arrays[who_index])
-            # Counts and sizes may be one number for all nodes.
-            counts.append(np.broadcast_to(arrays[count_index], length) if len(arrays[count_index]) else NOTHING)
-            sizes.append(np.broadcast_to(arrays[size_index], length) if len(arrays[size_index]) else NOTHING)
-        code, *_ = step_of_ranks[0]  # All ranks have the same kind.
-        kind, is_sum = _decoded_kind(code)
+        for arrays, (_, nodes_index, count_index, size_index) in zip(self._arrays_by_rank, step_of_ranks, strict=True):
+            n_nodes = len(arrays[nodes_index])
+            nodes.append(arrays[nodes_index])
+            counts.append(_expanded(arrays[count_index], n_nodes))
+            sizes.append(_expanded(arrays[size_index], n_nodes))
+        encoded_kind, *_ = step_of_ranks[0]  # All ranks have the same kind.
+        kind, is_sum = _decoded_kind(encoded_kind)
         return Step(kind, np.concatenate(nodes), np.concatenate(counts), np.concatenate(sizes), is_sum=is_sum)
 
-    @staticmethod
-    def _unpacked(known_arrays: list[Ints], part: Ints) -> list[list[int]]:
-        """Return the steps in one rank's packed report `part`, and append its new arrays to `known_arrays`.
-
-        `part` has a header of three numbers, the flattened steps, the lengths of the new arrays, and their values.
-        """
-        flat_steps_length, n_new_arrays, starts_afresh = part[:3].tolist()
+    def _read_report(self, rank: int, report: Ints) -> list[list[int]]:
+        """Keep the new arrays in a result of `Activity.take`, and return its steps, which refer to arrays by index."""
+        header, body = report[:3], report[3:]
+        flat_steps_length, n_new_arrays, starts_afresh = header.tolist()
+        flat_steps, lengths, values = np.split(body, [flat_steps_length, flat_steps_length + n_new_arrays])
         if starts_afresh:
-            known_arrays.clear()
-        flat_steps, lengths, values = np.split(part[3:], [flat_steps_length, flat_steps_length + n_new_arrays])
+            self._arrays_by_rank[rank].clear()
         if n_new_arrays:
-            known_arrays.extend(np.split(values, np.cumsum(lengths)[:-1]))
+            self._arrays_by_rank[rank].extend(np.split(values, np.cumsum(lengths)[:-1]))
         # A step is its kind, and the indices of three arrays.
         return flat_steps.reshape(-1, 4).tolist()
+
+
+def _expanded(compact: Ints, n_nodes: int) -> Ints:
+    """Return one number for each node, from an array that may have a single number for all. An empty one stays so."""
+    return np.broadcast_to(compact, n_nodes) if len(compact) else NOTHING

@@ -27,12 +27,12 @@ CHURN = purpose("churn")
 
 
 class Spells(NamedTuple):
-    """Availability from a table. Node i leaves or returns at each of `times[first[i]:first[i + 1]]`, in turn.
+    """Availability from a table. Node i returns or leaves at each of `times[offsets[i]:offsets[i + 1]]`, in turn.
 
     The table repeats after `period` seconds.
     """
 
-    first: Ints
+    offsets: Ints
     times: Reals
     period: float
 
@@ -41,23 +41,23 @@ class Presence(NamedTuple):
     """Availability of every node. Query it with non-decreasing times.
 
     Attributes:
-        up: mean duration of availability. If it is infinite, nodes do not leave.
-        down: mean duration of absence.
-        first, times, period: as in `Spells`. Without `times`, the durations are sampled.
-        away: bool `[n]`, nodes that are unavailable.
-        until: float64 `[n]`, time of each node's next change.
-        changes: int64 `[n]`, number of changes of each node so far.
+        mean_stay: mean duration of availability. If it is infinite, nodes do not leave.
+        mean_absence: mean duration of absence.
+        trace_offsets, trace_times, trace_period: the fields of `Spells`. Without times, the durations are sampled.
+        is_away: bool `[n]`, nodes that are unavailable.
+        next_change_at: float64 `[n]`, time at which each node next leaves or returns.
+        n_changes: int64 `[n]`, number of changes of each node so far.
     """
 
     seed: np.uint64
-    up: float
-    down: float
-    first: Ints
-    times: Reals
-    period: float
-    away: NDArray[np.bool_]
-    until: Reals
-    changes: Ints
+    mean_stay: float
+    mean_absence: float
+    trace_offsets: Ints
+    trace_times: Reals
+    trace_period: float
+    is_away: NDArray[np.bool_]
+    next_change_at: Reals
+    n_changes: Ints
 
 
 def presence(churn: Churn | Spells | None, n: int, seed: int, unit: float = 1.0) -> Presence:
@@ -76,29 +76,30 @@ def _always_available(n: int, seed: int) -> Presence:
     """Return the availability of n nodes that never leave."""
     return Presence(
         seed=np.uint64(seed),
-        # The mean durations of availability and of absence.
-        up=math.inf,
-        down=0.0,
-        # An empty table of the times at which nodes leave or return.
-        first=np.zeros(n + 1, np.int64),
-        times=np.zeros(0),
-        period=math.inf,
-        # Whether each node is away, the time of its next change, and its number of changes so far.
-        away=np.zeros(n, np.bool_),
-        until=np.full(n, math.inf),
-        changes=np.zeros(n, np.int64),
+        mean_stay=math.inf,
+        mean_absence=0.0,
+        trace_offsets=np.zeros(n + 1, np.int64),
+        trace_times=np.zeros(0),
+        trace_period=math.inf,
+        is_away=np.zeros(n, np.bool_),
+        next_change_at=np.full(n, math.inf),
+        n_changes=np.zeros(n, np.int64),
     )
 
 
 def _following_table(table: Spells, n: int, seed: int, unit: float) -> Presence:
     """Return the availability of n nodes that come and go at the times in a table. Each is away at first.
 
-    The table is in seconds, and the result in units of `unit` seconds. `until` is the time of each node's next change.
+    The table is in seconds, and the result in units of `unit` seconds.
     """
     times = table.times / unit
-    first_arrivals = times[table.first[:-1]]  # `first` has the index at which each node's times begin.
+    first_arrivals = times[table.offsets[:-1]]
     return _always_available(n, seed)._replace(
-        first=table.first, times=times, period=table.period / unit, away=np.ones(n, np.bool_), until=first_arrivals
+        trace_offsets=table.offsets,
+        trace_times=times,
+        trace_period=table.period / unit,
+        is_away=np.ones(n, np.bool_),
+        next_change_at=first_arrivals,
     )
 
 
@@ -106,11 +107,11 @@ def _leaving_at_random(churn: Churn, n: int, seed: int, unit: float) -> Presence
     """Return the availability of n nodes that stay for `churn.up` seconds on average, and leave for `churn.down`."""
     assert churn.up
     assert churn.down
-    state = _always_available(n, seed)._replace(up=churn.up / unit, down=churn.down / unit)
+    state = _always_available(n, seed)._replace(mean_stay=churn.up / unit, mean_absence=churn.down / unit)
     _sample_first_state(state)
     permanent_nodes = _permanent_nodes(churn, n)
-    state.away[permanent_nodes] = False
-    state.until[permanent_nodes] = math.inf  # the time of their next change
+    state.is_away[permanent_nodes] = False
+    state.next_change_at[permanent_nodes] = math.inf
     return state
 
 
@@ -122,59 +123,56 @@ def _permanent_nodes(churn: Churn, n: int) -> Ints:
 
 
 @njit(cache=True)
-def _sample_first_state(p):  # pragma: no cover - compiled
+def _sample_first_state(state):  # pragma: no cover - compiled
     """Sample which nodes are available at first, and for how long."""
-    for node in range(len(p.away)):
-        p.away[node] = uniform(p.seed, CHURN, node, 0, 1) < p.down / (p.up + p.down)
-        p.until[node] = _draw_time_to_next_change(p, node)
+    for node in range(len(state.is_away)):
+        state.is_away[node] = uniform(state.seed, CHURN, node, 0, 1) < state.mean_absence / (
+            state.mean_stay + state.mean_absence
+        )
+        state.next_change_at[node] = _draw_time_to_next_change(state, node)
 
 
 @lean
-def _draw_time_to_next_change(p, node):  # pragma: no cover - compiled
+def _draw_time_to_next_change(state, node):  # pragma: no cover - compiled
     """Sample how long a node stays available or unavailable."""
-    return -math.log(1.0 - uniform(p.seed, CHURN, node, p.changes[node], 0)) * (p.down if p.away[node] else p.up)
+    mean_duration = state.mean_absence if state.is_away[node] else state.mean_stay
+    return -math.log(1.0 - uniform(state.seed, CHURN, node, state.n_changes[node], 0)) * mean_duration
 
 
 @lean
-def next_available_time(p, node, t):  # pragma: no cover - compiled
-    """Return the first time from t on at which a node is available, and advance its state in `p` to t.
-
-    `p` is a `Presence`: `until` is the time of a node's next change, and `changes` counts its changes so far. With a
-    trace, the node's times are `times[first[node]:first[node + 1]]`.
-    """
-    while p.until[node] <= t:
-        p.changes[node] += 1
-        p.away[node] = not p.away[node]
-        begin = p.first[node]
-        count = p.first[node + 1] - p.first[node]
-        if count > 0:
+def next_available_time(state, node, t):  # pragma: no cover - compiled
+    """Advance a node's `Presence` to the time t, and return the first time from t on at which it is available."""
+    while state.next_change_at[node] <= t:
+        state.n_changes[node] += 1
+        state.is_away[node] = not state.is_away[node]
+        begin = state.trace_offsets[node]
+        trace_length = state.trace_offsets[node + 1] - state.trace_offsets[node]
+        if trace_length > 0:
             # The node follows a trace, which repeats after its end.
-            repetitions = p.changes[node] // count
-            p.until[node] = p.times[begin + p.changes[node] % count] + repetitions * p.period
+            repetitions = state.n_changes[node] // trace_length
+            state.next_change_at[node] = (
+                state.trace_times[begin + state.n_changes[node] % trace_length] + repetitions * state.trace_period
+            )
         else:
-            p.until[node] += _draw_time_to_next_change(p, node)
-    return p.until[node] if p.away[node] else t
+            state.next_change_at[node] += _draw_time_to_next_change(state, node)
+    return state.next_change_at[node] if state.is_away[node] else t
 
 
 @njit(cache=True)
-def next_available_times(p, t):  # pragma: no cover - compiled
-    """Return the first time from t on at which each node is available, `[n]`.
-
-    `p` is the nodes' `Presence`. It is advanced to the time t.
-    """
-    times = np.empty(len(p.away))
+def next_available_times(state, t):  # pragma: no cover - compiled
+    """Advance a `Presence` to the time t, and return the first time from t on at which each node is available."""
+    times = np.empty(len(state.is_away))
     for node in range(len(times)):
-        times[node] = next_available_time(p, node, t)
+        times[node] = next_available_time(state, node, t)
     return times
 
 
 def availability(churn: Churn | Spells | None, n: int) -> Reals:
     """Return the fraction of time for which each node is available, `[n]`."""
     if isinstance(churn, Spells):
-        # `times` alternates between the start and the end of a spell of availability. It repeats after `period`.
-        durations = churn.times[1::2] - churn.times[::2]
-        first_spell_of_node = churn.first[:-1] // 2  # `first` indexes the times, and a spell has two of them.
-        available_seconds = np.add.reduceat(durations, first_spell_of_node)
+        starts, ends = churn.times[::2], churn.times[1::2]
+        first_spell_of_node = churn.offsets[:-1] // 2  # A spell has two times.
+        available_seconds = np.add.reduceat(ends - starts, first_spell_of_node)
         return available_seconds / churn.period
     if churn is None:
         return np.ones(n)

@@ -79,7 +79,7 @@ class Deadline(Feature):
         network = self._run.network
         is_in_time, unfinished_gradients = self._clock.simulate_uploads(network.nodes, lengths(uploads))
         if unfinished_gradients.any():
-            self._break_off(unfinished_gradients)
+            self._cancel_computations(unfinished_gradients)
         is_member_in_time = is_in_time[self._members]
         remaining_clients = self._members[is_member_in_time]
         if len(remaining_clients) < self._run.algorithm.min_clients:
@@ -105,7 +105,7 @@ class Deadline(Feature):
         """Return whether a condition is true on at least one rank. All ranks call this."""
         return bool(self._run.total(np.array([int(condition)]))[0])
 
-    def _break_off(self, unfinished: NDArray[np.int64]) -> None:
+    def _cancel_computations(self, unfinished: NDArray[np.int64]) -> None:
         """Cancel the last `unfinished[i]` computations of each node i, which the deadline has cut off.
 
         A computation is a gradient, or a query of a function value. Its costs are taken back. Cancelled queries are

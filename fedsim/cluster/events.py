@@ -82,11 +82,11 @@ class ClusterEvents(Events):
         self._starter_of_edge = nodes_of_edges[edges, starting_end]
         self._answerer_of_edge = nodes_of_edges[edges, 1 - starting_end]
         self._rank_of_node = layout.owner(layout.topology.position)
-        self._reserve_messages()
+        self._allocate_message_buffers()
         # The state and the coefficients, in the form that compiled code needs.
         self._kernel_arrays = self._kernel_arguments()
 
-    def _reserve_messages(self) -> None:
+    def _allocate_message_buffers(self) -> None:
         """Allocate the buffers for messages under way. `_buffer_row_of_node` maps a node to its row in them, or to -1.
 
         An exchange uses the row of the node that starts it. So this rank needs a row for each of its own nodes, and for
@@ -173,7 +173,7 @@ class ClusterEvents(Events):
         """
         if self._layout.size == 1:
             played = events
-            first_diverged = self._play_moves(self._moves(events))
+            first_diverged = self._play_table(self._event_table(events))
         else:
             pass_of_event = self._assign_passes(events)
             local_events = np.flatnonzero(self._rank_of_node[events.node] == self._layout.rank)
@@ -202,7 +202,7 @@ class ClusterEvents(Events):
         rows = self._row_of_node[played.node]
         self._refuse_divergence(Batch(played.time, rows, rows, played.edge), first_diverged)
 
-    def _moves(self, events: Entries) -> MoveTable:
+    def _event_table(self, events: Entries) -> MoveTable:
         """Return scheduled events as the table that the compiled simulation reads."""
         edge = np.maximum(events.edge, 0)  # An event without an edge has -1, and gets edge 0 as a placeholder.
         # The messages of an exchange lie in the buffer row of the node that starts it.
@@ -211,26 +211,22 @@ class ClusterEvents(Events):
         is_first_end = self._ends[edge, 0] == events.node
         return MoveTable(events.time, events.kind, self._row_of_node[events.node], edge, buffer_row, is_first_end)
 
-    def _play_moves(self, moves: MoveTable) -> int:
-        """Simulate a table of events in order. Return the index of the first with a non-finite value, or -1.
-
-        With a compiled gradient, the kernel `play` does all of it. Otherwise, the kernel `play_on` returns the index at
-        which it has stopped. If it needs gradients there, they are computed in Python, and it resumes at that index.
-        """
+    def _play_table(self, table: MoveTable) -> int:
+        """Simulate a table of events in order. Return the index of the first with a non-finite value, or -1."""
         if self._compiled is not None:
             gradient, data = self._compiled_gradient()
-            return kernel.with_gradient(play, gradient, *self._kernel_arrays, data, self._underway, moves)
+            return kernel.with_gradient(play, gradient, *self._kernel_arrays, data, self._underway, table)
         # Without a compiled gradient, the kernel stops whenever it needs one.
         next_event = 0
-        while next_event < len(moves.time):
-            next_event, is_finite = play_on(*self._kernel_arrays, self._underway, moves, next_event)
+        while next_event < len(table.time):
+            next_event, is_finite = play_on(*self._kernel_arrays, self._underway, table, next_event)
             if not is_finite:
                 return next_event
-            if next_event < len(moves.time):
-                self._take_gradients()
+            if next_event < len(table.time):
+                self._compute_pending_gradients()
         return -1
 
-    def _take_gradients(self) -> None:
+    def _compute_pending_gradients(self) -> None:
         """Compute all pending gradients in one batch, since their nodes work at the same time.
 
         Each node has one row in a buffer. It holds the point of a pending gradient, which the gradient then replaces.
@@ -254,17 +250,17 @@ class ClusterEvents(Events):
         value, or -1.
         """
         messages, pass_of_message = self._messages_between_ranks(events, pass_of_event)
-        event_table = self._moves(events.part(order))
+        event_table = self._event_table(events.part(order))
         sorted_passes = pass_of_event[order]
-        first_bad = -1
-        for number in range(int(pass_of_event.max(initial=0)) + 1):
-            begin, end = np.searchsorted(sorted_passes, [number, number + 1])
+        first_diverged = -1
+        for pass_number in range(int(pass_of_event.max(initial=0)) + 1):
+            begin, end = np.searchsorted(sorted_passes, [pass_number, pass_number + 1])
             table_of_pass = MoveTable(*(column[begin:end] for column in event_table))  # pyright: ignore
-            bad_in_pass = self._play_moves(table_of_pass)
-            if first_bad < 0 and bad_in_pass >= 0:
-                first_bad = begin + bad_in_pass
-            self._trade(messages.part(pass_of_message == number))
-        return int(first_bad)
+            diverged_in_pass = self._play_table(table_of_pass)
+            if first_diverged < 0 and diverged_in_pass >= 0:
+                first_diverged = begin + diverged_in_pass
+            self._exchange_between_ranks(messages.part(pass_of_message == pass_number))
+        return int(first_diverged)
 
     def _messages_between_ranks(self, events: Entries, pass_of_event: Ints) -> tuple[_Messages, Ints]:
         """Return the offers and answers that travel between ranks, and the pass after which each is sent.
@@ -283,7 +279,7 @@ class ClusterEvents(Events):
         messages = _Messages(starting_node, is_answer, sender_rank, receiver_rank)
         return messages.part(crosses_ranks), pass_of_event[sending_events[crosses_ranks]]
 
-    def _trade(self, messages: _Messages) -> None:
+    def _exchange_between_ranks(self, messages: _Messages) -> None:
         """Send and receive this rank's part of some messages. Every rank knows all of them from the schedule."""
         rank = self._layout.rank
         target_ranks = np.unique(messages.receiver[messages.sender == rank]).tolist()
@@ -389,7 +385,7 @@ class ClusterEvents(Events):
     def _resend_offers(self) -> None:
         """Send each node's last offer, the message that starts an exchange, to every rank that may have to answer.
 
-        This function only lists senders and receivers. `_trade` takes the contents from the buffers.
+        This function only lists senders and receivers. The contents come from the buffers.
         """
         # Each edge gives a pair of the node that makes its offers and the rank that answers. Keep the distinct pairs.
         pairs = np.stack([self._starter_of_edge, self._rank_of_node[self._answerer_of_edge]])
@@ -397,7 +393,7 @@ class ClusterEvents(Events):
         sending_ranks = self._rank_of_node[nodes]
         is_answer = np.zeros(len(nodes), np.bool_)
         offers = _Messages(starter=nodes, is_answer=is_answer, sender=sending_ranks, receiver=receiving_ranks)
-        self._trade(offers.part(sending_ranks != receiving_ranks))
+        self._exchange_between_ranks(offers.part(sending_ranks != receiving_ranks))
 
 
 @dataclass(frozen=True, eq=False)

@@ -25,59 +25,51 @@ Mask = NDArray[np.bool_]
 SAMPLED_ROUNDS = 10  # rounds whose weights stand for a sequence that does not repeat
 
 
+FAILURE_DRAW, STATE_DRAW = range(2)  # the two random numbers of an edge or node in a round
+
+
 class Outages:
     """Edges or nodes that fail in each round.
 
     Args:
-        what: the purpose of the random stream.
+        stream_name: the purpose of the random stream.
         count: the number of edges or nodes.
-        given: the fraction that fails, sampled independently in every round, or `Bursts`, a Markov chain with a good
-            and a bad state (Gilbert and Elliott).
+        failure_model: the fraction that fails, sampled independently in every round, or `Bursts`, a Markov chain with
+            a good and a bad state (Gilbert and Elliott).
     """
 
-    def __init__(self, what: str, count: int, given: float | Bursts, seed: int) -> None:
-        """Set up the failures of `count` edges or nodes, drawn from the random stream with the name `what`.
-
-        `given` is the probability of a failure, or a Markov chain with a good and a bad state (`Bursts`).
-        """
-        self._stream_name = what
+    def __init__(self, stream_name: str, count: int, failure_model: float | Bursts, seed: int) -> None:
+        self._stream_name = stream_name
         self._indices = np.arange(count)
-        self._failure_model = given
+        self._failure_model = failure_model
         self._streams = Streams(seed)
         self._round = -1
         self._is_in_bad_state = np.zeros(count, bool)
 
     def at(self, k: int) -> Mask:
-        """Return the edges or nodes that fail in round k, bool `[count]`.
-
-        The failure model is a plain probability, or `Bursts`, with one probability for the `good` state and one for the
-        `bad` state. Each edge or node draws two uniform numbers in a round, and the first decides on its failure.
-        """
+        """Return the edges or nodes that fail in round k, bool `[count]`."""
         if isinstance(self._failure_model, Bursts):
             self._advance_chains(self._failure_model, k)
             probability = np.where(self._is_in_bad_state, self._failure_model.bad, self._failure_model.good)
         else:
             probability = self._failure_model
-        return self._drawn(k)[:, 0] < probability
+        return self._uniform_draws(k)[:, FAILURE_DRAW] < probability
 
     def _advance_chains(self, bursts: Bursts, k: int) -> None:
-        """Bring the good or bad state of each edge or node to round k. For an earlier round, start again.
-
-        `bursts.p` is the probability of a change from good to bad, and `bursts.r` that of a recovery. Each edge or node
-        draws two uniform numbers in a round, and the second decides on its state.
-        """
+        """Bring the good or bad state of each edge or node to round k. For an earlier round, start again."""
+        chance_to_turn_bad, chance_to_recover = bursts.p, bursts.r
         if k < self._round:
             self._round = -1
         while self._round < k:
             self._round += 1
             # The first state is sampled from the stationary distribution of the Markov chain.
             if self._round == 0:
-                chance_of_bad = bursts.p / (bursts.p + bursts.r)
+                chance_of_bad = chance_to_turn_bad / (chance_to_turn_bad + chance_to_recover)
             else:
-                chance_of_bad = np.where(self._is_in_bad_state, 1.0 - bursts.r, bursts.p)
-            self._is_in_bad_state = self._drawn(self._round)[:, 1] < chance_of_bad
+                chance_of_bad = np.where(self._is_in_bad_state, 1.0 - chance_to_recover, chance_to_turn_bad)
+            self._is_in_bad_state = self._uniform_draws(self._round)[:, STATE_DRAW] < chance_of_bad
 
-    def _drawn(self, k: int) -> NDArray[np.float64]:
+    def _uniform_draws(self, k: int) -> NDArray[np.float64]:
         return self._streams.uniform(self._stream_name, self._indices, k, 2)
 
 

@@ -54,12 +54,12 @@ def sites_of(cluster: Cluster, topology: Topology, base: Path, model_bytes: int)
     links = cluster.links or Links()
     section = cluster.network
     if section is None:
-        return _of_edges(links, topology, model_bytes)
+        return _sites_from_edges(links, topology, model_bytes)
     from fedsim.topology.readers.networks import read
 
     _refuse_other_keys(cluster, section, links)
     network = read(section, base, "cluster.network")
-    site_of_node = _placed(section, network, topology)
+    site_of_node = _sites_of_nodes(section, network, topology)
     is_unlimited = links.upload is None and cluster.devices is None
     if is_unlimited and len(np.unique(site_of_node)) < len(site_of_node):
         note = "cluster.network: messages between nodes at one site take no time. Limit them with cluster.links.upload"
@@ -71,33 +71,33 @@ def sites_of(cluster: Cluster, topology: Topology, base: Path, model_bytes: int)
     return Sites(network, site_of_node, model_bytes, sum=section.sum, server=server)
 
 
-def _refuse_other_keys(cluster: Cluster, keys: SiteNetwork, links: Links) -> None:
+def _refuse_other_keys(cluster: Cluster, section: SiteNetwork, links: Links) -> None:
     """Raise an error if other keys of the cluster contradict its network, or the all-reduce on it."""
     if links.edges is not None:
         raise InputError("cluster.network: cluster.links.edges also describes the links. Remove one of them")
-    if keys.sum == "server":
+    if section.sum == "server":
         return
-    of_server = {"network.server": keys.server, "links.server": links.server, "deadline": cluster.deadline}
+    of_server = {"network.server": section.server, "links.server": links.server, "deadline": cluster.deadline}
     for key, value in of_server.items():
         if value is not None:
             raise InputError(
-                f"cluster.{key}: an all-reduce on a {keys.sum} has no server. Remove it, or use sum: server"
+                f"cluster.{key}: an all-reduce on a {section.sum} has no server. Remove it, or use sum: server"
             )
     if cluster.offline or cluster.churn:
         raise InputError(
-            f"cluster.network.sum: an all-reduce on a {keys.sum} needs all nodes in every round. Use sum: server, or"
+            f"cluster.network.sum: an all-reduce on a {section.sum} needs all nodes in every round. Use sum: server, or"
             " remove offline and churn"
         )
 
 
-def _placed(keys: SiteNetwork, network: Network, topology: Topology) -> Ints:
+def _sites_of_nodes(section: SiteNetwork, network: Network, topology: Topology) -> Ints:
     """Return the number of each node's site.
 
     The sites are listed in the scenario, or else in the topology. Without a list, a named node goes to the site of the
     same name, and an unnamed node to the site with its number.
     """
     key = "cluster.network.sites"
-    listed = tuple(str(site) for site in keys.sites or ())
+    listed = tuple(str(site) for site in section.sites or ())
     if listed and topology.sites and listed != topology.sites:
         raise InputError(f"{key}: the topology was designed for other sites. Give topology.network the same sites")
     site_names = listed or topology.sites
@@ -120,7 +120,7 @@ def _placed(keys: SiteNetwork, network: Network, topology: Topology) -> Ints:
     return np.arange(topology.n)
 
 
-def _of_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | None:
+def _sites_from_edges(links: Links, topology: Topology, model_bytes: int) -> Sites | None:
     """Return the network whose links are the edges of the topology, or None if `links.edges` gives no such links.
 
     `links.edges` is None, one speed in Mbit/s for all edges, or "graph" for the speeds in the topology's file.

@@ -24,18 +24,18 @@ class Routes(NamedTuple):
 
     Attributes:
         source, target: int64 `[messages]`, nodes.
-        near, far: float64 `[messages]` s, the latency at the sender, and the remaining latency.
+        sender_latency, further_latency: float64 `[messages]` s, the two parts of the latency.
         path: int64 `[messages, hops]`, indices in `Wiring.speeds`, padded with `NO_LINK`. The first `ACCESS` columns
             are the upload and the download.
-        users, link_offsets: the messages of link i are `users[link_offsets[i] : link_offsets[i + 1]]`.
+        messages_by_link, link_offsets: the messages of link i lie between its offset and the next one.
     """
 
     source: Ints
     target: Ints
-    near: Reals
-    far: Reals
+    sender_latency: Reals
+    further_latency: Reals
     path: Ints
-    users: Ints
+    messages_by_link: Ints
     link_offsets: Ints
 
     @property
@@ -115,21 +115,22 @@ class Wiring:
             path = np.column_stack([path, site_links])
             further_latency = further_latency + site_latency
         path = np.ascontiguousarray(path)
-        # The messages on link i are `users[link_offsets[i] : link_offsets[i + 1]]`.
-        users, link_offsets = users_of(path, len(self.speeds))
+        messages_by_link, link_offsets = users_of(path, len(self.speeds))
         return Routes(
             source=source.astype(np.int64),
             target=target.astype(np.int64),
-            near=sender_latency,
-            far=further_latency,
+            sender_latency=sender_latency,
+            further_latency=further_latency,
             path=path,
-            users=users,
+            messages_by_link=messages_by_link,
             link_offsets=link_offsets,
         )
 
-    def send(self, routes: Routes, sizes: Ints | Reals, now: Reals, free: Reals, is_buffered: bool = False) -> Reals:
+    def send(
+        self, routes: Routes, sizes: Ints | Reals, node_ready_at: Reals, link_free_at: Reals, is_buffered: bool = False
+    ) -> Reals:
         """Send the messages of one step, and return when they arrive; see `fedsim.cluster.transfers.exchange`."""
-        return exchange(*routes, sizes.astype(np.float64), self.speeds, now, free, is_buffered)
+        return exchange(*routes, sizes.astype(np.float64), self.speeds, node_ready_at, link_free_at, is_buffered)
 
     def load(self, routes: Routes, sizes: Ints | Reals) -> Reals:
         """Return the bytes that some messages put on each link."""

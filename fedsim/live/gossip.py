@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 Ints = NDArray[np.int64]
-LOOK = 0.25  # seconds between checks whether the rank's other thread has failed
+CANCEL_POLL_SECONDS = 0.25  # seconds between checks whether the rank's other thread has failed
 SHUTDOWN_POLL_SECONDS = 0.05  # the longest wait for a message once the time is up
 
 
@@ -117,8 +117,7 @@ class Gossip:
             else:
                 next_time = ticks.time[next_tick] if next_tick < len(ticks.time) else until
                 wait_seconds = (min(next_time, until) - t) * unit
-            # Wake up at least every `LOOK` seconds to check `is_cancelled`.
-            for rank, frame in self._mesh.arrived(min(wait_seconds, LOOK)):
+            for rank, frame in self._mesh.arrived(min(wait_seconds, CANCEL_POLL_SECONDS)):
                 if frame.kind == mesh.QUIET:
                     quiet_peers.add(rank)
                 elif frame.kind == mesh.OFFER:
@@ -166,24 +165,24 @@ class Gossip:
             depth = self._moves.write_message(row, t, message)
             self._log.add(int(self._nodes[row]), OFFER, t, edge, number)
 
-        # `mesh.OFFER` is the kind of a frame, whereas `OFFER` is that of an entry in the log.
-        frame = Frame(mesh.OFFER, edge, number, depth, message)
+        offer = Frame(mesh.OFFER, edge, number, depth, message)
         receiving_side = 1 - self._starting_side[edge]
-        receiver = self._ends[edge, receiving_side]
-        is_on_this_rank = self._row_of_node[receiver] >= 0  # The nodes of other ranks have a negative row.
-        if is_on_this_rank:
-            self._receive_offer(frame)
+        if self._is_on_this_rank(edge, receiving_side):
+            self._receive_offer(offer)
         else:
-            self._mesh.send(int(self._rank_of_end[edge, receiving_side]), frame)
+            self._mesh.send(int(self._rank_of_end[edge, receiving_side]), offer)
+
+    def _is_on_this_rank(self, edge: int, side: int) -> bool:
+        """Return whether this rank has the node at one side of an edge, 0 or 1."""
+        return bool(self._row_of_node[self._ends[edge, side]] >= 0)
 
     def _outgoing_buffer(self, row: int, edge: int) -> NDArray:
         """Return the buffer for the messages that a row sends over an edge."""
         slot = self._mesh.slots.get(edge)
-        return self._moves.message(row) if slot is None else slot[0]
+        return self._moves.message(row) if slot is None else slot.outgoing
 
     def _receive_offer(self, frame: Frame) -> None:
         """Accept an offer that has arrived, or queue it while its receiver waits for an answer."""
-        # Of the edge's ends 0 and 1, the receiver is the one that does not start the exchanges.
         receiving_side = 1 - self._starting_side[frame.edge]
         receiver = self._ends[frame.edge, receiving_side]
         row = int(self._row_of_node[receiver])
@@ -195,50 +194,39 @@ class Gossip:
     def _accept(self, row: int, offer: Frame) -> None:
         """Complete the exchange at the node that has received an offer, and send its message as the answer."""
         edge = offer.edge
-        offering_end = self._starting_side[edge]  # 0 or 1
-        own_end = 1 - offering_end
-        is_end_0 = bool(own_end == 0)
-        received = offer.m
+        offering_side = self._starting_side[edge]
         with self._lock:
             t = self._now()
             message = self._outgoing_buffer(row, edge)
-            # Write this node's message into the buffer. Its depth is the longest chain of exchanges that led to it.
             depth = self._moves.write_message(row, t, message)
-            # Update the node with both messages.
-            is_finite = self._moves.finish_exchange(
-                row, t, edge, first=is_end_0, own=message, theirs=received, depth=offer.depth
-            )
-            self.is_finite &= is_finite
+            self._finish_exchange(row, t, own_side=1 - offering_side, sent=message, received=offer)
             self._log.add(int(self._nodes[row]), ACCEPT, t, edge, offer.number)
-        if is_end_0:
-            self.n_exchanges_by_edge[edge] += 1  # Only one end counts the exchange, so that it does not count twice.
-        # Deliver the answer to the node that has made the offer.
         answer = Frame(mesh.ANSWER, edge, offer.number, depth, message)
-        offering_node = self._ends[edge, offering_end]
-        is_on_this_rank = self._row_of_node[offering_node] >= 0  # The nodes of other ranks have a negative row.
-        if is_on_this_rank:
+        if self._is_on_this_rank(edge, offering_side):
             self._receive_answer(answer)
         else:
-            self._mesh.send(int(self._rank_of_end[edge, offering_end]), answer)
+            self._mesh.send(int(self._rank_of_end[edge, offering_side]), answer)
+
+    def _finish_exchange(self, row: int, t: float, own_side: int, sent: NDArray, received: Frame) -> None:
+        """Update a row with both messages of an exchange, and count the exchange. The caller holds the lock."""
+        is_first_end = bool(own_side == 0)
+        is_finite = self._moves.finish_exchange(
+            row, t, received.edge, first=is_first_end, own=sent, theirs=received.m, depth=received.depth
+        )
+        self.is_finite &= is_finite
+        # Only one end counts the exchange, so that it does not count twice.
+        if is_first_end:
+            self.n_exchanges_by_edge[received.edge] += 1
 
     def _receive_answer(self, answer: Frame) -> None:
         """Complete an exchange that a node has offered, and let the node catch up with what was queued meanwhile."""
         edge = answer.edge
-        own_end = self._starting_side[edge]  # 0 or 1: the end of the edge that makes the offers
-        is_end_0 = bool(own_end == 0)
-        row = int(self._row_of_node[self._ends[edge, own_end]])
-        received = answer.m
+        own_side = self._starting_side[edge]
+        row = int(self._row_of_node[self._ends[edge, own_side]])
         with self._lock:
             t = self._now()
-            offered = self._outgoing_buffer(row, edge)
-            # Update the node with both messages. A depth is the longest chain of exchanges that led to a message.
-            is_finite = self._moves.finish_exchange(
-                row, t, edge, first=is_end_0, own=offered, theirs=received, depth=answer.depth
-            )
-            self.is_finite &= is_finite
+            self._finish_exchange(row, t, own_side, sent=self._outgoing_buffer(row, edge), received=answer)
             self._log.add(int(self._nodes[row]), ANSWER, t, edge, answer.number)
-        if is_end_0:
-            self.n_exchanges_by_edge[edge] += 1  # Only one end counts the exchange, so that it does not count twice.
 
         # First answer the offers of other nodes, then make the node's own next offer. An answer within this rank is
         # handled at once and may set off further exchanges, so `_awaits_answer` is checked again each time.

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from fedsim.errors import RunError
 from fedsim.live.shared import Slots, share
-from fedsim.parallel.sockets import meet, near
+from fedsim.parallel.sockets import is_within_host, meet
 from fedsim.parallel.transport import Transport
 
 # Kind, edge, number of the offer, and depth. The padding aligns the numbers that follow.
@@ -50,7 +50,7 @@ def _selector_for(connections: Iterable[socket.socket]) -> selectors.BaseSelecto
 
 def _configure(connection: socket.socket) -> None:
     """Make a connection non-blocking. Within a host, limit its buffers so that they fit into a cache."""
-    if near(connection):
+    if is_within_host(connection):
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER)
     connection.setblocking(False)
@@ -78,7 +78,7 @@ class Mesh:
         self._selector = _selector_for(self._connections.values())
         # For each rank, a buffer for one frame, and the number of bytes that it holds.
         self._inbox = {rank: (np.empty(self._full_frame_bytes, np.uint8), 0) for rank in self._connections}
-        self._ready: deque[tuple[int, Frame]] = deque()
+        self._arrived_frames: deque[tuple[int, Frame]] = deque()
         for rank, connection in self._connections.items():
             _configure(connection)
             self._selector.register(connection, selectors.EVENT_READ, rank)
@@ -94,8 +94,10 @@ class Mesh:
         Args:
             edges: the edges to each peer, in ascending order.
         """
-        here = {rank: edges[rank] for rank, connection in self._connections.items() if near(connection)}
-        self.slots = share(transport, here, self._dim, self._dtype)
+        edges_within_host = {
+            rank: edges[rank] for rank, connection in self._connections.items() if is_within_host(connection)
+        }
+        self.slots = share(transport, edges_within_host, self._dim, self._dtype)
 
     def send(self, rank: int, frame: Frame) -> None:
         """Send a frame. While the peer accepts no data, receive frames, because the peer may be sending to this rank.
@@ -117,7 +119,7 @@ class Mesh:
             try:
                 sent_bytes = connection.sendmsg(unsent)
             except BlockingIOError:
-                self._wait_for(rank)
+                self._wait_until_writable(rank)
                 continue
             except OSError as error:
                 raise RunError(f"rank {rank} cannot be reached any more: {error}") from error
@@ -128,7 +130,7 @@ class Mesh:
             if unsent:
                 unsent[0] = unsent[0][sent_bytes:]
 
-    def _wait_for(self, rank: int) -> None:
+    def _wait_until_writable(self, rank: int) -> None:
         """Block until a peer accepts more data, and receive meanwhile. The job's watch detects peers that never do."""
         connection = self._connections[rank]
         both = selectors.EVENT_READ | selectors.EVENT_WRITE
@@ -149,10 +151,10 @@ class Mesh:
         Raises:
             RunError: a connection is closed, or the received bytes are not a frame.
         """
-        for key, _ in self._selector.select(0.0 if self._ready else max(wait, 0.0)):
+        for key, _ in self._selector.select(0.0 if self._arrived_frames else max(wait, 0.0)):
             self._receive(key.data)
-        while self._ready:
-            yield self._ready.popleft()
+        while self._arrived_frames:
+            yield self._arrived_frames.popleft()
 
     def _receive(self, rank: int) -> None:
         """Receive the bytes that a rank has sent so far."""
@@ -164,9 +166,9 @@ class Mesh:
         if not received:
             raise RunError(f"rank {rank} exited during a run in real time")
         self._inbox[rank] = buffer, filled + received
-        self._ready.extend((rank, frame) for frame in self._frames(rank))
+        self._arrived_frames.extend((rank, frame) for frame in self._take_complete_frames(rank))
 
-    def _frames(self, rank: int) -> Iterator[Frame]:
+    def _take_complete_frames(self, rank: int) -> Iterator[Frame]:
         """Yield the complete frames in the bytes received from a rank. Their messages are views, and not copies.
 
         Two kinds of frame consist only of a header: one whose message is in shared memory, and one that says that the
@@ -190,7 +192,7 @@ class Mesh:
 
             is_in_shared_memory = edge in self.slots
             if is_in_shared_memory:
-                _outgoing, message = self.slots[edge]
+                message = self.slots[edge].incoming
             else:
                 message = buffer[header_bytes:frame_bytes].view(self._dtype)
             yield Frame(kind, edge, offer_number, depth, message)

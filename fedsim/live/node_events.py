@@ -41,13 +41,13 @@ class Moves:
 
     state: State
     table: Table
-    room: Scratch
+    scratch: Scratch
     messages: NDArray
 
     def read(self, row: int, t: float) -> NDArray:
         """Update a row to the time t, and return the point of its next gradient, `[dim]`."""
-        point = np.empty_like(self.room.x)
-        _read(self.state, self.table, self.room._replace(x=point), row, t)
+        point = np.empty_like(self.scratch.x)
+        _read(self.state, self.table, self.scratch._replace(x=point), row, t)
         return point
 
     def apply(self, row: int, t: float, gradient: NDArray) -> bool:
@@ -58,17 +58,17 @@ class Moves:
         if writable is gradient and self.table.residual.any():
             writable = gradient.copy()
         # The kernel reads the gradient from the field `g` of its working memory.
-        scratch_with_gradient = self.room._replace(g=writable)
+        scratch_with_gradient = self.scratch._replace(g=writable)
         return _apply(self.state, self.table, scratch_with_gradient, row, t)
 
     def message(self, row: int) -> NDArray:
         """Return the part of `messages` that belongs to a row, `[dim]`."""
-        dim = len(self.room.x)
+        dim = len(self.scratch.x)
         return self.messages[row * dim : (row + 1) * dim]
 
     def write_message(self, row: int, t: float, m: NDArray) -> int:
         """Update a row to the time t, write its message to `m [dim]`, and return its depth."""
-        _write_message(self.state, self.table, self.room, row, t, m)
+        _write_message(self.state, self.table, self.scratch, row, t, m)
         return int(self.state.depth[row])
 
     def finish_exchange(
@@ -83,29 +83,29 @@ class Moves:
             own, theirs: messages of the row and of the other node, `[dim]`.
             depth: depth of the other node when it sent its message.
         """
-        return _finish_exchange(self.state, self.table, self.room, row, t, edge, first, own, theirs, depth)
+        return _finish_exchange(self.state, self.table, self.scratch, row, t, edge, first, own, theirs, depth)
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
-def _read(state, table, room, i, t):  # pragma: no cover - compiled
-    read(state, table, room, i, t)
+def _read(state, table, scratch, i, t):  # pragma: no cover - compiled
+    read(state, table, scratch, i, t)
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
-def _apply(state, table, room, i, t):  # pragma: no cover - compiled
-    to_time(state, table, room, i, t)
-    return apply(state, table, room, i)
+def _apply(state, table, scratch, i, t):  # pragma: no cover - compiled
+    to_time(state, table, scratch, i, t)
+    return apply(state, table, scratch, i)
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
-def _write_message(state, table, room, i, t, m):  # pragma: no cover - compiled
-    start_remote_exchange(state, table, room, i, t, m, 0)
+def _write_message(state, table, scratch, i, t, m):  # pragma: no cover - compiled
+    start_remote_exchange(state, table, scratch, i, t, m, 0)
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
-def _finish_exchange(state, table, room, i, t, e, first, own, theirs, depth):  # pragma: no cover - compiled
-    to_time(state, table, room, i, t)
-    return finish_remote_exchange(state, table, room, i, e, 1.0 if first else -1.0, own, 0, theirs, 0, depth)
+def _finish_exchange(state, table, scratch, i, t, e, first, own, theirs, depth):  # pragma: no cover - compiled
+    to_time(state, table, scratch, i, t)
+    return finish_remote_exchange(state, table, scratch, i, e, 1.0 if first else -1.0, own, 0, theirs, 0, depth)
 
 
 def gradient_of(gradients: RowGradients, row: int, point: NDArray, moves: Moves) -> NDArray:

@@ -160,7 +160,7 @@ def _play_table(events: MoveTable, moves: Moves, gradients: RowGradients, n_rows
     `moves` holds the state of the nodes, which the replay changes.
     """
     coefficients = moves.table
-    scratch = moves.room
+    scratch = moves.scratch
     dim = len(scratch.x)
     in_progress = Underway.empty(rows=n_rows, n_starters=n_rows, dim=dim, dtype=moves.state.v.dtype)
     # The loop writes a row's point into this view, and expects the gradient at that point in its place.
@@ -253,77 +253,73 @@ def play(gradient, state, coefficients, scratch, data, underway, moves):  # prag
             underway.records[row] = compute(gradient, state, data, scratch, row)
             for c in range(dim):
                 underway.gradients[row * dim + c] = scratch.g[c]
-        # `_move` performs every other kind of move, and returns whether its result is finite.
-        elif not _move(state, coefficients, scratch, underway, moves, move_index):
+        elif not _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index):
             return move_index
     return -1
 
 
 @njit(cache=True, error_model="numpy", nogil=True)
-def play_on(state, table, room, underway, moves, m):  # pragma: no cover - compiled
-    """Replay moves from number m on, until one needs an unknown gradient or gives a value that is not finite.
+def play_on(state, coefficients, scratch, underway, moves, move_index):  # pragma: no cover - compiled
+    """Replay moves from `move_index` on, until one needs an unknown gradient or gives a value that is not finite.
 
     Return the number of this move, and whether all values are finite. After the last move, the number is that of all
     moves. A move is one event of a node: READ takes the point for a gradient, APPLY uses that gradient later, and the
     others are steps in an exchange of messages.
 
     Args:
-        state, table, room: the state of the rows, the algorithm's coefficients, and working memory.
+        state, coefficients, scratch: the state of the rows, the algorithm's coefficients, and working memory.
         underway: the gradients and exchanges that have started and not ended.
     """
-    dim = len(room.x)
-    while m < len(moves.time):
-        i = moves.row[m]
-        if moves.kind[m] == READ:
-            read(state, table, room, i, moves.time[m])
-            # Store the point `room.x` in the place of the gradient. The caller replaces it with the gradient there.
-            underway.known[i] = False
+    dim = len(scratch.x)
+    while move_index < len(moves.time):
+        row = moves.row[move_index]
+        if moves.kind[move_index] == READ:
+            read(state, coefficients, scratch, row, moves.time[move_index])
+            # Store the point `scratch.x` in the place of the gradient. The caller replaces it with the gradient there.
+            underway.known[row] = False
             for c in range(dim):
-                underway.gradients[i * dim + c] = room.x[c]
-        elif moves.kind[m] == APPLY and not underway.known[i]:
-            return m, True
-        # `_move` performs every other move, and returns whether its result is finite.
-        elif not _move(state, table, room, underway, moves, m):
-            return m, False
-        m += 1
-    return m, True
+                underway.gradients[row * dim + c] = scratch.x[c]
+        elif moves.kind[move_index] == APPLY and not underway.known[row]:
+            return move_index, True
+        elif not _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index):
+            return move_index, False
+        move_index += 1
+    return move_index, True
 
 
 @lean
-def _move(state, table, room, underway, moves, m):  # pragma: no cover - compiled
-    """Perform move number m: apply a gradient, or do one side of an exchange. Return whether the result is finite.
+def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index):  # pragma: no cover - compiled
+    """Apply a gradient, or do one side of an exchange, as a move says. Return whether the result is finite.
 
-    `table` has the algorithm's coefficients, and `room` is working memory. `underway` holds the gradients and messages
-    between two moves. Its `offered` and `answered` are the depths of the messages: the lengths of the longest chains of
-    exchanges that led to them. The last arguments of `finish_remote_exchange` are the node's own message and its
-    offset, and then the other node's message, offset and depth.
+    `underway` holds the gradients and messages between two moves. Its `offered` and `answered` are the depths of the
+    messages: the lengths of the longest chains of exchanges that led to them.
     """
-    dim = len(room.x)
-    i = moves.row[m]
-    t = moves.time[m]
-    edge = moves.edge[m]
-    starter_row = moves.buffer_row[m]
+    dim = len(scratch.x)
+    row = moves.row[move_index]
+    t = moves.time[move_index]
+    edge = moves.edge[move_index]
+    starter_row = moves.buffer_row[move_index]
     # Offers and answers are flat arrays, in which the message of this exchange starts at `offset`.
     offset = starter_row * dim
-    sign = 1.0 if moves.is_first_end[m] else -1.0
-    if moves.kind[m] == APPLY:
-        to_time(state, table, room, i, t)
-        underway.n_records_applied[0] += underway.records[i]  # the total of the records in all applied gradients
+    sign = 1.0 if moves.is_first_end[move_index] else -1.0
+    if moves.kind[move_index] == APPLY:
+        to_time(state, coefficients, scratch, row, t)
+        underway.n_records_applied[0] += underway.records[row]
         for c in range(dim):
-            room.g[c] = underway.gradients[i * dim + c]
-        return apply(state, table, room, i)
-    if moves.kind[m] == OFFER:
-        start_remote_exchange(state, table, room, i, t, underway.offers, offset)
-        underway.offered[starter_row] = state.depth[i]
+            scratch.g[c] = underway.gradients[row * dim + c]
+        return apply(state, coefficients, scratch, row)
+    if moves.kind[move_index] == OFFER:
+        start_remote_exchange(state, coefficients, scratch, row, t, underway.offers, offset)
+        underway.offered[starter_row] = state.depth[row]
         return True
-    if moves.kind[m] == ACCEPT:
-        start_remote_exchange(state, table, room, i, t, underway.answers, offset)
-        underway.answered[starter_row] = state.depth[i]
+    if moves.kind[move_index] == ACCEPT:
+        start_remote_exchange(state, coefficients, scratch, row, t, underway.answers, offset)
+        underway.answered[starter_row] = state.depth[row]
         return finish_remote_exchange(
             state,
-            table,
-            room,
-            i,
+            coefficients,
+            scratch,
+            row,
             edge,
             sign,
             underway.answers,
@@ -333,12 +329,12 @@ def _move(state, table, room, underway, moves, m):  # pragma: no cover - compile
             underway.offered[starter_row],
         )
     # The answer to this node's offer has arrived.
-    to_time(state, table, room, i, t)
+    to_time(state, coefficients, scratch, row, t)
     return finish_remote_exchange(
         state,
-        table,
-        room,
-        i,
+        coefficients,
+        scratch,
+        row,
         edge,
         sign,
         underway.offers,
@@ -350,7 +346,7 @@ def _move(state, table, room, underway, moves, m):  # pragma: no cover - compile
 
 
 @njit(cache=True)
-def passes(node, kind, edge, start, other, owner, node_pass, arrival_pass):  # pragma: no cover - compiled
+def passes(node, kind, edge, starter, answerer, rank_of_node, node_pass, arrival_pass):  # pragma: no cover - compiled
     """Return the pass in which each entry of a trace can be computed. Ranks exchange messages between two passes.
 
     An entry is one event of a node. READ and APPLY belong to a gradient, and need no message. In an exchange, OFFER
@@ -359,9 +355,9 @@ def passes(node, kind, edge, start, other, owner, node_pass, arrival_pass):  # p
 
     Args:
         node, kind, edge: node, kind and edge of each entry.
-        start: int64 `[m]`, the node that starts the exchanges over each edge.
-        other: int64 `[m]`, the other node of the edge.
-        owner: `[n]`, the rank of each node.
+        starter: int64 `[m]`, the node that starts the exchanges over each edge.
+        answerer: int64 `[m]`, the other node of the edge.
+        rank_of_node: `[n]`, the rank of each node.
         node_pass: int64 `[n]` of zeros. The function stores the next possible pass of each node here.
         arrival_pass: int64 `[m]` of zeros. It stores here in which pass the last message over an edge can be read.
     """
@@ -377,5 +373,5 @@ def passes(node, kind, edge, start, other, owner, node_pass, arrival_pass):  # p
         pass_of[entry] = node_pass[i]
         # OFFER and ACCEPT send a message. If it goes to another rank, it arrives in the next pass. After an ANSWER, the
         # value is not used, because the edge's next OFFER overwrites it.
-        arrival_pass[e] = node_pass[i] + (owner[start[e]] != owner[other[e]])
+        arrival_pass[e] = node_pass[i] + (rank_of_node[starter[e]] != rank_of_node[answerer[e]])
     return pass_of

@@ -16,7 +16,7 @@ from fedsim.engine.events.clocks import Clocks
 from fedsim.engine.events.run import Events
 from fedsim.engine.features.pace import Pace
 from fedsim.errors import Diverged, Unsupported
-from fedsim.live.gossip import LOOK, Gossip, starts
+from fedsim.live.gossip import CANCEL_POLL_SECONDS, Gossip, starts
 from fedsim.live.mesh import Mesh
 from fedsim.live.node_events import APPLY, READ, Moves, gradient_of
 from fedsim.live.replay import replay
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 # Largest fraction of a rank's time that gossip may take. If it would take more, the unit of time is increased.
-BUSY = 0.5
+MAX_GOSSIP_SHARE = 0.5
 # Minimal number of exchanges for a meaningful rate.
 MIN_PLANNED_EXCHANGES = 200
 # If a smaller fraction of the planned exchanges is completed, the unit of time is increased from then on.
@@ -100,11 +100,13 @@ class LiveEvents(Events):
     def _moves_on_state(self) -> Moves:
         """Return the object that applies gradients and exchanges to the state, with a message buffer for each row."""
         messages = np.zeros(self._layout.rows * self._problem.dim, self.state.v.dtype)
-        state, table, room = self._kernel_arguments()  # The table has coefficients, and the room is working memory.
-        return Moves(state=state, table=table, room=room, messages=messages)
+        state, table, scratch = self._kernel_arguments()
+        return Moves(state, table, scratch, messages)
 
     def _own_edges(self) -> NDArray[np.int64]:
-        return np.flatnonzero(self._row_of_node[self._ends[np.arange(len(self._ends)), self._starting_side]] >= 0)
+        """Return the edges whose exchanges a node of this rank starts."""
+        starting_nodes = self._ends[np.arange(len(self._ends)), self._starting_side]
+        return np.flatnonzero(self._row_of_node[starting_nodes] >= 0)
 
     def _connect(self) -> None:
         """Connect to the ranks of the neighbours, if this has not happened yet, and prepare the exchanges."""
@@ -141,8 +143,7 @@ class LiveEvents(Events):
         """
         computing_by_rank, gossiping_by_rank = self._measure_seconds_per_unit()
         needed_for_gradients = float(computing_by_rank.mean()) or 1e-3  # one millisecond for a method without gradients
-        # Gossip may take at most the share `BUSY` of the time of any rank.
-        needed_for_gossip = float(gossiping_by_rank.max()) / BUSY
+        needed_for_gossip = float(gossiping_by_rank.max()) / MAX_GOSSIP_SHARE
         if not self._is_unit_given:
             self._unit = max(needed_for_gradients, needed_for_gossip)
         # The result reports how much longer the unit is than the gradients alone would need.
@@ -171,9 +172,9 @@ class LiveEvents(Events):
         # The third one uses another row, if there is one.
         other_row = min(1, self._layout.rows - 1)
         for row in [0, 0, other_row]:
-            clock = time.perf_counter()
+            started_at = time.perf_counter()
             gradient_of(gradients, row, self._x0[0].numpy().copy(), self.moves)
-            best = min(best, time.perf_counter() - clock)
+            best = min(best, time.perf_counter() - started_at)
         return max(best, self._pace.seconds)
 
     def _copy_of_moves(self) -> Moves:
@@ -249,9 +250,9 @@ class LiveEvents(Events):
             # The job's watchdog takes a rank for stuck unless this counter grows.
             transport.calls += 1
             if not self._node_clocks:
-                # Without gradients, only wait. Wake up every `LOOK` seconds to see whether gossip has failed.
+                # Without gradients, only wait. Wake up regularly to see whether gossip has failed.
                 remaining_seconds = (until - t) * self._unit
-                time.sleep(min(remaining_seconds, LOOK))
+                time.sleep(min(remaining_seconds, CANCEL_POLL_SECONDS))
                 continue
             # The row with the fewest gradients comes next.
             row = int(np.argmin(self.state.gradients))
@@ -273,11 +274,11 @@ class LiveEvents(Events):
         """
         elapsed = until - self._now
         self._now = until
-        done = self._gossip.n_exchanges_by_edge
-        self._gossip.n_exchanges_by_edge = np.zeros_like(done)
-        self._charge(done)
+        exchanges_by_edge = self._gossip.n_exchanges_by_edge
+        self._gossip.n_exchanges_by_edge = np.zeros_like(exchanges_by_edge)
+        self._charge(exchanges_by_edge)
         # One message per rank has its number of exchanges, and 1 if its values are finite.
-        by_rank = self._layout.transport.gather(np.array([done.sum(), self._gossip.is_finite]))
+        by_rank = self._layout.transport.gather(np.array([exchanges_by_edge.sum(), self._gossip.is_finite]))
         n_exchanges, n_finite_ranks = np.sum(by_rank, axis=0)
         if n_finite_ranks < self._layout.size:
             raise Diverged(f"at time {until:g}, a value is not finite")
@@ -291,10 +292,10 @@ class LiveEvents(Events):
             self._unit *= factor
             self.total_stretch *= factor
 
-    def _charge(self, done: NDArray[np.int64]) -> None:
-        self._count_exchanges(np.repeat(np.arange(len(done)), done))
-        self._exchanges_by_edge = self._exchanges_by_edge + done
-        self._n_events += int(done.sum())
+    def _charge(self, exchanges_by_edge: NDArray[np.int64]) -> None:
+        self._count_exchanges(np.repeat(np.arange(len(exchanges_by_edge)), exchanges_by_edge))
+        self._exchanges_by_edge = self._exchanges_by_edge + exchanges_by_edge
+        self._n_events += int(exchanges_by_edge.sum())
 
     def write_trace(self, folder: Path) -> None:
         """Write the events since the last call into a run's folder. All ranks call this, and rank 0 writes."""

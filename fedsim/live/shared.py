@@ -14,13 +14,22 @@ import os
 import secrets
 import tempfile
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.parallel.transport import Transport
 
-Slots = dict[int, tuple[NDArray, NDArray]]
+
+class Slot(NamedTuple):
+    """The two buffers of an edge in shared memory, `[dim]` each."""
+
+    outgoing: NDArray
+    incoming: NDArray
+
+
+Slots = dict[int, Slot]
 # Linux keeps the files of this folder in memory.
 FOLDER = Path("/dev/shm")
 SHORT = 1 << 14  # bytes up to which a message is sent over the connection, which is as fast
@@ -31,7 +40,7 @@ FILE_ID_BYTES = 32
 
 
 def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np.dtype) -> Slots:
-    """Return for each edge two buffers `[dim]` in shared memory: (outgoing, incoming). All ranks call this.
+    """Return the buffers in shared memory, by edge. All ranks call this.
 
     An edge without buffers uses the connection between its ranks. This happens if messages are short, if the buffers
     would be too large, or if the two ranks cannot share memory.
@@ -46,9 +55,9 @@ def share(transport: Transport, edges: dict[int, list[int]], dim: int, dtype: np
             from_lower_rank = np.frombuffer(memory, dtype, dim, _offset_of_buffer(2 * index, message_bytes))
             from_higher_rank = np.frombuffer(memory, dtype, dim, _offset_of_buffer(2 * index + 1, message_bytes))
             if transport.rank > peer:
-                slots[edge] = from_higher_rank, from_lower_rank
+                slots[edge] = Slot(outgoing=from_higher_rank, incoming=from_lower_rank)
             else:
-                slots[edge] = from_lower_rank, from_higher_rank
+                slots[edge] = Slot(outgoing=from_lower_rank, incoming=from_higher_rank)
     return slots
 
 
@@ -121,13 +130,13 @@ def _create_file(size: int) -> tuple[Path, mmap.mmap]:
     return Path(name), shared
 
 
-def _open_file(file: Path, mark: bytes, size: int) -> mmap.mmap:
+def _open_file(file: Path, file_id: bytes, size: int) -> mmap.mmap:
     """Open another rank's file. Raise OSError or ValueError if it is missing or a different one."""
     descriptor = os.open(file, os.O_RDWR | os.O_NOFOLLOW)
     try:
         shared = mmap.mmap(descriptor, size)
     finally:
         os.close(descriptor)
-    if shared[:FILE_ID_BYTES] != mark:
+    if shared[:FILE_ID_BYTES] != file_id:
         raise ValueError(f"{file} is not the file of the other rank")
     return shared

@@ -75,7 +75,7 @@ def _has_process_group() -> bool:
     return has_process_group()
 
 
-def _refuse_strangers(size: int, started: int) -> None:
+def _refuse_unconnected_processes(size: int, started: int) -> None:
     """Reject processes that a launcher started together, but MPI does not connect. Each would run the whole job."""
     if started > 1 and size == 1:
         raise InputError(
@@ -84,7 +84,7 @@ def _refuse_strangers(size: int, started: int) -> None:
         )
 
 
-def _refuse_left_over(environment: Mapping[str, str] | None = None) -> None:
+def _refuse_stale_variables(environment: Mapping[str, str] | None = None) -> None:
     """Reject variables of a distributed job if no launcher set them for this process. It would wait for others forever.
 
     Raises:
@@ -111,7 +111,7 @@ def connect(wanted: str = "auto", timeout: float = 120.0) -> Transport:
     if kind != "local" and sys.platform == "win32":
         raise InputError("on Windows, fedsim runs in a single process. Use WSL for mpirun and torchrun")
     if kind == "torch" and wanted == "auto":
-        _refuse_left_over()
+        _refuse_stale_variables()
     transport = _transport_of(kind, timeout)
     if len(found()) > 1 and transport.rank == 0:
         launcher = {"torch": "torchrun", "mpi": "MPI"}.get(kind, "neither")
@@ -132,6 +132,6 @@ def _transport_of(kind: str, timeout: float) -> Transport:
         from fedsim.parallel.mpi import MpiTransport
 
         transport = MpiTransport()
-        _refuse_strangers(transport.size, started=found()["mpi"])
+        _refuse_unconnected_processes(transport.size, started=found()["mpi"])
         return transport
     return LocalTransport()

@@ -33,7 +33,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedsim.parallel.machine import COMPILATION
-from fedsim.parallel.sockets import exactly, meet, near
+from fedsim.parallel.sockets import is_within_host, meet, receive_exactly
 from fedsim.parallel.transport import print_last_message
 
 if TYPE_CHECKING:
@@ -56,9 +56,9 @@ class _Heartbeat(NamedTuple):
 
 
 def _receive_heartbeat(connection: socket.socket) -> _Heartbeat:
-    """Return the next sign on a connection. Raise OSError if the connection has closed."""
-    kind, progress, is_waiting, length = HEADER.unpack(exactly(connection, HEADER.size))
-    text = exactly(connection, length).decode(errors="replace") if 0 < length <= MAX_TEXT_BYTES else ""
+    """Return the next heartbeat on a connection. Raise OSError if the connection has closed."""
+    kind, progress, is_waiting, length = HEADER.unpack(receive_exactly(connection, HEADER.size))
+    text = receive_exactly(connection, length).decode(errors="replace") if 0 < length <= MAX_TEXT_BYTES else ""
     return _Heartbeat(kind, progress, is_waiting, text)
 
 
@@ -74,15 +74,14 @@ class Watch:
             Rank 0 calls it. If rank 0 has failed, the other ranks do.
         checks_progress: whether missing progress counts as a failure. This is not the case while fedsim compiles or
             solves, which may take long.
-        host: host of this rank for messages, ` (NAME)`. It is empty on the host of rank 0.
+        host_suffix: host of this rank for messages, ` (NAME)`. It is empty on the host of rank 0.
     """
 
     def __init__(self, transport: Transport, timeout: float) -> None:
         self._transport = transport
-        self._timeout = timeout
+        self.set_timeout(timeout)
         self._host_name = socket.gethostname()
-        self._heartbeat_seconds = min(1.0, timeout / 4)
-        self._parent = os.getppid()
+        self._launcher_pid = os.getppid()
         self.on_failure: Callable[[str], None] = lambda message: None
         self.checks_progress = False  # Missing progress is only a failure in a run or a training script.
         self._is_finished = False
@@ -96,7 +95,7 @@ class Watch:
         self._n_communications_seen = 0
         self._last_activity = time.monotonic()
         self._peers = self._connect()
-        self.host = self._host_suffix()
+        self.host_suffix = self._host_suffix()
         self._thread = threading.Thread(target=self._watch, name="fedsim watch", daemon=True)
         self._thread.start()
 
@@ -137,14 +136,14 @@ class Watch:
             self._end_job(message, culprit=None)  # aborts all processes, so the call normally does not return
         is_connected = bool(self._peers)  # False if rank 0 could not be reached by TCP, or has left
         if is_connected:
-            self._tell(FAILED, message.encode()[:MAX_TEXT_BYTES])
+            self._send_to_peers(FAILED, message.encode()[:MAX_TEXT_BYTES])
             # Rank 0 ends this process. If rank 0 has exited, the watch of this process reports it.
             time.sleep(5.0)
 
     def close(self) -> None:
         """Announce the end, so that no rank counts as failed. Stop the thread before the interpreter shuts down."""
         self._is_finished = True
-        self._tell(BYE)
+        self._send_to_peers(BYE)
         for peer in list(self._peers.values()):
             with contextlib.suppress(OSError):
                 peer.connection.shutdown(socket.SHUT_RD)  # wakes the thread
@@ -164,14 +163,14 @@ class Watch:
         }
 
     def _watch(self) -> None:
-        """The loop of the thread: send signs of life, read those of the peers, and judge them."""
+        """The loop of the thread: send heartbeats, read those of the peers, and look for failures."""
         selector = self._selector_of_peers()
-        next_sign = 0.0
+        next_heartbeat_at = 0.0
         last_pass = time.monotonic()
         while self._peers and not self._is_finished:
-            if time.monotonic() >= next_sign:
-                next_sign = time.monotonic() + self._heartbeat_seconds
-                self._tell(ALIVE, _request_as_bytes(self._transport.request))
+            if time.monotonic() >= next_heartbeat_at:
+                next_heartbeat_at = time.monotonic() + self._heartbeat_seconds
+                self._send_to_peers(ALIVE, _request_as_bytes(self._transport.request))
             self._read_arriving_heartbeats(selector)
             now = time.monotonic()
             # This process was suspended, for example on a closed laptop, and others may have been, too.
@@ -192,7 +191,7 @@ class Watch:
         """Wait briefly for heartbeats of the peers, and read them. Stop watching the peers that have left."""
         for key, _ in selector.select(self._heartbeat_seconds / 2):
             peer = key.data
-            is_open = self._read(peer)
+            is_open = self._handle_heartbeat(peer)
             if not is_open or peer.said_bye:
                 selector.unregister(peer.connection)
                 del self._peers[peer.rank]
@@ -200,11 +199,11 @@ class Watch:
     def _look_for_failures(self) -> None:
         """End the job if a peer has failed, if all ranks wait for each other, or if the launcher has exited."""
         for peer in list(self._peers.values()):
-            self._judge(peer)
+            self._end_job_if_unresponsive(peer)
         if self._transport.rank == 0:
             self._end_job_if_deadlocked()
         # The processes of torchrun do not end with it.
-        has_lost_torchrun = self._transport.kind == "torch" and os.getppid() != self._parent
+        has_lost_torchrun = self._transport.kind == "torch" and os.getppid() != self._launcher_pid
         if has_lost_torchrun and not self._is_finished:
             self.fail(f"the launcher of rank {self._transport.rank} has exited (killed)")
 
@@ -214,8 +213,8 @@ class Watch:
         for peer in self._peers.values():
             peer.last_heartbeat_at = peer.last_progress_at = now
 
-    def _read(self, peer: _Peer) -> bool:
-        """Read one sign of life and act on it. Return whether the connection is still open."""
+    def _handle_heartbeat(self, peer: _Peer) -> bool:
+        """Read one heartbeat and act on it. Return whether the connection is still open."""
         try:
             heartbeat = _receive_heartbeat(peer.connection)
         except (OSError, struct.error):
@@ -269,7 +268,7 @@ class Watch:
             )
             self._end_job(message, culprit=None)
 
-    def _judge(self, peer: _Peer) -> None:
+    def _end_job_if_unresponsive(self, peer: _Peer) -> None:
         """End the job if a peer has been silent for too long, or has sent heartbeats without any progress."""
         silent_seconds = time.monotonic() - peer.last_heartbeat_at
         # Measure only up to the last heartbeat, because the peer may have made progress since then.
@@ -319,19 +318,19 @@ class Watch:
         prefixed_message = f"fedsim: {message}"
         with contextlib.suppress(Exception):
             self.on_failure(message)
-        # Containers may share a host name, so the connection must be within one host (`is_on_this_host`), too.
+        # Containers may share a host name, so the connection must be within one host, too.
         if culprit is not None and culprit.host == self._host_name and culprit.is_on_this_host:
             with contextlib.suppress(OSError):
                 # A stopped process does not react to other signals.
                 os.kill(culprit.process, signal.SIGKILL)
         if self._transport.rank == 0:
-            self._tell(FAILED)
+            self._send_to_peers(FAILED)
             self._transport.abort(prefixed_message)
         elif culprit is not None:
             print_last_message(prefixed_message)
             os._exit(1)
 
-    def _tell(self, kind: bytes, text: bytes = b"") -> None:
+    def _send_to_peers(self, kind: bytes, text: bytes = b"") -> None:
         """Send a heartbeat, a failure or a goodbye to all peers that can still be reached."""
         with self._lock:
             transport = self._transport
@@ -353,7 +352,7 @@ class _Peer:
         self.connection = connection
         self.process = process
         self.host = host
-        self.is_on_this_host = near(connection)  # whether both ends of the connection are on one host
+        self.is_on_this_host = is_within_host(connection)
         self.name = f"rank {rank}" + (f" ({host})" if host != socket.gethostname() else "")
         self.request = ""  # the communication that its algorithm last asked for
         self.progress = -1  # its last reported counter; the first report always differs from this value
@@ -363,4 +362,5 @@ class _Peer:
 
 
 def _request_as_bytes(request: tuple[int, str]) -> bytes:
-    return f"{request[0]} {request[1]}".encode()[:MAX_TEXT_BYTES]
+    number, description = request
+    return f"{number} {description}".encode()[:MAX_TEXT_BYTES]

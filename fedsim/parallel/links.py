@@ -20,17 +20,20 @@ class ThroughHost:
     def start(self, sends: Tensors, receives: Tensors) -> Callable[[], None]:
         """Copy and send rows. Received rows are copied to the device when the caller waits for them."""
         buffers = {peer: np.empty(t.nbytes, np.uint8) for peer, t in receives.items()}
-        wait = self._transport.start({peer: as_bytes(_host(t)) for peer, t in sends.items()}, buffers)
+        wait = self._transport.start({peer: as_bytes(_as_host_array(t)) for peer, t in sends.items()}, buffers)
 
         def finish() -> None:
             wait()
             for peer, tensor in receives.items():
-                tensor.copy_(_like(tensor, buffers[peer]))
+                tensor.copy_(_bytes_as_rows_like(tensor, buffers[peer]))
 
         return finish
 
     def all_gather(self, mine: torch.Tensor, counts: Sequence[int]) -> list[torch.Tensor]:
-        return [_like(mine, part).to(mine.device) for part in self._transport.all_gather(as_bytes(_host(mine)))]
+        return [
+            _bytes_as_rows_like(mine, part).to(mine.device)
+            for part in self._transport.all_gather(as_bytes(_as_host_array(mine)))
+        ]
 
     def all_reduce(self, mine: torch.Tensor) -> None:
         return None
@@ -40,8 +43,8 @@ class ThroughHost:
         row_bytes = rows.shape[1:].numel() * rows.element_size()
         bytes_to_send = [n_rows * row_bytes for n_rows in lengths]
         bytes_to_receive = [n_rows * row_bytes for n_rows in expected]
-        received = self._transport.all_to_all(as_bytes(_host(rows)), bytes_to_send, bytes_to_receive)
-        return _like(rows, received).to(rows.device)
+        received = self._transport.all_to_all(as_bytes(_as_host_array(rows)), bytes_to_send, bytes_to_receive)
+        return _bytes_as_rows_like(rows, received).to(rows.device)
 
 
 def own_device(devices: int, transport: Transport, name: Callable[[int], str]) -> tuple[int, bool]:
@@ -72,11 +75,11 @@ def links_between(device: torch.device, transport: Transport) -> Links | None:
     return transport.links(str(device), are_distinct) or ThroughHost(transport)
 
 
-def _host(tensor: torch.Tensor) -> np.ndarray:
+def _as_host_array(tensor: torch.Tensor) -> np.ndarray:
     return np.ascontiguousarray(tensor.detach().cpu().numpy())
 
 
-def _like(tensor: torch.Tensor, raw: np.ndarray) -> torch.Tensor:
+def _bytes_as_rows_like(tensor: torch.Tensor, raw: np.ndarray) -> torch.Tensor:
     """Return bytes as rows of a tensor's type and shape."""
     if not len(raw):
         return tensor[:0].cpu()

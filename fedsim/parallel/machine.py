@@ -124,7 +124,8 @@ class Compilation:
             self._end()
 
     def _begin(self) -> None:
-        self._since = self._since if self._depth else time.perf_counter()
+        if self._depth == 0:
+            self._since = time.perf_counter()
         self._depth += 1
 
     def _end(self) -> None:

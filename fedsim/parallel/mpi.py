@@ -16,8 +16,8 @@ from fedsim.parallel.launchers import mpi_advice
 from fedsim.parallel.transport import Bytes, Transport, comes_true, print_last_message
 
 # Seconds between polls. Busy waiting would take CPU time from the peer process.
-NAP = 20e-6
-EAGER = 200  # polls without a pause before the first pause
+POLL_PAUSE_SECONDS = 20e-6
+POLLS_WITHOUT_PAUSE = 200  # polls without a pause before the first pause
 # Largest number of bytes in one call of MPI, which counts in 32 bits.
 PIECE = 1 << 30
 PR_SET_TIMERSLACK, SLACK = 29, 1000  # of Linux's prctl; nanoseconds
@@ -34,7 +34,7 @@ def _pieces(buffer: Bytes) -> list[Bytes]:
     return [buffer[begin : begin + PIECE] for begin in range(0, max(1, len(buffer)), PIECE)]
 
 
-def _parts(buffer: Bytes, lengths: list[int]) -> dict[int, Bytes]:
+def _parts_by_rank(buffer: Bytes, lengths: list[int]) -> dict[int, Bytes]:
     """Split a buffer into the parts of the ranks, and leave out empty ones."""
     return {rank: buffer[a:b] for rank, (a, b) in enumerate(pairwise([0, *accumulate(lengths)])) if b > a}
 
@@ -57,7 +57,7 @@ class MpiTransport(Transport):
         self.size = self._comm.Get_size()
         _wake_promptly()
         # This communicator is only used to leave the job, so that no other message interferes after an error.
-        self._leaving = self._comm.Dup()
+        self._exit_comm = self._comm.Dup()
 
     def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes], tag: int = 0) -> Callable[[], None]:
         """Post all receives, then all sends. Only messages with the same tag match."""
@@ -98,8 +98,8 @@ class MpiTransport(Transport):
         overflow.
         """
         arrived = np.empty(sum(expected), np.uint8)
-        outgoing = _parts(sends, lengths)
-        incoming = _parts(arrived, expected)
+        outgoing = _parts_by_rank(sends, lengths)
+        incoming = _parts_by_rank(arrived, expected)
         # This rank's own part is copied, and not sent.
         if self.rank in incoming:
             own_part = incoming.pop(self.rank)
@@ -129,7 +129,7 @@ class MpiTransport(Transport):
 
     def leaves_with_all(self, seconds: float) -> bool:
         """Wait for the others for a limited time, because they may not have found the same error."""
-        return comes_true(self._leaving.Ibarrier().Test, seconds)
+        return comes_true(self._exit_comm.Ibarrier().Test, seconds)
 
     def close(self) -> None:
         """Wait for all processes and free the communicator."""
@@ -142,7 +142,7 @@ class MpiTransport(Transport):
         self.waiting = True
         while not self._mpi.Request.Testall(requests):
             polls += 1
-            if polls > EAGER:
-                time.sleep(NAP)
+            if polls > POLLS_WITHOUT_PAUSE:
+                time.sleep(POLL_PAUSE_SECONDS)
         self.calls = self.calls + 1
         self.waiting = False

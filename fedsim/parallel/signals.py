@@ -44,10 +44,10 @@ def stopped_on_sigterm(message: str) -> Iterator[None]:
 @contextmanager
 def handled_by(handler: Callable[[int, FrameType | None], None], *numbers: int) -> Iterator[None]:
     """Install a signal handler temporarily. Python allows this only in the main thread; others change nothing."""
-    main = threading.current_thread() is threading.main_thread()
-    before = {number: signal.signal(number, handler) for number in numbers if main}
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    earlier_handlers = {number: signal.signal(number, handler) for number in numbers if is_main_thread}
     try:
         yield
     finally:
-        for number, earlier in before.items():
+        for number, earlier in earlier_handlers.items():
             signal.signal(number, earlier)

@@ -53,7 +53,7 @@ def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
         contacts = transport.gather_objects(_Contact(os.getpid(), host, server.getsockname()[1], addresses))
         lower_ranks = {rank: contacts[rank] for rank in peers if rank < transport.rank}
         connections = _call_all(lower_ranks, hello=HELLO.pack(token, transport.rank))
-        connections |= _callers(server, {rank for rank in peers if rank > transport.rank}, token)
+        connections |= _accept_ranks(server, {rank for rank in peers if rank > transport.rank}, token)
     # No process continues, and becomes silent, while another one still listens.
     transport.barrier()
     for connection in connections.values():
@@ -84,7 +84,7 @@ def _call(hello: bytes, host: str, port: int, addresses: list[str]) -> socket.so
     return None
 
 
-def _callers(server: socket.socket, missing: set[int], token: bytes) -> dict[int, socket.socket]:
+def _accept_ranks(server: socket.socket, missing: set[int], token: bytes) -> dict[int, socket.socket]:
     """Return connections to the ranks that connect in time."""
     connections = {}
     end = time.monotonic() + REACH
@@ -93,7 +93,7 @@ def _callers(server: socket.socket, missing: set[int], token: bytes) -> dict[int
         with contextlib.suppress(OSError):
             connection, _ = server.accept()
             connection.settimeout(2.0)
-            received_token, rank = HELLO.unpack(exactly(connection, HELLO.size))
+            received_token, rank = HELLO.unpack(receive_exactly(connection, HELLO.size))
             if secrets.compare_digest(received_token, token) and rank in missing:
                 connections[rank] = connection
                 missing.discard(rank)
@@ -113,11 +113,11 @@ def _addresses(host: str) -> list[str]:
         probe.connect(("203.0.113.1", 9))
         addresses[probe.getsockname()[0]] = None
     # A cluster's internal network may have neither names nor a route to other networks.
-    addresses |= dict.fromkeys(_of_cards())
+    addresses |= dict.fromkeys(_addresses_of_network_cards())
     return [address for address in addresses if not address.startswith("127.")]
 
 
-def _of_cards() -> Iterator[str]:
+def _addresses_of_network_cards() -> Iterator[str]:
     """Yield the first IPv4 address of every network card, on Linux."""
     if sys.platform != "linux":
         return
@@ -131,12 +131,12 @@ def _of_cards() -> Iterator[str]:
                 yield socket.inet_ntoa(answer[20:24])  # the place of the address in `struct ifreq`
 
 
-def near(connection: socket.socket) -> bool:
+def is_within_host(connection: socket.socket) -> bool:
     """Return whether both ends are on one host. Host names do not show this, because containers may share them."""
     return connection.getpeername()[0] == connection.getsockname()[0]
 
 
-def exactly(connection: socket.socket, size: int) -> bytes:
+def receive_exactly(connection: socket.socket, size: int) -> bytes:
     """Receive exactly `size` bytes. Raise ConnectionError if the other end closes before."""
     parts = bytearray()
     while len(parts) < size:

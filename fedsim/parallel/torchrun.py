@@ -60,7 +60,7 @@ class TorchTransport(Transport):
         self._links: GroupLinks | None = None
 
     @contextmanager
-    def _waits(self) -> Iterator[None]:
+    def _waiting_for_others(self) -> Iterator[None]:
         """Mark this process as waiting for others, and count the completed communication in `calls`.
 
         The heartbeat monitor reads both to detect deadlocks. After a lost connection, the process pauses and stays
@@ -85,7 +85,7 @@ class TorchTransport(Transport):
             self.bytes_sent += buffer.nbytes
 
         def wait() -> None:
-            with self._waits():
+            with self._waiting_for_others():
                 for work in works:
                     work.wait()
 
@@ -94,13 +94,13 @@ class TorchTransport(Transport):
     def all_gather(self, mine: Bytes) -> list[Bytes]:
         """Exchange lengths, then buffers padded to the longest."""
         lengths = [torch.zeros(1, dtype=torch.int64) for _ in range(self.size)]
-        with self._waits():
+        with self._waiting_for_others():
             self._dist.all_gather(lengths, torch.tensor([mine.nbytes]), group=self._group)
         longest = max(int(length) for length in lengths)
         padded = torch.zeros(longest, dtype=torch.uint8)
         padded[: mine.nbytes] = _to_send(np.ascontiguousarray(mine))
         parts = [torch.empty(longest, dtype=torch.uint8) for _ in range(self.size)]
-        with self._waits():
+        with self._waiting_for_others():
             self._dist.all_gather(parts, padded, group=self._group)
         self.bytes_sent += longest * (self.size - 1)
         return [part[: int(length)].numpy() for part, length in zip(parts, lengths, strict=True)]
@@ -108,7 +108,7 @@ class TorchTransport(Transport):
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
         """Send the next `lengths[r]` bytes to each rank r. Return the `expected[r]` bytes from each, in rank order."""
         arrived = torch.empty(sum(expected), dtype=torch.uint8)
-        with self._waits():
+        with self._waiting_for_others():
             self._dist.all_to_all_single(arrived, _to_send(sends), expected, lengths, group=self._group)
         self.bytes_sent += sum(lengths) - lengths[self.rank]
         return arrived.numpy()
@@ -116,18 +116,17 @@ class TorchTransport(Transport):
     def broadcast(self, buffer: Bytes | None) -> Bytes:
         """Send the length, then the buffer."""
         length = torch.tensor([0 if buffer is None else buffer.nbytes])
-        with self._waits():
+        with self._waiting_for_others():
             self._dist.broadcast(length, src=0, group=self._group)
         is_sender = self.rank == 0 and buffer is not None
         if is_sender:
             data = torch.from_numpy(np.array(buffer))
         else:
             data = torch.empty(int(length), dtype=torch.uint8)
-        with self._waits():
+        with self._waiting_for_others():
             self._dist.broadcast(data, src=0, group=self._group)
         if self.rank == 0:
-            bytes_sent = data.nbytes * (self.size - 1)
-            self.bytes_sent += bytes_sent
+            self.bytes_sent += data.nbytes * (self.size - 1)
         return data.numpy()
 
     def links(self, device: str, alone: bool) -> Links | None:
@@ -148,7 +147,7 @@ class TorchTransport(Transport):
         NCCL returns at once, and a process blocks later, when it reads the result. The job's watch would take it for
         stuck, whereas it knows that a process waits here.
         """
-        with self._waits():
+        with self._waiting_for_others():
             self._dist.barrier(group=self._group)
 
     def abort(self, message: str) -> None:
@@ -201,8 +200,7 @@ class GroupLinks:
     def all_gather(self, mine: torch.Tensor, counts: Sequence[int]) -> list[torch.Tensor]:
         """Return the rows of every rank, given their `counts`; see `Links`.
 
-        NCCL needs equal sizes, so the rows are padded for the transfer and cut back afterwards. `meet` is a barrier
-        that tells the job's watchdog that this rank waits, and `bytes_sent` counts the sent bytes.
+        NCCL needs equal sizes, so the rows are padded for the transfer and cut back afterwards.
         """
         padded = mine.new_zeros(max(counts), *mine.shape[1:])
         padded[: len(mine)] = mine

@@ -60,9 +60,10 @@ class Transport(Protocol):
     waiting: bool = False
     request: tuple[int, str] = (0, "")
 
-    def next_request(self, words: str) -> None:
+    def next_request(self, description: str) -> None:
         """Set the description of the next request. Messages contain it, and the job's watch shows it in errors."""
-        self.request = self.request[0] + 1, words
+        last_number, _ = self.request
+        self.request = last_number + 1, description
 
     def start(self, sends: dict[int, Bytes], receives: dict[int, Bytes]) -> Callable[[], None]:
         """Start to send a buffer to each peer in `sends`, and to fill those in `receives`. Receives are posted first.

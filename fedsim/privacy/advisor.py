@@ -34,16 +34,16 @@ _DEFAULT_SHARE = 0.8  # of the budget for refreshes, as in the paper
 
 
 @dataclass(frozen=True)
-class _Run:
+class _NoiseModel:
     """The numbers that determine the noise of DIFF2. See `advise` for most of them.
 
     Attributes:
         mu: the budget of refreshes and differences, in Gaussian differential privacy.
-        factor: sensitivity of a sum to one record, in clipping radii.
+        sensitivity_in_radii: by how many clipping radii one record can change a sum.
     """
 
     mu: float
-    factor: int
+    sensitivity_in_radii: int
     rounds: int
     dim: int
     unit_weight: float
@@ -54,7 +54,7 @@ class _Run:
     def stable_period(self, refresh_share: float) -> float:
         """Return the period at which the noise of differences begins to amplify itself."""
         # Noise of a difference, divided by its noise multiplier and the norm of the gradient.
-        relative_noise = self.eta * self.factor * self.clip_diff * self.unit_weight
+        relative_noise = self.eta * self.sensitivity_in_radii * self.clip_diff * self.unit_weight
         return (1 - refresh_share) * self.mu**2 / (self.dim * self.rounds * relative_noise**2)
 
     def recommended_period(self, refresh_share: float) -> int:
@@ -89,8 +89,7 @@ class _Run:
         n_differences = self.rounds - n_refreshes
         if n_differences == 0:
             return _DEFAULT_SHARE
-        # One record has the weight `unit_weight`, and changes a sum by up to `factor` clipping radii.
-        sensitivity = self.factor * self.unit_weight * self.clip_grad
+        sensitivity = self.sensitivity_in_radii * self.unit_weight * self.clip_grad
         refresh_budget = share * self.mu**2  # Budgets add up as mu^2 in Gaussian differential privacy.
         refresh_noise = self.dim * n_refreshes / refresh_budget * sensitivity**2  # its expected squared norm
         root_a = math.sqrt(n_refreshes * self.clip_grad**2)
@@ -129,10 +128,9 @@ def advise(
     # mu expresses (epsilon, delta) as a single number, the parameter of Gaussian differential privacy.
     mu_of_whole_budget = mu_of(privacy.epsilon, privacy.delta)
     mu_without_local_steps = math.sqrt(part) * mu_of_whole_budget  # Budgets add up as mu^2.
-    sensitivity_in_radii = privacy.factor  # by how many clipping radii one record can change a sum
-    run = _Run(
+    noise_model = _NoiseModel(
         mu=mu_without_local_steps,
-        factor=sensitivity_in_radii,
+        sensitivity_in_radii=privacy.factor,
         rounds=rounds,
         dim=dim,
         unit_weight=unit_weight,
@@ -140,13 +138,13 @@ def advise(
         clip_diff=clip_diff,
         eta=eta,
     )
-    chosen_refresh_share = refresh_share if refresh_share else run.best_share()
-    period = run.recommended_period(chosen_refresh_share)
+    chosen_refresh_share = refresh_share if refresh_share else noise_model.best_share()
+    period = noise_model.recommended_period(chosen_refresh_share)
     if period == 1 and not refresh_share:
         # Every round is a refresh, so there is no budget to divide. Report the stable period for the paper's share.
-        stable_period = run.stable_period(_DEFAULT_SHARE)
+        stable_period = noise_model.stable_period(_DEFAULT_SHARE)
     else:
-        stable_period = run.stable_period(chosen_refresh_share)
+        stable_period = noise_model.stable_period(chosen_refresh_share)
     return _explained(stable_period, period, chosen_refresh_share, rounds)
 
 

@@ -26,11 +26,11 @@ class Driver(Protocol):
     """Runs a method on one rank. Only the user's thread calls it.
 
     Attributes:
-        question: the point at which the method needs its next gradient.
+        request: the point at which the method needs its next gradient.
         wire_bytes: the bytes that this process has sent for the method.
     """
 
-    question: GradientRequest
+    request: GradientRequest
     wire_bytes: int
 
     @property
@@ -49,7 +49,7 @@ class Driver(Protocol):
         ...
 
     def answer(self, gradient: list[Gradient]) -> None:
-        """Take the gradient out of the list, and continue the method to its next question."""
+        """Take the gradient out of the list, and continue the method to its next request."""
         ...
 
     def batches(self, loader: Any) -> Iterator[Any]:

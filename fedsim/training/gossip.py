@@ -67,17 +67,30 @@ class _Progress(NamedTuple):
     is_finite: bool
 
 
+class _Window(NamedTuple):
+    """A span of virtual time, and its relation to `time.perf_counter`."""
+
+    begin: float
+    end: float
+    real_begin: float
+    seconds_per_unit: float
+
+
 class _LoopEvents(LiveEvents):
     """The live runner of one node, whose gradients and unit of time come from outside."""
 
     def _choose_unit(self) -> None:
-        """Stop the clock until the next window. Unlike a live run, this cannot time gradients to find the unit."""
-        self._window = (self._now, self._now, time.perf_counter(), 1.0)
+        """Leave the unit to each call of `gossip`. Unlike a live run, this class cannot time gradients to find it."""
+        self._stop_clock()
+
+    def _stop_clock(self) -> None:
+        """Let the virtual time stand still until the next call of `gossip`."""
+        self._window = _Window(begin=self._now, end=self._now, real_begin=time.perf_counter(), seconds_per_unit=1.0)
 
     def clock(self) -> float:
-        """Return the current time. It stands still between windows."""
-        begin, end, origin, unit = self._window
-        return min(begin + (time.perf_counter() - origin) / unit, end)
+        """Return the current virtual time. It stands still between windows."""
+        window = self._window
+        return min(window.begin + (time.perf_counter() - window.real_begin) / window.seconds_per_unit, window.end)
 
     def point(self) -> torch.Tensor:
         """Return the point of the next gradient, `[dim]`."""
@@ -96,9 +109,7 @@ class _LoopEvents(LiveEvents):
         One unit of virtual time lasts `unit` seconds.
         """
         ticks = self._clocks.until(until)
-        # The method `self.clock` uses this window to convert real time to virtual time.
-        real_begin = time.perf_counter()
-        self._window = (self._now, until, real_begin, unit)
+        self._window = _Window(begin=self._now, end=until, real_begin=time.perf_counter(), seconds_per_unit=unit)
         self._gossip.serve(ticks, self.clock, until, unit)
         self._now = until
         self._count_sent_messages()
@@ -126,15 +137,12 @@ class _LoopEvents(LiveEvents):
         return {**self.state._asdict(), **self._clocks.save(), "now": np.array(self._now)}
 
     def continue_from(self, saved: dict[str, NDArray]) -> None:
-        """Restore this node's variables and clocks from the result of `own_state`.
-
-        The virtual time then stands still until the next call of `gossip`.
-        """
+        """Restore this node's variables and clocks from the result of `own_state`."""
         for name, array in self.state._asdict().items():
             array[:] = saved[name]
         self._clocks.load(saved)
         self._now = float(saved["now"])
-        self._choose_unit()  # In a training loop, this only stops the clock.
+        self._stop_clock()
 
     def coefficients_for(self, algorithm: DynamicsAlgorithm, setting: Any) -> kernel.Table:
         """Return the kernel's coefficients for `algorithm`, a copy of the running method with another step size.
@@ -158,7 +166,7 @@ class GossipDriver:
     Running statistics stay with their node. A round is a gradient of this node.
     """
 
-    question: GradientRequest
+    request: GradientRequest
 
     def __init__(self, method: Method, groups: Groups, job: Job, model: LoopModel) -> None:
         """Check that a training loop can serve the method, and start it unless its start needs a gradient."""
@@ -175,7 +183,7 @@ class GossipDriver:
         self._job = job
         self._model = model
         self._x0 = model.parameters().cpu()
-        self._events: _LoopEvents | None = None  # None until the method has started
+        self._runner: _LoopEvents | None = None  # None until the method has started
         self._latest_table_by_lr: dict[float, kernel.Table] = {}  # a cache with at most one entry
         self._thread: threading.Thread | None = None
         self._error: BaseException | None = None
@@ -183,7 +191,7 @@ class GossipDriver:
         # The initial state is a linear combination. Column 0 weights x0, and the other columns weight gradients.
         gradient_coefficients = dynamics.start[:, 1:]
         self._starts_with_gradient = bool(gradient_coefficients.any())
-        self.question = GradientRequest(self._x0, statistics=None, batch=None)
+        self.request = GradientRequest(self._x0, statistics=None, batch=None)
         if not self._starts_with_gradient:
             self._start(gradient=None)
         job.pause_gossip = self._gossip_until_all_arrive  # The job calls this before all ranks act together.
@@ -216,7 +224,7 @@ class GossipDriver:
         # The problem gets its gradients by calling `ask`. During the start, the answer is always the given one.
         problem.ask = lambda _: gradient  # pyright: ignore[reportAttributeAccessIssue]
         initial_models = self._x0[None]  # one row, for the only node of this process
-        events = _LoopEvents(
+        runner = _LoopEvents(
             self._algorithm,
             setting,
             problem,
@@ -227,23 +235,23 @@ class GossipDriver:
             unit=None,  # Each call of `gossip` gives the seconds of a unit of virtual time.
             pace=Pace(),
         )
-        events.start()
+        runner.start()
         del problem.ask
-        self._events = events
-        self.question = GradientRequest(events.point(), statistics=None, batch=None)
-        return events
+        self._runner = runner
+        self.request = GradientRequest(runner.point(), statistics=None, batch=None)
+        return runner
 
     @property
     def round(self) -> int:
-        return 0 if self._events is None else int(self._events.state.gradients[0])
+        return 0 if self._runner is None else int(self._runner.state.gradients[0])
 
     @property
     def time(self) -> float:
-        return 0.0 if self._events is None else self._events.now
+        return 0.0 if self._runner is None else self._runner.now
 
     @property
     def counts(self) -> dict[str, int]:
-        return own_counts(Counts() if self._events is None else self._events.counts)
+        return own_counts(Counts() if self._runner is None else self._runner.counts)
 
     def answer(self, gradient: list[Gradient]) -> None:
         """Apply the user's gradient, and set the point of the next one.
@@ -255,16 +263,16 @@ class GossipDriver:
         if is_replaced:
             raise RunError("optimizer: a later asynchronous optimiser has replaced this one. Use one at a time")
         on_host = _on_host(gradient.pop())
-        if self._events is None:  # The method has waited for this first gradient to start.
+        if self._runner is None:  # The method has waited for this first gradient to start.
             self._job.meet("the first step")
             self._start(on_host)
             return
         self._raise_error_of_gossip()
         self._ensure_gossip_runs()
-        if not self._events.apply(on_host.values, self._current_coefficients(self._events)):
+        if not self._runner.apply(on_host.values, self._current_coefficients(self._runner)):
             raise Diverged(f"a value is no longer finite after step {self.round}: the run diverges")
         self._record_step_duration()
-        self.question = GradientRequest(self._events.point(), statistics=None, batch=None)
+        self.request = GradientRequest(self._runner.point(), statistics=None, batch=None)
 
     def _record_step_duration(self) -> None:
         """Note the time since the last step, unless this is the first one after the start or a meeting."""
@@ -273,22 +281,22 @@ class GossipDriver:
             self._step_durations.append(now - self._last_step_time)
         self._last_step_time = now
 
-    def _current_coefficients(self, events: _LoopEvents) -> kernel.Table:
+    def _current_coefficients(self, runner: _LoopEvents) -> kernel.Table:
         """Return the kernel's coefficients for the current `lr`, which a scheduler may have changed."""
         lr = self._groups.lr
         step_size_field = self._groups.step_key  # the method's parameter that `lr` replaces, if it has one
         initial_lr = self._groups.defaults["lr"]
         if step_size_field is None or lr == initial_lr:
-            return events.moves.table  # the coefficients with which the method has started
+            return runner.moves.table  # the coefficients with which the method has started
         if lr not in self._latest_table_by_lr:
             algorithm = self._algorithm.derived(**{step_size_field: lr})
             # Only the latest table is cached, since a scheduler may set a new `lr` in every step.
-            self._latest_table_by_lr = {lr: events.coefficients_for(algorithm, self._method.setting)}
+            self._latest_table_by_lr = {lr: runner.coefficients_for(algorithm, self._method.setting)}
         return self._latest_table_by_lr[lr]
 
     def batches(self, loader: Any) -> Iterator[Any]:
         """Yield batches until every rank has finished its loader once. Fast ranks start theirs again."""
-        steps_before = self.round  # `round` counts this rank's steps.
+        steps_before = self.round
         yield from loader
         self._own_finished_epochs += 1
         # A pass without any step, such as an evaluation, does not wait for the other ranks.
@@ -312,7 +320,7 @@ class GossipDriver:
 
         The others may still need this node, so its gossip thread runs until then, and ends by itself.
         """
-        has_started = self._events is not None
+        has_started = self._runner is not None
         if not has_started:
             return
         self._awaited_meeting = call_name  # The thread shares this, and ends when every rank awaits a call.
@@ -325,7 +333,7 @@ class GossipDriver:
         self._raise_error_of_gossip()
         self._warn_of_few_exchanges()
         self._warn_of_late_steps()
-        self._steps_at_first_arrival = None  # `_warn_of_late_steps` needs the old value.
+        self._steps_at_first_arrival = None
 
     def _warn_of_few_exchanges(self) -> None:
         """Warn once if the gossip is far behind the steps, which never wait for it."""
@@ -364,19 +372,19 @@ class GossipDriver:
     def _gossip(self) -> None:
         """Gossip on the second thread until all ranks want to meet. An error is kept for the user's thread."""
         try:
-            while self._next_window():
+            while self._gossip_for_one_window():
                 pass
         except BaseException as error:
             self._error = error
 
-    def _next_window(self) -> bool:
+    def _gossip_for_one_window(self) -> bool:
         """Compare the progress of all ranks, and gossip for a fraction of a second. Return whether to continue.
 
         The gossip ends when all ranks wait at a meeting: a call that they make together, such as "optimizer.eval()".
         """
-        events = self._events
-        assert events is not None
-        ranks: list[_Progress] = self._job.transport.gather_objects(self._own_progress(events))
+        runner = self._runner
+        assert runner is not None
+        ranks: list[_Progress] = self._job.transport.gather_objects(self._own_progress(runner))
         if not all(rank.is_finite for rank in ranks):
             raise Diverged("a value is no longer finite after an exchange: the run diverges")
         self._note_progress(ranks)
@@ -385,7 +393,7 @@ class GossipDriver:
             refuse_different_places(meetings)
             self._progress_by_rank = ranks
             return False
-        self._gossip_or_idle(events, ranks)
+        self._gossip_or_idle(runner, ranks)
         return True
 
     def _note_progress(self, ranks: list[_Progress]) -> None:
@@ -400,7 +408,7 @@ class GossipDriver:
         if some_rank_waits and self._steps_at_first_arrival is None:
             self._steps_at_first_arrival = sum(rank.steps for rank in ranks)
 
-    def _own_progress(self, events: _LoopEvents) -> _Progress:
+    def _own_progress(self, runner: _LoopEvents) -> _Progress:
         """Return this rank's report to the others. While it waits for them, it reports no duration of steps."""
         # Read these only once, because the user's thread may change them.
         durations = self._step_durations.copy()
@@ -408,14 +416,14 @@ class GossipDriver:
         is_computing = len(durations) > 0 and awaited_meeting is None
         return _Progress(
             steps=self.round,
-            messages=events.counts.messages,
+            messages=runner.counts.messages,
             step_seconds=statistics.median(durations) if is_computing else None,
             epochs=self._own_finished_epochs,
             awaited_meeting=awaited_meeting,
-            is_finite=events.is_finite,
+            is_finite=runner.is_finite,
         )
 
-    def _gossip_or_idle(self, events: _LoopEvents, ranks: list[_Progress]) -> None:
+    def _gossip_or_idle(self, runner: _LoopEvents, ranks: list[_Progress]) -> None:
         """Exchange messages for a short window of time, or sleep briefly if the loops of the ranks make no progress.
 
         The method has a virtual time, in which each node is expected to take one step per unit.
@@ -428,16 +436,16 @@ class GossipDriver:
         window_units = max(WINDOW_SECONDS / seconds_per_unit, WINDOW_UNITS)
         # Virtual time may only lead the steps by one window, and stands still while scripts evaluate or load data.
         time_reached_by_steps = statistics.mean(rank.steps for rank in ranks)  # One step counts as one unit.
-        window_end = min(events.now, time_reached_by_steps) + window_units
-        may_advance = window_end > events.now
+        window_end = min(runner.now, time_reached_by_steps) + window_units
+        may_advance = window_end > runner.now
         if may_advance:
-            events.gossip(window_end, seconds_per_unit)
-            self.wire_bytes = events.counts.bytes
+            runner.gossip(window_end, seconds_per_unit)
+            self.wire_bytes = runner.counts.bytes
         else:
             time.sleep(IDLE_SECONDS)
 
     def output(self) -> torch.Tensor:
-        x = self._x0 if self._events is None else self._events.model()
+        x = self._x0 if self._runner is None else self._runner.model()
         return torch.cat([x, self._model.statistics().cpu()])
 
     def server(self) -> None:
@@ -452,37 +460,37 @@ class GossipDriver:
                 " optimizer.eval() on all ranks first"
             )
         saved = {"statistics": self._model.statistics().cpu().numpy()}
-        if self._events is None:  # The method has not started yet.
+        if self._runner is None:  # The method has not started yet.
             return saved | {"start": self._x0.numpy()}
-        return saved | self._events.own_state() | count_arrays(self.counts)
+        return saved | self._runner.own_state() | count_arrays(self.counts)
 
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the result of `save`, and set the point and the running statistics of the next gradient."""
         running_statistics = torch.from_numpy(saved["statistics"])
         initial_model = saved.get("start")  # only in a checkpoint from before the method's start
         if initial_model is None:
-            point = self._restore_events(saved, running_statistics)
+            point = self._restore_runner(saved, running_statistics)
         else:
             self._x0 = torch.from_numpy(initial_model)
-            self._events = None
+            self._runner = None
             if self._starts_with_gradient:
                 point = self._x0  # The method starts when the gradient at this point arrives.
             else:
-                events = self._start(gradient=None)
-                point = events.point()
-        self.question = GradientRequest(point, running_statistics, batch=None)
+                runner = self._start(gradient=None)
+                point = runner.point()
+        self.request = GradientRequest(point, running_statistics, batch=None)
 
-    def _restore_events(self, saved: dict[str, NDArray], running_statistics: torch.Tensor) -> torch.Tensor:
+    def _restore_runner(self, saved: dict[str, NDArray], running_statistics: torch.Tensor) -> torch.Tensor:
         """Restore the variables, clocks and counts of a started method. Return the point of its next gradient."""
-        events = self._events  # the engine that runs the method
-        if events is None:
+        runner = self._runner
+        if runner is None:
             # Starting the method creates the engine. Its state is overwritten below, so any gradient will do.
             placeholder = Gradient(torch.zeros_like(self._x0), running_statistics, missing=[])
-            events = self._start(placeholder)
+            runner = self._start(placeholder)
             del placeholder
-        events.continue_from(saved)
-        events.counts.restore(saved_counts(saved))
-        return events.point()
+        runner.continue_from(saved)
+        runner.counts.restore(saved_counts(saved))
+        return runner.point()
 
     def close(self) -> None:
         """Leave the gossip running, because other ranks may still need this node. The next meeting stops it."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import fields
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import torch
 
@@ -23,9 +23,16 @@ if TYPE_CHECKING:
     from fedsim.training.model import Gradient, LoopModel
 
 T = TypeVar("T")
-Decays = list[tuple[int, int, float]]
 # Options of torch's optimisers, which a method only takes from its own section.
 METHOD_ONLY_OPTIONS = ("momentum", "nesterov", "dampening", "betas", "eps", "amsgrad", "maximize")
+
+
+class _Decay(NamedTuple):
+    """The weight decay of one tensor, which has the range from `begin` to `end` in the flat parameter vector."""
+
+    begin: int
+    end: int
+    factor: float
 
 
 class Groups:
@@ -59,11 +66,11 @@ class Groups:
         self.step_key = step_size_field if isinstance(step_size, int | float) else None
         self.lr = float(step_size) if self.step_key else 1.0
         self.defaults = {"lr": self.lr, "weight_decay": self._optimiser.weight_decay if self._optimiser else 0.0}
-        self.pinned_step_size: float | None = None  # the step size that the current round has read
-        self._was_step_size_read = False  # whether the method has ever read its step size
+        self.pinned_step_size: float | None = None
+        self._was_step_size_read = False
         # This class attribute is not inherited, since a subclass may use the step size differently.
         self._step_may_vary_in_round = vars(type(algorithm)).get("step_may_vary_in_round", False)
-        self._decays: Decays | None = None
+        self._decays: list[_Decay] | None = None
 
     def update_from(self, groups: Sequence[dict[str, Any]]) -> None:
         """Take the current values of the groups.
@@ -84,7 +91,7 @@ class Groups:
         if len(lrs) > 1:
             raise InputError(f"lr: got {lrs}, but a method has one step size. Give all groups the same lr")
         lr = lrs[0]
-        can_change_lr = self.step_key is not None  # `step_key` names the method's parameter that `lr` replaces.
+        can_change_lr = self.step_key is not None
         if lr != self.lr and not can_change_lr:
             raise InputError(
                 f"lr: got {lr:g}, but {name} has its own schedule, or no single field of the type StepSize."
@@ -94,11 +101,8 @@ class Groups:
             raise InputError(f"lr: got 0, but {name} divides by its step size. Start the warm-up above 0")
         return lr
 
-    def _decays_of(self, groups: Sequence[dict[str, Any]]) -> Decays | None:
-        """Return `(begin, end, weight decay)` for each decaying tensor, by its range in the flat parameter vector.
-
-        The result is None if all of torch's parameter groups have the method's own weight decay.
-        """
+    def _decays_of(self, groups: Sequence[dict[str, Any]]) -> list[_Decay] | None:
+        """Return the decays of the tensors that have one, or None if all groups have the method's own weight decay."""
         if all(group["weight_decay"] == self.defaults["weight_decay"] for group in groups):
             return None
         self._check_decay_may_differ_by_group()
@@ -107,7 +111,7 @@ class Groups:
         for group in groups:
             if group["weight_decay"]:
                 group_ranges = [ranges[id(parameter)] for parameter in group["params"] if id(parameter) in ranges]
-                decays += [(begin, end, float(group["weight_decay"])) for begin, end in group_ranges]
+                decays += [_Decay(begin, end, float(group["weight_decay"])) for begin, end in group_ranges]
         return decays
 
     def _check_decay_may_differ_by_group(self) -> None:
@@ -123,7 +127,7 @@ class Groups:
                 " Remove that key, or use a scheduler of torch"
             )
 
-    def begin_round(self) -> None:
+    def unpin_step_size(self) -> None:
         """Let the method read a new step size."""
         self.pinned_step_size = None
 
@@ -180,23 +184,21 @@ class Groups:
     def _step_property(self) -> property:
         """Return a property for the step size of the method or its optimiser, which follows torch's `lr`."""
 
-        def get(owner: Any) -> float:
+        def get_step_size(owner: Any) -> float:
             """Return the constant step size of this method or optimiser if it has one, and otherwise torch's `lr`."""
             if "_fixed_step" in vars(owner):
                 return owner._fixed_step
-            return self._read_lr()
+            return self._read_and_pin_lr()
 
-        def fix(owner: Any, value: float) -> None:
+        def fix_step_size(owner: Any, value: float) -> None:
             """Set a constant step size. This happens if a method makes a copy of itself with another step size."""
             vars(owner)["_fixed_step"] = value
 
-        return property(get, fix)
+        return property(get_step_size, fix_step_size)
 
-    def _read_lr(self) -> float:
+    def _read_and_pin_lr(self) -> float:
         """Return `lr` for the method. A round keeps the first value that it reads, unless the method lets it vary."""
-        self._was_step_size_read = (
-            True  # `refuse_ignored_lr` raises an error if `lr` changes for a method that never reads it.
-        )
+        self._was_step_size_read = True
         if self.pinned_step_size is None or self._step_may_vary_in_round:
             self.pinned_step_size = self.lr
         return self.pinned_step_size

@@ -37,9 +37,9 @@ def joined(timeout: float) -> Job:
     return _job
 
 
-def _wait_for_all_ranks(transport: Transport, place: str) -> None:
-    """Wait at a barrier without a time limit, since a script may be busy for any time. Errors name it `place`."""
-    transport.next_request(place)
+def _wait_for_all_ranks(transport: Transport, meeting_name: str) -> None:
+    """Wait at a barrier without a time limit, since a script may be busy for any time. Errors quote its name."""
+    transport.next_request(meeting_name)
     transport.waiting = True  # lets the watch for deadlocks see that this rank is waiting
     transport.leaves_with_all(math.inf)  # a barrier, which cannot be confused with a message of the method
     transport.waiting = False

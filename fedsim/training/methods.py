@@ -116,7 +116,7 @@ def method_of(options: Options, model: LoopModel, records: int | None, job: Job)
 def _problem_of_all_ranks(options: Options, model: LoopModel, records: int | None, job: Job) -> LoopProblem:
     """Exchange the numbers of records with the other ranks, and return the problem that stands for the user's loop."""
     records_of_all_ranks = job.meet("a new optimiser", records)
-    record_counts = _counted(records_of_all_ranks)
+    record_counts = _record_counts(records_of_all_ranks)
     return LoopProblem(model, record_counts, _weighs_samples(options.algorithm), options.L, options.mu)
 
 
@@ -180,7 +180,7 @@ def _identity() -> WeightSequence:
     return WeightSequence.in_turn([Weights.of(eye_array(1, format="csr"))])
 
 
-def _counted(records: list[int | None]) -> np.ndarray:
+def _record_counts(records: list[int | None]) -> np.ndarray:
     """Return the number of records of each rank. If no rank has given it, all count as equal."""
     if all(count is None for count in records):
         return np.ones(len(records), np.int64)
@@ -230,11 +230,7 @@ def _check_loop_can_serve(algorithm: Algorithm, options: Options, has_records: b
 
 
 def _refuse_needs_beyond_gradients(algorithm: Algorithm) -> None:
-    """Raise an error if a method needs anything that a training loop lacks.
-
-    A loop only gives minibatch gradients, and does so on every node. `UNMET_NEED_BY_KIND` says what certain built-in
-    methods need instead. `cannot_give(needs, method)` builds the error.
-    """
+    """Raise an error if a method needs more than a loop gives: gradients of minibatches, on every node."""
     name = algorithm.called
     if needs := UNMET_NEED_BY_KIND.get(_built_in_kind(algorithm)):
         raise cannot_give(needs, name)

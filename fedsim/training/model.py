@@ -54,24 +54,24 @@ class LoopModel:
     """
 
     def __init__(self, module: torch.nn.Module, local: Sequence[str]) -> None:
-        _refuse_other_tensors(module)
+        _refuse_unsupported_parameters(module)
         self._module = module
         self.layout = ModelLayout(module, _names_of_running_statistics(module), local)
         self.dtype = torch.promote_types(self.layout.initial.dtype, torch.float32)
         self.device = self.layout.initial.device
-        self._no_point = torch.empty(0, dtype=self.dtype, device=self.device)  # `_point` while none is loaded
+        self._no_point = torch.empty(0, dtype=self.dtype, device=self.device)  # `_loaded_point` while none is loaded
         # `layout.initial` is a copy of all parameters, of which only the type is needed. An empty tensor frees it.
         self.layout.initial = torch.empty(0, dtype=self.dtype, device=self.device)
         # Each tensor has a range (begin, end) in the flat vector of all parameters, which is called a point.
         self.parameter_ranges = list(pairwise(accumulate(self.layout.sizes, initial=0)))
         self._frozen = [(name, p) for name, p in module.named_parameters() if not p.requires_grad]
-        self._point = self._no_point  # the point that is loaded, against which changes of the parameters are detected
+        self._loaded_point = self._no_point
         # An evaluation overwrites the module's running statistics. Meanwhile, those of the training are kept here.
-        self._training_statistics: torch.Tensor | None = None
+        self._statistics_before_evaluation: torch.Tensor | None = None
         self.recycler = Recycler()  # reuses the memory of gradients
         # While this object lives, no DistributedDataParallel around the parameters averages their gradients.
-        self._wrappers = Wrappers(self.layout.trained)
-        finaliser = weakref.finalize(self, self._wrappers.close)  # runs when this object is garbage-collected
+        self._ddp_wrappers = Wrappers(self.layout.trained)
+        finaliser = weakref.finalize(self, self._ddp_wrappers.close)  # runs when this object is garbage-collected
         finaliser.atexit = False
 
     @torch.no_grad()
@@ -81,7 +81,7 @@ class LoopModel:
         Raises:
             InputError: the ranks have different models.
         """
-        tensors = [*self._module.parameters(), *self._statistics]
+        tensors = [*self._module.parameters(), *self._statistics_tensors]
         forms = [(tuple(tensor.shape), tensor.dtype, tensor.requires_grad) for tensor in tensors]
         description = (forms, self.layout.sizes)
         if any(other != description for other in job.meet("a new optimiser", description)):
@@ -93,7 +93,7 @@ class LoopModel:
                 _copy_from_first_rank(tensor, job)
 
     @property
-    def _statistics(self) -> list[torch.Tensor]:
+    def _statistics_tensors(self) -> list[torch.Tensor]:
         return [self.layout.tensor(name) for name in self.layout.buffer_names]
 
     def parameters(self) -> torch.Tensor:
@@ -102,19 +102,23 @@ class LoopModel:
 
     def statistics(self) -> torch.Tensor:
         """Return the running statistics with which the training continues, `[buffers]`."""
-        return self.layout.read_buffers() if self._training_statistics is None else self._training_statistics
+        return (
+            self.layout.read_buffers()
+            if self._statistics_before_evaluation is None
+            else self._statistics_before_evaluation
+        )
 
     @property
     def is_evaluating(self) -> bool:
         """Whether the module has the model of `load_for_evaluation`, and not a point of the method."""
-        return self._training_statistics is not None
+        return self._statistics_before_evaluation is not None
 
     def load_for_evaluation(self, row: torch.Tensor) -> None:
         """Load a whole model `[dim + buffers]` for an evaluation, until the next call of `write`."""
         statistics = self.statistics()
         self.write(row[: self.layout.dim], row[self.layout.dim :])
-        self._point = self._no_point  # The method has not asked for a gradient at these parameters.
-        self._training_statistics = statistics  # The training continues with these running statistics.
+        self._loaded_point = self._no_point  # The method has not asked for a gradient at these parameters.
+        self._statistics_before_evaluation = statistics
 
     @torch.no_grad()
     def write(self, point: torch.Tensor, statistics: torch.Tensor | None) -> None:
@@ -125,14 +129,14 @@ class LoopModel:
         """
         for parameter, (begin, end) in zip(self.layout.trained, self.parameter_ranges, strict=True):
             parameter.copy_(point[begin:end].view(parameter.shape))
-        self._point = point
-        self._training_statistics = None  # This backup only exists during an evaluation.
+        self._loaded_point = point
+        self._statistics_before_evaluation = None
         if statistics is not None and len(statistics) > 0:
             self._write_statistics(statistics)
 
     def _write_statistics(self, statistics: torch.Tensor) -> None:
         """Copy the running statistics `[buffers]` into the module. Counters among them are rounded."""
-        tensors = self._statistics
+        tensors = self._statistics_tensors
         for tensor, values in zip(tensors, statistics.split([tensor.numel() for tensor in tensors]), strict=True):
             rounded = values if tensor.is_floating_point() else values.round()
             tensor.copy_(rounded.view(tensor.shape))
@@ -147,11 +151,11 @@ class LoopModel:
         Raises:
             InputError: the script has changed the model, so that its gradient belongs to another point.
         """
-        self._wrappers.silence()  # DistributedDataParallel must not average the gradients of the ranks.
-        self._refuse_other_parameters()
+        self._ddp_wrappers.switch_off_averaging()
+        self._refuse_replaced_parameters()
         self._refuse_changed_values()
-        # The point is the flat vector that `write` has loaded. Dropping this reference lets the method free its memory.
-        self._point = self._no_point
+        # Dropping this reference lets the method free the point's memory.
+        self._loaded_point = self._no_point
         values, missing = self._flat_gradient(is_skipped)
         if scale is not None and not is_skipped:
             values /= scale.to(values)
@@ -174,7 +178,7 @@ class LoopModel:
                 part.copy_(gradient.to_dense() if gradient.is_sparse else gradient)
         return values, missing
 
-    def _refuse_other_parameters(self) -> None:
+    def _refuse_replaced_parameters(self) -> None:
         """Raise an InputError if a parameter was replaced, moved, frozen or unfrozen since the start."""
         layout = self.layout
         for number, (name, parameter) in enumerate(zip(layout.names, layout.trained, strict=True)):
@@ -193,7 +197,7 @@ class LoopModel:
         """Compare all parameters with the loaded point, because a change through `.data` leaves no other trace."""
         pairs = zip(self.layout.trained, self.parameter_ranges, strict=True)
         differences = [
-            _differ(parameter.detach().reshape(-1), self._point[slice(*place)]) for parameter, place in pairs
+            _differ(parameter.detach().reshape(-1), self._loaded_point[slice(*place)]) for parameter, place in pairs
         ]
         # A single transfer lets a GPU wait only once.
         are_changed = torch.stack(differences).tolist()
@@ -250,7 +254,7 @@ def _count_differences(parameter, loaded):  # pragma: no cover - compiled
     return count
 
 
-def _refuse_other_tensors(module: torch.nn.Module) -> None:
+def _refuse_unsupported_parameters(module: torch.nn.Module) -> None:
     """Raise an error if the trained parameters are lazy, sharded or complex, or are on several devices."""
     trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
     for name, parameter in trained.items():

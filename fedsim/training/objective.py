@@ -61,7 +61,7 @@ class LoopProblem(Problem):
         L, mu: smoothness and strong convexity of every node's objective, or None.
 
     Attributes:
-        ask: returns the gradient for a question. The driver of the method sets it.
+        ask: returns the gradient for a request. The driver of the method sets it.
         is_sampled: whether the method has a `batch`, so that a gradient without one means all records.
         batches: number of batches that the method has sampled.
     """
@@ -133,8 +133,7 @@ class LoopProblem(Problem):
         `training.buffers` has the running statistics of the norm layers, and is replaced by their new values.
         """
         # If a method that samples batches gives none, it wants the gradient of all records, which a loop cannot give.
-        wants_full_gradient = batch is None and self.is_sampled
-        if wants_full_gradient:
+        if batch is None and self.is_sampled:
             raise cannot_give(SINGLE_RECORDS)
         statistics = None if training is None else training.buffers[0]
         answer = self.ask(GradientRequest(point=x[0].detach(), statistics=statistics, batch=_batch_number(batch)))

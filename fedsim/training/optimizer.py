@@ -92,7 +92,7 @@ class Optimizer(torch.optim.Optimizer):
         timeout: float = 120.0,
     ) -> None:
         # The docstring of the class describes the arguments.
-        module = self._create_groups(model, groups)
+        module = self._init_torch_optimizer(model, groups)
         self._job = joined(timeout)  # connects to the other ranks
         self.rank = self._job.transport.rank
         self.world_size = self._job.transport.size
@@ -100,17 +100,16 @@ class Optimizer(torch.optim.Optimizer):
         options = Options(algorithm, topology, mixing, rates, seed, rounds, L, mu)
         self._model.take_weights_of_first_rank(self._job)
         self._method = method_of(options, self._model, records, self._job)
-        # `_groups` passes `lr` and `weight_decay` from torch's `param_groups` to the method.
-        self._groups = Groups(self._method.algorithm, self._model)
+        self._group_settings = Groups(self._method.algorithm, self._model)
         self._fill_in_group_defaults()
         self.steps = 0
-        self._skipped = 0
+        self._n_skipped_steps = 0
         self._driver = self._driver_of(self._method)  # runs the method from one gradient to the next
         # Close the driver when this optimiser is garbage-collected, but not when Python exits.
         weakref.finalize(self, self._driver.close).atexit = False
         self._load_next_point()
 
-    def _create_groups(self, model: Any, groups: Iterable[dict[str, Any]] | None) -> torch.nn.Module:
+    def _init_torch_optimizer(self, model: Any, groups: Iterable[dict[str, Any]] | None) -> torch.nn.Module:
         """Initialise the base class `torch.optim.Optimizer`, and return a module that has all its parameters.
 
         `model` is either a module, with optional `groups` of its parameters, or the parameters or groups themselves.
@@ -129,20 +128,19 @@ class Optimizer(torch.optim.Optimizer):
 
     def _fill_in_group_defaults(self) -> None:
         """Complete torch's `param_groups` with the method's `lr` and `weight_decay`, and pass them to the method."""
-        defaults_of_method = self._groups.defaults
+        defaults_of_method = self._group_settings.defaults
         self.defaults.update(defaults_of_method)
         for group in self.param_groups:
             for key, default in self.defaults.items():
                 group.setdefault(key, default)
-        # `_groups` is the link between torch's groups and the method. It also checks the values.
-        self._groups.update_from(self.param_groups)
+        self._group_settings.update_from(self.param_groups)
 
     def _driver_of(self, method: Method) -> Driver:
         if isinstance(method.algorithm, SyncAlgorithm):
-            return RoundsDriver(method, self._groups, self._job, self._model.parameters(), self._model.recycler)
+            return RoundsDriver(method, self._group_settings, self._job, self._model.parameters(), self._model.recycler)
         from fedsim.training.gossip import GossipDriver
 
-        return GossipDriver(method, self._groups, self._job, self._model)
+        return GossipDriver(method, self._group_settings, self._job, self._model)
 
     @property
     def round(self) -> int:
@@ -157,7 +155,7 @@ class Optimizer(torch.optim.Optimizer):
         all ranks are the columns of a simulation. `skipped` counts the overflows of a GradScaler, and `wire_bytes` the
         bytes that this process has really sent for the method.
         """
-        return self._driver.counts | {"skipped": self._skipped, "wire_bytes": self._driver.wire_bytes}
+        return self._driver.counts | {"skipped": self._n_skipped_steps, "wire_bytes": self._driver.wire_bytes}
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Pass the gradient of one batch to the method, and load its next point. Return the result of the closure.
@@ -170,7 +168,7 @@ class Optimizer(torch.optim.Optimizer):
             raise InputError(
                 "optimizer.step: the model is in evaluation. Call optimizer.train() before the forward pass"
             )
-        self._groups.update_from(self.param_groups)
+        self._group_settings.update_from(self.param_groups)
         # `repeater` remembers the random generators now. Each `with` block below starts them from these states.
         replay_random_numbers = nullcontext if closure is None else repeater()
         loss = self._call_closure(closure)
@@ -185,7 +183,7 @@ class Optimizer(torch.optim.Optimizer):
                 self._call_closure(closure)
             needs_batch_again = self._pass_gradient(is_skipped)
         self.steps += 1
-        self._skipped += is_skipped
+        self._n_skipped_steps += is_skipped
         return loss
 
     @staticmethod
@@ -196,22 +194,21 @@ class Optimizer(torch.optim.Optimizer):
     def _pass_gradient(self, is_skipped: bool) -> bool:
         """Give the method its gradient, and load its next point. Return whether it needs the same batch again.
 
-        The driver's `question` is the method's current request. With `is_skipped`, the gradient has overflowed, and
-        counts as missing.
+        With `is_skipped`, the gradient has overflowed, and counts as missing.
         """
-        batch_number = self._driver.question.batch
+        batch_number = self._driver.request.batch
         loss_scale = getattr(self, "grad_scale", None)  # A GradScaler sets this attribute during its step.
         # The method takes the gradient out of this list, so that it can free its memory.
         gradient = [self._model.gradient(loss_scale, is_skipped)]
-        self._groups.add_decay(gradient[0], self._driver.question.point)
-        self._driver.answer(gradient)  # The method then asks its next question.
+        self._group_settings.add_decay(gradient[0], self._driver.request.point)
+        self._driver.answer(gradient)
         self._load_next_point()
-        return _is_same_batch(batch_number, next_batch_number=self._driver.question.batch)
+        return _is_same_batch(batch_number, next_batch_number=self._driver.request.batch)
 
     def _load_next_point(self) -> None:
         """Load the point at which the method needs its next gradient into the model, with its running statistics."""
-        question = self._driver.question
-        self._model.write(question.point, question.statistics)
+        request = self._driver.request
+        self._model.write(request.point, request.statistics)
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Yield the batches of one epoch. All ranks call this.
@@ -231,7 +228,7 @@ class Optimizer(torch.optim.Optimizer):
         # Wait for all ranks. If one is elsewhere, the error quotes this text, with advice on the usual cause.
         self._job.meet(f"optimizer.eval({'own=True' if own else ''}) ({UNEQUAL_LOADERS})")
         flat_model = self._driver.output() if own else self._common_model()
-        self._model.load_for_evaluation(flat_model)  # loads it into the user's module
+        self._model.load_for_evaluation(flat_model)
 
     def _common_model(self) -> torch.Tensor:
         """Return the server's model if there is one, or else the mean of the nodes' models. All ranks call this."""
@@ -244,7 +241,7 @@ class Optimizer(torch.optim.Optimizer):
     def train(self) -> None:
         """Undo `eval`. Without an earlier `eval`, it does nothing."""
         if self._model.is_evaluating:
-            self._model.write(self._driver.question.point, self._model.statistics())
+            self._model.write(self._driver.request.point, self._model.statistics())
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Reject further parameters after the method has started."""
@@ -256,7 +253,7 @@ class Optimizer(torch.optim.Optimizer):
         """Return the state of this rank after the last complete round. It contains the model, and needs no message."""
         arrays = {name: torch.from_numpy(array.copy()) for name, array in self._driver.save().items()}
         state = {"format": FORMAT, **self._identity(), "time": self._driver.time, "arrays": arrays}
-        state |= {"steps": self.steps, "skipped": self._skipped, "wire_bytes": self._driver.wire_bytes}
+        state |= {"steps": self.steps, "skipped": self._n_skipped_steps, "wire_bytes": self._driver.wire_bytes}
         return super().state_dict() | {"fedsim": state}
 
     def _identity(self) -> dict[str, Any]:
@@ -285,28 +282,30 @@ class Optimizer(torch.optim.Optimizer):
         self._check_states_of_all_ranks(state)
         assert state is not None
         super().load_state_dict({key: state_dict[key] for key in ("state", "param_groups")})
-        self._groups.update_from(self.param_groups)
+        self._group_settings.update_from(self.param_groups)
         self._driver.load({name: tensor.cpu().numpy().copy() for name, tensor in state["arrays"].items()})
         self.steps = state["steps"]
-        self._skipped = state["skipped"]
+        self._n_skipped_steps = state["skipped"]
         self._driver.wire_bytes = state["wire_bytes"]
         self._load_next_point()
 
     def _check_states_of_all_ranks(self, state: dict[str, Any] | None) -> None:
         """Raise the same error on all ranks if one cannot load its state, or if the states are of different rounds."""
         saved_round = state.get("time") if state else None
-        ranks = self._job.meet("optimizer.load_state_dict()", (self._mistake_in(state), saved_round))
-        for rank, (mistake, _) in enumerate(ranks):
-            if mistake:
+        reports = self._job.meet("optimizer.load_state_dict()", (self._why_unloadable(state), saved_round))
+        for rank, (reason, _) in enumerate(reports):
+            if reason:
                 raise InputError(
-                    f"optimizer.load_state_dict: on rank {rank}, {mistake}. Save one file on each rank, and load it on"
+                    f"optimizer.load_state_dict: on rank {rank}, {reason}. Save one file on each rank, and load it on"
                     " the same rank"
                 )
-        times = [time for _, time in ranks]
-        if len(set(times)) > 1:
-            raise InputError(f"optimizer.load_state_dict: the states are from the rounds {times}. Save all together")
+        saved_rounds = [time for _, time in reports]
+        if len(set(saved_rounds)) > 1:
+            raise InputError(
+                f"optimizer.load_state_dict: the states are from the rounds {saved_rounds}. Save all together"
+            )
 
-    def _mistake_in(self, state: dict[str, Any] | None) -> str | None:
+    def _why_unloadable(self, state: dict[str, Any] | None) -> str | None:
         """Return the reason why this rank cannot load a state, or None."""
         if state is None:
             return "the state does not come from fedsim.Optimizer"

@@ -49,15 +49,15 @@ class _RoundStart(Feature):
         counts: the counts of this node.
         draws: the number of random draws of its oracle.
         statistics: its running statistics, unless the method has a server.
-        gradients_since: the number of gradients that the method has received since.
-        early_step_size: the step size that the method has read before the first of them, or None.
+        n_gradients_in_round: the number of gradients that the method has received since.
+        step_size_before_gradients: the step size that the method has read before the first of them, or None.
     """
 
     name: ClassVar[str] = "training_loop"
 
     def __init__(self, groups: Groups) -> None:
         self._groups = groups
-        self.early_step_size: float | None = None
+        self.step_size_before_gradients: float | None = None
         self.resumed_step_size: float | None = None
 
     def join(self, run: Run) -> None:
@@ -70,7 +70,7 @@ class _RoundStart(Feature):
         self.counts = own_counts(self._run.counts)
         self.draws = self._oracle.draws
         self.statistics = self._oracle.buffers
-        self.gradients_since = 0
+        self.n_gradients_in_round = 0
 
     def begin_round(self, k: int) -> None:
         """Remember the state, and let the new round read the user's step size anew.
@@ -78,7 +78,6 @@ class _RoundStart(Feature):
         The first round after a resume instead gets the step size that it had read before the checkpoint.
         """
         self._remember_state()
-        self._groups.begin_round()
         self._groups.pinned_step_size = self.resumed_step_size  # None lets the round read the step size itself.
         self.resumed_step_size = None
 
@@ -91,7 +90,7 @@ class _RoundStart(Feature):
         return None
 
     @contextmanager
-    def restored(self) -> Iterator[None]:
+    def statistics_restored(self) -> Iterator[None]:
         """Return a context in which the node has the running statistics of the round's start."""
         current = self._oracle.buffers
         self._oracle.buffers = self.statistics
@@ -101,10 +100,10 @@ class _RoundStart(Feature):
             self._oracle.buffers = current
 
 
-def _zero_gradient(question: GradientRequest) -> Gradient:
+def _zero_gradient(request: GradientRequest) -> Gradient:
     """Return an answer that changes neither the parameters nor the running statistics."""
-    statistics = question.point[:0] if question.statistics is None else question.statistics
-    return Gradient(torch.zeros_like(question.point), statistics, missing=[])
+    statistics = request.point[:0] if request.statistics is None else request.statistics
+    return Gradient(torch.zeros_like(request.point), statistics, missing=[])
 
 
 class RoundsDriver:
@@ -115,7 +114,7 @@ class RoundsDriver:
         recycler: the source of memory for the method's large rows.
     """
 
-    question: GradientRequest
+    request: GradientRequest
 
     def __init__(self, method: Method, groups: Groups, job: Job, x0: torch.Tensor, recycler: Recycler) -> None:
         """Launch a synchronous method at the model `x0`, and run it until it needs its first gradient."""
@@ -129,12 +128,12 @@ class RoundsDriver:
         self._algorithm = algorithm
         self._device = x0.device if algorithm.on_device else torch.device("cpu")
         self._links = links_between(self._device, job.transport)
-        self._suspended: Suspended | None = None  # the method's thread, which waits between gradients
-        self._is_loading = False  # whether a checkpoint is being loaded
+        self._method_thread: Suspended | None = None
+        self._is_loading_checkpoint = False
         self.wire_bytes = 0
         self._shown_notes = set[str]()
         # The problem computes no gradients itself, but asks the user's loop for them.
-        method.problem.ask = self._ask
+        method.problem.ask = self._wait_for_gradient
         self._launch(x0, saved=None)
 
     def _launch(self, x0: torch.Tensor, saved: dict[str, NDArray] | None) -> None:
@@ -144,7 +143,7 @@ class RoundsDriver:
         self._x0_before_start: torch.Tensor | None = x0.to(self._device)
         self._round_start = _RoundStart(self._groups)
         self._runner = self._new_runner(self._x0_before_start)
-        self._suspended = Suspended(lambda: self._play(saved), self._device)
+        self._method_thread = Suspended(lambda: self._play(saved), self._device)
         # The first `resume` only starts the method. It has asked for no gradient yet, so None takes the place of one.
         self._resume(answer=[None])
 
@@ -173,10 +172,10 @@ class RoundsDriver:
         return runner
 
     def _resume(self, answer: list[Any]) -> None:
-        """Give the method its answer, take its next question, and count the bytes that it has sent meanwhile."""
-        assert self._suspended is not None
+        """Give the method its answer, take its next request, and count the bytes that it has sent meanwhile."""
+        assert self._method_thread is not None
         bytes_before = self._job.transport.bytes_sent
-        self.question = self._suspended.resume(answer)
+        self.request = self._method_thread.resume(answer)
         self.wire_bytes += self._job.transport.bytes_sent - bytes_before
 
     def _play(self, saved: dict[str, NDArray] | None) -> None:
@@ -186,10 +185,10 @@ class RoundsDriver:
 
     def _begin(self, saved: dict[str, NDArray] | None) -> None:
         """Run the start of the method, and then replace its result by the `saved` state, if there is one."""
-        # Loading needs an existing state. `_ask` answers the gradients of this start with zeros.
-        self._is_loading = saved is not None
+        # Loading needs an existing state. `_wait_for_gradient` answers the gradients of this start with zeros.
+        self._is_loading_checkpoint = saved is not None
         self._runner.start()
-        self._is_loading = False
+        self._is_loading_checkpoint = False
         self._x0_before_start = None  # From now on, the state has the model.
         if saved is not None:
             self._restore(saved)
@@ -216,24 +215,23 @@ class RoundsDriver:
                 self._groups.refuse_ignored_lr()
         raise cannot_give(IDLE_NODES)
 
-    def _ask(self, question: GradientRequest) -> Gradient:
-        """Suspend the method until the user's loop has computed the gradient that `question` describes."""
-        if self._is_loading:
-            return _zero_gradient(question)  # The checkpoint replaces whatever the method computes from it.
-        assert self._suspended is not None
-        # A question from the user's own thread comes from `optimizer.eval()`, during which the loop cannot answer.
-        is_on_users_thread = not self._suspended.is_inside
-        if is_on_users_thread:
+    def _wait_for_gradient(self, request: GradientRequest) -> Gradient:
+        """Suspend the method until the user's loop has computed the gradient that `request` describes."""
+        if self._is_loading_checkpoint:
+            return _zero_gradient(request)  # The checkpoint replaces whatever the method computes from it.
+        assert self._method_thread is not None
+        # A request from the user's own thread comes from `optimizer.eval()`, during which the loop cannot answer.
+        if not self._method_thread.is_current_thread:
             raise Unsupported(
                 "optimizer.eval: this model needs further training, such as fine-tuning. Call eval() for the common"
                 " model, and train a copy of it"
             )
         # A step size that the round has read before its first gradient is saved, so that a resumed round uses it too.
-        is_first_gradient = self._round_start.gradients_since == 0
+        is_first_gradient = self._round_start.n_gradients_in_round == 0
         if is_first_gradient:
-            self._round_start.early_step_size = self._groups.pinned_step_size
-        gradient = self._suspended.ask(question)
-        self._round_start.gradients_since += 1
+            self._round_start.step_size_before_gradients = self._groups.pinned_step_size
+        gradient = self._method_thread.ask(request)
+        self._round_start.n_gradients_in_round += 1
         return gradient._replace(values=gradient.values.to(self._device))
 
     @property
@@ -251,11 +249,11 @@ class RoundsDriver:
     def answer(self, gradient: list[Gradient]) -> None:
         """Give the algorithm its gradient, run it until it needs the next one, and show its new notes as warnings.
 
-        `self.question` is the algorithm's current request for a gradient. The gradient comes in a list of one item,
-        which the algorithm empties, so that the caller does not keep its memory.
+        The gradient comes in a list of one item, which the algorithm empties, so that the caller does not keep its
+        memory.
         """
         # An empty tensor replaces the old point, whose memory the method may need.
-        self.question = self.question._replace(point=self.question.point.new_empty(0))
+        self.request = self.request._replace(point=self.request.point.new_empty(0))
         self._resume(gradient)
         for note in set(self._runner.player.notes()) - self._shown_notes:
             self._shown_notes.add(note)
@@ -291,7 +289,7 @@ class RoundsDriver:
         if self._x0_before_start is not None:
             return self._with_initial_statistics(self._x0_before_start)
         # The current round may have changed the running statistics already.
-        with self._round_start.restored():
+        with self._round_start.statistics_restored():
             return self._runner.outputs()[0]
 
     def server(self) -> torch.Tensor | None:
@@ -303,7 +301,7 @@ class RoundsDriver:
         if not has_started or "server" not in self._algorithm.models():
             return None
         # The current round may have changed the running statistics already.
-        with self._round_start.restored():
+        with self._round_start.statistics_restored():
             return self._runner.named_outputs("server")[0]
 
     def _with_initial_statistics(self, x0: torch.Tensor) -> torch.Tensor:
@@ -312,7 +310,7 @@ class RoundsDriver:
 
     def save(self) -> dict[str, NDArray]:
         """Return the state after the last complete round. Before the method has started, this is the initial model."""
-        unsaved_gradients = self._round_start.gradients_since
+        unsaved_gradients = self._round_start.n_gradients_in_round
         if unsaved_gradients > 0:
             warnings.warn(
                 f"optimizer.state_dict: the state is that after round {self.round}, without the {unsaved_gradients}"
@@ -328,14 +326,14 @@ class RoundsDriver:
         """Return the number of rounds and of random draws, the counts, and the step size if this round has read it."""
         round_and_draws = np.array([self.round, self._round_start.draws])
         saved = {"round": round_and_draws, **count_arrays(self.counts)}
-        step_size = self._round_start.early_step_size  # set if the round has read it before its first gradient
+        step_size = self._round_start.step_size_before_gradients
         if step_size is not None:
             saved["step"] = np.array(step_size)
         return saved
 
     def _saved_state(self) -> dict[str, NDArray]:
         """Return the fields of the method's state, with the running statistics of the round's start."""
-        with self._round_start.restored():
+        with self._round_start.statistics_restored():
             fields = self._runner.fields()
         return saved_fields(fields, self._runner.first_state, self._own_clients)
 
@@ -346,11 +344,11 @@ class RoundsDriver:
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the result of `save`."""
         problem = self._method.problem
-        self._groups.begin_round()  # This forgets the step size that the abandoned round has read.
+        self._groups.unpin_step_size()
         initial_model = saved.get("start")  # only saved if the method had not built a state yet
         if initial_model is None:
             # The saved state replaces the model, so any point of the right shape will do.
-            placeholder_model = self.question.point
+            placeholder_model = self.request.point
             self._launch(placeholder_model, saved)
             return
         # The initial model consists of its parameters, and then its running statistics.
@@ -360,5 +358,5 @@ class RoundsDriver:
         self._launch(initial[: problem.dim], saved=None)
 
     def close(self) -> None:
-        if self._suspended is not None:
-            self._suspended.cancel()
+        if self._method_thread is not None:
+            self._method_thread.cancel()

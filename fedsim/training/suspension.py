@@ -39,19 +39,17 @@ class Suspended:
         self._thread.start()
 
     @property
-    def is_inside(self) -> bool:
+    def is_current_thread(self) -> bool:
         """Whether the caller is the function."""
         return threading.current_thread() is self._thread
 
-    def ask(self, question: Any) -> Any:
+    def ask(self, request: Any) -> Any:
         """Return the answer of the other thread. Only the function calls this."""
-        self._to_user_thread.put(question)
-        return self._wait()
+        self._to_user_thread.put(request)
+        return self._wait_for_answer()
 
     def resume(self, answer: list[Any]) -> Any:
-        """Wake the suspended second thread with an answer, wait until it asks again, and return its new question.
-
-        A question is any request of that thread, such as one for a gradient.
+        """Wake the suspended second thread with an answer, wait until it asks again, and return its new request.
 
         Args:
             answer: a list with one item. The second thread removes it, so that only that thread keeps it in memory.
@@ -61,33 +59,33 @@ class Suspended:
         """
         if not self._is_usable:
             raise RunError("optimizer: an earlier step has failed or was interrupted. Create a new optimiser")
-        # After an interrupt, the next question in the queue would belong to the wrong step.
+        # After an interrupt, the next request in the queue would belong to the wrong step.
         self._is_usable = False
         # The two threads may use different CUDA streams, which must then wait for each other at each handover.
         stream = _current_stream(self._device)
         if stream != self._stream:
             self._stream.wait_stream(stream)
         self._to_method_thread.put(answer)
-        question = self._to_user_thread.get()
-        if isinstance(question, BaseException):
-            raise question
+        request = self._to_user_thread.get()
+        if isinstance(request, BaseException):
+            raise request
         if stream != self._stream:
             stream.wait_stream(self._stream)
         self._is_usable = True
-        return question
+        return request
 
     def cancel(self) -> None:
         """End the suspended function: its current or next wait for an answer raises `_Cancelled`.
 
-        This waits for the function's thread, unless the caller is that thread (`is_inside`), or an earlier `resume` has
-        failed or was interrupted, so that the thread may still be busy.
+        This waits for the function's thread, unless the caller is that thread, or an earlier `resume` has failed or was
+        interrupted, so that the thread may still be busy.
         """
         self._to_method_thread.put(_Cancelled())
-        if self._is_usable and not self.is_inside:
+        if self._is_usable and not self.is_current_thread:
             self._thread.join()
         self._is_usable = False
 
-    def _wait(self) -> Any:
+    def _wait_for_answer(self) -> Any:
         """Wait for the next answer of the other thread, and return it. Raise `_Cancelled` after `cancel`.
 
         The answer arrives in a list and is removed from it, so that the sender keeps no reference and its memory can be
@@ -101,7 +99,7 @@ class Suspended:
     def _run(self, function: Callable[[], None]) -> None:
         """Run the function on the second thread. An error is sent to the user's thread, where `resume` raises it."""
         try:
-            self._wait()  # Wait for the first call of `resume`, which only gives the signal to start.
+            self._wait_for_answer()  # Wait for the first call of `resume`, which only gives the signal to start.
             with self._on_device():
                 function()
         except _Cancelled:

@@ -30,7 +30,7 @@ class Wrappers:
         self._hooks = [torch.nn.modules.module.register_module_module_registration_hook(self._watch_if_wrapper)]
         for wrapper in _instances(DistributedDataParallel):
             self._watch_if_wrapper(wrapper, "module", wrapper._modules.get("module"))
-        self.silence()
+        self.switch_off_averaging()
 
     def _watch_if_wrapper(self, wrapper: torch.nn.Module, _name: str, module: torch.nn.Module | None) -> None:
         """Watch a wrapper if its module has one of the parameters. torch calls this for every new submodule."""
@@ -41,7 +41,7 @@ class Wrappers:
             # Trainers switch the averaging on again, for example after they have accumulated gradients.
             self._hooks.append(wrapper.register_forward_pre_hook(_switch_off_averaging))
 
-    def silence(self) -> None:
+    def switch_off_averaging(self) -> None:
         """Switch the averaging off now. The hooks do not run if a script calls `forward` directly.
 
         Raises:

@@ -9,10 +9,10 @@ import pytest
 
 from fedsim.errors import InputError, Stopped
 from fedsim.parallel import launchers
-from fedsim.parallel.detect import _refuse_left_over, _refuse_strangers, choose, connect, found
+from fedsim.parallel.detect import _refuse_stale_variables, _refuse_unconnected_processes, choose, connect, found
 from fedsim.parallel.heartbeat import Watch
 from fedsim.parallel.launchers import probe
-from fedsim.parallel.sockets import _of_cards
+from fedsim.parallel.sockets import _addresses_of_network_cards
 from fedsim.tools import doctor
 
 TORCH = {"RANK": "0", "WORLD_SIZE": "4", "MASTER_ADDR": "localhost", "MASTER_PORT": "1"}
@@ -59,10 +59,10 @@ def test_which_of_two_launchers_won_is_told(monkeypatch, capsys):
 
 def test_processes_that_mpi_does_not_connect_are_refused():
     """A launcher of another MPI starts processes that each see one: none of them plays the whole job."""
-    _refuse_strangers(2, 2)
-    _refuse_strangers(1, 1)
+    _refuse_unconnected_processes(2, 2)
+    _refuse_unconnected_processes(1, 1)
     with pytest.raises(InputError, match=r"started 4 processes.*does not connect.*fedsim doctor"):
-        _refuse_strangers(1, 4)
+        _refuse_unconnected_processes(1, 4)
 
 
 def test_an_mpi_is_recommended_only_where_there_is_none(monkeypatch):
@@ -109,9 +109,9 @@ def test_a_launcher_may_mix_what_its_processes_say(tmp_path, said, seen):
 def test_variables_left_over_are_refused_at_once():
     """RANK and its kin without a launcher are named with the way out; those of torchrun pass."""
     with pytest.raises(InputError, match=r"RANK=0, WORLD_SIZE=4, .*these variables are set.*unset RANK"):
-        _refuse_left_over(TORCH)
-    _refuse_left_over(TORCH | {"TORCHELASTIC_RUN_ID": "1"})
-    _refuse_left_over(TORCH | {"WORLD_SIZE": "1"})
+        _refuse_stale_variables(TORCH)
+    _refuse_stale_variables(TORCH | {"TORCHELASTIC_RUN_ID": "1"})
+    _refuse_stale_variables(TORCH | {"WORLD_SIZE": "1"})
 
 
 def test_a_signal_is_not_swallowed_by_a_script():
@@ -138,10 +138,10 @@ def test_a_job_that_slept_blames_nobody():
     said: list[str] = []
     watch._end_job = lambda message, culprit: said.append(message)
     watch._restart_timeouts(time.monotonic())
-    watch._judge(peer)
+    watch._end_job_if_unresponsive(peer)
     assert said == []
     peer.last_heartbeat_at -= 6.0
-    watch._judge(peer)
+    watch._end_job_if_unresponsive(peer)
     assert "rank 1 has not answered for 5 s" in said[0]
 
 
@@ -152,4 +152,4 @@ def test_hosts_without_names_and_routes_have_addresses():
             out.connect(("203.0.113.1", 9))  # nothing is sent
         except OSError:
             pytest.skip("nothing leads out of this machine")
-        assert out.getsockname()[0] in [*_of_cards()]
+        assert out.getsockname()[0] in [*_addresses_of_network_cards()]

@@ -25,7 +25,7 @@ def trained(kind, rank, device):
         if number == 2:
             optimizer.load_state_dict(through_file(optimizer.state_dict()))
         step(model, optimizer, [part.to(device) for part in RECORDS[rank]])
-    assert optimizer._driver.question.point.device == torch.device(device)
+    assert optimizer._driver.request.point.device == torch.device(device)
     optimizer.eval()
     return flat(model), optimizer.counts["bytes"]
 
