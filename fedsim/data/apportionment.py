@@ -52,18 +52,16 @@ def with_min_row_sums(counts: NDArray[np.int64], least: int) -> NDArray[np.int64
 
 
 def draw_classes(
-    rng: np.random.Generator, size: int, log_q: NDArray[np.float64], left: NDArray[np.int64]
+    rng: np.random.Generator, size: int, log_probabilities: NDArray[np.float64], stock: NDArray[np.int64]
 ) -> NDArray[np.int64]:
     """Sample the classes of `size` records, and return the number of records of each class.
 
-    `log_q` has the logarithms of the classes' probabilities. At most `left` records of a class are available. If a
-    sample exceeds this number, the excess is sampled again from the other classes. Therefore, each further pass has one
-    class less.
+    No class gives more than its `stock` of records. An excess is sampled again from the other classes.
     """
-    counts = np.zeros_like(left)
+    counts = np.zeros_like(stock)
     while counts.sum() < size:
-        available = left - counts
-        log_weights = np.where(available > 0, log_q, -np.inf)
+        available = stock - counts
+        log_weights = np.where(available > 0, log_probabilities, -np.inf)
         if log_weights.max() == -np.inf:
             # Only classes of probability 0 have records left, so each of these records is equally likely.
             weights = available / available.sum()

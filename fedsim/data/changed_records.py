@@ -40,6 +40,11 @@ class Changes:
     base: Path
     are_applied: bool = field(default=False, repr=False)
 
+    @property
+    def scenario_key(self) -> str:
+        """The key of the scenario that error messages name."""
+        return "record.tests" if self.attack is None else "adversary.records"
+
 
 # Custom problems load their records with their own code, which has no argument for the changes.
 _CURRENT_CHANGES: ContextVar[Changes | None] = ContextVar("changes", default=None)
@@ -61,8 +66,10 @@ def changing(changes: Changes | None) -> Iterator[None]:
     finally:
         _CURRENT_CHANGES.reset(token)
     if changes is not None and not changes.are_applied:
-        key = "record.tests" if changes.attack is None else "adversary.records"
-        raise InputError(f"{key}: the problem does not get its records from fedsim. Use one with data, or remove this")
+        raise InputError(
+            f"{changes.scenario_key}: the problem does not get its records from fedsim. "
+            "Use one with data, or remove this"
+        )
 
 
 def has_changes() -> bool:
@@ -80,8 +87,9 @@ def with_changes(data: Data, parts: Parts, seed: int) -> Data:
         return data
     changes.are_applied = True  # The end of the `with` block checks that some problem has used the changes.
     if not isinstance(data.features, np.ndarray):
-        key = "record.tests" if changes.attack is None else "adversary.records"
-        raise InputError(f"{key}: the inputs of {data.name!r} are no dense array in memory. Give them as one array")
+        raise InputError(
+            f"{changes.scenario_key}: the inputs of {data.name!r} are no dense array in memory. Give them as one array"
+        )
     extra_test_sets = _further_test_sets(data, changes, seed)
     if changes.attack is None:
         return replace(data, further=extra_test_sets)
@@ -95,7 +103,7 @@ def _further_test_sets(data: Data, changes: Changes, seed: int) -> dict[str, Dat
     tests = dict(changes.tests)
     if changes.attack is not None and changes.attack.kind == "backdoor" and data.tests:
         tests.setdefault("backdoor", replace(changes.attack, share=1.0))
-    return {name: _test_set(data, name, change, changes.base, seed) for name, change in tests.items()}
+    return {name: _changed_test_set(data, name, change, changes.base, seed) for name, change in tests.items()}
 
 
 def _attacked_records(data: Data, parts: Parts, changes: Changes, seed: int) -> Records:
@@ -107,58 +115,56 @@ def _attacked_records(data: Data, parts: Parts, changes: Changes, seed: int) -> 
         indices = parts[node]
         rng = generator(seed, f"records of node {node}")
         node_data = part(data, indices)
-        features[indices], labels[indices] = _changed(data, node_data, changes.attack, changes.base, rng, test_key=None)
+        features[indices], labels[indices] = _change_random_share(
+            data, node_data, changes.attack, changes.base, rng, key="adversary.records", is_test_set=False
+        )
     return features, labels
 
 
-def _test_set(data: Data, name: str, change: RecordChange, base: Path, seed: int) -> Data:
+def _changed_test_set(data: Data, name: str, change: RecordChange, base: Path, seed: int) -> Data:
     """Return a further test set, made by changing the test records of `data`. `name` is its name in the scenario."""
     key = f"record.tests.{name}"
     if not name.isalnum():
         raise InputError(f"{key}: use a name of letters and digits")
     if not data.tests:
         raise InputError(f"{key}: there are no test records to change. Set problem.data.held_out: 0.2")
-    table, places = data.records_for("test", None)
+    table, records = data.records_for("test", None)
     if not isinstance(table.features, np.ndarray):
         raise InputError(f"{key}: the test inputs are no dense array in memory. Give them as one array")
     if change.kind == "backdoor":
-        places = _outside_target_class(table.labels, places, change)
+        records = _outside_target_class(table.labels, records, change)
         if not change.share:  # By default, every test record gets the trigger.
             change = replace(change, share=1.0)
-    test_records = part(table, places)
+    test_records = part(table, records)
     rng = generator(seed, f"test set {name}")
-    features, labels = _changed(data, test_records, change, base, rng, test_key=key)
+    features, labels = _change_random_share(data, test_records, change, base, rng, key=key, is_test_set=True)
     return _with_other_records(test_records, features, labels)
 
 
-def _outside_target_class(labels: NDArray[Any], places: NDArray[np.int64], backdoor: RecordChange) -> NDArray[np.int64]:
-    """Return the record numbers among `places` that do not have a backdoor's target label already.
+def _outside_target_class(
+    labels: NDArray[Any], records: NDArray[np.int64], backdoor: RecordChange
+) -> NDArray[np.int64]:
+    """Return the record numbers among `records` that do not have a backdoor's target label already.
 
     Records with several labels each are all kept.
     """
     if labels.ndim != 1:
-        return places
-    return places[labels[places] != backdoor.target]
+        return records
+    return records[labels[records] != backdoor.target]
 
 
 def _with_other_records(data: Data, features: NDArray[Any], labels: NDArray[Any]) -> Data:
-    """Return data with new features and labels, and without the fields that only fit the old ones.
-
-    Those are the further columns, the list of missing cells (`gaps`), and the features' underlying array (`room`).
-    """
+    """Return data with new features and labels, and without the fields that only fit the old ones."""
     return replace(data, features=features, labels=labels, columns={}, gaps=(), room=[])
 
 
-def _changed(
-    data: Data, subset: Data, change: RecordChange, base: Path, rng: np.random.Generator, test_key: str | None
+def _change_random_share(
+    data: Data, subset: Data, change: RecordChange, base: Path, rng: np.random.Generator, *, key: str, is_test_set: bool
 ) -> Records:
     """Return the features and labels of a subset of `data`, after changing a random share of its records.
 
-    `test_key` is the scenario key of a test set, for error messages. None means that the records are attacked training
-    records. A custom function may return another number of records only if it gets a whole test set.
+    A custom function may return another number of records only if it gets a whole test set. Errors name `key`.
     """
-    is_test_set = test_key is not None
-    key = test_key if is_test_set else "adversary.records"  # the key that errors name
     share = _changed_share(change)
     count = max(1, round(share * len(subset)))
     chosen = np.sort(rng.permutation(len(subset))[:count])
@@ -166,10 +172,10 @@ def _changed(
     is_custom_function = ":" in change.kind  # as in `file.py:function`
     may_resize = is_custom_function and is_test_set and share == 1
     if is_custom_function:
-        new_records = _by_function(registry.find(key, change.kind, base), old_records, rng, key, may_resize)
+        new_records = _apply_custom_change(registry.find(key, change.kind, base), old_records, rng, key, may_resize)
         _check_classes_are_known(data, old_records, new_records, key)
     else:
-        new_records = _by_built_in_change(data, old_records, change, key)
+        new_records = _apply_built_in_change(data, old_records, change, key)
     if may_resize:  # All records were replaced, so there are no unchanged ones to merge them with.
         return new_records
     features = subset.features.copy()
@@ -194,7 +200,7 @@ def _check_classes_are_known(data: Data, old_records: Records, new_records: Reco
         raise InputError(f"{key}: the function returns unknown classes. Use 0 to {len(data.classes) - 1}")
 
 
-def _by_built_in_change(data: Data, records: Records, change: RecordChange, key: str) -> Records:
+def _apply_built_in_change(data: Data, records: Records, change: RecordChange, key: str) -> Records:
     """Return records with flipped labels, or with the trigger and the target class of a backdoor."""
     inputs, labels = records
     last_class = len(data.classes) - 1
@@ -205,11 +211,11 @@ def _by_built_in_change(data: Data, records: Records, change: RecordChange, key:
     if change.target > last_class:
         raise InputError(f"{key}.target: got {change.target}. Use a class from 0 to {last_class}")
     trigger_value = data.features.max() if change.value is None else change.value
-    is_trigger = _trigger(change, inputs.shape[1:], key)
+    is_trigger = _trigger_mask(change, inputs.shape[1:], key)
     return np.where(is_trigger, trigger_value, inputs), np.full_like(labels, change.target)
 
 
-def _trigger(change: RecordChange, shape: tuple[int, ...], key: str) -> NDArray[np.bool_]:
+def _trigger_mask(change: RecordChange, shape: tuple[int, ...], key: str) -> NDArray[np.bool_]:
     """Return which numbers of a record belong to the trigger."""
     mask = np.zeros(shape, bool)
     if change.features is None:
@@ -223,7 +229,7 @@ def _trigger(change: RecordChange, shape: tuple[int, ...], key: str) -> NDArray[
     return mask
 
 
-def _by_function(function: Any, old: Records, rng: np.random.Generator, key: str, may_resize: bool) -> Records:
+def _apply_custom_change(function: Any, old: Records, rng: np.random.Generator, key: str, may_resize: bool) -> Records:
     """Return the records that a custom function makes, with the types of the old ones."""
     old_inputs, old_labels = old
     try:

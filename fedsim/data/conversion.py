@@ -20,17 +20,17 @@ Labels = torch.Tensor | NDArray[np.str_]
 def as_inputs(given: Any) -> Inputs:
     """Return the inputs of one or of all records: a tensor, or tensors by name."""
     if isinstance(given, Mapping):
-        return {name: _input(value, keeps_masks=True) for name, value in given.items()}
-    return _input(given, keeps_masks=False)
+        return {name: _input_tensor(value, keeps_masks=True) for name, value in given.items()}
+    return _input_tensor(given, keeps_masks=False)
 
 
-def _input(given: Any, keeps_masks: bool) -> torch.Tensor:
+def _input_tensor(given: Any, keeps_masks: bool) -> torch.Tensor:
     """Return an input as a dense tensor. Bytes are scaled to [0, 1], and other whole numbers become int64.
 
     Booleans become int64 too, unless `keeps_masks` is set.
     """
     is_tensor = isinstance(given, torch.Tensor)
-    inputs = given.detach().cpu() if is_tensor else _tensor(np.ascontiguousarray(_input_array(given)))
+    inputs = given.detach().cpu() if is_tensor else _tensor_without_copy(np.ascontiguousarray(_input_array(given)))
     if inputs.layout != torch.strided:
         inputs = inputs.to_dense()
     if inputs.dtype == torch.uint8:
@@ -44,10 +44,7 @@ def _input(given: Any, keeps_masks: bool) -> torch.Tensor:
 
 
 def _input_array(given: Any) -> NDArray[Any]:
-    """Return an input that is no tensor as an array of numbers. A PIL image gets the axes (channel, row, column).
-
-    The errors recommend the options `step` and `collate`, with which users process records themselves.
-    """
+    """Return an input that is no tensor as an array of numbers. A PIL image gets the axes (channel, row, column)."""
     is_scipy_sparse = hasattr(given, "toarray")
     try:
         array = np.asarray(given.toarray() if is_scipy_sparse else given)
@@ -78,32 +75,33 @@ def _warn_of_palette(given: Any) -> None:
         )
 
 
-def stacked(inputs: Sequence[Inputs], places: Sequence[int], first: Inputs, what: str = "the input") -> Inputs:
-    """Return the inputs of several records, which have the numbers `places`, as one batch.
+def stacked(inputs: Sequence[Inputs], record_numbers: Sequence[int], first: Inputs, what: str = "the input") -> Inputs:
+    """Return the inputs of several records as one batch. `record_numbers` and `what` only serve the error.
 
     Raises:
         InputError: an input has another form than that of the `first` record.
     """
-    for place, one in zip(places, inputs, strict=True):
-        if _form(one) != _form(first):
+    for number, record in zip(record_numbers, inputs, strict=True):
+        if _describe_form(record) != _describe_form(first):
             raise InputError(
-                f"data: {what} of record {place} has {_form(one)}, but that of record 0 {_form(first)}. "
-                f"{_advice(one, first)}"
+                f"data: {what} of record {number} has {_describe_form(record)}, but that of record 0 "
+                f"{_describe_form(first)}. {_advice_on_mismatch(record, first)}"
             )
     untyped_inputs: Any = inputs
     if isinstance(first, torch.Tensor):
         return torch.stack(untyped_inputs)
     named: Any = {
-        name: stacked([one[name] for one in untyped_inputs], places, first[name], repr(name)) for name in first
+        name: stacked([record[name] for record in untyped_inputs], record_numbers, first[name], repr(name))
+        for name in first
     }
     return named
 
 
-def _form(inputs: Inputs) -> str:
+def _describe_form(inputs: Inputs) -> str:
     return f"the shape {list(inputs.shape)}" if isinstance(inputs, torch.Tensor) else f"the keys {sorted(inputs)}"
 
 
-def _advice(differing: Any, reference: Any) -> str:
+def _advice_on_mismatch(differing: Any, reference: Any) -> str:
     """Return the remedy for an input whose keys or shape differ from those of the reference input."""
     if isinstance(differing, dict) or isinstance(reference, dict):
         return "Give all records the same keys"
@@ -125,7 +123,7 @@ def as_labels(given: Any) -> Labels:
                 return np.array(values, np.str_)
             _check_labels_are_numbers(values)
             labels = np.array(values)
-        labels = _tensor(np.ascontiguousarray(labels))
+        labels = _tensor_without_copy(np.ascontiguousarray(labels))
     if labels.is_complex():
         raise InputError("data: the labels are complex numbers. Use step")
     labels = labels.detach().cpu()
@@ -153,7 +151,7 @@ def _check_labels_are_numbers(labels: list[Any]) -> None:
     )
 
 
-def _tensor(array: NDArray[Any]) -> torch.Tensor:
+def _tensor_without_copy(array: NDArray[Any]) -> torch.Tensor:
     """Return an array as a tensor without a copy.
 
     torch warns if the array is read-only. The warning is suppressed, because fedsim does not write to the tensor.

@@ -46,15 +46,15 @@ def fill_with_normals(seed: int, purpose: str, arrays: Sequence[NDArray[np.float
     """Fill arrays `[n, ...]` with standard normal numbers. Node i samples its rows of all arrays from its stream."""
     n = len(arrays[0])
     flat = [array.reshape(n, -1) for array in arrays]
-    ends = np.cumsum([0, *(array.shape[1] for array in flat)])
+    column_offsets = np.cumsum([0, *(array.shape[1] for array in flat)])
     streams = generators(seed, purpose, range(n))
     # One call for each node is faster than one for each of its arrays.
-    rows = np.empty((min(NODES_PER_BLOCK, n), ends[-1]))
+    buffer = np.empty((min(NODES_PER_BLOCK, n), column_offsets[-1]))
     for begin in range(0, n, NODES_PER_BLOCK):
         n_in_block = min(NODES_PER_BLOCK, n - begin)
-        block = rows[:n_in_block]
+        block = buffer[:n_in_block]
         # `zip` takes one stream for each row. The next block continues with the stream of the next node.
         for row, rng in zip(block, streams, strict=False):
             rng.standard_normal(out=row)
-        for array, first, end in zip(flat, ends[:-1], ends[1:], strict=True):
+        for array, first, end in zip(flat, column_offsets[:-1], column_offsets[1:], strict=True):
             array[begin : begin + len(block)] = block[:, first:end]

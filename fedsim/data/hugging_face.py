@@ -18,7 +18,7 @@ NO_LABEL = -1  # the value of a ClassLabel in a record without a label
 Key = TypeVar("Key")
 
 
-class Classes(NamedTuple):
+class LabelColumn(NamedTuple):
     """The column of the labels in some data sets, and the names of all their classes by number."""
 
     column: str
@@ -46,21 +46,21 @@ def has_transform(data: Any) -> bool:
     return is_dataset(data) and data.format["type"] == "custom"
 
 
-def _label_column_and_names(data: Any, label: Label) -> Classes | None:
+def _label_column_and_names(data: Any, label: Label) -> LabelColumn | None:
     """Return the label column of a data set with the names of its classes, or None if it names none."""
     features = data.features if is_dataset(data) else {}
     keys = (label,) if isinstance(label, str) else LABELS
     column = next((key for key in keys if key in features), None)
     if column is None or not hasattr(features[column], "names"):
         return None
-    return Classes(column, tuple(features[column].names))
+    return LabelColumn(column, tuple(features[column].names))
 
 
-def _named_columns(data: Any) -> dict[str, tuple[str, ...]]:
+def _category_names_by_column(data: Any) -> dict[str, tuple[str, ...]]:
     """Return the names of the categories in each column that has them, also in sequences."""
     features = data.features if is_dataset(data) else {}
-    items = {column: getattr(kind, "feature", kind) for column, kind in features.items()}
-    return {column: tuple(kind.names) for column, kind in items.items() if hasattr(kind, "names")}
+    element_types = {column: getattr(kind, "feature", kind) for column, kind in features.items()}
+    return {column: tuple(kind.names) for column, kind in element_types.items() if hasattr(kind, "names")}
 
 
 def class_names(parts: Collection[Any], label: Label) -> tuple[str, ...]:
@@ -84,7 +84,7 @@ def _agreed_names_by_column(datasets: list[Any]) -> dict[str, tuple[str, ...]]:
     """Return the longest list of category names of each column. Data sets that disagree raise an InputError."""
     longest: dict[str, tuple[str, ...]] = {}
     for dataset in datasets:
-        for column, names in _named_columns(dataset).items():
+        for column, names in _category_names_by_column(dataset).items():
             # A split may lack the last classes, so the shorter list must be the beginning of the longer one.
             shorter, longer = sorted((longest.get(column, ()), names), key=len)
             if shorter != longer[: len(shorter)]:
@@ -96,11 +96,14 @@ def _agreed_names_by_column(datasets: list[Any]) -> dict[str, tuple[str, ...]]:
     return longest
 
 
-def matched(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[Key, Any], tuple[str, ...]]:
-    """Return data sets in which a name has the same number, in labels and in inputs, and notes on the changes.
+def harmonise_labels(parts: Mapping[Key, Any], label: Label, ignored: int) -> tuple[dict[Key, Any], tuple[str, ...]]:
+    """Give Hugging Face Datasets a common numbering of categories, and remove their unlabelled records.
 
-    Records without a label are removed, unless their value is `ignored` by the loss. A hidden test or validation split,
-    which has no label at all, is always removed.
+    Unlabelled records stay if the loss skips them, as with `ignored=-1`. A test or validation split without any label
+    is always removed. Other kinds of data stay unchanged.
+
+    Returns:
+        The data sets, and notes on the changes.
     """
     renumbered, numbering_notes = _with_common_numbering(parts)
     labelled, removal_notes = _without_unlabelled_records(renumbered, label, ignored)
@@ -111,7 +114,7 @@ def _with_common_numbering(parts: Mapping[Key, Any]) -> tuple[dict[Key, Any], li
     """Return data sets that number the categories of each column alike, and a note for each changed column."""
     result = dict(parts)
     notes = []
-    named_columns = dict.fromkeys(column for part in parts.values() for column in _named_columns(part))
+    named_columns = dict.fromkeys(column for part in parts.values() for column in _category_names_by_column(part))
     for column in named_columns:
         changed, names = _renumbered(result, column)
         result |= changed
@@ -235,14 +238,17 @@ def frame(table: Any, drop: Collection[str]) -> Any:
 
 def table_notes(table: Any, label: str | None, drop: Collection[str]) -> tuple[str, ...]:
     """Return a note if the inputs of a table contain categories, which the model gets as numbers."""
-    named = [
+    categorical_columns = [
         name
         for name in _visible_columns(table)
         if hasattr(table.features[name], "names") and name not in (label, *drop)
     ]
-    if not named:
+    if not categorical_columns:
         return ()
-    return (f"the model gets the numbers of the categories in {few(named)}. For one-hot inputs, store them as text",)
+    return (
+        f"the model gets the numbers of the categories in {few(categorical_columns)}. "
+        "For one-hot inputs, store them as text",
+    )
 
 
 def byte_columns(data: Any) -> list[str]:

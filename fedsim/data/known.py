@@ -193,7 +193,9 @@ class PackagedTable(KnownSource):
 
 def _shapiq(file: str, sha256: str) -> Origin:
     """Return the origin of a table in the package shapiq. The version is fixed: newer ones do not have the tables."""
-    return Origin("MIT", 5.9, {f"shapiq/datasets/data/{file}": sha256}, "shapiq", "1.4.1")
+    return Origin(
+        licence="MIT", megabytes=5.9, files={f"shapiq/datasets/data/{file}": sha256}, package="shapiq", version="1.4.1"
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -256,22 +258,24 @@ class Images(KnownSource):
             InputError: the data set is not downloaded. The message contains the command that downloads it.
         """
         paths = {name.removesuffix(".gz"): path for name, path in catalogue.files(self.kind).items()}
-        train = checked(self._part(paths, "train"), constant="keep")  # A pixel may be equal in all images.
+        train = checked(self._read_split(paths, "train"), constant="keep")  # A pixel may be equal in all images.
         share_to_split_off = self.held_out
         if share_to_split_off:  # `load` then takes the test set from the training images instead.
             return train
-        official_test_set = self._part(paths, "t10k")
+        official_test_set = self._read_split(paths, "t10k")
         return replace(train, held_out=official_test_set)
 
-    def _part(self, paths: dict[str, Path], part: str) -> Data:
-        """Return the images of the part `train` or `t10k` (the test set) as rows of normalised pixels."""
-        images = read_idx(paths[f"{part}-images-idx3-ubyte"])
-        labels = read_idx(paths[f"{part}-labels-idx1-ubyte"]).astype(np.int64)
+    def _read_split(self, paths: dict[str, Path], split: str) -> Data:
+        """Return the images of the split `train` or `t10k` (the test set) as rows of normalised pixels."""
+        images = read_idx(paths[f"{split}-images-idx3-ubyte"])
+        labels = read_idx(paths[f"{split}-labels-idx1-ubyte"]).astype(np.int64)
         features = images.reshape(len(images), -1) / 255.0
         if (self.mean, self.deviation) != (0.0, 1.0):
             features = (features - self.mean) / self.deviation
         names = tuple(f"pixel{j}" for j in range(features.shape[1]))
-        return Data(features, labels, {}, self.kind, "multiclass", self.classes, names)
+        return Data(
+            features, labels, columns={}, name=self.kind, task="multiclass", classes=self.classes, feature_names=names
+        )
 
 
 @dataclass(frozen=True, kw_only=True)

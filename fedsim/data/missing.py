@@ -150,7 +150,7 @@ def _with_gaps_filled(data: Data, fill_values: list[NDArray[np.float64]]) -> Dat
 
 
 def places_of(records: NDArray[np.int64], count: int) -> NDArray[np.int64]:
-    """Return the index in `records` of each of `count` records, or -1 if it is not among them."""
+    """Return the position in `records` of each number below `count`, or -1: `places_of([2, 0], 3)` is `[1, -1, 0]`."""
     places = np.full(count, -1)
     places[records] = np.arange(len(records))
     return places
@@ -172,7 +172,11 @@ def gaps_of_records(gaps: tuple[Gap, ...], records: NDArray[np.int64], count: in
 
 
 def gaps_of_features(gaps: tuple[Gap, ...], kept: NDArray[np.bool_]) -> tuple[Gap, ...]:
-    """Return the missing cells after some features were removed."""
-    places = np.cumsum(kept) - 1
-    moved = [replace(gap, features=places[gap.features[kept[gap.features]]]) for gap in gaps]
-    return tuple(gap for gap in moved if len(gap.features))
+    """Return the missing cells of the features that the mask `kept` selects, with their new feature indices."""
+    new_indices = np.cumsum(kept) - 1
+    renumbered = []
+    for gap in gaps:
+        kept_features = gap.features[kept[gap.features]]
+        if len(kept_features):
+            renumbered.append(replace(gap, features=new_indices[kept_features]))
+    return tuple(renumbered)

@@ -22,37 +22,37 @@ from fedsim.system.generators import seeded
 class Rows:
     """A Dataset whose records are the rows of some arrays or lists, or of dictionaries of them."""
 
-    def __init__(self, columns: Sequence[Any], which: str) -> None:
-        """Store the columns, and check that they have the same number of records.
-
-        A column is an array, a list, or a dictionary of them. The leaves are all these arrays and lists; one without a
-        length counts as empty. `which` names the split in the error, such as "train".
-        """
+    def __init__(self, columns: Sequence[Any], split_name: str) -> None:
+        """Store the columns, which must have the same length. Each is an array, a list, or a dictionary of them."""
         self._columns = [dict(one) if isinstance(one, Mapping) else one for one in columns]
-        self._leaves = []
+        self._arrays = []
         for column in self._columns:
-            self._leaves += column.values() if isinstance(column, dict) else [column]
-        lengths = [len(leaf) if isinstance(leaf, Sized) else 0 for leaf in self._leaves]
+            self._arrays += column.values() if isinstance(column, dict) else [column]
+        lengths = [len(array) if isinstance(array, Sized) else 0 for array in self._arrays]
         if len(set(lengths)) != 1:
-            raise InputError(f"{which}: its parts have {lengths} records. Give the same number in each")
+            raise InputError(f"{split_name}: its parts have {lengths} records. Give the same number in each")
 
     def __len__(self) -> int:
-        return len(self._leaves[0])
+        return len(self._arrays[0])
 
     def __getitem__(self, place: int) -> tuple[Any, ...]:
-        return tuple(self._each(lambda column: getattr(column, "iloc", column)[place]))
+        return tuple(self._map_arrays(lambda column: getattr(column, "iloc", column)[place]))
 
     @property
     def are_numbers(self) -> bool:
         """Whether all columns are dense tensors, or arrays of numbers."""
-        return all(map(_has_numbers, self._leaves))
+        return all(map(_has_numbers, self._arrays))
 
     def stacked(self, places: NDArray[np.int64]) -> list[Any]:
         """Return the batch that `default_collate` makes of these records, if they are numbers."""
-        return self._each(lambda column: torch.as_tensor(column[places]))
+        return self._map_arrays(lambda column: torch.as_tensor(column[places]))
 
-    def _each(self, take: Any) -> list[Any]:
-        return [{k: take(v) for k, v in one.items()} if isinstance(one, dict) else take(one) for one in self._columns]
+    def _map_arrays(self, function: Any) -> list[Any]:
+        """Apply a function to each array or list, and return the results in the structure of the columns."""
+        return [
+            {key: function(array) for key, array in column.items()} if isinstance(column, dict) else function(column)
+            for column in self._columns
+        ]
 
 
 def _has_numbers(column: Any) -> bool:
@@ -61,16 +61,16 @@ def _has_numbers(column: Any) -> bool:
     return isinstance(column, np.ndarray) and column.dtype.kind in "fiubc"
 
 
-def dataset_of(given: Any, which: str) -> Any:
-    """Return data as a Dataset. `which` names the split in errors, such as "train".
+def dataset_of(given: Any, split_name: str) -> Any:
+    """Return data as a Dataset.
 
     A tuple has one array or list for each part of a record, as a `TensorDataset` has.
     """
     if type(given) is torch.utils.data.TensorDataset:
-        return Rows(given.tensors, which)
+        return Rows(given.tensors, split_name)
     if isinstance(given, tuple) or _is_inputs_and_labels(given):
-        return Rows(given, which)
-    refuse_other_than_dataset(given, which)
+        return Rows(given, split_name)
+    refuse_other_than_dataset(given, split_name)
     return given
 
 
@@ -82,14 +82,11 @@ def _is_inputs_and_labels(given: Any) -> bool:
     return hasattr(labels, "shape") and len(inputs) == len(labels)
 
 
-def table_of(given: Any, which: str, name: str, label: Label) -> Data:
-    """Return the records of a Dataset or of a tuple of arrays, without reading any.
-
-    In messages, `which` names the split, such as "train", and `name` the whole data set.
-    """
-    dataset = dataset_of(given, which)
+def table_of(given: Any, split_name: str, name: str, label: Label) -> Data:
+    """Return the records of a Dataset or of a tuple of arrays, without reading any."""
+    dataset = dataset_of(given, split_name)
     if not len(dataset):
-        raise InputError(f"{which}: it has no records")
+        raise InputError(f"{split_name}: it has no records")
 
     def read(places: list[int]) -> list[Any]:
         if getattr(dataset, "__getitems__", None):

@@ -24,7 +24,7 @@ SHARE = 0.25  # share of the memory up to which all inputs of a Dataset are load
 TOO_LARGE = "its records are too large for the memory"
 RANDOM = "its Dataset uses random numbers"
 UNSEEDED = "its Dataset returns other records each time"
-BYTES = "inputs that are bytes count as images, and are divided by 255. To keep them, use step"
+BYTES_NOTE = "inputs that are bytes count as images, and are divided by 255. To keep them, use step"
 
 
 class Pairs(NamedTuple):
@@ -69,8 +69,8 @@ def _check_column_positions(frame: Any, known_positions: dict[Any, int]) -> None
             )
 
 
-def pairs_of(given: Any, which: str, keys: Keys) -> Pairs:
-    """Return the records of a pair of arrays or of a Dataset. `which` names them in messages."""
+def pairs_of(given: Any, split_name: str, keys: Keys) -> Pairs:
+    """Return the records of a pair of arrays or of a Dataset."""
     if is_pair(given):
         if keys.label is not None:
             raise InputError(
@@ -80,22 +80,22 @@ def pairs_of(given: Any, which: str, keys: Keys) -> Pairs:
         return _of_arrays(*given)
     if type(given) is torch.utils.data.TensorDataset and len(given.tensors) == 2:
         return _of_arrays(*given.tensors)
-    refuse_other_than_dataset(given, which)
+    refuse_other_than_dataset(given, split_name)
     if not len(given):
-        raise InputError(f"{which}: it has no records")
+        raise InputError(f"{split_name}: it has no records")
     # All processes must read the same labels, and the generators of the script must keep their states.
     with seeded(0):
-        return _of_dataset(given, which, keys)
+        return _of_dataset(given, split_name, keys)
 
 
-def refuse_other_than_dataset(given: Any, which: str) -> None:
+def refuse_other_than_dataset(given: Any, split_name: str) -> None:
     """Reject objects whose records cannot be read by number.
 
     Raises:
         InputError: the message explains which objects are supported.
     """
     if isinstance(given, type):
-        raise InputError(f"{which}: got the class {given.__name__}. Give an object: {given.__name__}(...)")
+        raise InputError(f"{split_name}: got the class {given.__name__}. Give an object: {given.__name__}(...)")
     is_stream = isinstance(given, torch.utils.data.IterableDataset)
     has_records = hasattr(given, "__getitem__") and isinstance(given, Sized)
     if has_records and not (is_stream or isinstance(given, Mapping | str)):
@@ -108,7 +108,8 @@ def refuse_other_than_dataset(given: Any, which: str) -> None:
     elif is_stream:
         hint = "; for a stream, list(...) reads all records"
     raise InputError(
-        f"{which}: got {type(given).__name__}. Give (inputs, labels), a pandas frame, or a Dataset with a length{hint}"
+        f"{split_name}: got {type(given).__name__}. Give (inputs, labels), a pandas frame, or a Dataset "
+        f"with a length{hint}"
     )
 
 
@@ -127,9 +128,9 @@ def _of_arrays(inputs: Any, labels: Any) -> Pairs:
     if may_outgrow_memory and len(inputs):
         first = as_inputs(inputs[0])
         if _is_too_large(first, len(inputs)):
-            batches = _batches(read_inputs, len(inputs), first, why=TOO_LARGE)
-            return Pairs(batches, as_labels(labels), _notes_on(inputs))
-    return Pairs(_tensor_or_batches(as_inputs(inputs)), as_labels(labels), _notes_on(inputs))
+            batches = _lazy_batches(read_inputs, len(inputs), first, why=TOO_LARGE)
+            return Pairs(batches, as_labels(labels), _notes_on_bytes(inputs))
+    return Pairs(_tensor_or_batches(as_inputs(inputs)), as_labels(labels), _notes_on_bytes(inputs))
 
 
 def _tensor_or_batches(inputs: Inputs) -> torch.Tensor | Batches:
@@ -146,44 +147,41 @@ def _tensor_or_batches(inputs: Inputs) -> torch.Tensor | Batches:
         rows = torch.tensor(places, dtype=torch.int64)
         return {name: values[rows] for name, values in inputs.items()}, None
 
-    reason_for_batches = "it has named inputs"  # for messages
-    return _batches(read, max(counts.values()), inputs, reason_for_batches)
+    return _lazy_batches(read, max(counts.values()), inputs, why="it has named inputs")
 
 
-def _batches(read: Callable[[list[int]], Any], count: int, first: Inputs, why: str) -> Batches:
+def _lazy_batches(read: Callable[[list[int]], Any], count: int, first: Inputs, why: str) -> Batches:
+    """Return `count` records that are read on demand, and have the form of `first`. Messages quote `why`."""
     if isinstance(first, torch.Tensor):
         return Batches(read, np.arange(count), why, tuple(first.shape))
     return Batches(read, np.arange(count), why, names=tuple(first))
 
 
 class _RecordReader:
-    """Reads the records of a Dataset as pairs of input and label. `which` names the split in messages."""
+    """Reads the records of a Dataset as pairs of input and label."""
 
-    def __init__(self, dataset: Any, which: str, keys: Keys) -> None:
-        """Prepare to read a Dataset. `which` names its split in messages, such as "train".
+    def __init__(self, dataset: Any, split_name: str, keys: Keys) -> None:
+        """Prepare to read a Dataset.
 
         The Hugging Face Datasets within it return arrays of bytes as wider integers. Their columns of bytes are noted,
         so that `record` can restore the type.
         """
         self.dataset = dataset
-        self.which = which
+        self.split_name = split_name
         self.keys = keys
         sources = hugging_face.sources(dataset)
         self._byte_columns = {name for source in sources for name in hugging_face.byte_columns(source)}
 
     def record(self, place: int) -> tuple[Any, Any]:
-        """Return the input and the label of the record with the index `place`, before they become tensors.
-
-        Errors name the split (`which`), and recommend the option `step`, a custom training step that takes any records.
-        """
+        """Return the input and the label of the record with the index `place`, before they become tensors."""
         item = self.dataset[place]
         if isinstance(item, Mapping):
             # Hugging Face returns bytes as wider whole numbers.
             restored = {name: np.asarray(item[name]).astype(np.uint8) for name in self._byte_columns if name in item}
-            item = self.keys.pair({**item, **restored}, self.which)
+            item = self.keys.pair({**item, **restored}, self.split_name)
         if not isinstance(item, Sequence) or len(item) != 2:
             raise InputError(
-                f"{self.which}: its records are {type(item).__name__}. Use pairs of input and label, or step"
+                f"{self.split_name}: its records are {type(item).__name__}. Use pairs of input and label, or step"
             )
         return item[0], item[1]
 
@@ -206,15 +204,14 @@ def _of_dataset(dataset: Any, split_name: str, keys: Keys) -> Pairs:
     """
     count = len(dataset)
     reader = _RecordReader(dataset, split_name, keys)
-    # Unless the Dataset is known to be constant, `watch` looks for signs that its records change between readings.
     is_constant = all(map(_is_constant, hugging_face.sources(dataset)))
-    watch = None if is_constant else _Watch(dataset)
+    detector = None if is_constant else _ChangeDetector(dataset)
     raw_first_input, _ = reader.record(0)
     first = as_inputs(raw_first_input)
-    notes = _notes_on(raw_first_input)
+    notes = _notes_on_bytes(raw_first_input)
     read = partial(reader.batch, first=first)
     # First check: has reading one record shown signs of change?
-    reason_for_batches = None if watch is None else watch.reason()
+    reason_for_batches = None if detector is None else detector.why_records_may_change()
     # Second check: do all records fit into the memory?
     is_large = _is_too_large(first, count)
     if reason_for_batches is None and is_large:
@@ -223,14 +220,14 @@ def _of_dataset(dataset: Any, split_name: str, keys: Keys) -> Pairs:
     # Third check: read all records, and keep them unless that shows changes.
     if reason_for_batches is None:
         inputs, labels = read(list(range(count)))
-        if watch is not None:
-            reason_for_batches = watch.reason() or _why_different(read, inputs, labels)
+        if detector is not None:
+            reason_for_batches = detector.why_records_may_change() or _why_second_reading_differs(read, inputs, labels)
         if reason_for_batches is None:
             return Pairs(_tensor_or_batches(inputs), labels, notes)
 
-    notes += _notes_on_unseeded_randomness(split_name, reason_for_batches, watch)
+    notes += _notes_on_unseeded_randomness(split_name, reason_for_batches, detector)
     labels, label_notes = _labels_of_large(reader, is_constant) if is_large else (reader.all_labels(), ())
-    return Pairs(_batches(read, count, first, reason_for_batches), labels, notes + label_notes)
+    return Pairs(_lazy_batches(read, count, first, reason_for_batches), labels, notes + label_notes)
 
 
 def _labels_of_large(reader: _RecordReader, is_constant: bool) -> tuple[Labels, tuple[str, ...]]:
@@ -245,17 +242,19 @@ def _labels_of_large(reader: _RecordReader, is_constant: bool) -> tuple[Labels, 
     if is_constant:
         return labels, ()
     return labels, (
-        f"{reader.which} is large, so partitions use its stored labels, even if its transform changes some",
+        f"{reader.split_name} is large, so partitions use its stored labels, even if its transform changes some",
     )
 
 
-def _notes_on_unseeded_randomness(split_name: str, reason_for_batches: str, watch: _Watch | None) -> tuple[str, ...]:
+def _notes_on_unseeded_randomness(
+    split_name: str, reason_for_batches: str, detector: _ChangeDetector | None
+) -> tuple[str, ...]:
     """Return a note if the Dataset has random numbers that the seed does not control.
 
     There are two signs: the records differed between two readings for no visible cause (the reason `UNSEEDED`), or
-    `watch` saw the Dataset use a generator of its own.
+    `detector` saw the Dataset use a generator of its own.
     """
-    if reason_for_batches == UNSEEDED or (watch and watch.has_own_generator()):
+    if reason_for_batches == UNSEEDED or (detector and detector.has_own_generator()):
         return (
             f"the records of {split_name} change without the global generators of torch, NumPy or Python, so the seed "
             "does not repeat this run. Use these generators in the Dataset",
@@ -270,16 +269,16 @@ def _is_constant(dataset: Any) -> bool:
     return type(dataset) in (list, tuple, torch.utils.data.TensorDataset)
 
 
-class _Watch:
+class _ChangeDetector:
     """Notices if reading a Dataset uses random numbers, or changes its attributes."""
 
     def __init__(self, dataset: Any) -> None:
         self._attributes = Attributes({"dataset": dataset}, largest_array=0)
-        self._generators = states()
+        self._initial_generator_states = states()
 
-    def reason(self) -> str | None:
+    def why_records_may_change(self) -> str | None:
         """Return why the records that were read so far may differ next time, or None."""
-        if states() != self._generators or self.has_own_generator():
+        if states() != self._initial_generator_states or self.has_own_generator():
             return RANDOM
         return "its Dataset changes its attributes" if self._attributes.changed() else None
 
@@ -288,7 +287,7 @@ class _Watch:
         return any(isinstance(self._attributes.objects.get(path), GENERATORS) for path in self._attributes.changed())
 
 
-def _why_different(read: Callable[[list[int]], Any], inputs: Inputs, labels: Labels) -> str | None:
+def _why_second_reading_differs(read: Callable[[list[int]], Any], inputs: Inputs, labels: Labels) -> str | None:
     """Read all records again, and return a reason if they differ. Parts limit the memory."""
     n_parts = math.ceil(len(labels) / 256)
     all_arrays = tree_leaves((inputs, labels))
@@ -329,6 +328,6 @@ def _is_bytes(values: Any) -> bool:
     return str(getattr(values, "dtype", "")).endswith("uint8")
 
 
-def _notes_on(inputs: Any) -> tuple[str, ...]:
+def _notes_on_bytes(inputs: Any) -> tuple[str, ...]:
     parts = inputs.values() if isinstance(inputs, Mapping) else [inputs]
-    return (BYTES,) if any(map(_is_bytes, parts)) else ()
+    return (BYTES_NOTE,) if any(map(_is_bytes, parts)) else ()

@@ -30,75 +30,66 @@ class Keys:
         label: the key of the label, or None for a usual one.
         accepted: the arguments of the network.
         drop: keys that are no inputs.
-        stored: the columns of the data before its transform. A key that the transform adds has priority as the input.
+        columns_before_transform: the stored columns. A key that a transform adds to them has priority as the input.
 
     Attributes:
         left_out: the other keys.
     """
 
     def __init__(
-        self, label: str | None, accepted: Accepted | None, drop: Collection[str], stored: Collection[str] = ()
+        self,
+        label: str | None,
+        accepted: Accepted | None,
+        drop: Collection[str],
+        columns_before_transform: Collection[str] = (),
     ) -> None:
-        """Store the hints for finding the inputs and the label in records that are dictionaries.
-
-        Args:
-            label: the label's key, if the user names one.
-            accepted: the arguments of the network's `forward`.
-            drop: the keys that the user excludes.
-            stored: the columns of the data before their transform.
-        """
+        """Store the hints for finding the inputs and the label in records that are dictionaries."""
         self.label = label
         self._accepted = accepted
         self._drop = drop
-        self._columns_before_transform = stored
+        self._columns_before_transform = columns_before_transform
         self.left_out: tuple[str, ...] = ()  # the keys that were neither dropped nor chosen
-        self._label_key = ""  # the chosen key of the label
-        self._arguments: dict[str, str] = {}  # for the key of each input, the argument of the model that gets it
+        self._label_key = ""
+        self._argument_by_key: dict[str, str] = {}
 
-    def pair(self, item: Mapping[str, Any], which: str) -> tuple[Any, Any]:
-        """Return the input, or the inputs by name, and the label of a record. `which` names the split in errors.
-
-        The first record decides which keys are used. `_arguments` then maps each input's key to the model's parameter.
-        """
-        if not self._arguments:
-            self._choose(item, which)
-        lacking = [key for key in (*self._arguments, self._label_key) if key not in item]
+    def pair(self, record: Mapping[str, Any], split_name: str) -> tuple[Any, Any]:
+        """Return the input, or the inputs by name, and the label of a record. The first call chooses their keys."""
+        if not self._argument_by_key:
+            self._choose_keys(record, split_name)
+        lacking = [key for key in (*self._argument_by_key, self._label_key) if key not in record]
         if lacking:
-            raise InputError(f"{which}: a record has no key {lacking[0]!r}. Give all records the same keys")
-        inputs = {argument: item[key] for key, argument in self._arguments.items()}
+            raise InputError(f"{split_name}: a record has no key {lacking[0]!r}. Give all records the same keys")
+        inputs = {argument: record[key] for key, argument in self._argument_by_key.items()}
         if len(inputs) > 1:
-            return inputs, item[self._label_key]
+            return inputs, record[self._label_key]
         (only_input,) = inputs.values()
-        return only_input, item[self._label_key]
+        return only_input, record[self._label_key]
 
-    def _choose(self, item: Mapping[str, Any], split_name: str) -> None:
-        """Find the keys of the label and of the inputs in the record `item`, and the model's argument for each input.
-
-        `split_name` names the split in errors, such as "train".
-        """
-        label_key = self._find_label_key(item)
-        usable_keys = [key for key in item if key != label_key and key not in self._drop]
+    def _choose_keys(self, record: Mapping[str, Any], split_name: str) -> None:
+        """Store the keys of a record's label and inputs, and the model's argument for each input."""
+        label_key = self._find_label_key(record)
+        usable_keys = [key for key in record if key != label_key and key not in self._drop]
         argument_names = self._accepted.names if self._accepted else ()
-        input_candidates = self._candidates(item, usable_keys, argument_names)
+        input_candidates = self._main_input_candidates(record, usable_keys, argument_names)
         if label_key is None or not input_candidates:
             raise InputError(
-                f"{split_name}: records with the keys {', '.join(map(str, item))}; an input (one of"
+                f"{split_name}: records with the keys {', '.join(map(str, record))}; an input (one of"
                 f" {', '.join(INPUTS)}, or the only other one) and a label are needed: name it by label=, or use step"
             )
         input_key = input_candidates[0]
-        further_inputs = self._further_inputs(item, usable_keys, input_key)
+        further_inputs = self._further_inputs(record, usable_keys, input_key)
         main_argument = _argument_for(input_key, argument_names, taken=further_inputs)
         self._label_key = label_key
-        self._arguments = {input_key: main_argument, **{key: key for key in further_inputs}}
-        self.left_out = tuple(key for key in usable_keys if key not in self._arguments)
+        self._argument_by_key = {input_key: main_argument, **{key: key for key in further_inputs}}
+        self.left_out = tuple(key for key in usable_keys if key not in self._argument_by_key)
 
-    def _find_label_key(self, item: Mapping[str, Any]) -> str | None:
+    def _find_label_key(self, record: Mapping[str, Any]) -> str | None:
         """Return the key of a record's label: the one that the user has named, or else a usual one. None: missing."""
         label_keys = LABELS if self.label is None else (self.label,)
-        return next((key for key in label_keys if key in item), None)
+        return next((key for key in label_keys if key in record), None)
 
-    def _further_inputs(self, item: Mapping[str, Any], usable_keys: list[str], input_key: str) -> list[str]:
-        """Return the usable keys of the record `item` that the network gets besides its main input, `input_key`.
+    def _further_inputs(self, record: Mapping[str, Any], usable_keys: list[str], input_key: str) -> list[str]:
+        """Return the usable keys of a record that the network gets besides its main input, `input_key`.
 
         It gets the keys that its `forward` names. With `**kwargs`, it also gets all arrays. For the input `input_ids`,
         it gets a tokenizer's other outputs, unless its named arguments rule them out. These outputs come first.
@@ -111,14 +102,14 @@ class Keys:
         if input_key == "input_ids" and may_take_any_name:
             wanted.update(TOKENIZER_EXTRA_KEYS)
         if has_kwargs:
-            wanted.update(key for key in usable_keys if _is_array(item[key]))
+            wanted.update(key for key in usable_keys if _is_array(record[key]))
 
         chosen = [key for key in usable_keys if key in wanted and key != input_key]
         tokenizer_keys = [key for key in TOKENIZER_EXTRA_KEYS if key in chosen]
         return tokenizer_keys + [key for key in chosen if key not in TOKENIZER_EXTRA_KEYS]
 
-    def _candidates(
-        self, item: Mapping[str, Any], usable_keys: list[str], argument_names: tuple[str, ...]
+    def _main_input_candidates(
+        self, record: Mapping[str, Any], usable_keys: list[str], argument_names: tuple[str, ...]
     ) -> list[str]:
         """Return the keys that could be the main input, the most likely one first. A key may occur twice.
 
@@ -130,7 +121,7 @@ class Keys:
 
         def drawbacks(key: str) -> tuple[bool, bool, bool]:
             """Return the signs that a key is not the model's main input, the gravest first, for sorting."""
-            is_text = isinstance(item[key], str)  # A tokenized data set often still has its texts.
+            is_text = isinstance(record[key], str)  # A tokenized data set often still has its texts.
             is_not_first_argument = key not in first_argument  # a tuple with the name of the model's first argument
             # A key that the data set's transform has added is more likely the input than a stored column.
             predates_transform = key in self._columns_before_transform
@@ -143,14 +134,12 @@ class Keys:
         return candidates
 
     def notes(self) -> list[str]:
-        """Return a note if the records have an unused field that looks like an input, such as `image`.
-
-        The note recommends the option `step`, a custom training step, in which users pick the fields themselves.
-        """
+        """Return a note if the records have an unused field that looks like an input, such as `image`."""
         unused_inputs = [key for key in self.left_out if self._looks_like_input(key)]
         if not unused_inputs:
             return []
-        return [f"the model gets {', '.join(self._arguments)}, but not {', '.join(unused_inputs)}. To choose, use step"]
+        used_inputs = ", ".join(self._argument_by_key)
+        return [f"the model gets {used_inputs}, but not {', '.join(unused_inputs)}. To choose, use step"]
 
     def _looks_like_input(self, key: str) -> bool:
         """Return whether a key has a usual name of inputs, or was added by the data set's transform."""

@@ -41,7 +41,7 @@ class Synthetic(Source):
     seed: Seed | None = None
 
     @abstractmethod
-    def draw_all(self, a: Features, seed: int) -> Labels:
+    def fill_features_and_draw_labels(self, a: Features, seed: int) -> Labels:
         """Sample the features `a [n, samples, dim]` in place, and return the labels `[n, samples]`.
 
         Each node uses its stream from `streams`.
@@ -69,8 +69,7 @@ class Synthetic(Source):
         # `room` holds a longer array that begins with `features`. The problem later stores the labels and the weights
         # of the n nodes behind them, and so need not copy the features.
         features, room = features_with_room(n * self.samples, self.dim, n)
-        # `draw_all` fills the features in place.
-        labels = self.draw_all(features.reshape(n, self.samples, self.dim), seed)
+        labels = self.fill_features_and_draw_labels(features.reshape(n, self.samples, self.dim), seed)
         data = Data(
             features=features,
             labels=labels.ravel(),
@@ -119,7 +118,7 @@ class SyntheticRegression(Synthetic):
     heterogeneity: NonNegativeFloat = 0.0
     shift: NonNegativeFloat = 0.0
 
-    def draw_all(self, a: Features, seed: int) -> Labels:
+    def fill_features_and_draw_labels(self, a: Features, seed: int) -> Labels:
         """Fill the features `a [n, samples, dim]` in place, and return noisy linear targets `[n, samples]`."""
         node_vectors = np.empty((len(a), 2, self.dim))
         unit_noise = np.empty((len(a), self.samples))
@@ -156,7 +155,7 @@ class SyntheticClassification(Synthetic):
     def class_count(self) -> int:
         return self.classes
 
-    def draw_all(self, a: Features, seed: int) -> Labels:
+    def fill_features_and_draw_labels(self, a: Features, seed: int) -> Labels:
         """Fill `a [n, samples, dim]` with the sampled features, and return the labels `[n, samples]`."""
         shape = (self.classes, self.dim)
         n = len(a)
@@ -228,7 +227,7 @@ class DadaoRegression(Synthetic):
 
     noise: NonNegativeFloat = 10.0
 
-    def draw_all(self, a: Features, seed: int) -> Labels:
+    def fill_features_and_draw_labels(self, a: Features, seed: int) -> Labels:
         """Fill `a [n, samples, dim]` with the sampled features, and return the targets `[n, samples]`.
 
         Each node has its own linear model, and one random factor that scales all its targets. The ranges of both are
@@ -270,14 +269,14 @@ class DadaoClassification(Synthetic):
     def class_count(self) -> int:
         return 2
 
-    def draw_all(self, a: Features, seed: int) -> Labels:
+    def fill_features_and_draw_labels(self, a: Features, seed: int) -> Labels:
         """Fill `a [n, samples, dim]` with the sampled features, and return the labels `[n, samples]`."""
         labels = np.empty((len(a), self.samples), dtype=np.int64)
         for node, rng in self.streams(len(a), seed):
-            a[node], labels[node] = self._draw(rng)
+            a[node], labels[node] = self._draw_node_records(rng)
         return labels
 
-    def _draw(self, rng: np.random.Generator) -> tuple[Features, NDArray[np.int64]]:
+    def _draw_node_records(self, rng: np.random.Generator) -> tuple[Features, NDArray[np.int64]]:
         """Return one node's features `[samples, dim]` and labels `[samples]`."""
         # Four clusters lie at the corners of a square in two features, each with its own linear map. The other
         # features are noise.

@@ -140,6 +140,15 @@ class TextFile(Text):
         return {each.stem: decoded(each.read_bytes(), f"data.file: {each}") for each in files}
 
 
+def _book_starts(verse_table: str) -> dict[int, int]:
+    """Return the offset of each book's first verse by the book's number, from entries such as `1001001: 0,`."""
+    starts: dict[int, int] = {}
+    # A verse's id is `book * 1_000_000 + chapter * 1000 + verse`.
+    for verse_id, offset in re.findall(r"(\d{7,8}): (\d+),", verse_table):
+        starts.setdefault(int(verse_id) // 1_000_000, int(offset))
+    return starts
+
+
 @dataclass(frozen=True, kw_only=True)
 class KingJames(Text, KnownSource):
     """King James Bible: 4.3 million characters in 66 books, with verse numbers."""
@@ -163,10 +172,7 @@ class KingJames(Text, KnownSource):
         source = path.read_text(encoding="utf-8")
         begin = source.index('"""') + 3
         end = source.index('"""', begin)
-        book_starts: dict[int, int] = {}
-        # A verse's id is `book * 1_000_000 + chapter * 1000 + verse`. The first verse of a book marks its start.
-        for verse_id, offset in re.findall(r"(\d{7,8}): (\d+),", source[end:]):
-            book_starts.setdefault(int(verse_id) // 1_000_000, int(offset))
+        book_starts = _book_starts(source[end:])
         # The file lists all short names first, then all long names.
         names = re.findall(r'Book\.\w+: "([^"]+)"', source[end:])
         cuts = [begin + book_starts[book] for book in sorted(book_starts)] + [end]

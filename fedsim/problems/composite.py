@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, NamedTuple
 
 import torch
 from pydantic import Field
@@ -117,6 +117,14 @@ def _shorten_rows(rows: torch.Tensor, norms: torch.Tensor, by: float) -> torch.T
     return torch.where(survives[:, None], rows * factors.to(rows.dtype), torch.zeros_like(factors))
 
 
+class _Group(NamedTuple):
+    """A group of consecutive coordinates, and its norm in each row."""
+
+    columns: slice
+    root_of_size: float
+    norms: torch.Tensor
+
+
 @dataclass(frozen=True)
 class GroupLasso(Term):
     """Group lasso, `weight sum_g sqrt(size) ||x_g||_2`, for groups g of `size` consecutive coordinates.
@@ -133,7 +141,8 @@ class GroupLasso(Term):
     size: Count
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
-        return self.weight * sum((root * norm for _, root, norm in self._groups(x)), start=x.new_zeros(len(x)))
+        weighted_norms = (group.root_of_size * group.norms for group in self._groups(x))
+        return self.weight * sum(weighted_norms, start=x.new_zeros(len(x)))
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Reduce the norm of every group by `step weight sqrt(size)`. Groups with a smaller norm become 0."""
@@ -142,13 +151,13 @@ class GroupLasso(Term):
             out[:, columns] = _shorten_rows(v[:, columns], norms, by=step * self.weight * root_of_size)
         return out
 
-    def _groups(self, x: torch.Tensor) -> list[tuple[slice, float, torch.Tensor]]:
-        """Return for each group its columns, the root of its size, and its norm in every row of x."""
+    def _groups(self, x: torch.Tensor) -> list[_Group]:
+        """Split the columns of x into groups of `size`. The last group may be smaller."""
         groups = []
         for first in range(0, x.shape[1], self.size):
             columns = slice(first, min(first + self.size, x.shape[1]))
             part = x[:, columns]
-            groups.append((columns, part.shape[1] ** 0.5, row_sums(part * part).sqrt()))
+            groups.append(_Group(columns, root_of_size=part.shape[1] ** 0.5, norms=row_sums(part * part).sqrt()))
         return groups
 
 
@@ -170,13 +179,19 @@ class MCP(Term):
         return 1.0 / self.g
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
-        a = x.abs()
-        flat = torch.full_like(a, 0.5 * self.g * self.weight**2)
-        return row_sums(torch.where(a <= self.g * self.weight, self.weight * a - a * a / (2 * self.g), flat))
+        magnitude = x.abs()
+        constant = torch.full_like(magnitude, 0.5 * self.g * self.weight**2)
+        return row_sums(
+            torch.where(
+                magnitude <= self.g * self.weight,
+                self.weight * magnitude - magnitude * magnitude / (2 * self.g),
+                constant,
+            )
+        )
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Return `soft(v, step weight) / (1 - step/g)` for `|v|` up to `g weight`, otherwise v. It needs `step < g`."""
-        _refuse_step(step, self.g, "mcp", "g")
+        _require_step_below(step, self.g, "mcp", "g")
         inner = soft(v, step * self.weight) / (1.0 - step / self.g)
         return torch.where(v.abs() <= self.g * self.weight, inner, v)
 
@@ -215,7 +230,7 @@ class SCAD(Term):
         """Apply soft thresholding, a linear function or the identity, depending on |v|. It needs `step < a - 1`."""
         w = self.weight
         a = self.a
-        _refuse_step(step, a - 1.0, "scad", "a - 1")
+        _require_step_below(step, a - 1.0, "scad", "a - 1")
         middle = ((a - 1) * v - torch.sign(v) * step * a * w) / (a - 1 - step)
         outer = torch.where(v.abs() <= a * w, middle, v)
         return torch.where(v.abs() <= (1.0 + step) * w, soft(v, step * w), outer)
@@ -310,7 +325,7 @@ class OnTensors(Term):
         self.patterns = tuple(patterns)
         is_chosen = [any(fnmatchcase(name, pattern) for pattern in patterns) for name in names]
         by_coordinate = torch.repeat_interleave(torch.tensor(is_chosen), torch.tensor(list(sizes)))
-        self._places = by_coordinate.nonzero()[:, 0]
+        self._coordinates = by_coordinate.nonzero()[:, 0]
 
     @property
     def weak_convexity(self) -> float:  # pyright: ignore
@@ -321,12 +336,12 @@ class OnTensors(Term):
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
         """Return the value of the term at the selected coordinates."""
-        return self.term.value(x[:, self._places])
+        return self.term.value(x[:, self._coordinates])
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Return the prox of the term for the selected coordinates, and v for the others."""
         out = v.clone()
-        out[:, self._places] = self.term.prox(v[:, self._places], step)
+        out[:, self._coordinates] = self.term.prox(v[:, self._coordinates], step)
         return out
 
 
@@ -342,7 +357,7 @@ def _indicator(inside: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
     return torch.where(inside, x.new_zeros(len(x)), torch.inf)
 
 
-def _refuse_step(step: float, limit: float, kind: str, name: str) -> None:
+def _require_step_below(step: float, limit: float, kind: str, name: str) -> None:
     if step >= limit:
         raise InputError(
             f"problem.composite: got the step {step:g}, but the prox of {kind} needs a step below {name} = {limit:g}"

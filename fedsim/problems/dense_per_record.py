@@ -66,8 +66,9 @@ class DenseSignals(Gradients):
         self.parts = parts
 
     def squared_norms(self) -> torch.Tensor:
+        """Return the squared norms `[records, layers]`, as `|s a'|^2 = |s|^2 |a|^2`. A bias is a further input of 1."""
         pairs = zip(self.layers, self.parts, strict=True)
-        return torch.stack([_square(p.s) * (_square(p.a) + layer.bias) for layer, p in pairs], dim=1)
+        return torch.stack([_squared_norms(p.s) * (_squared_norms(p.a) + layer.bias) for layer, p in pairs], dim=1)
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
         """Return the sum `[dim]` of the records' gradients, with `weights [records, layers]`.
@@ -86,7 +87,11 @@ class DenseSignals(Gradients):
         return torch.cat(sums)
 
     def scaled(self, factors: torch.Tensor) -> DenseSignals:
-        scaled = [LayerSignals(p.a, p.s * factors[:, group, None].to(p.s.dtype)) for group, p in enumerate(self.parts)]
+        """Return the gradients multiplied by `factors [records, layers]`."""
+        scaled = []
+        for layer_index, signals in enumerate(self.parts):
+            record_factors = factors[:, layer_index, None].to(signals.s.dtype)
+            scaled.append(LayerSignals(signals.a, signals.s * record_factors))
         return DenseSignals(self.layers, scaled)
 
     def minus(self, other: DenseSignals) -> DenseDifference:
@@ -107,11 +112,13 @@ class _LayerDifference(NamedTuple):
         The difference is `outer(signal_change, new_input) + outer(old_signal, input_change)`, where a signal is the
         gradient of the layer's output. A bias counts as a further input of 1.
         """
-        first_squared = _square(self.signal_change) * (_square(self.new_input) + has_bias)
+        first_squared = _squared_norms(self.signal_change) * (_squared_norms(self.new_input) + has_bias)
         if self.input_change is None:
             return first_squared  # A single term has nothing to cancel against, so it needs no allowance for rounding.
-        second_squared = _square(self.old_signal) * _square(self.input_change)
-        cross_term = 2 * _inner(self.signal_change, self.old_signal) * _inner(self.new_input, self.input_change)
+        second_squared = _squared_norms(self.old_signal) * _squared_norms(self.input_change)
+        cross_term = (
+            2 * _row_products(self.signal_change, self.old_signal) * _row_products(self.new_input, self.input_change)
+        )
         # The cross term can cancel the others, so the bound allows for two errors in proportion to their sizes.
         error_of_float64_sum = SUMMATION_ERROR * (first_squared + second_squared)
         squared_norm = first_squared + second_squared + cross_term + error_of_float64_sum
@@ -268,9 +275,9 @@ def logistic_slope(output: torch.Tensor, sign: torch.Tensor) -> torch.Tensor:
 SLOPES: dict[str, OutputGradient] = {"cross_entropy": cross_entropy_slope, "mean_square": square_slope}
 
 
-def _square(v: torch.Tensor) -> torch.Tensor:
+def _squared_norms(v: torch.Tensor) -> torch.Tensor:
     return torch.linalg.vector_norm(v, dim=1, dtype=torch.float64).square()
 
 
-def _inner(v: torch.Tensor, w: torch.Tensor) -> torch.Tensor:
+def _row_products(v: torch.Tensor, w: torch.Tensor) -> torch.Tensor:
     return (v.double() * w.double()).sum(dim=1)

@@ -15,7 +15,7 @@ from fedsim.problems.formula import Formula
 from fedsim.problems.parameters import Parameters
 
 
-def waves(phase: float, *shape: int) -> NDArray[np.float64]:
+def irregular_numbers(phase: float, *shape: int) -> NDArray[np.float64]:
     """Return `w[i, j, k] = sin(phase + (i + 1)(j + 2)(k + 3))`: irregular numbers that any program can reproduce."""
     i, j, k = np.indices(shape)
     return np.sin(phase + (i + 1) * (j + 2) * (k + 3))
@@ -50,9 +50,8 @@ class GameParameters(Parameters):
         """Return the game of n nodes: minimise `(l2/2)(x'x - y'y) + x'a y + b'x - c'y` over x, maximise over y."""
         d = self.dim
         l2 = self.l2
-        # `waves` gives reproducible irregular numbers `[n, d, d + 2]`, and `phase` acts as their seed.
         # A node's first d columns give its matrix a, and the last two its vectors b and c.
-        w = torch.from_numpy(waves(self.phase, n, d, d + 2))
+        w = torch.from_numpy(irregular_numbers(self.phase, n, d, d + 2))
         a = torch.eye(d, dtype=w.dtype) + w[..., :d] / 2
         b = w[..., d]
         c = w[..., d + 1]
@@ -87,8 +86,7 @@ class AllocationParameters(Parameters):
         Its variables are the prices y, which all nodes share, and each node's own amounts x, which it never sends
         (`private`). Node i pays `sum_j cost_factors[i, j] * x[j]^2 / 2`.
         """
-        # `waves` gives reproducible irregular numbers between -1 and 1, and `phase` acts as their seed.
-        irregular = torch.from_numpy(waves(self.phase, n, self.dim, 2))
+        irregular = torch.from_numpy(irregular_numbers(self.phase, n, self.dim, 2))
         cost_factors = 2 + irregular[..., 0]
         demand = 1 + irregular[..., 1]
         # The Lagrangian is least at `x = -y / cost_factors`. These amounts meet the total demand at this negative y.

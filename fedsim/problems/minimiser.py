@@ -43,15 +43,14 @@ def minimiser(problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | Non
 
 
 def _mean_gradient_function(
-    problem: Problem, nodes: Nodes, pooled: Callable[[Any], Any] | None
+    problem: Problem, nodes: Nodes, pooled_gradient: Callable[[Any], Any] | None
 ) -> Callable[[torch.Tensor], torch.Tensor]:
     """Return a function from a point `[1, dim]` to the mean gradient of these nodes.
 
-    `pooled` is an optional faster function for the mean gradient of the same nodes. It takes and returns NumPy arrays
-    `[dim]`.
+    It uses `pooled_gradient` if there is one, which computes the same for NumPy arrays `[dim]`, but faster.
     """
-    if pooled is not None:
-        return lambda x: torch.from_numpy(pooled(x[0].numpy()))[None]
+    if pooled_gradient is not None:
+        return lambda x: torch.from_numpy(pooled_gradient(x[0].numpy()))[None]
 
     def mean_of_nodes(x: torch.Tensor) -> torch.Tensor:
         copies = x.expand(len(nodes), -1).contiguous()

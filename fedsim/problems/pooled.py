@@ -49,12 +49,12 @@ class Pooled(Problem):
         self.n = 1
         self.records = np.array([problem.records.sum()])
         self._copy_properties_of(problem)
-        self._shares = problem.shares / problem.shares.sum()  # [nodes]: the weight of each node in the objective
+        self._node_shares = problem.shares / problem.shares.sum()  # [nodes]: the weight of each node in the objective
         self._ends = np.cumsum(problem.records)  # [nodes]: the pooled index that follows each node's last record
         # Networks may use statistics of the whole batch, and are much faster on a batch than on single records.
         self._network = problem.on_one_node() if isinstance(problem, ModuleProblem) else None
         # The weight of each record in the objective, divided by the mean weight.
-        self._relative_weights = _relative_record_weights(problem, self._shares)
+        self._relative_weights = _relative_record_weights(problem, self._node_shares)
 
     def _copy_properties_of(self, problem: Problem) -> None:
         """Copy the attributes that do not depend on how the records are distributed. `Problem` defines them."""
@@ -105,22 +105,23 @@ class Pooled(Problem):
     def gradient(
         self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None, training: Training | None = None
     ) -> torch.Tensor:
+        """Return the gradient of the whole objective at each row of x, on all records or on that row's minibatch."""
         if self._network is not None:
-            return self._network.gradient(x, nodes, self._weighted(batch, len(nodes)), training)
-        return torch.cat([self._mean_gradient(row[None], batch, place) for place, row in enumerate(x)])
+            return self._network.gradient(x, nodes, self._with_objective_weights(batch, len(nodes)), training)
+        return torch.cat([self._mean_gradient(point[None], batch, row) for row, point in enumerate(x)])
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the objective of the whole problem at each row of x. `nodes` only gives the number of rows."""
         original_nodes = np.arange(self._problem.n)
         # A node's loss already contains its factor `scale`, which is divided out. The clip avoids a division by 0.
-        factors = torch.from_numpy(self._shares / self._problem.scale.clip(min=np.finfo(float).tiny))
+        factors = torch.from_numpy(self._node_shares / self._problem.scale.clip(min=np.finfo(float).tiny))
         objectives = []
         for row in x.expand(len(nodes), -1):
             node_losses = self._problem.loss(row[None], original_nodes).double()
             objectives.append((node_losses * factors).sum())
         return torch.stack(objectives)
 
-    def _weighted(self, batch: Minibatch | None, rows: int) -> Minibatch:
+    def _with_objective_weights(self, batch: Minibatch | None, rows: int) -> Minibatch:
         """Return the minibatch with its weights multiplied by the records' relative weights in the objective.
 
         The relative weights have the mean 1. Without a minibatch, each row has all records, which start with equal
@@ -135,7 +136,7 @@ class Pooled(Problem):
     def _mean_gradient(self, x: torch.Tensor, batch: Minibatch | None, row: int) -> torch.Tensor:
         """Return the gradient at one point `[1, dim]`, on all records or on those in this row of the minibatch."""
         if batch is None:
-            return self._sum_over_nodes(x, np.arange(self._problem.n), self._shares, node_batches=None)
+            return self._sum_over_nodes(x, np.arange(self._problem.n), self._node_shares, node_batches=None)
         nodes, shares, node_batches = self._split_by_node(batch.indices[row], batch.weights[row])
         return self._sum_over_nodes(x, nodes, shares, node_batches)
 

@@ -26,8 +26,8 @@ class _RidgeFunctions:
         In the outer problem, x minimises the validation loss plus `(l2/2) x'x`.
         """
         self._l2 = l2
-        self._a = a = torch.tensor(data.features, dtype=torch.float64)
-        self._b = b = torch.tensor(data.labels, dtype=torch.float64)
+        self._features = a = torch.tensor(data.features, dtype=torch.float64)
+        self._labels = b = torch.tensor(data.labels, dtype=torch.float64)
         # Each node trains on the first half of its records, and validates on the second one.
         halves = [np.array_split(np.array(part), 2) for part in parts]
         self.train = [first for first, _ in halves]
@@ -55,7 +55,7 @@ class _RidgeFunctions:
         return torch.func.grad(self.outer_loss)(x, y).square().sum()
 
     def _squared_errors(self, records: np.ndarray, y: torch.Tensor) -> torch.Tensor:
-        return (self._a[records] @ y - self._b[records]) ** 2
+        return (self._features[records] @ y - self._labels[records]) ** 2
 
 
 @dataclass(frozen=True, kw_only=True)

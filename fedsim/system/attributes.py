@@ -15,12 +15,13 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from fedsim.system.modules import ATOMS, LONGEST, DetachedCopies, has_attributes, is_unwritten, on_write
+from fedsim.system.modules import ATOMS, LONGEST, DetachedCopies, copy_on_write, has_attributes, is_unwritten
 
 State = dict[tuple[str, str], Any]
 """Changed values by the path of their owner and the name of the attribute. The name is empty for a whole content."""
 REMOVED = ...  # the value of an attribute that was deleted
 
+WHOLE_CONTENT = ""  # stands in place of an attribute's name if a whole list or array has changed
 GENERATORS = torch.Generator, np.random.Generator, np.random.RandomState, random.Random
 HOOKS = "_forward_hooks", "_forward_pre_hooks"
 _TORCH_DICT_NAMES = "_parameters", "_buffers", "_modules"
@@ -76,7 +77,7 @@ class Attributes:
         """
         self._largest_array = largest_array
         self.objects: dict[str, Any] = {}  # all objects that were found, by a path such as `model.layer.cache`
-        self._object_by_id: dict[int, Any] = {}  # the same objects by their `id`
+        self._object_by_id: dict[int, Any] = {}
         # Three kinds of objects can change. Each kind is stored by path.
         self._attribute_dicts: dict[str, dict[Any, Any]] = {}  # dictionaries of attributes, such as `vars(module)`
         self._containers: dict[str, Any] = {}  # other dictionaries, lists, deques and sets
@@ -85,8 +86,8 @@ class Attributes:
         if isinstance(model, torch.nn.Module):
             self._register_tensors(model)
         for name, root in roots.items():
-            self._find(root, name)
-        self._remember_contents()
+            self._watch(root, name)
+        self._take_snapshots()
 
     def _register_tensors(self, model: torch.nn.Module) -> None:
         """Register parameters and buffers before the search, which then skips their values. Watch which are frozen."""
@@ -94,11 +95,10 @@ class Attributes:
             self._register_if_new(tensor, path)
         self._compared_by_value["model.requires_grad"] = _Fields([(p, "requires_grad") for p in model.parameters()])
 
-    def _remember_contents(self) -> None:
+    def _take_snapshots(self) -> None:
         """Take the snapshots with which `changed` compares the watched objects."""
-        # `_holders` has every watched object that can change in place, by its path.
-        self._holders = self._attribute_dicts | self._containers | self._compared_by_value
-        self._initial = {path: _content(holder) for path, holder in self._holders.items()}
+        self._watched_by_path = self._attribute_dicts | self._containers | self._compared_by_value
+        self._initial_snapshots = {path: _snapshot(watched) for path, watched in self._watched_by_path.items()}
         self._identity_check = _IdentityCheck([*self._attribute_dicts.values(), *self._containers.values()])
 
     def _register_if_new(self, value: Any, path: str) -> bool:
@@ -108,24 +108,24 @@ class Attributes:
         self.objects[path] = self._object_by_id[id(value)] = value
         return True
 
-    def _find(self, value: Any, path: str) -> None:
+    def _watch(self, value: Any, path: str) -> None:
         """Register a value and everything that it contains, each with the path that leads to it."""
         is_new = self._register_if_new(value, path)
         if not is_new or isinstance(value, FunctionType | MethodType):
             return
         if isinstance(value, torch.nn.Module):
-            self._find_in_module(value, path)
+            self._watch_module(value, path)
         elif isinstance(value, torch.Tensor | np.ndarray):
             if _is_writable(value) and value.nbytes < self._largest_array:
                 self._compared_by_value[path] = value
         elif isinstance(value, GENERATORS):
             self._compared_by_value[path] = value
         elif isinstance(value, dict | list | deque | set | tuple):
-            self._find_in_container(value, path)
+            self._watch_container(value, path)
         else:
-            self._find_in_attributes(value, path)
+            self._watch_attributes(value, path)
 
-    def _find_in_container(self, container: Any, path: str) -> None:
+    def _watch_container(self, container: Any, path: str) -> None:
         """Register a container if it can change, and its items unless it is a set or very long."""
         if not isinstance(container, tuple):
             self._containers[path] = container
@@ -133,9 +133,9 @@ class Attributes:
             return
         items = container.values() if isinstance(container, dict) else container
         for place, item in enumerate(items):
-            self._find(item, f"{path}[{place}]")
+            self._watch(item, f"{path}[{place}]")
 
-    def _find_in_attributes(self, owner: Any, path: str) -> None:
+    def _watch_attributes(self, owner: Any, path: str) -> None:
         """Start to watch an object's attributes, and search their values for further objects to watch.
 
         Usually, the object's `__dict__` is watched. An object with `__slots__` has none, so each slot is read by its
@@ -144,13 +144,13 @@ class Attributes:
         if slots := _slots_of(owner):
             self._compared_by_value[path] = _Fields([(owner, name) for name in slots])
             for name in slots:
-                self._find(getattr(owner, name, None), f"{path}.{name}")
+                self._watch(getattr(owner, name, None), f"{path}.{name}")
         elif has_attributes(owner):
             self._attribute_dicts[path] = vars(owner)
             for name, value in vars(owner).items():
-                self._find(value, f"{path}.{name}")
+                self._watch(value, f"{path}.{name}")
 
-    def _find_in_module(self, module: torch.nn.Module, path: str) -> None:
+    def _watch_module(self, module: torch.nn.Module, path: str) -> None:
         """Register the attributes of a module, torch's tables of hooks and parts, and everything in them."""
         self._attribute_dicts[path] = vars(module)
         for name in _TORCH_DICT_NAMES:
@@ -160,53 +160,50 @@ class Attributes:
                 self._attribute_dicts[f"{path}.{name}"] = table
         for name, part in (*vars(module).items(), *module._buffers.items(), *module._modules.items()):
             if name not in _UNWATCHED:
-                self._find(part, f"{path}.{name}")
+                self._watch(part, f"{path}.{name}")
 
     def changed(self) -> list[str]:
         """Return the paths, such as `model.layer.cache`, of the objects that have changed since their snapshots."""
         paths = [
-            path for path, value in self._compared_by_value.items() if not _matches_snapshot(value, self._initial[path])
+            path
+            for path, value in self._compared_by_value.items()
+            if not _matches_snapshot(value, self._initial_snapshots[path])
         ]
         # The other objects are dictionaries, lists and sets. They are only compared one by one if a quick test fails.
         if self._identity_check.is_unchanged():
             return paths
         collections_by_path = chain(self._attribute_dicts.items(), self._containers.items())
         return paths + [
-            path for path, items in collections_by_path if not _matches_snapshot(items, self._initial[path])
+            path for path, items in collections_by_path if not _matches_snapshot(items, self._initial_snapshots[path])
         ]
 
     def take(self) -> State:
-        """Return all changes since the start, and undo them.
-
-        A change to a dictionary of attributes (a table) has the key `(path, attribute name)`. Any other changed object,
-        such as a list or an array, is stored as a whole under `(path, "")`.
-        """
+        """Undo all changes since the start, and return them in a form that `put` can apply again."""
         state: State = {}
         for path in self.changed():
-            holder = self._holders[path]
-            initial = self._initial[path]
+            watched = self._watched_by_path[path]
+            initial = self._initial_snapshots[path]
             if path in self._attribute_dicts:
-                state |= _changed_attributes(path, holder, initial)
+                state |= _changed_attributes(path, watched, initial)
             else:
-                state[path, ""] = _content(holder)
-            _write(holder, initial)
+                state[path, WHOLE_CONTENT] = _snapshot(watched)
+            _restore_snapshot(watched, initial)
         # The state may refer to new objects that later steps could still modify, so these are copied.
-        return self._copy(state)
+        return self._copy_of_state(state)
 
     def restore(self) -> None:
         """Undo all changes since the start."""
         for path in self.changed():
-            _write(self._holders[path], self._initial[path])
+            _restore_snapshot(self._watched_by_path[path], self._initial_snapshots[path])
 
     def put(self, state: State) -> None:
         """Apply the changes that `take` has returned. Later changes do not affect `state`.
 
         `state` maps `(path of an object, name of its attribute)` to the new value.
         """
-        for (path, name), value in self._copy(state).items():
-            is_whole_content = not name  # A list or an array is stored as a whole, without the name of an attribute.
-            if is_whole_content:
-                _write(self._holders[path], value)
+        for (path, name), value in self._copy_of_state(state).items():
+            if name == WHOLE_CONTENT:
+                _restore_snapshot(self._watched_by_path[path], value)
                 continue
             attributes = self._attribute_dicts[path]  # the object's `__dict__`, or a similar dictionary
             if value is REMOVED:
@@ -214,7 +211,7 @@ class Attributes:
             else:
                 attributes[name] = value
 
-    def _copy(self, state: State) -> State:
+    def _copy_of_state(self, state: State) -> State:
         """Return a deep copy of a state, which still refers to the objects that `__init__` has found and watches.
 
         Values that cannot be copied are shared, too. A state with only immutable values is returned itself.
@@ -280,21 +277,21 @@ def _is_writable(array: Any) -> bool:
     return array.layout == torch.strided and not array.requires_grad
 
 
-def _content(holder: Any) -> Any:
+def _snapshot(watched: Any) -> Any:
     """Return a snapshot of what a container, an array or a generator holds now."""
-    if isinstance(holder, _Fields):
-        return [getattr(owner, name) for owner, name in holder.pairs]
-    if isinstance(holder, torch.Tensor):
-        return on_write(holder)  # a lazy copy, which shares the memory until one of the two is written
-    if isinstance(holder, np.ndarray):
-        return holder.copy()
-    if isinstance(holder, np.random.Generator):
-        return holder.bit_generator.state
-    if isinstance(holder, random.Random):
-        return holder.getstate()
-    if isinstance(holder, torch.Generator | np.random.RandomState):
-        return holder.get_state()
-    return dict(holder) if isinstance(holder, dict) else list(holder)
+    if isinstance(watched, _Fields):
+        return [getattr(owner, name) for owner, name in watched.pairs]
+    if isinstance(watched, torch.Tensor):
+        return copy_on_write(watched)
+    if isinstance(watched, np.ndarray):
+        return watched.copy()
+    if isinstance(watched, np.random.Generator):
+        return watched.bit_generator.state
+    if isinstance(watched, random.Random):
+        return watched.getstate()
+    if isinstance(watched, torch.Generator | np.random.RandomState):
+        return watched.get_state()
+    return dict(watched) if isinstance(watched, dict) else list(watched)
 
 
 def _matches_snapshot(current: Any, snapshot: Any) -> bool:
@@ -309,7 +306,7 @@ def _matches_snapshot(current: Any, snapshot: Any) -> bool:
     if isinstance(current, np.ndarray):
         return _are_equal(current, snapshot)
     if isinstance(current, GENERATORS):
-        generator_state = _content(current)
+        generator_state = _snapshot(current)
         return _are_equal(generator_state, snapshot)
     return _has_same_items(current, snapshot)
 
@@ -334,18 +331,18 @@ def _are_equal(one: Any, other: Any) -> bool:
     return one == other
 
 
-def _write(holder: Any, content: Any) -> None:
-    """Give an object the content of a snapshot, in place. This is the inverse of `_content`."""
-    if isinstance(holder, _Fields):
-        _set_fields(holder, content)
-    elif isinstance(holder, torch.Tensor):
-        _overwrite_tensor(holder, content)
-    elif isinstance(holder, np.ndarray):
-        holder[...] = content
-    elif isinstance(holder, GENERATORS):
-        _set_generator_state(holder, content)
+def _restore_snapshot(watched: Any, content: Any) -> None:
+    """Give an object the content of a snapshot, in place. This is the inverse of `_snapshot`."""
+    if isinstance(watched, _Fields):
+        _set_fields(watched, content)
+    elif isinstance(watched, torch.Tensor):
+        _overwrite_tensor(watched, content)
+    elif isinstance(watched, np.ndarray):
+        watched[...] = content
+    elif isinstance(watched, GENERATORS):
+        _set_generator_state(watched, content)
     else:
-        _refill_container(holder, content)
+        _refill_container(watched, content)
 
 
 def _set_fields(fields: _Fields, values: list[Any]) -> None:

@@ -23,11 +23,11 @@ def unseen() -> Iterator[None]:
 
     with (
         _HIDING,
-        redirect_stdout(_nowhere()),
-        redirect_stderr(_nowhere()),
+        redirect_stdout(_discarding_stream()),
+        redirect_stderr(_discarding_stream()),
         warnings.catch_warnings(action="ignore"),
-        _replaced(sys, "breakpointhook", _nothing),
-        _replaced(pdb, "set_trace", _nothing),
+        _patched(sys, "breakpointhook", _do_nothing),
+        _patched(pdb, "set_trace", _do_nothing),
     ):
         level = logging.root.manager.disable
         tracer = sys.gettrace()
@@ -52,7 +52,7 @@ def before_debugging(prepare: Callable[[], None]) -> Iterator[None]:
         prepare()
         create(*arguments, **options)
 
-    with _replaced(pdb.Pdb, "__init__", prepare_and_create):
+    with _patched(pdb.Pdb, "__init__", prepare_and_create):
         yield
 
 
@@ -67,16 +67,16 @@ def quitting_interrupts() -> Iterator[None]:
         raise
 
 
-def _nowhere() -> io.TextIOWrapper:
+def _discarding_stream() -> io.TextIOWrapper:
     return io.TextIOWrapper(io.BytesIO(), encoding="utf-8", errors="replace")
 
 
-def _nothing(*_: Any, **__: Any) -> None:
+def _do_nothing(*_: Any, **__: Any) -> None:
     pass
 
 
 @contextmanager
-def _replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
+def _patched(owner: Any, name: str, value: Any) -> Iterator[None]:
     original = getattr(owner, name)
     setattr(owner, name, value)
     try:

@@ -143,8 +143,8 @@ def decoded(data: Any, objects: dict[str, Any]) -> Any:
             return array if is_array else array[()]
         case ["namespace", attributes]:
             return SimpleNamespace(**decoded(attributes, objects))
-        case ["deque", items, length]:
-            return deque(decoded(items, objects), length)
+        case ["deque", items, maxlen]:
+            return deque(decoded(items, objects), maxlen)
         case [kind, *encoded_items]:
             items = [decoded(item, objects) for item in encoded_items]
             if kind in SEQUENCES:

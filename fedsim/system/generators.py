@@ -28,7 +28,7 @@ def follow(seed: int, *, with_torch: bool = True) -> None:
     random.seed(int(seed))
     np.random.seed(int(seed) % 2**32)  # noqa: NPY002 - users' code draws from the old generator
     if with_torch:
-        for generator in _of_torch():
+        for generator in _torch_generators():
             # `torch.manual_seed` takes a millisecond.
             generator.manual_seed(int(seed))
 
@@ -70,15 +70,15 @@ def repeater() -> Callable[[], AbstractContextManager[None]]:
 
 def _restorer(with_torch: bool) -> Callable[[], None]:
     """Return a function that gives the global generators their current states again."""
-    python = random.getstate()
-    numpy = np.random.get_state()  # noqa: NPY002
-    generators = _of_torch() if with_torch else ()
-    of_torch = [(generator, generator.get_state()) for generator in generators]
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()  # noqa: NPY002
+    generators = _torch_generators() if with_torch else ()
+    torch_states = [(generator, generator.get_state()) for generator in generators]
 
     def restore() -> None:
-        random.setstate(python)
-        np.random.set_state(numpy)  # noqa: NPY002
-        for generator, state in of_torch:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002
+        for generator, state in torch_states:
             generator.set_state(state)
 
     return restore
@@ -86,11 +86,11 @@ def _restorer(with_torch: bool) -> Callable[[], None]:
 
 def states() -> dict[str, Any]:
     """Return the states of the generators by library, so that they can be compared."""
-    numpy: Any = np.random.get_state()  # noqa: NPY002
+    numpy_state: Any = np.random.get_state()  # noqa: NPY002
     return {
         "Python": random.getstate(),
-        "NumPy": tuple(v.tobytes() if isinstance(v, np.ndarray) else v for v in numpy),
-        "torch": [generator.get_state().numpy().tobytes() for generator in _of_torch()],
+        "NumPy": tuple(part.tobytes() if isinstance(part, np.ndarray) else part for part in numpy_state),
+        "torch": [generator.get_state().numpy().tobytes() for generator in _torch_generators()],
     }
 
 
@@ -99,7 +99,7 @@ def seed_at(point: NDArray[Any], node: int = 0) -> int:
     return zlib.crc32(np.ascontiguousarray(point).tobytes(), node)
 
 
-def _of_torch() -> list[torch.Generator]:
+def _torch_generators() -> list[torch.Generator]:
     """Return torch's global generators; none if torch is not imported, as in processes that evaluate a function."""
     torch = sys.modules.get("torch")
     if torch is None:

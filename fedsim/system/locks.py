@@ -29,19 +29,19 @@ NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
 # With these options of NFS and Lustre, locks succeed, but other hosts do not see them.
 ONLY_LOCAL = frozenset({"nolock", "local_lock=all", "local_lock=flock", "localflock"})
 
-_can_lock: dict[int, bool] = {}  # by device
-_offered: set[tuple[Path, int, int]] = set()  # folder, process and thread of the locks that may be borrowed
+_can_lock_by_device: dict[int, bool] = {}
+_borrowable_locks: set[tuple[Path, int, int]] = set()  # folder, process and thread of the locks that may be borrowed
 
 
 def can_lock(folder: Path) -> bool:
     """Return whether file locks in a writable folder work, also between hosts. If they do not, say so once."""
     device = folder.stat().st_dev
-    if device not in _can_lock:
+    if device not in _can_lock_by_device:
         other_hosts_ignore_locks = bool(ONLY_LOCAL & _mount_options(device))
-        _can_lock[device] = not other_hosts_ignore_locks and _locks_new_file(folder)
-        if not _can_lock[device]:
+        _can_lock_by_device[device] = not other_hosts_ignore_locks and _locks_new_file(folder)
+        if not _can_lock_by_device[device]:
             print(f"fedsim: {folder}: this file system cannot lock files, so commands share no runs", file=sys.stderr)
-    return _can_lock[device]
+    return _can_lock_by_device[device]
 
 
 def _locks_new_file(folder: Path) -> bool:
@@ -87,39 +87,35 @@ def holding(folder: Path, seconds: float = 0.0, lends: bool = False) -> Iterator
     """
     folder = folder.resolve()
     key = folder, os.getpid(), threading.get_ident()
-    is_lent_by_outer_call = key in _offered
+    is_lent_by_outer_call = key in _borrowable_locks
     if is_lent_by_outer_call:
         with _borrowing(key):
             yield True
         return
-    lock = _acquired(folder, seconds)
+    lock = _try_acquire(folder, seconds)
     if lock is None:
         yield False
         return
     if lends:
-        _offered.add(key)
+        _borrowable_locks.add(key)
     try:
         yield True
     finally:
-        _offered.discard(key)
+        _borrowable_locks.discard(key)
         lock.release()
 
 
 @contextmanager
 def _borrowing(folder_process_thread: tuple[Path, int, int]) -> Iterator[None]:
-    """Reuse a folder's lock that an enclosing call in the same process and thread already holds.
-
-    `_offered` lists the held locks that a nested call may reuse. Only one call may do so at a time, so the entry is
-    absent during this context.
-    """
-    _offered.remove(folder_process_thread)
+    """Reuse a folder's lock that an enclosing call in this thread holds. Meanwhile, no other call can borrow it."""
+    _borrowable_locks.remove(folder_process_thread)
     try:
         yield
     finally:
-        _offered.add(folder_process_thread)
+        _borrowable_locks.add(folder_process_thread)
 
 
-def _acquired(folder: Path, seconds: float) -> BaseFileLock | None:
+def _try_acquire(folder: Path, seconds: float) -> BaseFileLock | None:
     """Return the acquired lock of a folder, or None if it is still taken after `seconds`. Negative: wait without limit.
 
     If the file system cannot lock, a marker file stands in for the lock. A killed process leaves its marker behind, so

@@ -34,7 +34,7 @@ def copied(model: torch.nn.Module, loss: Any = None, *, share_frozen: bool = Fal
     memo = _lazy_copies_of_frozen(model, share_frozen)
     hooks = [_hooks_of(parameter) for parameter in model.parameters()]
     modules = [model, loss] if isinstance(loss, torch.nn.Module) else [model]
-    tied_to_modules, unrelated = _references(modules, [loss, hooks])
+    tied_to_modules, unrelated = _objects_to_copy_and_share(modules, [loss, hooks])
     # Objects that do not lead to the modules stand for themselves in `memo`, so the copy shares them.
     memo |= {id(value): value for value in unrelated}
     model_copy, loss_copy, copied_hooks = _deepcopy_with_functions((model, loss, hooks), tied_to_modules, memo)
@@ -50,13 +50,13 @@ def _hooks_of(parameter: torch.Tensor) -> tuple[dict, dict]:
 
 
 def _lazy_copies_of_frozen(model: torch.nn.Module, include_dense: bool) -> dict[int, Any]:
-    """Return copies by `on_write` of the sparse frozen parameters, and optionally of the dense ones, by their ids."""
+    """Return copy-on-write clones of the sparse frozen parameters, and optionally of the dense ones, by their ids."""
     copies = {}
     for parameter in model.parameters():
         is_frozen = not parameter.requires_grad and type(parameter) is torch.nn.Parameter
         is_sparse = parameter.layout != torch.strided
         if is_frozen and (include_dense or is_sparse):
-            copies[id(parameter)] = torch.nn.Parameter(on_write(parameter.detach()), requires_grad=False)
+            copies[id(parameter)] = torch.nn.Parameter(copy_on_write(parameter.detach()), requires_grad=False)
     return copies
 
 
@@ -91,28 +91,34 @@ def _make_leaf_with_hooks(parameter: torch.Tensor, gradient_hooks: dict, accumul
 
 def convert(module: torch.nn.Module, dtype: torch.dtype) -> None:
     """Give the real tensors of a module this type, and complex ones its precision. `to` would make them real."""
-    types = {True: dtype.to_complex(), False: dtype}
-    module._apply(lambda t: t.to(types[t.is_complex()]) if t.is_floating_point() or t.is_complex() else t)
+    complex_dtype = dtype.to_complex()
+
+    def converted(tensor: torch.Tensor) -> torch.Tensor:
+        if tensor.is_complex():
+            return tensor.to(complex_dtype)
+        return tensor.to(dtype) if tensor.is_floating_point() else tensor
+
+    module._apply(converted)
 
 
 def length_of(tensor: torch.Tensor) -> int:
-    """Return the number of entries that a tensor has in a row. A complex number has two."""
+    """Return the length of a tensor as a flat real vector. A complex number counts twice."""
     return tensor.numel() * (2 if tensor.is_complex() else 1)
 
 
 def as_row(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the entries of a tensor in a row."""
+    """Flatten a tensor to a real vector. A complex number becomes its real and its imaginary part."""
     return (torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor).reshape(-1)
 
 
 def from_row(entries: torch.Tensor, shape: Sequence[int], dtype: torch.dtype) -> torch.Tensor:
-    """Return the tensor that has these entries in a row. The mean of whole numbers is rounded."""
+    """Undo `as_row`. For an integer type, the entries are rounded, because they may be means over nodes."""
     if dtype.is_complex:
         return torch.complex(entries[::2], entries[1::2]).to(dtype).reshape(shape)
     return (entries if dtype.is_floating_point else entries.round()).to(dtype).reshape(shape)
 
 
-def on_write(tensor: torch.Tensor) -> torch.Tensor:
+def copy_on_write(tensor: torch.Tensor) -> torch.Tensor:
     """Return a copy-on-write clone of a tensor, or an ordinary clone if that is not possible.
 
     A copy-on-write clone shares the memory of the tensor until one of the two is written.
@@ -126,7 +132,7 @@ def on_write(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def is_unwritten(tensor: torch.Tensor) -> bool:
-    """Return whether `on_write` has shared the memory of a tensor, and nothing has written to it, not even `data`."""
+    """Return whether a tensor still shares its memory through `copy_on_write`. Even a write to `data` ends that."""
     return tensor.layout == torch.strided and torch._C._is_cow_tensor(tensor)  # pyright: ignore
 
 
@@ -146,33 +152,33 @@ def has_attributes(value: Any) -> bool:
     return type(getattr(value, "__dict__", None)) is dict and not type(value).__module__.startswith(FOREIGN)
 
 
-def _references(modules: list[Any], extra_roots: list[Any]) -> tuple[list[Any], list[Any]]:
+def _objects_to_copy_and_share(modules: list[Any], extra_roots: list[Any]) -> tuple[list[Any], list[Any]]:
     """Split all objects that torch modules and further roots refer to into those to copy and those to share.
 
     The parts of a module are the objects that it reaches without passing through a function. An object must be copied
     if it is such a part, or refers to one, directly or through other objects or functions.
     """
-    parts, _ = _reached(modules, through_functions=False)
-    all_objects, referrers = _reached([*modules, *extra_roots], through_functions=True)
+    parts, _ = _reachable_objects(modules, through_functions=False)
+    all_objects, referrers = _reachable_objects([*modules, *extra_roots], through_functions=True)
     # Functions, methods and tuples have no state of their own. They are only copied if they lead to another part.
     part_ids = [key for key, value in parts.items() if not isinstance(value, FunctionType | MethodType | tuple)]
-    ids_to_copy = _with_all_users(part_ids, referrers)
+    ids_to_copy = _with_all_referrers(part_ids, referrers)
     to_share = [value for key, value in all_objects.items() if key not in ids_to_copy]
     return [all_objects[key] for key in ids_to_copy], to_share
 
 
-def _with_all_users(ids: list[int], users: dict[int, set[int]]) -> set[int]:
+def _with_all_referrers(ids: list[int], referrer_ids: dict[int, set[int]]) -> set[int]:
     """Return these ids, and those of all objects that refer to them, directly or through others."""
     found = set(ids)
     pending = list(ids)
     while pending:
-        new_users = users.get(pending.pop(), set()) - found
-        found |= new_users
-        pending += new_users
+        new_referrers = referrer_ids.get(pending.pop(), set()) - found
+        found |= new_referrers
+        pending += new_referrers
     return found
 
 
-def _reached(roots: list[Any], through_functions: bool) -> tuple[dict[int, Any], dict[int, set[int]]]:
+def _reachable_objects(roots: list[Any], through_functions: bool) -> tuple[dict[int, Any], dict[int, set[int]]]:
     """Find all objects that the roots refer to, directly or through others.
 
     Only with `through_functions` does the search follow the variables that a function uses.
@@ -187,7 +193,7 @@ def _reached(roots: list[Any], through_functions: bool) -> tuple[dict[int, Any],
         value = pending.pop()
         if isinstance(value, FunctionType) and not through_functions:
             continue
-        for part in _parts(value):
+        for part in _referents(value):
             if isinstance(part, ATOMS):
                 continue
             referrer_ids.setdefault(id(part), set()).add(id(value))
@@ -197,7 +203,7 @@ def _reached(roots: list[Any], through_functions: bool) -> tuple[dict[int, Any],
     return objects_by_id, referrer_ids
 
 
-def _parts(value: Any) -> Iterator[Any]:
+def _referents(value: Any) -> Iterator[Any]:
     """Yield the objects to which an object refers."""
     if isinstance(value, FunctionType):
         yield from map(content_of, value.__closure__ or ())
@@ -246,19 +252,18 @@ def _unfilled_copy(function: FunctionType, replaced_ids: set[int]) -> FunctionTy
     return unfilled
 
 
-def _fill_copy(twin: FunctionType, function: FunctionType, memo: dict[int, Any]) -> None:
-    """Set the closure variables, the globals and the defaults of `twin` to deep copies of those of `function`.
+def _fill_copy(function_copy: FunctionType, function: FunctionType, memo: dict[int, Any]) -> None:
+    """Complete an `_unfilled_copy` with deep copies of the function's closure variables, globals and defaults.
 
-    `twin` has the same code. Cells and globals that it still shares with `function` need no copy and must not change,
-    so only its own ones are written.
+    Cells and globals that both functions still share need no copy, and stay unchanged.
     """
-    for new, cell in zip(twin.__closure__ or (), function.__closure__ or (), strict=True):
+    for new, cell in zip(function_copy.__closure__ or (), function.__closure__ or (), strict=True):
         if new is not cell:
             new.cell_contents = deepcopy(cell.cell_contents, memo)
-    if twin.__globals__ is not function.__globals__:
-        twin.__globals__.update(deepcopy(globals_of(function), memo))
-    twin.__defaults__ = deepcopy(function.__defaults__, memo)
-    twin.__kwdefaults__ = deepcopy(function.__kwdefaults__, memo)
+    if function_copy.__globals__ is not function.__globals__:
+        function_copy.__globals__.update(deepcopy(globals_of(function), memo))
+    function_copy.__defaults__ = deepcopy(function.__defaults__, memo)
+    function_copy.__kwdefaults__ = deepcopy(function.__kwdefaults__, memo)
 
 
 def content_of(cell: CellType) -> Any:

@@ -48,7 +48,7 @@ class NodeStates:
         # These ordered sets name attributes in the notes for the user.
         self._changed_names: dict[str, None] = {}  # attributes that some node has changed
         self._omitted_names: dict[str, None] = {}  # attributes that checkpoints and other ranks do not get
-        self.version += 1  # A new version shows callers that the states have changed.
+        self.version += 1
 
     def of(self, node: int | None) -> State:
         """Return the state of a node. None stands for a common model, such as the mean of all nodes.
@@ -67,14 +67,11 @@ class NodeStates:
         if state or node in self._states:
             # Remember the state before the node's first step since `accept`, to which `undo` returns.
             self._states_for_undo.setdefault(node, self.of(node))
-            self._nodes_to_send.add(node)  # The other ranks need the new state.
-            self._set(node, state)
+            self._nodes_to_send.add(node)
+            self._replace_state(node, state)
 
-    def _set(self, node: int, state: State) -> None:
-        """Replace the state of a node, and remember which attributes it changes, so that `notes` can tell the user.
-
-        The keys of a state are pairs `(path of the owner, name of the attribute)`.
-        """
+    def _replace_state(self, node: int, state: State) -> None:
+        """Replace the state of a node, and remember which attributes it changes, so that `notes` can tell the user."""
         if state:
             self._states[node] = state
         else:
@@ -94,8 +91,8 @@ class NodeStates:
     def undo(self) -> None:
         """Forget the steps since `accept`."""
         for node, state in self._states_for_undo.items():
-            self._nodes_to_send.add(node)  # The other ranks need the restored state, too.
-            self._set(node, state)
+            self._nodes_to_send.add(node)
+            self._replace_state(node, state)
         # The restored states are the starting point for the next `undo`.
         self.accept()
 
@@ -111,7 +108,7 @@ class NodeStates:
     def share(self, layout: Any) -> None:
         """Send the changed states to the other ranks of a run's `layout`, and receive theirs. All ranks call this."""
         if layout.size > 1:
-            for rank, message in enumerate(layout.transport.all_gather(self._encoded(self._nodes_to_send))):
+            for rank, message in enumerate(layout.transport.all_gather(self._message_with(self._nodes_to_send))):
                 if rank != layout.rank:
                     self.load(message)
         self._nodes_to_send = set()
@@ -147,7 +144,7 @@ class NodeStates:
 
     def saved(self) -> Bytes | None:
         """Return all states for a checkpoint, or None if there are none."""
-        return self._encoded(self._states) if self._states else None
+        return self._message_with(self._states) if self._states else None
 
     def load(self, message: Bytes) -> None:
         """Set the states of the nodes in an encoded message, which comes from a checkpoint or from another rank.
@@ -159,9 +156,9 @@ class NodeStates:
         nodes, unencoded_names = json.loads(message.tobytes())
         self._omitted_names |= dict.fromkeys(unencoded_names)
         for node, entries in nodes:
-            self._set(node, {(path, name): decoded(value, objects_by_path) for path, name, value in entries})
+            self._replace_state(node, {(path, name): decoded(value, objects_by_path) for path, name, value in entries})
 
-    def _encoded(self, nodes: Iterable[int]) -> Bytes:
+    def _message_with(self, nodes: Iterable[int]) -> Bytes:
         """Return a message for `load` with the states of these nodes.
 
         It is the JSON list `[pairs of a node and its entries, names of the attributes that were left out]`, as bytes.

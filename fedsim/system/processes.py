@@ -27,7 +27,7 @@ def end(process: subprocess.Popen[Any]) -> None:
         os.killpg(process.pid, signal.SIGKILL)
 
 
-def answers_alone() -> IO[bytes]:
+def reserve_stdout_for_answers() -> IO[bytes]:
     """Reserve the standard output for answers to the parent process, and return it as a binary pipe.
 
     Anything that this process prints afterwards goes to standard error, so that it cannot corrupt the answers.
@@ -46,7 +46,7 @@ def send(to: IO[bytes], message: object) -> None:
 
 def pipes_to_parent() -> tuple[IO[bytes], IO[bytes]]:
     """Return the pipes for questions and answers in a `Child`. Custom code then gets an empty standard input."""
-    answers = answers_alone()
+    answers = reserve_stdout_for_answers()
     questions = os.fdopen(os.dup(0), "rb")
     with open(os.devnull, "rb") as nothing:
         os.dup2(nothing.fileno(), 0)

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from types import FunctionType, MethodType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -20,7 +20,16 @@ from fedsim.system.modules import ATOMS, CONTAINERS, content_of, globals_of
 
 MAX_WATCHED_BYTES = 1 << 24  # bytes of an array above which it is not watched, because that needs a copy
 
-Variable = tuple[str, Any, str]  # a name for the user, and the scope and key under which the value is stored
+
+class Variable(NamedTuple):
+    """A variable of the user's code. `scope` is a mapping that has its value under `key`, or the cell of a closure."""
+
+    name: str
+    scope: Any
+    key: str = ""
+
+    def current_value(self) -> Any:
+        return self.scope.get(self.key) if isinstance(self.scope, Mapping) else content_of(self.scope)
 
 
 class SharedState:
@@ -50,18 +59,16 @@ class SharedState:
 
     def _watch_reassignments(self, objects: list[Any]) -> None:
         """Remember each global, enclosing or class variable that the code in `objects` reaches, with its value."""
-        self._variables: list[tuple[Variable, Any]] = []
-        for variable in _variables_of(objects):
-            _name, scope, key = variable
-            self._variables.append((variable, _value(scope, key)))
+        self._variables_with_initial_values = [
+            (variable, variable.current_value()) for variable in _variables_of(objects)
+        ]
 
     def _watch_changes_in_place(self, ids_in_model: set[int]) -> None:
         """Take snapshots of the contents of the variables whose values are mutable and do not belong to the model."""
         self._mutable_variables: list[tuple[str, Any]] = []
-        for variable, value in self._variables:
-            name, _scope, _key = variable
+        for variable, value in self._variables_with_initial_values:
             if id(value) not in ids_in_model and not isinstance(value, (*ATOMS, FunctionType)):
-                self._mutable_variables.append((name, value))
+                self._mutable_variables.append((variable.name, value))
         # `Attributes` takes snapshots of these values, and reports changes by paths such as "3.cache". The number is
         # the variable's index in `_mutable_variables`. Larger arrays than `MAX_WATCHED_BYTES` are not watched.
         values_by_index = {
@@ -74,7 +81,7 @@ class SharedState:
         return [note for note in self._notes() if note not in self.trial_notes]
 
     def end_trials(self) -> None:
-        """Set `trial_notes`."""
+        """Store the notes on what has changed so far in `trial_notes`. `later_notes` does not repeat them."""
         self.trial_notes = self._notes()
 
     def _notes(self) -> list[str]:
@@ -100,12 +107,11 @@ class SharedState:
 
     def _reassigned_names(self) -> list[str]:
         """Return the names of the watched variables that refer to another object than at the start."""
-        names = []
-        for variable, initial_value in self._variables:
-            name, scope, key = variable
-            if _value(scope, key) is not initial_value:
-                names.append(name)
-        return names
+        return [
+            variable.name
+            for variable, initial in self._variables_with_initial_values
+            if variable.current_value() is not initial
+        ]
 
     def _has_used_generator_of_dataset(self) -> bool:
         """Return whether a random generator inside a data set has drawn numbers since the start."""
@@ -144,10 +150,6 @@ def _with_parameters(value: Any) -> Any:
     return value, [p.detach() for p in value.parameters() if not torch.nn.parameter.is_lazy(p)]
 
 
-def _value(scope: Any, key: str) -> Any:
-    return scope.get(key) if isinstance(scope, Mapping) else content_of(scope)
-
-
 def _is_custom(code: type | FunctionType) -> bool:
     """Return whether a class or a function belongs neither to Python, to fedsim, nor to an installed library."""
     module = str(code.__module__)
@@ -156,11 +158,7 @@ def _is_custom(code: type | FunctionType) -> bool:
 
 
 def _variables_of(values: Iterable[Any]) -> Iterator[Variable]:
-    """Yield the global, enclosing and class variables that the user's code in `values` can reach.
-
-    The search continues through the values of these variables. Each variable is a triple `(name for the user, scope,
-    key)`, where the scope is a mapping that has the value under `key`, or the cell of a closure.
-    """
+    """Yield the global, enclosing and class variables that the user's code in `values` reaches, also indirectly."""
     pending = list(values)
     seen: dict[int, Any] = {}  # It keeps the values alive, so that their ids stay unique.
     while pending:
@@ -170,21 +168,17 @@ def _variables_of(values: Iterable[Any]) -> Iterator[Variable]:
         seen[id(value)] = value
         variables = _direct_variables(value)
         pending += _underlying_objects(value)
-        pending += [_value(scope, key) for _, scope, key in variables]
+        pending += [variable.current_value() for variable in variables]
         yield from variables
 
 
 def _direct_variables(value: Any) -> list[Variable]:
-    """Return the variables that one value holds or names itself, without following them any further.
-
-    These are the keywords of a `partial`, or the variables of a user's class or function. Each is a triple `(name for
-    the user, scope, key)`, where the scope holds the value under `key`.
-    """
+    """Return the keywords of a `partial`, or the variables that a user's class or function itself holds or names."""
     if isinstance(value, partial):
-        return [(name, value.keywords, name) for name in value.keywords]
+        return [Variable(name, value.keywords, key=name) for name in value.keywords]
     if not isinstance(value, type | FunctionType) or not _is_custom(value):
         return []
-    return _of_class(value) if isinstance(value, type) else _of_function(value)
+    return _variables_of_class(value) if isinstance(value, type) else _variables_of_function(value)
 
 
 def _underlying_objects(value: Any) -> list[Any]:
@@ -202,12 +196,14 @@ def _underlying_objects(value: Any) -> list[Any]:
     return list(type(value).__mro__)
 
 
-def _of_class(kind: type) -> list[Variable]:
+def _variables_of_class(kind: type) -> list[Variable]:
+    """Return the methods and the public attributes of a class."""
     names = [name for name, value in vars(kind).items() if isinstance(value, FunctionType) or name[:1] != "_"]
-    return [(f"{kind.__name__}.{name}", vars(kind), name) for name in names]
+    return [Variable(f"{kind.__name__}.{name}", vars(kind), key=name) for name in names]
 
 
-def _of_function(function: FunctionType) -> list[Variable]:
+def _variables_of_function(function: FunctionType) -> list[Variable]:
+    """Return the enclosing and global variables that a function names."""
     cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-    enclosing = [(name, cell, "") for name, cell in cells]
-    return [*enclosing, *((name, function.__globals__, name) for name in sorted(globals_of(function)))]
+    enclosing = [Variable(name, cell) for name, cell in cells]
+    return enclosing + [Variable(name, function.__globals__, key=name) for name in sorted(globals_of(function))]

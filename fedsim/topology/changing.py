@@ -39,7 +39,7 @@ def build(
         InputError: the topology does not have the necessary edges, or the custom function does not exist.
     """
     if ":" in kind:
-        return own(find("mixing", kind, base), topology)
+        return custom_weights(find("mixing", kind, base), topology)
     if topology.one_way and kind != "one_peer":
         raise InputError(f"mixing on {topology.name!r}: {kind} needs undirected edges. Use one_peer")
     if kind == "one_peer":
@@ -49,14 +49,14 @@ def build(
     return matcha(topology, draws, agree, 0.5 if budget is None else budget)
 
 
-def own(function: Any, topology: Topology) -> WeightSequence:
+def custom_weights(function: Any, topology: Topology) -> WeightSequence:
     """Return the weights from a custom function of round and topology.
 
     The function returns a matrix `[n, n]` over node numbers, dense or sparse.
     """
     from scipy.sparse import csr_array
 
-    return WeightSequence(lambda k: checked(csr_array(function(k, topology)), topology), None)
+    return WeightSequence(lambda k: checked(csr_array(function(k, topology)), topology), period=None)
 
 
 def one_peer(topology: Topology) -> WeightSequence:
@@ -82,12 +82,13 @@ def one_peer(topology: Topology) -> WeightSequence:
             f"mixing on {topology.name!r}: one_peer on a directed graph needs edges from i + 1, i + "
             "2, i + 4, ... to every node i. Use topology: {kind: exponential, directed: true}"
         )
-    return WeightSequence.in_turn([_weights_of_used_edges(topology, part) for part in decomposed(topology)])
+    return WeightSequence.in_turn([_weights_of_used_edges(topology, part) for part in split_into_matchings(topology)])
 
 
 def _are_edges(topology: Topology, senders: Ints, receivers: Ints) -> bool:
-    known = topology.directions @ [topology.n, 1]
-    return bool(np.isin(senders * topology.n + receivers, known).all())
+    """Return whether each sender has an edge to its receiver. A pair is looked up as `sender * n + receiver`."""
+    edge_codes = topology.directions @ [topology.n, 1]
+    return bool(np.isin(senders * topology.n + receivers, edge_codes).all())
 
 
 def _averaging_with_peers(peers: Ints) -> Weights:
@@ -123,7 +124,7 @@ def matchings(topology: Topology, draws: Draws) -> WeightSequence:
 
     The edges are visited in a random order, and an edge is used if neither of its nodes has a partner yet.
     """
-    return WeightSequence(lambda k: _weights_of_used_edges(topology, drawn_matching(topology, draws(k))), None)
+    return WeightSequence(lambda k: _weights_of_used_edges(topology, drawn_matching(topology, draws(k))), period=None)
 
 
 def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.bool_]:
@@ -149,7 +150,7 @@ def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.b
     return in_matching
 
 
-def decomposed(topology: Topology) -> list[NDArray[np.bool_]]:
+def split_into_matchings(topology: Topology) -> list[NDArray[np.bool_]]:
     """Divide the edges into matchings `[m]`. Each edge belongs to the first matching in which both nodes are free."""
     busy_nodes: list[set[int]] = []  # of each matching
     matching_of = np.empty(topology.m, np.int64)
@@ -175,7 +176,7 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
     Reference: Wang, Sahu, Yang, Joshi & Kar, *MATCHA: speeding up decentralized SGD via matching decomposition
     sampling*, 2019.
     """
-    parts = decomposed(topology)
+    parts = split_into_matchings(topology)
     # A solver's result may differ between machines, so `agree` gives all processes the same one.
     solution = agree(lambda: _matching_probabilities(topology, parts, budget))
     chances = np.array(solution["chances"])

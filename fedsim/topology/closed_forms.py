@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from fedsim.topology.topology import Topology
 
 Vector = NDArray[np.float64]
-SIDE = 4000  # longest side of a grid whose resistances are computed with dense sine tables
+MAX_GRID_SIDE = 4000  # longest side of a grid whose resistances are computed with dense sine tables
 
 
 def extreme_eigenvalues(topology: Topology) -> tuple[float, float] | None:
@@ -90,21 +90,21 @@ def _recipe(topology: Topology) -> tuple[str, dict[str, Any]]:
     return "", {}
 
 
-def _sides(p: dict[str, Any]) -> tuple[int, ...]:
-    if "sides" in p:
-        return p["sides"]
-    return (p["rows"], p["columns"])
+def _sides(parameters: dict[str, Any]) -> tuple[int, ...]:
+    if "sides" in parameters:
+        return parameters["sides"]
+    return (parameters["rows"], parameters["columns"])
 
 
-def _factors(kind: str, p: dict[str, Any]) -> list[tuple[str, int]] | None:
+def _factors(kind: str, parameters: dict[str, Any]) -> list[tuple[str, int]] | None:
     """Return the rings and paths whose Cartesian product is the graph, or None if it is no such product."""
     if kind in ("ring", "path"):
-        return [(kind, p["n"])]
+        return [(kind, parameters["n"])]
     if kind in ("grid", "torus"):
         shape = "path" if kind == "grid" else "ring"
-        return [(shape, side) for side in _sides(p)]
+        return [(shape, side) for side in _sides(parameters)]
     if kind == "hypercube":
-        return [("path", 2)] * p["dim"]
+        return [("path", 2)] * parameters["dim"]
     return None
 
 
@@ -137,31 +137,32 @@ def _torus_resistances(sides: Sequence[int]) -> list[Vector]:
     resistances = []
     for axis, numerator in enumerate(numerators):
         if sides[axis] > 1:
-            terms = _along(axis, numerator, len(sides)) / eigenvalues
+            terms = _along_axis(axis, numerator, len(sides)) / eigenvalues
             resistances.append(np.array([terms.mean()]))
     return resistances
 
 
-def _along(axis: int, values: Vector, dims: int) -> NDArray[np.float64]:
+def _along_axis(axis: int, values: Vector, dims: int) -> NDArray[np.float64]:
+    """Return a vector as an array with `dims` axes, all of length 1 apart from `axis`, for broadcasting."""
     return np.expand_dims(values, tuple(d for d in range(dims) if d != axis))
 
 
 def _grid_resistances(sides: Sequence[int]) -> list[Vector] | None:
     """Return the resistances of all edges of a grid, computed from its cosine eigenvectors."""
-    if len(sides) != 2 or max(sides) > SIDE:
+    if len(sides) != 2 or max(sides) > MAX_GRID_SIDE:
         return None
     height, width = sides
     eigenvalues = np.add.outer(_eigenvalues("path", height), _eigenvalues("path", width))
     eigenvalues[0, 0] = np.inf  # The constant eigenvector does not count.
-    down = _cosines(height)
-    across = _cosines(width)
+    down = _path_eigenvectors(height)
+    across = _path_eigenvectors(width)
     # The resistance of an edge is the sum over the eigenvectors of (difference of its ends)^2 / eigenvalue.
     vertical = np.diff(down, axis=0) ** 2 @ (1 / eigenvalues) @ (across**2).T
     horizontal = down**2 @ (1 / eigenvalues) @ (np.diff(across, axis=0) ** 2).T
     return [vertical, horizontal]
 
 
-def _cosines(size: int) -> NDArray[np.float64]:
+def _path_eigenvectors(size: int) -> NDArray[np.float64]:
     """Return the orthonormal eigenvectors of a path as columns, `[size, size]`."""
     j = np.arange(size)[:, None]
     k = np.arange(size)[None, :]

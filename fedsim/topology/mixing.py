@@ -39,7 +39,7 @@ def max_degree(topology: Topology) -> Vector:
 
 KINDS: dict[str, Callable[[Topology], Vector]] = {f.__name__: f for f in (metropolis, max_degree, fdla, fastest_mixing)}
 TOLERANCE = 1e-12
-SLOW = ("fdla", "fastest_mixing")
+KINDS_WITH_SOLVER = ("fdla", "fastest_mixing")
 
 
 def build_mixing(
@@ -70,21 +70,23 @@ def build_mixing(
     kind = section.kind or "metropolis"
     lazy = section.lazy
     if section.file is not None:
-        return _given(_read(section.file, topology, folder), repr(section.file), topology, lazy)
+        return _checked_user_matrices(
+            _read_matrices(section.file, topology, folder), repr(section.file), topology, lazy
+        )
     if section.matrix is not None:
-        return _given([_sparse(section.matrix, topology)], "this matrix", topology, lazy)
+        return _checked_user_matrices([_sparse(section.matrix, topology)], "this matrix", topology, lazy)
     is_custom_kind = ":" in kind  # a reference to the user's code, such as `file.py:name`
     if kind in changing.KINDS or is_custom_kind:
         sequence = changing.build(kind, topology, draws, agree, section.budget, folder)
     elif topology.one_way:
-        sequence = WeightSequence.in_turn([_of_degrees(topology, kind)])
+        sequence = WeightSequence.in_turn([_directed_weights(topology, kind)])
     else:
-        matrix = _from_weights(topology, _edge_weights(topology, kind, agree), lazy)
+        matrix = _matrix_of_edge_weights(topology, _edge_weights(topology, kind, agree), lazy)
         return WeightSequence.in_turn([checked(matrix, topology)])
     return sequence.lazy() if lazy else sequence
 
 
-def _of_degrees(topology: Topology, kind: str) -> Weights:
+def _directed_weights(topology: Topology, kind: str) -> Weights:
     """Return mixing weights for a directed graph: a row-stochastic matrix and a column-stochastic one.
 
     The first uses the in-degrees, and the second the out-degrees. A single doubly stochastic matrix serves as both in
@@ -138,14 +140,13 @@ def mixing_matrix(topology: Topology, kind: str = "metropolis", lazy: bool = Fal
     Raises:
         InputError: the kind is unknown, the topology is a server, or the graph is too large for cvxpy.
     """
-    return _from_weights(topology, _edge_weights(topology, kind), lazy)
+    return _matrix_of_edge_weights(topology, _edge_weights(topology, kind), lazy)
 
 
 def _edge_weights(topology: Topology, kind: str, agree: Agree = lambda solve: solve()) -> Vector:
     """Return the weight of each edge `[m]`, by the rule `kind`.
 
-    The `SLOW` rules use a solver, whose result may differ between machines. `agree(solve)` therefore gives all
-    processes the result of one call of `solve`, as a dictionary of plain values. The default is for a single process.
+    A solver's result may differ between machines, so `agree(solve)` gives all processes the result of one call.
     """
     if topology.is_server:
         raise InputError(
@@ -155,7 +156,7 @@ def _edge_weights(topology: Topology, kind: str, agree: Agree = lambda solve: so
     if rule is None:
         known = [*KINDS, *changing.KINDS]
         raise InputError(f"mixing: unknown kind {kind!r}{did_you_mean(kind, known)}; known are {', '.join(known)}")
-    if kind not in SLOW:
+    if kind not in KINDS_WITH_SOLVER:
         return rule(topology)
     shared = agree(lambda: {"weights": _cached_weights(kind, rule, topology).tolist()})
     return np.asarray(shared["weights"])
@@ -171,7 +172,7 @@ def _cached_weights(kind: str, rule: Callable[[Topology], Vector], topology: Top
     return saved["weights"]
 
 
-def _from_weights(topology: Topology, weights: Vector, lazy: bool) -> csr_array:
+def _matrix_of_edge_weights(topology: Topology, weights: Vector, lazy: bool) -> csr_array:
     """Return `I - Lap`, where Lap is the Laplacian of the edge weights `[m]`. If `lazy`, they are halved."""
     from scipy.sparse import eye_array
 
@@ -179,7 +180,7 @@ def _from_weights(topology: Topology, weights: Vector, lazy: bool) -> csr_array:
     return (eye_array(topology.n, format="csr") - step).tocsr()
 
 
-def _read(file: str, topology: Topology, base: Path) -> list[csr_array]:
+def _read_matrices(file: str, topology: Topology, base: Path) -> list[csr_array]:
     """Return the matrices in a file, over node numbers. The file may contain one or several matrices."""
     from scipy.sparse import csr_array
 
@@ -194,7 +195,7 @@ def _read(file: str, topology: Topology, base: Path) -> list[csr_array]:
         )
     try:
         if ending in (".csv", ".tsv", ".txt"):
-            return [csr_array(_of_text(name, rows(name, decoded(data, name), keep_empty=True), topology))]
+            return [csr_array(_matrix_of_table(name, rows(name, decoded(data, name), keep_empty=True), topology))]
         content = formats.array(name, data)
         stack = content if content.ndim == 3 else [content]
         return [csr_array(matrix) for matrix in stack]
@@ -202,7 +203,7 @@ def _read(file: str, topology: Topology, base: Path) -> list[csr_array]:
         raise InputError(f"mixing: cannot read {file!r}: {error}") from None
 
 
-def _of_text(file: str, table: Sequence[Row], topology: Topology) -> NDArray[np.float64]:
+def _matrix_of_table(file: str, table: Sequence[Row], topology: Topology) -> NDArray[np.float64]:
     """Return the matrix in a text table. If the table names the nodes, rows and columns are sorted by node number."""
     # With `accepts_2x2`, even a 2 x 2 table of whole numbers is a matrix, and not a list of edges.
     matrix = matrices.find(file, [cells for _, cells in table], accepts_2x2=True)
@@ -233,16 +234,18 @@ def _sparse(rows: Sequence[Sequence[float]], topology: Topology) -> csr_array:
     return csr_array(np.array(rows, dtype=np.float64))
 
 
-def _given(given: Sequence[csr_array], name: str, topology: Topology, lazy: bool) -> WeightSequence:
+def _checked_user_matrices(
+    user_matrices: Sequence[csr_array], name: str, topology: Topology, lazy: bool
+) -> WeightSequence:
     """Return the user's matrices, after checking that they fit the topology.
 
     A single doubly stochastic matrix with negative entries is also checked for divergence. It diverges if its spectral
     gap, which is 1 minus its norm on vectors with sum 0, is negative.
     """
-    sequence = WeightSequence.in_turn([checked(matrix, topology) for matrix in given])
+    sequence = WeightSequence.in_turn([checked(matrix, topology) for matrix in user_matrices])
     sequence = sequence.lazy() if lazy else sequence
     W = sequence.at(0).W  # None unless the matrix is doubly stochastic
-    is_fixed_and_signed = len(given) == 1 and W is not None and W.data.min() < 0
+    is_fixed_and_signed = len(user_matrices) == 1 and W is not None and W.data.min() < 0
     if is_fixed_and_signed and mixing_gap(W, topology) < -TOLERANCE:
         raise InputError(
             f"mixing on {topology.name!r}: {name} has negative entries and an eigenvalue of magnitude "

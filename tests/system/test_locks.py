@@ -21,7 +21,7 @@ SCENARIO = {
 
 @pytest.fixture(autouse=True)
 def unknown_file_system(monkeypatch):
-    monkeypatch.setattr(locks, "_can_lock", {})
+    monkeypatch.setattr(locks, "_can_lock_by_device", {})
 
 
 def taken_by_another(folder):

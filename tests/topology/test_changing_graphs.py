@@ -22,7 +22,7 @@ from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.runtime.setting import RunSetting
 from fedsim.study.check import as_text, check
 from fedsim.topology.build import build
-from fedsim.topology.changing import decomposed
+from fedsim.topology.changing import split_into_matchings
 from fedsim.topology.mixing import build_mixing, mixing_matrix
 from fedsim.topology.topology import Topology
 from fedsim.topology.weights import Weights, WeightSequence
@@ -92,7 +92,7 @@ def test_matcha_has_the_chances_and_the_weight_of_its_paper():
     assert [np.mean(active == on) for on in (0, 1, 2)] == pytest.approx([0.25, 0.5, 0.25], abs=0.04)
     W = next(sequence.at(k).W for k in range(20) if active[k] == 1)
     assert W.toarray()[W.toarray() > 0][0] == pytest.approx(1 - 0.638, abs=1e-3)
-    assert len(decomposed(build("complete:8"))) == 7
+    assert len(split_into_matchings(build("complete:8"))) == 7
 
 
 def test_only_edges_that_are_used_are_charged(tmp_path):

@@ -32,14 +32,9 @@ def named_columns(names: Sequence[str], columns: list[Any]) -> dict[str, NDArray
     Raises:
         InputError: two columns have the same name.
     """
-    # pandas saves its index under one of these names. It is no feature.
-    is_index = [name.startswith("__index_level_") for name in names]
-    if names and names[0] in ("", "Unnamed: 0"):
-        is_index[0] = True
-    uses = Counter(name for name, is_left_out in zip(names, is_index, strict=True) if not is_left_out)
-    repeated = [name for name, count in uses.items() if count > 1]
-    if repeated:
-        raise InputError(f"data: two columns have one name: {', '.join(map(repr, sorted(repeated)))}")
+    is_index = [_is_saved_index(name, position) for position, name in enumerate(names)]
+    _refuse_repeated_names([name for name, is_left_out in zip(names, is_index, strict=True) if not is_left_out])
+
     # Taking the columns out of their list frees each one as soon as it is converted.
     columns.reverse()
     arrays = dict[str, NDArray[Any]]()
@@ -48,6 +43,17 @@ def named_columns(names: Sequence[str], columns: list[Any]) -> dict[str, NDArray
         if not is_left_out:
             arrays[name] = column if isinstance(column, np.ndarray) else _array(column)
     return arrays
+
+
+def _is_saved_index(name: str, position: int) -> bool:
+    """Return whether a column has a name under which pandas or R save the row index."""
+    return name.startswith("__index_level_") or (position == 0 and name in ("", "Unnamed: 0"))
+
+
+def _refuse_repeated_names(names: list[str]) -> None:
+    repeated = [name for name, count in Counter(names).items() if count > 1]
+    if repeated:
+        raise InputError(f"data: two columns have one name: {', '.join(map(repr, sorted(repeated)))}")
 
 
 def frame_columns(frame: Any) -> dict[str, NDArray[Any]]:

@@ -69,21 +69,21 @@ def categories(key: str, values: NDArray[Any], name: str, remedy: str) -> Levels
     """
     _refuse_other_than_text(key, values, name, remedy)
     levels, codes = levels_of(values)
-    _refuse_numbers(key, levels, codes, name)
+    _refuse_misread_numbers(key, levels, codes, name)
     _refuse_units_and_dates(key, levels, codes, name)
     return list(levels), codes
 
 
 def remarks(key: str, levels: Sequence[str], codes: NDArray[np.int64]) -> list[str]:
     """Return a note if a text column has many categories for its number of records, such as names or dates."""
-    count = len(levels)
-    records = int((codes >= 0).sum())
-    is_mostly_unique = count >= 4 and 3 * count >= 2 * records
-    has_many_rare_values = count >= 50 and 5 * count >= records
+    n_levels = len(levels)
+    n_records = int((codes >= 0).sum())
+    is_mostly_unique = n_levels >= 4 and 3 * n_levels >= 2 * n_records
+    has_many_rare_values = n_levels >= 50 and 5 * n_levels >= n_records
     if is_mostly_unique or has_many_rare_values:
         return [
-            f"data: text column {key!r} has {count} different values in {records} records, and each value becomes an"
-            f" input. If it names records or days, leave it out: data.drop: [{key}]"
+            f"data: text column {key!r} has {n_levels} different values in {n_records} records, and each value"
+            f" becomes an input. If it names records or days, leave it out: data.drop: [{key}]"
         ]
     return []
 
@@ -119,7 +119,7 @@ def _non_text_content(values: NDArray[Any]) -> str | np.dtype[Any] | None:
     return next((kind.__name__ for kind in cell_types if not issubclass(kind, str | None)), None)
 
 
-def _refuse_numbers(key: str, levels: Sequence[str], codes: NDArray[np.int64], name: str) -> None:
+def _refuse_misread_numbers(key: str, levels: Sequence[str], codes: NDArray[np.int64], name: str) -> None:
     """Raise an error if a text column was meant as numbers: most of its distinct values (`levels`) look like one.
 
     Such a column was read as text because of a few words, or because of a format that the reader cannot parse, such as

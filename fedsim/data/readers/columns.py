@@ -44,15 +44,17 @@ class Columns(dict[str, NDArray[Any]]):
         self.matrix = matrix
 
 
-def _places_in_matrix(schema: pyarrow.Schema, names: Sequence[str], apart: Collection[str]) -> dict[int, int]:
-    """Return the place in the matrix of every numeric feature, by its place in the table."""
-    numeric = [place for place, field in enumerate(schema) if _is_number(field.type)]
-    features = [place for place in numeric if names[place] and names[place] not in apart]
-    return {place: number for number, place in enumerate(features)}
+def _matrix_columns_of_features(
+    schema: pyarrow.Schema, names: Sequence[str], non_features: Collection[str]
+) -> dict[int, int]:
+    """Return the column in the matrix of every numeric feature, by its index in the table."""
+    numeric = [index for index, field in enumerate(schema) if _is_number(field.type)]
+    features = [index for index in numeric if names[index] and names[index] not in non_features]
+    return {index: number for number, index in enumerate(features)}
 
 
 def in_one_pass(
-    batches: Iterable[pyarrow.RecordBatch], names: Sequence[str], apart: Collection[str], records: int
+    batches: Iterable[pyarrow.RecordBatch], names: Sequence[str], non_features: Collection[str], expected_records: int
 ) -> tuple[list[Any], Matrix]:
     """Read a table in batches. Return its columns, and its numeric features also as one matrix.
 
@@ -61,42 +63,42 @@ def in_one_pass(
     Args:
         batches: the parts of the table.
         names: names of the columns.
-        apart: columns that are not used as features.
-        records: expected number of records. If it is too small, the matrix has to be copied.
+        non_features: columns that are not used as features.
+        expected_records: estimated number of records. If it is too small, the matrix has to be copied.
 
     Raises:
         ArrowInvalid: a column has missing cells and whole numbers that are too large for floating point.
     """
-    # A place is the index of a column in the table. Text and whole numbers are collected as one piece per batch.
-    pieces_by_place: list[list[Any]] = [[] for _ in names]
-    matrix_column_by_place: dict[int, int] = {}  # for the place of each numeric column, its column in the matrix
+    # Text and whole numbers are collected as one chunk per batch.
+    chunks_by_column: list[list[Any]] = [[] for _ in names]
+    matrix_columns: dict[int, int] = {}  # for each numeric feature's index in the table, its column in the matrix
     matrix = np.empty((0, 0))
     n_read = 0
     for batch_number, batch in enumerate(batches):
         if batch_number == 0:
-            matrix_column_by_place = _places_in_matrix(batch.schema, names, apart)
-            spare_rows = records // 8 + 1000  # The number of records is only an estimate.
-            matrix = np.empty((records + spare_rows, len(matrix_column_by_place)))
+            matrix_columns = _matrix_columns_of_features(batch.schema, names, non_features)
+            spare_rows = expected_records // 8 + 1000  # The number of records is only an estimate.
+            matrix = np.empty((expected_records + spare_rows, len(matrix_columns)))
         begin = n_read
         n_read += len(batch)
         if n_read > len(matrix):
             # The estimate was too small. Adding as many rows as were read at least doubles the matrix.
             matrix = np.concatenate([matrix, np.empty((n_read, matrix.shape[1]))])
-        _store_batch(batch, matrix[begin:n_read], matrix_column_by_place, pieces_by_place)
+        _store_batch(batch, matrix[begin:n_read], matrix_columns, chunks_by_column)
     matrix = matrix[:n_read]
-    matrix_names = tuple(names[place].strip() for place in matrix_column_by_place)
-    return _joined_columns(pieces_by_place, matrix, matrix_column_by_place), Matrix(matrix_names, matrix)
+    matrix_names = tuple(names[index].strip() for index in matrix_columns)
+    return _joined_columns(chunks_by_column, matrix, matrix_columns), Matrix(matrix_names, matrix)
 
 
 def _store_batch(
     batch: pyarrow.RecordBatch,
     rows: NDArray[np.float64],
     matrix_columns: dict[int, int],
-    pieces_by_place: list[list[Any]],
+    chunks_by_column: list[list[Any]],
 ) -> None:
-    """Write the numeric features of a batch to `rows`, and append its other columns to their lists of pieces.
+    """Write the numeric features of a batch to `rows`, and append its other columns to their lists of chunks.
 
-    `matrix_columns` maps a numeric feature's place in the table to its column in `rows`. Integer features go to both
+    `matrix_columns` maps a numeric feature's index in the table to its column in `rows`. Integer features go to both
     destinations, so that they can keep their type if no cell is missing.
 
     Raises:
@@ -106,15 +108,15 @@ def _store_batch(
     import pyarrow
     import pyarrow.compute as pc
 
-    for place, column in enumerate(batch.columns):
-        if place not in matrix_columns:
-            pieces_by_place[place].append(column)
+    for index, column in enumerate(batch.columns):
+        if index not in matrix_columns:
+            chunks_by_column[index].append(column)
             continue
         if pyarrow.types.is_integer(column.type):
             if column.null_count and (pc.max(column).as_py() or 0) > 2**53:  # type: ignore[attr-defined]
                 raise pyarrow.ArrowInvalid("conversion error: whole numbers above 2^53 with missing cells")
-            pieces_by_place[place].append(column)
-        rows[:, matrix_columns[place]] = column.to_numpy(zero_copy_only=False)
+            chunks_by_column[index].append(column)
+        rows[:, matrix_columns[index]] = column.to_numpy(zero_copy_only=False)
 
 
 def _joined_columns(

@@ -7,6 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from itertools import chain, pairwise
 
 from fedsim.errors import InputError, few
@@ -18,7 +19,7 @@ MISSING = ("", "NaN", "nan", "NA", "N/A", "n/a", "null", "NULL", "?", *ERRORS)
 ROWS = 1000
 """Number of rows at the beginning of a table that are used to detect its layout."""
 
-MARKS = ";\t|,"  # A comma comes last, because it may be a decimal comma.
+SEPARATORS = ";\t|,"  # A comma comes last, because it may be a decimal comma.
 NUMBER = re.compile(r"[-+−]?[$€£¥]?(\d[\d.,'’\s]*|[.,]\d+)([eE][-+]?\d+)?\s*%?|[-+]?inf", re.IGNORECASE)
 MONTH = r"(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*\.?"
 DATE = re.compile(
@@ -31,23 +32,31 @@ DECIMAL_COMMA = re.compile(r"[-+−]?(\d+,(\d{1,2}|\d{4,})|0,\d+)")
 DECIMAL_POINT = re.compile(r"[-+−]?(\d+\.(\d{1,2}|\d{4,})|0\.\d+)")
 
 
+class _RowKind(Enum):
+    """What the first row of a table is, as far as its cells show."""
+
+    RECORD = auto()
+    HEADER = auto()
+    AMBIGUOUS = auto()
+
+
 @dataclass(frozen=True)
 class Layout:
     """Layout of a text table.
 
     Attributes:
-        above: number of lines above the first record.
+        n_lines_above: number of lines above the first record.
         names: names of the columns, or their numbers from 0 if the table has no header.
         separator: character between two cells. A blank means any number of blanks and tabs.
         quote: quotation mark around cells.
-        point: decimal point or comma.
+        decimal_mark: decimal point or comma.
     """
 
-    above: int
+    n_lines_above: int
     names: tuple[str, ...]
     separator: str
     quote: str
-    point: str
+    decimal_mark: str
 
 
 def layout(
@@ -80,11 +89,11 @@ def layout(
     sample = [line for line in lines[: 2 * ROWS] if line.strip() and not SEPARATOR_LINE.fullmatch(line)]
     if not sample:
         raise InputError(f"{file}: the file has no records")
-    quote = quote or _quote(sample)
-    separator = _separator(sample, quote)
-    lines_above_row, rows = _rows(lines, separator, quote, whole)
+    quote = quote or _detect_quote(sample)
+    separator = _detect_separator(sample, quote)
+    lines_above_row, rows = _parse_rows(lines, separator, quote, whole)
     first_below_title = _first_full_row(rows)
-    names, first_record = _names(file, rows, first_below_title, header, label)
+    names, first_record = _names_and_first_record(file, rows, first_below_title, header, label)
     records = [row for row in rows[first_record:] if len(row) == len(names)]
     return Layout(
         lines_above_row[first_record],
@@ -106,7 +115,7 @@ def _first_full_row(rows: Sequence[Sequence[str]]) -> int:
     return 0
 
 
-def _quote(lines: Sequence[str]) -> str:
+def _detect_quote(lines: Sequence[str]) -> str:
     """Return the character around quoted cells: a double quote, unless most lines have cells in single quotes."""
     n_single_quoted = sum(bool(re.search(r"(^|[;\t|,])\s*'[^']*'\s*($|[;\t|,])", line)) for line in lines)
     if 2 * n_single_quoted >= len(lines) and not any('"' in line for line in lines):
@@ -114,7 +123,7 @@ def _quote(lines: Sequence[str]) -> str:
     return '"'
 
 
-def _separator(lines: Sequence[str], quote: str) -> str:
+def _detect_separator(lines: Sequence[str], quote: str) -> str:
     """Return the separator: a character that occurs equally often in most lines, or else a blank, or else a comma.
 
     A blank is chosen if the lines have equal numbers of words. Tabs are not chosen if they only stand between groups of
@@ -122,7 +131,7 @@ def _separator(lines: Sequence[str], quote: str) -> str:
     """
     # Quoted cells become one letter.
     masked_lines = [re.sub(f"{quote}[^{quote}]*{quote}", "q", line) for line in lines]
-    mark = _most_regular_mark(masked_lines)
+    mark = _most_regular_separator(masked_lines)
     are_tabs_between_groups = mark == "\t" and _has_groups_of_numbers(masked_lines)
     if mark and not are_tabs_between_groups:
         return mark
@@ -149,21 +158,21 @@ def _has_regular_words(lines: Sequence[str]) -> bool:
     return has_several_words and 10 * n_agreeing >= 9 * n_lines_without_header
 
 
-def _most_regular_mark(lines: Sequence[str]) -> str:
-    """Return the likeliest separator among the characters `MARKS`, or an empty string if most lines have none.
+def _most_regular_separator(lines: Sequence[str]) -> str:
+    """Return the likeliest separator among the characters `SEPARATORS`, or an empty string if most lines have none.
 
     A separator occurs equally often in most lines. If several characters do so about equally well, the first two lines
     decide, since they include the header.
     """
-    shares = dict[str, float]()
+    scores = dict[str, float]()
     matches_at_top = dict[str, int]()
-    for mark in MARKS:
-        shares[mark], usual_count = _regularity(mark, lines)
+    for mark in SEPARATORS:
+        scores[mark], usual_count = _regularity(mark, lines)
         matches_at_top[mark] = sum(line.count(mark) == usual_count for line in lines[:2])
-    best_share = max(shares.values())
-    if best_share == 0:
+    best_score = max(scores.values())
+    if best_score == 0:
         return ""
-    candidates = [mark for mark in MARKS if shares[mark] >= 0.9 * best_share]
+    candidates = [mark for mark in SEPARATORS if scores[mark] >= 0.9 * best_score]
     # A character may occur inside a cell of every record, as in `A|B`. Unlike the separator, it is not in the header.
     return max(candidates, key=matches_at_top.__getitem__)
 
@@ -185,11 +194,12 @@ def _regularity(separator: str, lines: Sequence[str]) -> tuple[float, int]:
     return n_regular / len(lines), usual_count
 
 
-def _rows(lines: Sequence[str], separator: str, quote: str, whole: bool) -> tuple[list[int], list[list[str]]]:
+def _parse_rows(
+    lines: Sequence[str], separator: str, quote: str, is_whole_file: bool
+) -> tuple[list[int], list[list[str]]]:
     """Parse up to `ROWS` rows. Return the index of the line at which each row starts, and the rows.
 
-    A quoted cell may span lines. The first list has one more entry, for the row that would follow. `whole` is whether
-    `lines` are the complete file.
+    A quoted cell may span lines. The first list has one more entry, for the row that would follow.
     """
     if separator == " ":
         # Each line is one row, whose cells are separated by blanks.
@@ -205,12 +215,12 @@ def _rows(lines: Sequence[str], separator: str, quote: str, whole: bool) -> tupl
             return start_lines, rows
     # If the text is only the beginning of the file, its last row may end inside a quoted cell. This row is left out,
     # provided that two rows remain: a header and a record.
-    if whole or len(rows) < 3:
+    if is_whole_file or len(rows) < 3:
         return start_lines, rows
     return start_lines[:-1], rows[:-1]
 
 
-def _names(
+def _names_and_first_record(
     file: str, rows: Sequence[Sequence[str]], top: int, header: bool | None, label: str
 ) -> tuple[tuple[str, ...], int]:
     """Return the names of the columns, and the index of the first record.
@@ -222,16 +232,15 @@ def _names(
     first_row = rows[top]
     below = [row for row in rows[top + 1 :] if len(row) == len(first_row) and any(row)]
     above = next((row for row in reversed(rows[:top]) if any(row)), [])
-    verdict_of_cells = _is_record(first_row, below)
+    kind_by_cells = _kind_of_first_row(first_row, below)
     # A header with fewer cells than the records stands above the first full row.
     has_short_header = len(above) < len(first_row) and sum(map(bool, above)) > 1
-    # `header` and `is_record` are None if they leave the question open.
     may_have_header = header is not False
-    may_be_record = verdict_of_cells is not False
+    may_be_record = kind_by_cells is not _RowKind.HEADER
     if may_have_header and has_short_header and may_be_record:
         return _padded_names(file, above, [first_row, *below]), top
     must_detect = header is None
-    has_no_header = _is_record_by_label(file, first_row, below, label, verdict_of_cells) if must_detect else not header
+    has_no_header = _is_record_by_label(file, first_row, below, label, kind_by_cells) if must_detect else not header
     if has_no_header:
         return tuple(map(str, range(len(first_row)))), top
     if must_detect:
@@ -272,13 +281,12 @@ def _padded_names(file: str, names: Sequence[str], records: Sequence[Sequence[st
 
 
 def _is_record_by_label(
-    file: str, first: Sequence[str], below: Sequence[Sequence[str]], label: str, by_cells: bool | None
+    file: str, first: Sequence[str], below: Sequence[Sequence[str]], label: str, kind_by_cells: _RowKind
 ) -> bool:
     """Return whether the first row is a record rather than a header, with the column to predict as a clue.
 
-    `label` is the name or the number of that column. `by_cells` is the verdict from the cells alone, or None if they
-    leave it open. A label name that occurs only in the first row decides first, then `by_cells`, and last whether the
-    label is a name in that row or a column number.
+    `label` is the name or the number of that column. It decides if the cells are ambiguous. It also overrules them if
+    it is a name that only the first row contains.
 
     Raises:
         InputError: the row could be either.
@@ -289,8 +297,8 @@ def _is_record_by_label(
     # A name that only the first row has overrules the cells, because names can look like values (such as wavelengths).
     if suggests_header and not any(label in row for row in below):
         return False
-    if by_cells is not None:
-        return by_cells
+    if kind_by_cells is not _RowKind.AMBIGUOUS:
+        return kind_by_cells is _RowKind.RECORD
     if not (suggests_header or suggests_record):
         raise InputError(
             f"data.header: the first line of {file.removeprefix('data.file: ')}, {few(map(repr, first), 5)}, may"
@@ -299,7 +307,7 @@ def _is_record_by_label(
     return suggests_record
 
 
-def _kind(cells: Sequence[str]) -> re.Pattern[str] | None:
+def _pattern_of_column(cells: Sequence[str]) -> re.Pattern[str] | None:
     """Return the pattern that most cells of a column match, `DATE` or `NUMBER`, or None for text."""
     present = [cell for cell in cells if cell not in MISSING]
     for pattern in (DATE, NUMBER):
@@ -308,30 +316,31 @@ def _kind(cells: Sequence[str]) -> re.Pattern[str] | None:
     return None
 
 
-def _is_record(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool | None:
-    """Return whether the first row of a table is a record (True) or has the column names (False). None: either."""
+def _kind_of_first_row(first: Sequence[str], below: Sequence[Sequence[str]]) -> _RowKind:
+    """Tell a header from a record, by comparing the cells of the first row with the columns below."""
     if not below:
-        return False
+        return _RowKind.HEADER
     cells_with_pattern = []  # first cells above numbers or dates, each with its column's pattern, `NUMBER` or `DATE`
     text_cell_recurs = []  # for each first cell above text, whether it occurs again in its column
     for cell, column in zip(first, zip(*below, strict=True), strict=False):
-        pattern = _kind(column)
+        pattern = _pattern_of_column(column)
         if pattern and cell not in MISSING:
             cells_with_pattern.append((cell, pattern))
         elif not pattern and cell:
             text_cell_recurs.append(cell in column)
     if not cells_with_pattern:
-        return _is_word_row_a_record(text_cell_recurs, n_rows_below=len(below))
+        is_record = _is_word_row_a_record(text_cell_recurs, n_rows_below=len(below))
+        return _RowKind.RECORD if is_record else _RowKind.HEADER
     # A word above a column of numbers or dates is a name.
     if any(not pattern.fullmatch(cell) for cell, pattern in cells_with_pattern):
-        return False
+        return _RowKind.HEADER
     # Column names do not recur, are distinct, and are no dates.
     has_duplicates = len({*first}) < len(first)
     has_date = any(pattern is DATE for _, pattern in cells_with_pattern)
     if any(text_cell_recurs) or has_duplicates or has_date:
-        return True
+        return _RowKind.RECORD
     # Only the numbers can still decide, because columns may be named by indices or years.
-    return _are_values([cell for cell, _ in cells_with_pattern])
+    return _kind_of_numeric_row([cell for cell, _ in cells_with_pattern])
 
 
 def _is_word_row_a_record(recurs: Sequence[bool], n_rows_below: int) -> bool:
@@ -339,34 +348,33 @@ def _is_word_row_a_record(recurs: Sequence[bool], n_rows_below: int) -> bool:
     return any(recurs) and 2 * sum(recurs) >= len(recurs) and n_rows_below > 2
 
 
-def _are_values(numbers: Sequence[str]) -> bool | None:
-    """Return whether the numbers of a first row are values (True) or names of columns (False). None: either.
-
-    Numbers only serve as names if they are whole, not negative, and ascending.
-    """
+def _kind_of_numeric_row(numbers: Sequence[str]) -> _RowKind:
+    """Tell a header from a record by its numbers. Names of columns must be whole, not negative, and ascending."""
     if not all(re.fullmatch(r"\d+(\.0)?", cell) for cell in numbers):
-        return True
+        return _RowKind.RECORD
     steps = {int(float(b)) - int(float(a)) for a, b in pairwise(numbers)}
     if any(step < 0 for step in steps):
-        return True
+        return _RowKind.RECORD
     is_single_or_repeats = not steps or 0 in steps
     if is_single_or_repeats:
-        return None
+        return _RowKind.AMBIGUOUS
     # pandas names columns 0, 1, 2 by default, and many tables use years as column names.
     are_years = all(1800 <= float(number) <= 2100 for number in numbers)
     are_evenly_spaced = len(steps) == 1
     # Any two numbers are evenly spaced, so two only count as indices if they start at 0.
     are_indices = are_evenly_spaced and (len(numbers) > 2 or float(numbers[0]) == 0)
     if are_years or are_indices:
-        return False
-    return None
+        return _RowKind.HEADER
+    return _RowKind.AMBIGUOUS
 
 
 def _is_second_header(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
     """Return whether a row is a second header: all of its cells above numbers and dates are text."""
-    kinds = [_kind(cells) for cells in zip(*below, strict=True)]
-    typed = [(cell, kind) for cell, kind in zip(row, kinds, strict=False) if kind and cell not in MISSING]
-    return len(typed) > 1 and not any(kind.fullmatch(cell) for cell, kind in typed)
+    patterns = [_pattern_of_column(cells) for cells in zip(*below, strict=True)]
+    cells_with_pattern = [
+        (cell, pattern) for cell, pattern in zip(row, patterns, strict=False) if pattern and cell not in MISSING
+    ]
+    return len(cells_with_pattern) > 1 and not any(pattern.fullmatch(cell) for cell, pattern in cells_with_pattern)
 
 
 def _decimal_separator(

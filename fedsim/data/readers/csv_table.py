@@ -7,7 +7,7 @@ import mmap
 import re
 import sys
 import unicodedata
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -70,11 +70,11 @@ def csv_columns(
     name = name or f"data.file: {source}"
     try:
         with opened(source, name) as file, _without_reports_of_decoding():
-            return _columns(file, name, header, label, drop, quote)
+            return _detect_layout_and_read(file, name, header, label, drop, quote)
     except (pyarrow.ArrowException, OSError, EOFError, UnicodeError, ValueError) as error:
         if isinstance(error, InputError):
             raise
-        raise InputError(f"{name} is not a readable CSV file: {_reason(error)}") from None
+        raise InputError(f"{name} is not a readable CSV file: {_readable_message(error)}") from None
 
 
 @contextmanager
@@ -88,7 +88,7 @@ def _without_reports_of_decoding() -> Iterator[None]:
         sys.unraisablehook = report
 
 
-def _columns(
+def _detect_layout_and_read(
     file: BinaryIO, name: str, header: bool | None, label: str, drop: Collection[str], quote: str
 ) -> dict[str, NDArray[Any]]:
     """Return the columns of a text table, whose layout is found from the beginning of the file."""
@@ -106,7 +106,7 @@ def _columns(
         raise InputError(f"{name}: names of columns are not in UTF-8. Save the file as such (of Excel: CSV UTF-8).")
     if form.separator == " ":
         return _separated_by_blanks(file, form)
-    return _read(file, form, {label, *drop})
+    return _read_by_arrow(file, form, {label, *drop})
 
 
 def _extended_to_twenty_lines(start: bytes, file: BinaryIO) -> bytes:
@@ -143,7 +143,10 @@ class _ArrowReader:
         # pyarrow gets numbers instead of names, because names may repeat. `named_columns` reports this later.
         places = [str(place) for place in range(len(form.names))]
         reading = pyarrow.csv.ReadOptions(
-            skip_rows=form.above, column_names=places, block_size=self.block_size, use_threads=pyarrow.cpu_count() > 1
+            skip_rows=form.n_lines_above,
+            column_names=places,
+            block_size=self.block_size,
+            use_threads=pyarrow.cpu_count() > 1,
         )
         parsing = pyarrow.csv.ParseOptions(
             delimiter=form.separator,
@@ -154,14 +157,14 @@ class _ArrowReader:
         conversion = pyarrow.csv.ConvertOptions(
             null_values=MISSING,
             strings_can_be_null=True,
-            decimal_point=form.point,
+            decimal_point=form.decimal_mark,
             column_types=types,
             include_columns=only,
         )
         return {"read_options": reading, "parse_options": parsing, "convert_options": conversion}
 
 
-def _read(file: BinaryIO, form: Layout, non_features: Collection[str]) -> dict[str, NDArray[Any]]:
+def _read_by_arrow(file: BinaryIO, form: Layout, non_features: Collection[str]) -> dict[str, NDArray[Any]]:
     """Return the columns of a table with the layout `form`.
 
     A large file is streamed, and its numeric columns go into one matrix, except for those named in `non_features`.
@@ -180,9 +183,9 @@ def _read(file: BinaryIO, form: Layout, non_features: Collection[str]) -> dict[s
         return streamed_columns
     # The file is small, or streaming has failed, so read it in one piece.
     file.seek(0)
-    whole_table = reader.table(_source(file), {})
-    whole_table = _with_long_numbers(whole_table, file, reader.table)
-    return _cleaned(whole_table.columns, matrix=None, form=form)
+    whole_table = reader.table(_fastest_source(file), {})
+    whole_table = _with_exact_long_integers(whole_table, file, reader)
+    return _cleaned_columns(whole_table.columns, matrix=None, form=form)
 
 
 def _try_streaming(
@@ -196,9 +199,9 @@ def _try_streaming(
     types, expected_records = _types_and_length(file, start, reader)
     file.seek(0)
     try:
-        batches = pyarrow.csv.open_csv(_source(file), **reader.options(types))
+        batches = pyarrow.csv.open_csv(_fastest_source(file), **reader.options(types))
         columns, matrix = in_one_pass(batches, reader.form.names, non_features, expected_records)
-        return _cleaned(columns, matrix, reader.form)
+        return _cleaned_columns(columns, matrix, reader.form)
     except pyarrow.ArrowInvalid as error:
         is_line_too_long = "straddling" in str(error)
         is_type_wrong = "conversion error" in str(error)
@@ -213,7 +216,7 @@ def _types_and_length(file: BinaryIO, start: bytes, reader: _ArrowReader) -> tup
     """Return the column types of a large file and its estimated number of records, from its first bytes `start`."""
     end = _end_of_last_row(start, reader.form.quote.encode())
     first_rows = reader.table(io.BytesIO(start[:end]), {})
-    first_rows = _with_long_numbers(first_rows, io.BytesIO(start[:end]), reader.table)
+    first_rows = _with_exact_long_integers(first_rows, io.BytesIO(start[:end]), reader)
     types = {field.name: _type_for_streaming(field.type) for field in first_rows.schema}
     file_size = file.seek(0, io.SEEK_END)
     return types, len(first_rows) * file_size // max(1, end)
@@ -227,12 +230,11 @@ def _end_of_last_row(content: bytes, quote: bytes) -> int:
     return end
 
 
-def _with_long_numbers(table: pyarrow.Table, file: BinaryIO, read: Callable[..., pyarrow.Table]) -> pyarrow.Table:
+def _with_exact_long_integers(table: pyarrow.Table, file: BinaryIO, reader: _ArrowReader) -> pyarrow.Table:
     """Return a table in which whole numbers of 64 bits and more, such as client ids, are exact.
 
-    Arrow reads them as floating point, in which different ids could become equal. So `read(source, types, only)` reads
-    only these columns again, as text. They become uint64 if they fit, and otherwise stay text. The name of each column
-    is its index, such as "3".
+    Arrow reads them as floating point, in which different ids could become equal. So these columns are read again, as
+    text. They become uint64 if they fit, and otherwise stay text. The name of each column is its index, such as "3".
     """
     long_columns = [
         field.name
@@ -242,7 +244,7 @@ def _with_long_numbers(table: pyarrow.Table, file: BinaryIO, read: Callable[...,
     if not long_columns:
         return table
     file.seek(0)
-    texts = read(_source(file), dict.fromkeys(long_columns, pyarrow.string()), long_columns)
+    texts = reader.table(_fastest_source(file), dict.fromkeys(long_columns, pyarrow.string()), only=long_columns)
     for name in long_columns:
         if pc.all(pc.match_substring_regex(texts[name], r"^\s*\d+\s*$")).as_py():  # type: ignore[attr-defined]
             try:
@@ -253,7 +255,7 @@ def _with_long_numbers(table: pyarrow.Table, file: BinaryIO, read: Callable[...,
     return table
 
 
-def _source(file: BinaryIO) -> Any:
+def _fastest_source(file: BinaryIO) -> Any:
     """Return the form of the file that pyarrow reads fastest."""
     if not isinstance(file, io.BufferedReader):
         return file
@@ -289,24 +291,25 @@ def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]
         header=None,
         names=list(range(len(form.names))),
         index_col=False,
-        skiprows=form.above,
+        skiprows=form.n_lines_above,
         quotechar=form.quote,
-        decimal=form.point,
+        decimal=form.decimal_mark,
         na_values=list(MISSING),
         keep_default_na=False,
     )
-    return _cleaned(pyarrow.Table.from_pandas(frame.rename(columns=str), preserve_index=False).columns, None, form)
+    return _cleaned_columns(
+        pyarrow.Table.from_pandas(frame.rename(columns=str), preserve_index=False).columns, None, form
+    )
 
 
-def _cleaned(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[str, NDArray[Any]]:
+def _cleaned_columns(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[str, NDArray[Any]]:
     """Return the columns as arrays by name. Empty rows and unnamed empty columns, as of spreadsheets, are left out.
 
     `matrix` has the numeric features of a streamed file. The entries of `columns` are replaced, which frees their text.
     """
     names = [name.strip() for name in form.names]
-    decimal_point = form.point
     for place, column in enumerate(columns):
-        columns[place] = _cleaned_column(column, decimal_point, has_name=bool(names[place]))
+        columns[place] = _cleaned_column(column, form.decimal_mark, has_name=bool(names[place]))
     # A column that is to be left out has become None.
     kept_places = [place for place, column in enumerate(columns) if column is not None]
     arrays = named_columns([names[place] for place in kept_places], [columns[place] for place in kept_places])
@@ -364,11 +367,11 @@ def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str) -> NDArray
     return values.astype(np.int64) if are_whole and not np.isnan(values).any() else values
 
 
-def _as_numbers(texts: list[str], point: str) -> NDArray[np.float64] | None:
+def _as_numbers(texts: list[str], decimal_mark: str) -> NDArray[np.float64] | None:
     """Return cells as numbers, with NaN for missing ones. Return None if one is text, or if all are missing."""
     numbers = []
     for text in texts:
-        number = _number(text, point)
+        number = _parse_number(text, decimal_mark)
         if number is None:
             return None
         numbers.append(number)
@@ -381,7 +384,7 @@ def _trimmed(text: str) -> str:
     return unicodedata.normalize("NFC", text).strip()
 
 
-def _number(text: str, decimal_mark: str) -> float | None:
+def _parse_number(text: str, decimal_mark: str) -> float | None:
     """Return the number in a cell, NaN if it is missing, or None if it is text.
 
     `decimal_mark` is "." or ",". The number may have a typographic minus sign or single quotes.
@@ -403,15 +406,15 @@ def _number(text: str, decimal_mark: str) -> float | None:
     return float(plain) if is_float_literal else None
 
 
-def _reason(error: Exception) -> str:
+def _readable_message(error: Exception) -> str:
     """Return the error message of pyarrow or pandas in a readable form."""
     text = " ".join(str(error).split())
-    row = re.search(r"(?:Row #(\d+): )?Expected (\d+) columns, got (\d+): (.*)", text)
-    if not row:
+    width_error = re.search(r"(?:Row #(\d+): )?Expected (\d+) columns, got (\d+): (.*)", text)
+    if not width_error:
         return quoted(text, 300).strip("'\"")
-    number, names, cells, content = row.groups()
-    where = f"row {number}" if number else "a row"
+    row_number, n_names, n_cells, content = width_error.groups()
+    where = f"row {row_number}" if row_number else "a row"
     return (
-        f"{where} has {cells} cells under {names} names ({quoted(content)}). Put double quotes around cells that"
+        f"{where} has {n_cells} cells under {n_names} names ({quoted(content)}). Put double quotes around cells that"
         " contain a separator"
     )

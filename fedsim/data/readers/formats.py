@@ -86,7 +86,7 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
         return _of_arff(path, where)
     if ending in EXCEL:
         # Excel sheets may have titles, empty rows and totals, which the CSV reader handles.
-        rows = _frame(path, where, "read_excel", {})
+        rows = _read_frame(path, where, "read_excel", {})
         content = rows.to_csv(index=False, header=False).encode()
         return csv_columns(content, name=where, header=header, label=label, drop=drop)
     if ending in ARROW:
@@ -112,8 +112,8 @@ def _refuse_other_formats(path: Path, ending: str, where: str) -> None:
 
 def _of_statistics_file(path: Path, where: str, ending: str) -> Columns:
     """Return the columns of a file of Stata, SAS or SPSS."""
-    function, arguments = FRAMES[ending]
-    frame = _frame(path, where, function, arguments)
+    reader_name, arguments = FRAMES[ending]
+    frame = _read_frame(path, where, reader_name, arguments)
     if ending == ".dta" and frame.columns[0] == "index":
         frame = _without_row_numbers(frame)
     return frame_columns(frame.rename(columns=str))
@@ -149,10 +149,10 @@ def read_by_arrow(path: Path, ending: str) -> Columns:
         raise InputError(f"data.file: {path} is not a readable {ending} file: {error}") from None
 
 
-def _frame(path: Path, where: str, function: str, arguments: dict[str, Any]) -> Any:
-    """Return the frame that the reader of pandas with the name `function` returns for a file."""
+def _read_frame(path: Path, where: str, reader_name: str, arguments: dict[str, Any]) -> Any:
+    """Read a file with a function of pandas, and turn its failures into an InputError with advice."""
     try:
-        return _read_by_pandas(path, where, function, arguments)
+        return _read_by_pandas(path, where, reader_name, arguments)
     except ImportError as error:
         mention = re.search(r"['`](?:Import )?(\w+)['`]", str(error))
         package = mention[1] if mention else "the package that pandas names"
@@ -166,14 +166,14 @@ def _frame(path: Path, where: str, function: str, arguments: dict[str, Any]) -> 
         raise InputError(f"{where} is not a readable {path.suffix} file: {error}") from None
 
 
-def _read_by_pandas(path: Path, where: str, function: str, arguments: dict[str, Any]) -> Any:
-    """Call the reader of pandas with the name `function`. A compressed file is unpacked first."""
+def _read_by_pandas(path: Path, where: str, reader_name: str, arguments: dict[str, Any]) -> Any:
+    """Read a file with a function of pandas, such as `read_stata`. A compressed file is unpacked first."""
     import pandas as pd
 
-    if function == "read_excel":
+    if reader_name == "read_excel":
         with opened(path, where) as file:
             return first_sheet(file.read(), where)
-    read: Callable[..., Any] = getattr(pd, function)
+    read: Callable[..., Any] = getattr(pd, reader_name)
     if path.suffix.lower() in COMPRESSION_SUFFIXES:
         with opened(path, where) as file:
             return read(io.BytesIO(file.read()), **arguments)
@@ -231,12 +231,12 @@ def _with_text_as_objects(column: np.ndarray) -> np.ndarray:
     return column.astype(str).astype(object) if is_text else column
 
 
-def _as_levels(values: NDArray, declaration: str) -> NDArray:
+def _as_declared_categories(values: NDArray, declaration: str) -> NDArray:
     """Return the values of a nominal attribute of ARFF as text, spelt as in its declaration, such as `{01, 02}`."""
     if values.dtype.kind not in "fiu":
         return values
-    levels = {_number(level): level for level in re.findall(r"[-+.\w]+", declaration)}
-    texts = [None if np.isnan(value) else levels.get(float(value), f"{value:g}") for value in values]
+    spelling_by_number = {_as_read_from_csv(level): level for level in re.findall(r"[-+.\w]+", declaration)}
+    texts = [None if np.isnan(value) else spelling_by_number.get(float(value), f"{value:g}") for value in values]
     return np.array(texts, dtype=object)
 
 
@@ -255,7 +255,7 @@ def _of_arff(path: Path, where: str) -> Columns:
     for values, (quoted_name, kind) in zip(arrays, attributes, strict=True):
         name = quoted_name.strip("'\"").replace("\\'", "'")
         is_nominal = kind.startswith("{")
-        columns[name] = _as_levels(values, kind) if is_nominal else values
+        columns[name] = _as_declared_categories(values, kind) if is_nominal else values
     return columns
 
 
@@ -273,7 +273,7 @@ def _arff_arrays(rows: list[str], n_attributes: int, where: str, quote: str) -> 
     return [table[name] for name in neutral_names]
 
 
-def _number(text: str) -> float | None:
+def _as_read_from_csv(text: str) -> float | None:
     """Return the number that the CSV reader makes of a category's text, or None if it stays text.
 
     Among words, only true and false become numbers. Words never reach `float`, which would accept "nan" and "inf".

@@ -36,7 +36,7 @@ def minimiser(a: Any, signs: Vector, weight: float, ridge: Vector, linear: Vecto
     return _newton(
         gradient_and_curvature,
         step_for=partial(newton_step, a, ridge=ridge),
-        margins=lambda step: a @ step,
+        margin_changes=lambda step: a @ step,
         dim=len(linear),
     )
 
@@ -50,10 +50,7 @@ def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: V
     from scipy.special import softmax
 
     def gradient_and_curvature(x: Vector) -> tuple[Vector, Vector]:
-        """Return the gradient, and the probabilities `[records, classes]`, which determine the curvature.
-
-        The objective is `weight sum_j cross_entropy_j + x' diag(ridge) x / 2 - linear'x`, for the records a.
-        """
+        """Return the gradient, and the probabilities `[records, classes]`, which determine the curvature."""
         probabilities = softmax(_logits(a, x), axis=1)
         one_hot = labels[:, None] == np.arange(probabilities.shape[1])
         errors = probabilities - one_hot
@@ -70,7 +67,7 @@ def softmax_minimiser(a: Any, labels: NDArray[np.int64], weight: float, ridge: V
     return _newton(
         gradient_and_curvature,
         step_for=partial(_softmax_step, a, weight=weight, ridge=ridge),
-        margins=logit_spread,
+        margin_changes=logit_spread,
         dim=len(linear),
     )
 
@@ -114,7 +111,7 @@ def _softmax_hessian(features: Vector, probabilities: Vector) -> Vector:
 def _newton(
     gradient_and_curvature: Callable[[Vector], tuple[Vector, Vector]],
     step_for: Callable[..., Vector],
-    margins: Callable[[Vector], Vector],
+    margin_changes: Callable[[Vector], Vector],
     dim: int,
 ) -> Vector:
     """Return the point at which a gradient is 0, by Newton's method with steps that are halved if too long.
@@ -124,7 +121,7 @@ def _newton(
     Args:
         gradient_and_curvature: function from x to the gradient, and to the curvature of the records.
         step_for: function from this `curvature` and the gradient `g` to the step, which is subtracted from x.
-        margins: function from a step to the changes of the records' margins.
+        margin_changes: function from a step to the changes of the records' margins.
         dim: length of x.
     """
     x = np.zeros(dim)
@@ -136,10 +133,10 @@ def _newton(
             has_direction = np.isfinite(g).all() and g.any()
             step = step_for(curvature, g=g) if has_direction else g
             # If no margin changes by more than 1e-8, the loss is quadratic up to rounding, and this step is the last.
-            change = float(np.abs(margins(step)).max(initial=0.0))
-            if change <= 1e-8 or np.isnan(change):
+            largest_change = float(np.abs(margin_changes(step)).max(initial=0.0))
+            if largest_change <= 1e-8 or np.isnan(largest_change):
                 return x - step
-            size, g, curvature = _halve_until_descent(gradient_and_curvature, x, step, margin_change=change)
+            size, g, curvature = _halve_until_descent(gradient_and_curvature, x, step, margin_change=largest_change)
             x = x - size * step
     return x
 

@@ -13,9 +13,8 @@ from fedsim.errors import Unsupported
 from fedsim.problems.analytic.compiled import RecordsProblem
 from fedsim.problems.analytic.newton import Vector
 
-MIN_CONDITION_FOR_NEWTON = (
-    100  # condition number of a local problem from which Newton's method is faster than Nesterov's
-)
+# Above this condition number of a local problem, Newton's method is faster than Nesterov's.
+MIN_CONDITION_FOR_NEWTON = 100
 
 
 class LocallySolved(RecordsProblem):

@@ -70,8 +70,8 @@ class Quadratic(CompiledProblem):
     Args:
         curvature: the `A_i`, as diagonals `[n, dim]` or as symmetric matrices `[n, dim, dim]`.
         centre: the `b_i`, `[n, dim]`.
-        extremes: smallest and largest eigenvalue of each `A_i`, `[n, 2]`, if they are known.
-        numbers: an array `[2, n, dim]` that consists of curvature and centre. The problem keeps it instead of a copy.
+        mu_and_L: smallest and largest eigenvalue of each `A_i`, `[n, 2]`, if they are known.
+        backing_array: an array `[2, n, dim]` whose halves are `curvature` and `centre`. It saves a copy of both.
 
     Raises:
         InputError: the shapes do not fit together, a number is not finite, or an `A_i` is not symmetric and positive
@@ -86,23 +86,19 @@ class Quadratic(CompiledProblem):
         self,
         curvature: NDArray[np.float64],
         centre: NDArray[np.float64],
-        extremes: NDArray[np.float64] | None = None,
-        numbers: NDArray[np.float64] | None = None,
+        mu_and_L: NDArray[np.float64] | None = None,
+        backing_array: NDArray[np.float64] | None = None,
     ) -> None:
-        """Check and store the coefficients.
-
-        `extremes [n, 2]` are the smallest and largest eigenvalues, if already known. `numbers [2, n, dim]` is an
-        optional buffer of which `curvature` and `centre` are the two halves. The problem keeps it instead of a copy.
-        """
+        """Check and store the coefficients. The optional arguments save computing eigenvalues, and a copy."""
         self.n, self.dim = centre.shape
         if curvature.shape not in ((self.n, self.dim), (self.n, self.dim, self.dim)):
             raise InputError(f"problem {self.kind}: curvatures {curvature.shape} and centres {centre.shape} do not fit")
         self.diagonal = curvature.ndim == 2
-        self._refuse_unusable(curvature, centre)
+        self._check_finite_and_symmetric(curvature, centre)
         self.records = np.zeros(self.n, dtype=np.int64)
-        self._scratch_length = self.dim  # length of the scratch array of the compiled functions
-        self._store_coefficients(curvature, centre, numbers)
-        self._set_constants(self._extreme_eigenvalues(curvature) if extremes is None else extremes)
+        self._scratch_length = self.dim
+        self._store_coefficients(curvature, centre, backing_array)
+        self._set_constants(self._extreme_eigenvalues(curvature) if mu_and_L is None else mu_and_L)
 
     def _store_coefficients(
         self, curvature: NDArray[np.float64], centre: NDArray[np.float64], backing_array: NDArray[np.float64] | None
@@ -147,7 +143,7 @@ class Quadratic(CompiledProblem):
         directions = self._doubles(v)
         return torch.from_numpy(a * directions if self.diagonal else (a * directions[:, None]).sum(axis=2))
 
-    def _refuse_unusable(self, curvature: NDArray[np.float64], centre: NDArray[np.float64]) -> None:
+    def _check_finite_and_symmetric(self, curvature: NDArray[np.float64], centre: NDArray[np.float64]) -> None:
         """Raise an InputError if a number is not finite, or if a matrix is not symmetric."""
         for name, values in (("curvature", curvature), ("centre", centre)):
             if not np.isfinite(values).all():
@@ -205,14 +201,13 @@ class Consensus(Quadratic):
 
     def __init__(self, values: NDArray[np.float64]) -> None:
         """Set up `f_i(x) = |x - values[i]|^2 / 2`, a quadratic with curvature 1 and centre `values[i]`."""
-        # `Quadratic` keeps curvatures and centres in one array. Given that array as `numbers`, it need not copy them.
         buffer = np.empty((2, *values.shape))
         curvature = buffer[0]
         centre = buffer[1]
         curvature[:] = 1.0
         centre[:] = values
         mu_and_L_by_node = np.ones((len(values), 2))
-        super().__init__(curvature, centre, extremes=mu_and_L_by_node, numbers=buffer)
+        super().__init__(curvature, centre, mu_and_L=mu_and_L_by_node, backing_array=buffer)
 
 
 @njit(cache=True)
@@ -271,11 +266,11 @@ def random_quadratic(
     eigenvalues = np.geomspace(1.0, condition, dim)
     mu_and_L_by_node = np.repeat([[eigenvalues[0], eigenvalues[-1]]], n, axis=0)
     if not diagonal:
-        return Quadratic(_in_random_bases(eigenvalues, n, rng), centre, extremes=mu_and_L_by_node)
+        return Quadratic(_in_random_bases(eigenvalues, n, rng), centre, mu_and_L=mu_and_L_by_node)
     diagonals[:] = eigenvalues
     for row in diagonals:
         shuffle(row, rng)
-    return Quadratic(diagonals, centre, extremes=mu_and_L_by_node, numbers=buffer)
+    return Quadratic(diagonals, centre, mu_and_L=mu_and_L_by_node, backing_array=buffer)
 
 
 def _in_random_bases(eigenvalues: NDArray[np.float64], n: int, rng: np.random.Generator) -> NDArray[np.float64]:

@@ -16,9 +16,8 @@ from fedsim.components.registry import comes_with_fedsim
 from fedsim.errors import RunError, Unsupported
 from fedsim.system.generators import follow, seed_at, seeded
 
-MAX_FAILURES_WITHOUT_VALUE = (
-    10  # number of failed evaluations, without any success, after which fedsim reports a broken function
-)
+# After this many failed evaluations without any success, fedsim reports a broken function.
+MAX_FAILURES_WITHOUT_VALUE = 10
 
 
 @dataclass(frozen=True)
@@ -72,17 +71,17 @@ class BlackBox(Problem):
 
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return `f_i(points[i, j])`, `[rows, count]`, with nan for failed evaluations."""
-        inside = self.inside(points.double())  # projected onto the feasible set
+        feasible_points = self.inside(points.double())
         if comes_with_fedsim(self):
-            return torch.stack([self._values(inside[row], int(node)) for row, node in enumerate(nodes)])
+            return torch.stack([self._values_or_nan(feasible_points[row], int(node)) for row, node in enumerate(nodes)])
         # User code may draw from global generators. `follow` seeds them for each node, with the seed of its first
         # point, and `seeded` restores their states afterwards.
         by_node = []
-        seeds = self.seeds_of(inside, nodes)
+        seeds = self.seeds_of(feasible_points, nodes)
         with seeded():
             for row, node in enumerate(nodes):
                 follow(seeds[row, 0])
-                by_node.append(self._values(inside[row], int(node)))
+                by_node.append(self._values_or_nan(feasible_points[row], int(node)))
         return torch.stack(by_node)
 
     def seeds_of(self, points: torch.Tensor, nodes: Nodes) -> NDArray[np.uint64]:
@@ -112,14 +111,15 @@ class BlackBox(Problem):
         values = self.values(points, nodes)
         # Infinite points come from a diverging method, not from a broken function.
         is_finite_point = points.isfinite().all(dim=2)
-        n_failed = self._retry_failures(values, points, nodes, is_finite_point, query_seeds)  # updates `values`
+        n_failed = self._retry_failures_in_place(values, points, nodes, is_finite_point, query_seeds)
         self._seeds = None  # The seeds only serve one query.
-        self._refuse_broken(values.isnan() & is_finite_point, nodes)
+        self._count_failures(values.isnan() & is_finite_point, nodes)
+        self._refuse_broken_clients(nodes)
         if self.failures.penalty is not None:
             values = values.nan_to_num(self.failures.penalty)
         return values, n_failed
 
-    def _retry_failures(
+    def _retry_failures_in_place(
         self,
         values: torch.Tensor,
         points: torch.Tensor,
@@ -159,14 +159,14 @@ class BlackBox(Problem):
             self._seeds = query_seeds[:, None] + np.uint64(retries_left)
         return self.values(points[:, None], nodes)[:, 0]
 
-    def _refuse_broken(self, has_failed: torch.Tensor, nodes: Nodes) -> None:
-        """Add a call's failures to each client's totals, and raise a RunError if a client only ever fails.
-
-        `has_failed [rows, count]` marks the failed evaluations, with one row for each of the `nodes`.
-        """
+    def _count_failures(self, has_failed: torch.Tensor, nodes: Nodes) -> None:
+        """Add the failed evaluations `has_failed [rows, count]` to the totals of these clients."""
         has_value = ~has_failed.all(dim=1).numpy()
         self._has_returned_value[nodes[has_value]] = True
         np.add.at(self._n_failures, nodes, has_failed.sum(dim=1).numpy())
+
+    def _refuse_broken_clients(self, nodes: Nodes) -> None:
+        """Raise a RunError if one of these clients has often failed, and has never returned a value."""
         has_failed_often = self._n_failures[nodes] >= MAX_FAILURES_WITHOUT_VALUE
         broken = nodes[has_failed_often & ~self._has_returned_value[nodes]]
         if len(broken):
@@ -175,13 +175,13 @@ class BlackBox(Problem):
                 f"last error: {self.reason}"
             )
 
-    def _values(self, points: torch.Tensor, node: int) -> torch.Tensor:
+    def _values_or_nan(self, points: torch.Tensor, node: int) -> torch.Tensor:
         """Return a client's values at `points [count, dim]`. A failure gives nan and sets `reason`."""
         try:
             values = self.evaluate(points, node)
         except Exception as error:
             if len(points) > 1:  # evaluate the points separately, so that one failure does not affect the others
-                return torch.cat([self._values(point[None], node) for point in points])
+                return torch.cat([self._values_or_nan(point[None], node) for point in points])
             self.reason = f"client {node} raised {type(error).__name__}: {error}"
             return torch.full((1,), torch.nan, dtype=torch.float64)
         if not bool(values.isfinite().all()):
@@ -190,7 +190,9 @@ class BlackBox(Problem):
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         with torch.no_grad():
-            return self.answers(x.expand(len(nodes), -1)[:, None], nodes)[0][:, 0]
+            one_point_per_node = x.expand(len(nodes), -1)[:, None]
+            values, _n_failed = self.answers(one_point_per_node, nodes)
+            return values[:, 0]
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         """Return `grad f_i(x_i)`, `[rows, dim]`, by automatic differentiation. It needs `has_gradient`."""

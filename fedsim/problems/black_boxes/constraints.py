@@ -27,11 +27,11 @@ class Box:
         self.low = low
         self.width = high - low
 
-    def real(self, z: Reals) -> Reals:
+    def to_user_units(self, z: Reals) -> Reals:
         """Return points `[..., dim]` in the user's units."""
         return self.low + self.width * z
 
-    def unit(self, x: Reals) -> Reals:
+    def to_unit_cube(self, x: Reals) -> Reals:
         """Return the same points in coordinates of the unit cube."""
         return (x - self.low) / self.width
 
@@ -134,7 +134,9 @@ class Projection:
 
     def within(self, box: Box, base: Path) -> OwnProjection:
         """Return the projection. This imports the function."""
-        return OwnProjection(own_function(self.function, "problem.constraints.function", base), self.function, box)
+        return OwnProjection(
+            import_user_function(self.function, "problem.constraints.function", base), self.function, box
+        )
 
 
 class OwnProjection:
@@ -150,8 +152,7 @@ class OwnProjection:
         with seeded():  # restores the global random generators, which `_project` seeds for each point
             if not len(points):
                 return points
-            points_in_user_units = self._box.real(points)
-            return np.stack([self._project(x) for x in points_in_user_units])
+            return np.stack([self._project(x) for x in self._box.to_user_units(points)])
 
     def _project(self, x: Reals) -> Reals:
         """Call the user's projection at x, and return the checked result in coordinates of the unit cube.
@@ -162,13 +163,13 @@ class OwnProjection:
         projected = np.asarray(self._function(x.copy()), dtype=np.float64)
         if projected.shape != x.shape or not np.isfinite(projected).all():
             raise RunError(f"{self._name} returned {projected!r} for x = {x!r}. Return {len(x)} finite numbers")
-        return self._box.unit(projected).clip(0.0, 1.0)
+        return self._box.to_unit_cube(projected).clip(0.0, 1.0)
 
 
 Constraints = Annotated[Linear | Projection, Field(discriminator="kind")]
 
 
-def own_function(name: str, key: str, base: Path) -> Callable[..., Any]:
+def import_user_function(name: str, key: str, base: Path) -> Callable[..., Any]:
     """Return the user function with the name `file.py:name` or `package.module:name`.
 
     Error messages mention `key`, the scenario key that contains this name.

@@ -15,7 +15,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,6 +26,21 @@ from fedsim.system.generators import follow
 from fedsim.system.processes import GROUP, Child, end, pipes_to_parent, send
 
 Point = NDArray[np.float64]
+
+
+class Query(NamedTuple):
+    """A request for the value of a client's function at x, which is in the user's units."""
+
+    x: Point
+    node: int
+    seed: int
+
+
+class Outcome(NamedTuple):
+    """The value of an evaluation, or nan and the reason of its failure."""
+
+    value: float
+    failure: str = ""
 
 
 class Failed(Exception):
@@ -59,14 +74,14 @@ class InThisProcess:
 
     def __call__(self, x: Point, node: int, seed: int) -> float:
         """Return the function's value."""
-        answer = self._seeded_answer(x, node, seed)
+        answer = self._call_with_seed(x, node, seed)
         try:
             return _finite(float(answer))
         except (TypeError, ValueError):
             raise Failed(f"{self._name} returned {answer!r}; a finite number is needed") from None
 
-    def _seeded_answer(self, x: Point, node: int, seed: int) -> Any:
-        """Seed the global random generators (`follow`), and call the user's function in this process.
+    def _call_with_seed(self, x: Point, node: int, seed: int) -> Any:
+        """Seed the global random generators, and call the user's function in this process.
 
         Any error of the function becomes `Failed`, with the file and line of the user's code that raised it.
         """
@@ -108,7 +123,7 @@ class InProcesses:
         child = self._take_idle_child()
         self._busy.add(child)
         try:
-            value, failure = self._ask(child, (x, node, seed))
+            value, failure = self._ask(child, Query(x, node, seed))
         finally:
             self._busy.discard(child)
         self._idle.append(child)
@@ -121,15 +136,12 @@ class InProcesses:
         try:
             return self._idle.pop()
         except IndexError:
-            return _started(self._name, self._base)
+            return _start_worker(self._name, self._base)
 
-    def _ask(self, child: Child, question: tuple[Point, int, int]) -> tuple[float, str]:
-        """Send a process the question `(x, node, seed)`, and return its answer `(value, reason of a failure or "")`.
-
-        If the process takes too long or crashes, end it and raise `Failed`.
-        """
+    def _ask(self, child: Child, query: Query) -> Outcome:
+        """Let a process evaluate the query. If it takes too long or crashes, end it and raise `Failed`."""
         try:
-            return child.ask(question, self._timeout)
+            return child.ask(query, self._timeout)
         except TimeoutError:
             child.end()
             raise Failed(f"{self._name} did not finish within {self._timeout:g} seconds") from None
@@ -137,7 +149,7 @@ class InProcesses:
             with suppress(subprocess.TimeoutExpired):
                 child.process.wait(1.0)  # wait for the exit code, which shows the reason
             child.end()
-            how = _ended(child.process.returncode or 0)
+            how = _describe_exit(child.process.returncode or 0)
             raise Failed(f"{self._name}: its process {how} before it answered") from None
 
     def stop(self) -> None:
@@ -146,7 +158,7 @@ class InProcesses:
             child.end()
 
 
-def _started(function_name: str, base_folder: str) -> Child:
+def _start_worker(function_name: str, base_folder: str) -> Child:
     """Start a process that evaluates a user function, and wait until it has finished its imports.
 
     `function_name` is `file.py:name` or `package.module:name`, relative to `base_folder`. The process ends together
@@ -169,11 +181,10 @@ def serve(name: str, base: str) -> None:
         while True:
             x, node, seed = pickle.load(questions)
             try:
-                # An answer is a value and the reason of a failure, which is empty after a success.
-                answer = evaluate(x, node, seed), ""
+                outcome = Outcome(evaluate(x, node, seed))
             except Failed as error:
-                answer = math.nan, str(error)
-            send(answers, answer)
+                outcome = Outcome(math.nan, failure=str(error))
+            send(answers, outcome)
 
 
 class Command:
@@ -199,17 +210,17 @@ class Command:
         command_line = shlex.join(command)
         point_as_text = "".join(f"{coordinate!r}\n" for coordinate in x.tolist())
         try:
-            exit_code, output, errors = self._output(command, point_as_text, seed % 2**32)
+            exit_code, output, errors = self._run_command(command, point_as_text, seed % 2**32)
         except subprocess.TimeoutExpired:
             raise Failed(f"{command_line} did not finish within {self._timeout:g} seconds") from None
         except OSError as error:
             raise Failed(f"{command_line}: cannot be started: {error}") from None
         if exit_code != 0:
             message = errors.strip()[-500:] or "without an error message"
-            raise Failed(f"{command_line}: {_ended(exit_code)}: {message}")
+            raise Failed(f"{command_line}: {_describe_exit(exit_code)}: {message}")
         return _printed_number(output, command_line)
 
-    def _output(self, command: list[str], text: str, seed: int) -> tuple[int, str, str]:
+    def _run_command(self, command: list[str], text: str, seed: int) -> tuple[int, str, str]:
         """Return the exit code, output and error output of a command that gets this text as its input.
 
         Raises:
@@ -258,7 +269,7 @@ def _printed_number(output: str, command_line: str) -> float:
         raise Failed(f"{command_line}: printed {last_line[-500:]!r} as its last line. Print a finite number") from None
 
 
-def _ended(code: int) -> str:
+def _describe_exit(code: int) -> str:
     if code < 0:
         return f"was ended by signal {-code}"
     return f"ended with exit code {code}"

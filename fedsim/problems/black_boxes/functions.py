@@ -111,12 +111,12 @@ class Standard:
 
     function: Callable[[torch.Tensor], torch.Tensor]
     box: tuple[float, float]
-    best: float
-    least: int = 1
+    minimiser: float
+    min_dim: int = 1
 
 
 STANDARD = {
-    "rosenbrock": Standard(rosenbrock, (-5.0, 10.0), 1.0, least=2),
+    "rosenbrock": Standard(rosenbrock, (-5.0, 10.0), 1.0, min_dim=2),
     "ackley": Standard(ackley, (-32.768, 32.768), 0.0),
     "levy": Standard(levy, (-10.0, 10.0), 1.0),
     "rastrigin": Standard(rastrigin, (-5.12, 5.12), 0.0),
@@ -151,10 +151,9 @@ class TestFunctionParameters(Parameters):
         Raises:
             InputError: `dim` is too small for this function.
         """
-        if self.dim < STANDARD[self.function].least:
-            raise InputError(
-                f"problem.dim: got {self.dim}, but {self.function} needs at least {STANDARD[self.function].least}"
-            )
+        min_dim = STANDARD[self.function].min_dim
+        if self.dim < min_dim:
+            raise InputError(f"problem.dim: got {self.dim}, but {self.function} needs at least {min_dim}")
         return ShiftedFunction(self, n, seed if self.seed is None else self.seed)
 
 
@@ -188,7 +187,7 @@ class ShiftedFunction(BlackBox):
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         """Return the node's shifted and rotated test function at `points [count, dim]` of the unit cube."""
         low, high = self._standard.box
-        unshifted_minimiser = self._standard.best
+        unshifted_minimiser = self._standard.minimiser
         points_in_box = low + (high - low) * points
         # The offsets are relative to the node's minimiser. The reflections rotate them around this point.
         offsets = points_in_box - unshifted_minimiser - self._shifts[node]

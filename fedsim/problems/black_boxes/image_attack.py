@@ -75,21 +75,20 @@ class Attack(BlackBox):
         labels = np.asarray(data.labels, dtype=np.int64)
         self._models = [self._train_classifier(node, pixels[part], labels[part]) for node, part in enumerate(parts)]
         self._classes_by_client = [sorted({data.classes[c] for c in labels[part]}) for part in parts]
-        self._image_pixels, self._true_label = self._choose_image(pixels, labels, image)
+        images = torch.from_numpy(np.ascontiguousarray(pixels))
+        self._record = self._choose_record(images, torch.from_numpy(labels), image)
+        self._image_pixels = images[self._record]
+        self._true_label = int(labels[self._record])
 
     def _train_classifier(self, node: int, pixels: np.ndarray, labels: np.ndarray) -> torch.Tensor:
         rng = generator(self._p.seed, "classifier", node)
-        return tanh_network.trained(self._layer_widths, pixels, labels, rng, 1e-4, 60)
+        return tanh_network.trained(self._layer_widths, pixels, labels, rng, l2=1e-4, iterations=60)
 
-    def _choose_image(self, pixels: np.ndarray, labels: np.ndarray, image: int) -> tuple[torch.Tensor, int]:
-        """Return the pixels and the label of the attacked image, and store its record number in `_record`.
+    def _choose_record(self, inputs: torch.Tensor, true_labels: torch.Tensor, image: int) -> int:
+        """Return the number of the record to attack, among those that the clients classify correctly on average.
 
-        The candidates are the images whose margin, averaged over the clients, is positive. A margin is the score of the
-        true class minus the best other score. `image` is an index into a fixed random order of the candidates, and
-        wraps around.
+        `image` is an index into a fixed random order of these records, and wraps around.
         """
-        inputs = torch.from_numpy(np.ascontiguousarray(pixels))
-        true_labels = torch.from_numpy(labels)
         margins = torch.stack(
             [_margins(tanh_network.logits(model, self._layer_widths, inputs), true_labels) for model in self._models]
         )
@@ -98,8 +97,8 @@ class Attack(BlackBox):
             raise InputError(
                 "problem attack: the clients' mean classifies no image correctly. Give each client more classes"
             )
-        self._record = int(generator(0, "attacked images").permutation(correct_records)[image % len(correct_records)])
-        return inputs[self._record], int(labels[self._record])
+        shuffled = generator(0, "attacked images").permutation(correct_records)
+        return int(shuffled[image % len(shuffled)])
 
     def evaluate(self, points: torch.Tensor, node: int) -> torch.Tensor:
         """Return the margins `[count]` of one classifier."""
@@ -120,7 +119,8 @@ class Attack(BlackBox):
         return {"record": self._record, "true_class": self._true_label, "classes": self._classes_by_client}
 
 
-def _margins(outputs: torch.Tensor, true: torch.Tensor) -> torch.Tensor:
-    own = outputs.gather(1, true[:, None])[:, 0]
-    others = outputs.scatter(1, true[:, None], float("-inf"))
-    return own - others.amax(dim=1)
+def _margins(outputs: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    """Return each record's score of the true class minus its best other score."""
+    true_scores = outputs.gather(1, labels[:, None])[:, 0]
+    other_scores = outputs.scatter(1, labels[:, None], float("-inf"))
+    return true_scores - other_scores.amax(dim=1)

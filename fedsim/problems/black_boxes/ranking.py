@@ -12,7 +12,7 @@ import torch
 
 from fedsim.api.problem import Nodes
 from fedsim.errors import InputError, RunError, Unsupported, quoted
-from fedsim.problems.black_boxes.constraints import own_function
+from fedsim.problems.black_boxes.constraints import import_user_function
 from fedsim.problems.black_boxes.evaluation import InThisProcess
 from fedsim.problems.black_boxes.user_functions import OwnBlackBox, OwnFailures, OwnParameters
 from fedsim.system.generators import follow, seeded
@@ -38,7 +38,7 @@ class RankingParameters(OwnParameters):
 
     def problem(self, n: int, seed: int, base: Path) -> Ranking:
         """Return the problem. This imports the function."""
-        return Ranking(self, n, base, own_function(self.function, "problem.function", base))
+        return Ranking(self, n, base, import_user_function(self.function, "problem.function", base))
 
 
 def _checked_order(answer: Any, count: int, node: int) -> np.ndarray:
@@ -81,8 +81,7 @@ class Ranking(OwnBlackBox):
         with seeded():  # restores the global random generators afterwards
             for row, node in enumerate(nodes.tolist()):
                 follow(point_seeds[row, 0])  # seeds them
-                points_in_user_units = self.real(feasible_points[row].numpy())
-                answer = self._rank(points_in_user_units, node)
+                answer = self._rank(self.to_user_units(feasible_points[row].numpy()), node)
                 best_first = _checked_order(answer, count, node)
                 ranks[row, best_first] = np.arange(len(best_first))
                 self.evaluations += 1

@@ -16,12 +16,12 @@ def count(widths: tuple[int, ...]) -> int:
 
 def logits(weights: torch.Tensor, widths: tuple[int, ...], inputs: torch.Tensor) -> torch.Tensor:
     """Return the outputs `[records, classes]` of one network with the flat weights `[count(widths)]`."""
-    # Layer by layer, `weights` has the matrix `[inner, outer]` and then the bias `[outer]`.
-    hidden, place = inputs, 0
-    for layer, (inner, outer) in enumerate(pairwise(widths)):
-        matrix = weights[place : place + inner * outer].view(inner, outer)
-        bias = weights[place + inner * outer : place + (inner + 1) * outer]
-        place += (inner + 1) * outer
+    # Layer by layer, `weights` has the matrix `[n_inputs, n_outputs]` and then the bias `[n_outputs]`.
+    hidden, start = inputs, 0
+    for layer, (n_inputs, n_outputs) in enumerate(pairwise(widths)):
+        matrix = weights[start : start + n_inputs * n_outputs].view(n_inputs, n_outputs)
+        bias = weights[start + n_inputs * n_outputs : start + (n_inputs + 1) * n_outputs]
+        start += (n_inputs + 1) * n_outputs
         hidden = torch.addmm(bias, hidden if layer == 0 else torch.tanh(hidden), matrix)
     return hidden
 

@@ -22,8 +22,8 @@ from fedsim.api.ranges import Count, NonNegativeFloat, Positive
 from fedsim.components.trust import refuse_code
 from fedsim.errors import InputError
 from fedsim.problems.black_boxes.base import BlackBox, Failures
-from fedsim.problems.black_boxes.constraints import Box, Constraints, own_function
-from fedsim.problems.black_boxes.evaluation import Command, Evaluate, Failed, InProcesses, InThisProcess
+from fedsim.problems.black_boxes.constraints import Box, Constraints, import_user_function
+from fedsim.problems.black_boxes.evaluation import Command, Evaluate, Failed, InProcesses, InThisProcess, Outcome, Query
 from fedsim.problems.parameters import Parameters
 from fedsim.system.generators import seeded
 
@@ -86,7 +86,7 @@ class FunctionParameters(OwnParameters):
 
     def problem(self, n: int, seed: int, base: Path) -> OwnBlackBox:
         """Return the problem. This imports the function."""
-        function = own_function(self.function, "problem.function", base)
+        function = import_user_function(self.function, "problem.function", base)
         if self.workers == 1 and self.failures.timeout is None:
             return OwnBlackBox(self, n, base, InThisProcess(function, self.function), {"function": self.function})
         evaluate = InProcesses(self.function, base, self.failures.timeout)
@@ -109,7 +109,7 @@ class CommandParameters(OwnParameters):
         """Return the problem. This does not run the command."""
         refuse_code(self.command, base)
         try:
-            words = _words(self.command)
+            words = _split_command(self.command)
         except ValueError as error:
             raise InputError(f"problem.command: {self.command!r}: {error}") from None
         if not words:
@@ -121,7 +121,7 @@ class CommandParameters(OwnParameters):
         return OwnBlackBox(self, n, base, evaluate, {"command": self.command})
 
 
-def _words(command: str) -> list[str]:
+def _split_command(command: str) -> list[str]:
     # Backslashes separate folders on Windows, so they must not escape the next character.
     if sys.platform == "win32":
         command = command.replace("\\", "\\\\")
@@ -136,7 +136,7 @@ def code_of_command(command: str) -> list[str]:
     job. Arguments other than scripts never count, because the command may write to these files.
     """
     try:
-        program, *arguments = _words(command)
+        program, *arguments = _split_command(command)
     except ValueError:  # `CommandParameters` reports an empty or malformed command.
         return []
     scripts = [word for word in arguments if word.endswith(SCRIPTS)]
@@ -172,25 +172,31 @@ def _refuse_unknown_placeholder(word: str) -> None:
         )
 
 
+def _abbreviated(x: NDArray[np.float64]) -> str:
+    """Return the first coordinates of a point for an error message, as in `[0.5, 1.0, ...]`."""
+    shown = ", ".join(repr(coordinate) for coordinate in x[:N_SHOWN_COORDINATES].tolist())
+    return f"[{shown}, ...]" if len(x) > N_SHOWN_COORDINATES else f"[{shown}]"
+
+
 class OwnBlackBox(BlackBox):
     """Black box whose `f_i` are evaluated by user code. The user's box is mapped to the unit cube."""
 
     kind = "own"
     own_start = True
 
-    def __init__(self, p: OwnParameters, n: int, base: Path, evaluate: Evaluate, named: dict[str, str]) -> None:
+    def __init__(self, p: OwnParameters, n: int, base: Path, evaluate: Evaluate, code_facts: dict[str, str]) -> None:
         """Set up the bounds, constraints and starting point from the user's settings `p`.
 
         Methods work in the unit cube, which `_user_box` maps to the user's bounds. `evaluate` runs the user's code, and
-        `named` describes that code in reports, as in `{"function": "f.py:loss"}`.
+        `code_facts` describes that code in reports, as in `{"function": "f.py:loss"}`.
         """
         super().__init__(n, p.dim, p.noise)
         self._p = p
         self._evaluate = evaluate
-        self._named = named
+        self._code_facts = code_facts
         self.failures = p.failures
         self._user_box = self._checked_box(p)
-        self._feasible = None if p.constraints is None else p.constraints.within(self._user_box, base)
+        self._project_onto_constraints = None if p.constraints is None else p.constraints.within(self._user_box, base)
         self._start = torch.from_numpy(self._start_in_unit_cube(p.start))
         self._pool: ThreadPoolExecutor | None = None
 
@@ -205,91 +211,85 @@ class OwnBlackBox(BlackBox):
             )
         return Box(low, high)
 
-    def _coordinates(self, name: str, given: float | list[float]) -> NDArray[np.float64]:
+    def _coordinates(self, name: str, value: float | list[float]) -> NDArray[np.float64]:
         """Return the value of the key `name` as `[dim]` numbers. A single number applies to all coordinates."""
-        corner = np.asarray(given, dtype=np.float64)
-        if corner.ndim and corner.shape != (self.dim,):
+        coordinates = np.asarray(value, dtype=np.float64)
+        if coordinates.ndim and coordinates.shape != (self.dim,):
             raise InputError(
-                f"problem.{name}: got {len(corner)} numbers for dim = {self.dim}. Give {self.dim} "
+                f"problem.{name}: got {len(coordinates)} numbers for dim = {self.dim}. Give {self.dim} "
                 "numbers, or one for all"
             )
-        return np.broadcast_to(corner, (self.dim,))
+        return np.broadcast_to(coordinates, (self.dim,))
 
-    def _start_in_unit_cube(self, given: list[float] | None) -> NDArray[np.float64]:
-        """Return the feasible starting point in the unit cube. By default, it is the projection of the centre.
-
-        `given` is in the user's units, and `real` converts back to these units.
-        """
-        if given is None:
+    def _start_in_unit_cube(self, start_in_user_units: list[float] | None) -> NDArray[np.float64]:
+        """Return the feasible starting point in the unit cube. By default, it is the projection of the centre."""
+        if start_in_user_units is None:
             point = np.full(self.dim, 0.5)
         else:
-            point = self._user_box.unit(self._coordinates("start", given))
+            point = self._user_box.to_unit_cube(self._coordinates("start", start_in_user_units))
         if not ((point >= 0) & (point <= 1)).all():
             raise InputError("problem.start: a coordinate is outside the bounds. Use values between lower and upper")
         projected = self.inside(torch.from_numpy(point)).numpy()
-        if given is not None and np.abs(projected - point).max() > 1e-9:
+        if start_in_user_units is not None and np.abs(projected - point).max() > 1e-9:
             raise InputError(
-                f"problem.start: it violates problem.constraints. The nearest feasible point is {self.real(projected)}"
+                "problem.start: it violates problem.constraints. The nearest feasible point is "
+                f"{self.to_user_units(projected)}"
             )
         return projected
 
-    def real(self, points: NDArray[np.float64]) -> NDArray[np.float64]:
+    def to_user_units(self, points: NDArray[np.float64]) -> NDArray[np.float64]:
         """Return points `[..., dim]` of the unit cube in the user's units."""
-        return self._user_box.real(points)
+        return self._user_box.to_user_units(points)
 
     def in_user_units(self, x: torch.Tensor) -> torch.Tensor:
-        return torch.from_numpy(self.real(self.inside(x.double()).numpy()))
+        return torch.from_numpy(self.to_user_units(self.inside(x.double()).numpy()))
 
     def inside(self, x: torch.Tensor) -> torch.Tensor:
         """Return the projection of the points `[..., dim]` onto the cube and the constraints."""
         clamped = super().inside(x)
-        if self._feasible is None:
+        if self._project_onto_constraints is None:
             return clamped
-        moved = self._feasible(clamped.double().reshape(-1, self.dim).numpy())
+        moved = self._project_onto_constraints(clamped.double().reshape(-1, self.dim).numpy())
         return torch.from_numpy(moved).to(x).view(x.shape)
 
     def values(self, points: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the values of the user code, `[rows, count]`. With several workers, it runs them in parallel."""
-        answers = self._run_tasks(self._tasks_for(points, nodes))
-        failures = [reason for _, reason in answers if reason]
+        outcomes = self._run_queries(self._queries_for(points, nodes))
+        failures = [outcome.failure for outcome in outcomes if outcome.failure]
         if failures:
             self.reason = failures[0]
-        return torch.tensor([value for value, _ in answers], dtype=torch.float64).view(points.shape[:2])
+        return torch.tensor([outcome.value for outcome in outcomes], dtype=torch.float64).view(points.shape[:2])
 
-    def _tasks_for(self, points: torch.Tensor, nodes: Nodes) -> list[tuple[NDArray[np.float64], int, int]]:
-        """Return `(x, node, seed)` for each of the points `[rows, count, dim]`, with x in the user's units."""
-        feasible_points = self.inside(points.double())  # projected onto the unit cube and the constraints
-        points_in_user_units = self.real(feasible_points.numpy())
+    def _queries_for(self, points: torch.Tensor, nodes: Nodes) -> list[Query]:
+        """Return a query for each of the points `[rows, count, dim]`, row by row."""
+        feasible_points = self.inside(points.double())
+        points_in_user_units = self.to_user_units(feasible_points.numpy())
         # A seed may depend on its point. Points with the same projection must then get the same seed.
         seeds = self.seeds_of(feasible_points, nodes).tolist()
-        tasks = []
+        queries = []
         for node_points, node, node_seeds in zip(points_in_user_units, nodes, seeds, strict=True):
-            tasks += [(x, int(node), seed) for x, seed in zip(node_points, node_seeds, strict=True)]
-        return tasks
+            queries += [Query(x, int(node), seed) for x, seed in zip(node_points, node_seeds, strict=True)]
+        return queries
 
-    def _run_tasks(self, tasks: list[tuple[NDArray[np.float64], int, int]]) -> list[tuple[float, str]]:
-        """Return the answers to the tasks in their order. Several workers get a thread each."""
+    def _run_queries(self, queries: list[Query]) -> list[Outcome]:
+        """Return the outcomes of the queries in their order. Several workers get a thread each."""
         if self._p.workers > 1 and self._pool is None:
             self._pool = ThreadPoolExecutor(self._p.workers)
         apply = self._pool.map if self._pool else map
         try:
             with seeded():
-                return list(apply(self._answer, tasks))
+                return list(apply(self._run_query, queries))
         except BaseException:  # for example after Ctrl-C: end the remaining evaluations
             self._evaluate.stop()
             raise
 
-    def _answer(self, task: tuple[NDArray[np.float64], int, int]) -> tuple[float, str]:
-        """Return a value and "", or nan and the reason of the failure."""
-        x, node, seed = task
+    def _run_query(self, query: Query) -> Outcome:
+        """Evaluate the user's code once, and count this evaluation even if it fails."""
+        x, node, seed = query
         try:
-            return self._evaluate(x, node, seed), ""
+            return Outcome(self._evaluate(x, node, seed))
         except Failed as error:
-            shown = ", ".join(f"{v!r}" for v in x[:N_SHOWN_COORDINATES].tolist())
-            return (
-                math.nan,
-                f"{error}, for client {node} at x = [{shown}{', ...' if len(x) > N_SHOWN_COORDINATES else ''}]",
-            )
+            return Outcome(math.nan, failure=f"{error}, for client {node} at x = {_abbreviated(x)}")
         finally:
             self.evaluations += 1
 
@@ -302,4 +302,4 @@ class OwnBlackBox(BlackBox):
 
     def facts(self) -> dict[str, Any]:
         """Return the function or command, and the box."""
-        return {**self._named, "lower": self._p.lower, "upper": self._p.upper}
+        return {**self._code_facts, "lower": self._p.lower, "upper": self._p.upper}

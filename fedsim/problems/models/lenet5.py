@@ -25,7 +25,7 @@ class LeNet5(nn.Module):
 
     def __init__(self, features: int, outputs: int) -> None:
         super().__init__()
-        self._colours, self._side = shape(features, "lenet5", 16)
+        self._colours, self._side = shape(features, "lenet5", least=16)
         # Each 5 x 5 convolution takes 4 pixels from the side, and each pooling halves it.
         final_side = ((self._side - 4) // 2 - 4) // 2
         self.conv1 = nn.Conv2d(self._colours, 6, 5)

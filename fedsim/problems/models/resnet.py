@@ -26,7 +26,8 @@ class Block(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Return `[batch, out_channels, side / stride, side / stride]` for `x [batch, in_channels, side, side]`."""
-        skip = nn.functional.pad(x[:, :, :: self._stride, :: self._stride], (0, 0, 0, 0, 0, self._added_channels))
+        subsampled = x[:, :, :: self._stride, :: self._stride]
+        skip = nn.functional.pad(subsampled, (0, 0, 0, 0, 0, self._added_channels))  # appends channels of zeros
         return torch.relu(skip + self.bn2(self.conv2(torch.relu(self.bn1(self.conv1(x))))))
 
 
@@ -48,7 +49,7 @@ class ResNet(nn.Module):
 
     def __init__(self, features: int, outputs: int, depth: Count = 3, width: Count = 16) -> None:
         super().__init__()
-        self._colours, self._side = shape(features, "resnet", 8)
+        self._colours, self._side = shape(features, "resnet", least=8)
         self.conv = nn.Conv2d(self._colours, width, 3, padding=1, bias=False)
         self.bn = nn.BatchNorm2d(width)
         blocks = []

@@ -23,20 +23,20 @@ class Block(nn.Module):
         self.narrow = nn.Linear(4 * width, width)  # feed-forward network: the output layer
         self.gelu = Gelu()
 
-    def forward(self, x: torch.Tensor, later: torch.Tensor) -> torch.Tensor:
-        """Return `[m, places, width]`. The mask `later [places, places]` hides later places from each place."""
-        x = x + self.joined(self._attention(self.norm1(x), later))
+    def forward(self, x: torch.Tensor, is_future: torch.Tensor) -> torch.Tensor:
+        """Apply the block to `x [batch, length, width]`. `is_future [length, length]` is the causal mask."""
+        x = x + self.joined(self._attention(self.norm1(x), is_future))
         return x + self.narrow(self.gelu(self.wide(self.norm2(x))))
 
-    def _attention(self, x: torch.Tensor, later: torch.Tensor) -> torch.Tensor:
-        """Return the attention for `x [batch, length, width]`. The mask `later [length, length]` hides the future."""
+    def _attention(self, x: torch.Tensor, is_future: torch.Tensor) -> torch.Tensor:
+        """Return the attention for `x [batch, length, width]`. `is_future [length, length]` is the causal mask."""
         batch, length, width = x.shape
         # The linear layer `mixed` projects x to the queries, keys and values of all heads at once.
         projections = self.mixed(x).view(batch, length, 3, self._heads, -1)
         # Each of the three is [batch, heads, length, width / heads].
         query, key, value = projections.permute(2, 0, 3, 1, 4).unbind()
         scores = query @ key.transpose(2, 3) * (width // self._heads) ** -0.5
-        weights = scores.masked_fill(later, -torch.inf).softmax(dim=3)
+        weights = scores.masked_fill(is_future, -torch.inf).softmax(dim=3)
         return (weights @ value).transpose(1, 2).reshape(batch, length, width)
 
 

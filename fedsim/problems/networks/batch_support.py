@@ -50,7 +50,7 @@ class Operations(TorchDispatchMode):
         Tensors without dimensions, such as constants, do not count for the precision `epsilon`.
         """
         result = func(*args, **(kwargs or {}))
-        self.names.add(_name(func, args))
+        self.names.add(_operation_name(func, args))
         values = result if isinstance(result, tuple | list) else [result]
         for value in values:
             if isinstance(value, torch.Tensor):
@@ -60,7 +60,7 @@ class Operations(TorchDispatchMode):
         return result
 
 
-def _name(func: Any, args: Any) -> str:
+def _operation_name(func: Any, args: Any) -> str:
     """Return the name of an operation without its variant. Powers with the exponents 1, 2 and 3 count as products."""
     name = func.overloadpacket.__name__
     if name == "pow" and len(args) > 1 and args[1] in (1, 2, 3):

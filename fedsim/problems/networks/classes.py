@@ -14,7 +14,7 @@ from fedsim.errors import InputError
 from fedsim.problems.networks.losses import FAILURES, Loss
 
 Predict = Callable[[Any], torch.Tensor]
-SETTLE = "If that is wrong, set problem.predict to a function from the outputs to the classes"
+PREDICT_ADVICE = "If that is wrong, set problem.predict to a function from the outputs to the classes"
 
 
 @dataclass(frozen=True)
@@ -79,9 +79,13 @@ def classes_of(output: Any, label: torch.Tensor, loss: Loss, predict: Predict | 
     output = output.detach()
     if output.numel() == label.numel():
         return _rule_of_single_score(output, label, loss)
-    # An axis may hold the classes if the output without it has the shape of the labels.
-    axes = [k for k in range(1, output.dim()) if output.shape[:k] + output.shape[k + 1 :] == label.shape]
+    axes = _possible_class_axes(output.shape, label.shape)
     return _rule_of_best_axis(axes, output, label, loss) if axes else None
+
+
+def _possible_class_axes(output_shape: torch.Size, label_shape: torch.Size) -> list[int]:
+    """Return the axes without which the outputs have the shape of the labels. Axis 0 counts the records."""
+    return [k for k in range(1, len(output_shape)) if output_shape[:k] + output_shape[k + 1 :] == label_shape]
 
 
 def _check_predict(predict: Predict, output: Any, label: torch.Tensor) -> None:
@@ -112,8 +116,8 @@ def _rule_of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss)
     The loss shows which of the two it expects, when it is called with made-up scores and labels.
     """
 
-    def loss_at(score: float, answer: int) -> float:
-        return _loss_or_nan(loss, torch.full_like(output, score), torch.full_like(label, answer))
+    def loss_at(score: float, true_class: int) -> float:
+        return _loss_or_nan(loss, torch.full_like(output, score), torch.full_like(label, true_class))
 
     # Losses of logits and of probabilities both prefer 0.1 for class 0, and 0.9 for class 1. They differ below 0.
     prefers_nearer_score = loss_at(0.1, 0) < loss_at(0.9, 0) and loss_at(0.9, 1) < loss_at(0.1, 1)
@@ -122,7 +126,7 @@ def _rule_of_single_score(output: torch.Tensor, label: torch.Tensor, loss: Loss)
         takes_logits = 0 <= loss_at(-0.5, 0) < loss_at(0.0, 0)
         return Classes(threshold=0.0 if takes_logits else 0.5)
     unknown = "the loss does not show whether outputs are logits or probabilities. The accuracy takes them for logits"
-    return Classes(note=f"{unknown}. {SETTLE}")
+    return Classes(note=f"{unknown}. {PREDICT_ADVICE}")
 
 
 def _rule_of_best_axis(axes: list[int], output: torch.Tensor, label: torch.Tensor, loss: Loss) -> Classes:
@@ -155,11 +159,11 @@ def _gains_of_right_answers(axes: list[int], output: torch.Tensor, label: torch.
     candidate gives the number of classes.
     """
     n_classes = output.shape[axes[0]]
-    answers = torch.randint(n_classes, label.shape, generator=torch.Generator().manual_seed(0))
-    wrong_answers = (answers + 1) % n_classes
+    true_classes = torch.randint(n_classes, label.shape, generator=torch.Generator().manual_seed(0))
+    wrong_classes = (true_classes + 1) % n_classes
 
     def loss_of_predicting(classes: torch.Tensor, axis: int) -> float:
         scores = torch.full_like(output, 0.1 / n_classes).scatter(axis, classes.unsqueeze(axis), 0.9)
-        return _loss_or_nan(loss, scores, answers)
+        return _loss_or_nan(loss, scores, true_classes)
 
-    return {axis: loss_of_predicting(wrong_answers, axis) - loss_of_predicting(answers, axis) for axis in axes}
+    return {axis: loss_of_predicting(wrong_classes, axis) - loss_of_predicting(true_classes, axis) for axis in axes}

@@ -67,35 +67,39 @@ def _covering_the_labels(records: np.ndarray, labels: torch.Tensor) -> np.ndarra
     They cover the 60 smallest labels, and each label that could be padding, which a loss may ignore. A record may have
     several labels, so a place in the flattened labels is converted back to its record.
     """
-    _, first_places, counts = np.unique(labels[records].numpy(force=True), return_index=True, return_counts=True)
+    _, first_positions, counts = np.unique(labels[records].numpy(force=True), return_index=True, return_counts=True)
     # Padding usually has the smallest, the largest or the most frequent label.
-    of_smallest = first_places[0]
-    of_largest = first_places[-1]
-    of_most_frequent = first_places[counts.argmax()]
+    of_smallest = first_positions[0]
+    of_largest = first_positions[-1]
+    of_most_frequent = first_positions[counts.argmax()]
     n_covered_labels = 60
     # These are positions in the flattened `labels[records]`. They may repeat.
-    places = np.r_[of_smallest, of_largest, of_most_frequent, first_places[:n_covered_labels]]
+    positions = np.r_[of_smallest, of_largest, of_most_frequent, first_positions[:n_covered_labels]]
     labels_per_record = labels[0].numel()
-    return records[places // labels_per_record]
+    return records[positions // labels_per_record]
 
 
 class Summary(NamedTuple):
     """Result of a step: some numbers of the gradient, the norms of its tensors, the buffers, and the evaluation."""
 
-    gradient: torch.Tensor
-    norms: torch.Tensor
+    gradient_sample: torch.Tensor
+    tensor_norms: torch.Tensor
     buffers: torch.Tensor
     loss: torch.Tensor
 
 
 def summary(g: torch.Tensor, sizes: list[int], buffers: torch.Tensor, loss: torch.Tensor) -> Summary:
     """Return the summary of a step with the gradient `g [dim]`. It needs little memory, even for a large model."""
-    norms = torch.stack([part.norm() for part in g.split(sizes)])
-    return Summary(*(v.double().cpu().clone() for v in (g[:: 1 + len(g) // N_COMPARED_ENTRIES], norms, buffers, loss)))
+    tensor_norms = torch.stack([part.norm() for part in g.split(sizes)])
+    stride = 1 + len(g) // N_COMPARED_ENTRIES
+    return Summary(*(values.double().cpu().clone() for values in (g[::stride], tensor_norms, buffers, loss)))
 
 
 def close(expected: torch.Tensor, actual: torch.Tensor, tolerance: float, floor: float = 1e-3) -> bool:
-    """Return whether two tensors differ by at most a share of their norm, apart from common nan or inf."""
+    """Return whether `|expected - actual| <= tolerance * (|expected| + floor)`, in the Euclidean norm.
+
+    Entries that are not finite must be at the same positions, and are left out.
+    """
     is_finite = expected.isfinite()
     if expected.shape != actual.shape or not torch.equal(is_finite, actual.isfinite()):
         return False
@@ -105,14 +109,10 @@ def close(expected: torch.Tensor, actual: torch.Tensor, tolerance: float, floor:
 
 
 def difference(expected: Sequence[Summary], actual: Sequence[Summary], tolerance: float) -> str | None:
-    """Describe a difference beyond rounding between two summaries of the same steps, or return None.
-
-    A summary has some entries of the gradient, and the `norms` of the gradient of each parameter tensor. The
-    tolerance is relative. `floor` keeps it from becoming too strict for a loss near 0.
-    """
+    """Say how two lists of steps differ by more than the relative tolerance, as in "another loss", or return None."""
     for expected_step, actual_step in zip(expected, actual, strict=True):
-        entries_agree = close(expected_step.gradient, actual_step.gradient, tolerance)
-        if not entries_agree or _any_differs(expected_step.norms, actual_step.norms, tolerance):
+        entries_agree = close(expected_step.gradient_sample, actual_step.gradient_sample, tolerance)
+        if not entries_agree or _any_norm_differs(expected_step.tensor_norms, actual_step.tensor_norms, tolerance):
             return "other gradients"
         if not close(expected_step.buffers, actual_step.buffers, tolerance):
             return "other buffers"
@@ -121,7 +121,7 @@ def difference(expected: Sequence[Summary], actual: Sequence[Summary], tolerance
     return None
 
 
-def _any_differs(expected_norms: torch.Tensor, actual_norms: torch.Tensor, tolerance: float) -> bool:
+def _any_norm_differs(expected_norms: torch.Tensor, actual_norms: torch.Tensor, tolerance: float) -> bool:
     """Return whether the norm of one tensor differs. The whole gradient hides errors in tensors with small ones."""
     allowed = tolerance * (expected_norms + 0.1 * expected_norms.norm() + 1e-3)
     return bool(((expected_norms - actual_norms).abs() > allowed).any())

@@ -34,9 +34,9 @@ class Recorded:
     def __init__(self, function: Function) -> None:
         """Wrap a function, so that frequent calls can be replayed as CUDA graphs."""
         self._function = function
-        self._calls: Counter[Any] = Counter()  # by the shapes of the arguments
+        self._n_calls_by_shapes: Counter[Any] = Counter()
         self._graphs: dict[Any, Function] = {}  # by the shapes of the arguments
-        self._pool: Any = None  # the GPU memory that the graphs share
+        self._shared_memory_pool: Any = None
         self._refused = False  # whether torch has failed to record the function
 
     def __call__(self, *arguments: torch.Tensor) -> torch.Tensor:
@@ -54,8 +54,8 @@ class Recorded:
 
         This function keeps at most `GRAPHS` graphs. Recording frees the graphs of another `Recorded` function.
         """
-        self._calls[shapes] += 1
-        if self._calls[shapes] <= CALLS or len(self._graphs) == GRAPHS:
+        self._n_calls_by_shapes[shapes] += 1
+        if self._n_calls_by_shapes[shapes] <= CALLS or len(self._graphs) == GRAPHS:
             return
         self._take_over_graph_memory()
         try:
@@ -73,26 +73,26 @@ class Recorded:
         previous_owner = None if weak_reference is None else weak_reference()  # None if it no longer exists
         if previous_owner is not None and previous_owner is not self:
             previous_owner._graphs = {}
-            previous_owner._calls = Counter()
-            previous_owner._pool = None
+            previous_owner._n_calls_by_shapes = Counter()
+            previous_owner._shared_memory_pool = None
         Recorded._owner_reference = weakref.ref(self)
 
     def _record(self, arguments: tuple[torch.Tensor, ...]) -> Function:
         """Return a function that replays the kernels on copies of its arguments, in memory that all graphs share."""
         static_inputs = [argument.clone() for argument in arguments]
-        self._pool = self._pool or torch.cuda.graph_pool_handle()
+        self._shared_memory_pool = self._shared_memory_pool or torch.cuda.graph_pool_handle()
         graph = torch.cuda.CUDAGraph()
         # Other threads may use the device.
-        capture = torch.cuda.graph(graph, pool=self._pool, capture_error_mode="thread_local")
+        capture = torch.cuda.graph(graph, pool=self._shared_memory_pool, capture_error_mode="thread_local")
         # After a failed capture, torch stays on its side stream. The outer context returns to the current one.
         with torch.cuda.stream(torch.cuda.current_stream()), capture:
-            value = self._function(*static_inputs)
+            static_output = self._function(*static_inputs)
 
         def play(*arguments: torch.Tensor) -> torch.Tensor:
-            """Copy the arguments into the graph's input tensors and replay it, which overwrites `value`."""
+            """Copy the arguments into the graph's input tensors and replay it, which overwrites `static_output`."""
             for static_input, argument in zip(static_inputs, arguments, strict=True):
                 static_input.copy_(argument)
             graph.replay()
-            return value.clone()
+            return static_output.clone()
 
         return play

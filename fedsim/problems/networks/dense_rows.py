@@ -18,9 +18,8 @@ from fedsim.problems.networks.layout import ModelLayout
 from fedsim.problems.networks.losses import PerRecord, cross_entropy
 from fedsim.system.kernels import njit
 
-FEW_RECORDS = (
-    16  # up to this number of records, a matrix library needs more time to rearrange the weights than to multiply
-)
+# Up to this number of records, a matrix library needs more time to rearrange the weights than to multiply.
+FEW_RECORDS = 16
 ACTIVATIONS = {torch.nn.ReLU: False, torch.nn.Tanh: True}
 
 
@@ -34,8 +33,10 @@ class DenseRows:
     """
 
     def __init__(self, widths: list[int], activation: type, a: torch.Tensor, b: torch.Tensor) -> None:
-        self._network = np.array(widths), ACTIVATIONS[activation]
-        self._records = a.contiguous().numpy(force=True), b.numpy(force=True)
+        self._widths = np.array(widths)
+        self._uses_tanh = ACTIVATIONS[activation]
+        self._features = a.contiguous().numpy(force=True)
+        self._labels = b.numpy(force=True)
 
     def __call__(self, x: torch.Tensor, places: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
         """Return the gradients `[rows, dim]` of the networks whose parameters are the rows of `x [rows, dim]`.
@@ -43,18 +44,20 @@ class DenseRows:
         `places [rows, batch size]` has the record numbers of each network's batch. `weights` has the same shape, and
         gives each record's factor in the loss.
         """
-        widths, is_tanh = self._network
-        records, labels = self._records
         g = empty_rows(x)
         points = x.contiguous().numpy(force=True)
         out = g.numpy(force=True)  # a view, so the kernel writes to g
-        _gradients(widths, is_tanh, records, labels, points, places.numpy(force=True), weights.numpy(force=True), out)
+        record_numbers = places.numpy(force=True)
+        record_weights = weights.numpy(force=True)
+        _gradients(
+            self._widths, self._uses_tanh, self._features, self._labels, points, record_numbers, record_weights, out
+        )
         return g
 
 
 # With array expressions, numba would also compile the code for all their error messages, so these functions use loops.
 # Only `_gradients` is called from Python, so the others need no wrappers.
-_part: Any = partial(cast(Any, njit), no_cpython_wrapper=True, no_cfunc_wrapper=True)
+_inner_kernel: Any = partial(cast(Any, njit), no_cpython_wrapper=True, no_cfunc_wrapper=True)
 
 
 @njit(cache=True)
@@ -91,26 +94,26 @@ def _gradient(widths, uses_tanh, records, labels, parameters, batch, weights, ou
     """
     m = len(batch)
     has_few_records = m <= FEW_RECORDS
-    # Without `np.int64`, numba would compile `_layer` once more for each literal argument.
+    # Without `np.int64`, numba would compile `_layer_views` once more for each literal argument.
     start = np.int64(0)
     first_layer = np.int64(1)
     n_copied = 0 if has_few_records else m  # An unused copy is empty, since numba needs an array in both cases.
     copied_inputs = _copy_of_records(records, batch, n_copied)
 
     # Forward pass
-    matrix, bias = _layer(parameters, start, widths, first_layer)
+    matrix, bias = _layer_views(parameters, start, widths, first_layer)
     first_outputs = np.empty((len(matrix), m), parameters.dtype)
     if has_few_records:
-        _products(matrix, records, batch, first_outputs)
+        _write_products(matrix, records, batch, first_outputs)
     else:
         np.dot(matrix, copied_inputs.T, first_outputs)
     _add_bias(first_outputs, bias)
     outputs, activations = _forward_through_later_layers(widths, uses_tanh, parameters, first_outputs)
 
     # Backward pass
-    _softmax_slopes(outputs, labels, batch, weights)  # overwrites the outputs with their slopes
+    _logits_to_slopes_in_place(outputs, labels, batch, weights)
     slopes = _back_through_later_layers(widths, uses_tanh, parameters, activations, outputs, out)
-    matrix_gradient, bias_gradient = _layer(out, start, widths, first_layer)
+    matrix_gradient, bias_gradient = _layer_views(out, start, widths, first_layer)
     if has_few_records:
         _write_matrix_gradient(slopes, records, batch, matrix_gradient)
     else:
@@ -132,7 +135,7 @@ def _forward_through_later_layers(widths, uses_tanh, parameters, first_outputs):
         activations.append(outputs)
         # Skip this layer's parameters, and apply the next layer to the activations just stored.
         begin += (widths[layer - 1] + 1) * widths[layer]
-        matrix, bias = _layer(parameters, begin, widths, layer + 1)
+        matrix, bias = _layer_views(parameters, begin, widths, layer + 1)
         outputs = np.empty((len(matrix), first_outputs.shape[1]), parameters.dtype)
         np.dot(matrix, activations[layer - 1], outputs)
         _add_bias(outputs, bias)
@@ -153,8 +156,8 @@ def _back_through_later_layers(
     for previous_layer in range(len(widths) - 2, 0, -1):
         layer = previous_layer + 1
         begin -= (widths[previous_layer] + 1) * widths[layer]
-        matrix, _ = _layer(parameters, begin, widths, layer)
-        matrix_gradient, bias_gradient = _layer(out, begin, widths, layer)
+        matrix, _ = _layer_views(parameters, begin, widths, layer)
+        matrix_gradient, bias_gradient = _layer_views(out, begin, widths, layer)
         # `activations[previous_layer - 1]` are the activated outputs of the previous layer.
         np.dot(slopes, activations[previous_layer - 1].T, matrix_gradient)
         _sum_records(slopes, bias_gradient)
@@ -165,18 +168,18 @@ def _back_through_later_layers(
     return slopes
 
 
-@_part
-def _copy_of_records(records, which, count):  # pragma: no cover - compiled
+@_inner_kernel
+def _copy_of_records(records, batch, count):  # pragma: no cover - compiled
     """Return a copy of the first `count` of the chosen records."""
     a = np.empty((count, records.shape[1]), records.dtype)
     for j in range(count):
         for c in range(records.shape[1]):
-            a[j, c] = records[which[j], c]
+            a[j, c] = records[batch[j], c]
     return a
 
 
-@_part
-def _layer(x, begin, widths, layer):  # pragma: no cover - compiled
+@_inner_kernel
+def _layer_views(x, begin, widths, layer):  # pragma: no cover - compiled
     """Return views of the weights `[outputs, inputs]` and biases `[outputs]` that start at `begin` in a row."""
     inputs = widths[layer - 1]
     outputs = widths[layer]
@@ -184,14 +187,14 @@ def _layer(x, begin, widths, layer):  # pragma: no cover - compiled
     return x[begin:end].reshape(outputs, inputs), x[end : end + outputs]
 
 
-@_part
+@_inner_kernel
 def _add_bias(z, bias):  # pragma: no cover - compiled
     for o in range(z.shape[0]):
         for j in range(z.shape[1]):
             z[o, j] += bias[o]
 
 
-@_part
+@_inner_kernel
 def _sum_records(output_gradients, out):  # pragma: no cover - compiled
     """Sum `output_gradients [outputs, records]` over the records. The result `out` is the gradient of the biases."""
     for output in range(output_gradients.shape[0]):
@@ -201,30 +204,30 @@ def _sum_records(output_gradients, out):  # pragma: no cover - compiled
         out[output] = total
 
 
-@_part
-def _activate(z, tanh):  # pragma: no cover - compiled
+@_inner_kernel
+def _activate(z, uses_tanh):  # pragma: no cover - compiled
     """Apply tanh, or otherwise ReLU, to z in place."""
     for o in range(len(z)):
         for j in range(z.shape[1]):
-            if tanh:
+            if uses_tanh:
                 z[o, j] = math.tanh(z[o, j])
             else:
                 z[o, j] = max(z[o, j], z.dtype.type(0))
 
 
-@_part
-def _through_activation(s, values, tanh):  # pragma: no cover - compiled
+@_inner_kernel
+def _through_activation(slopes, activations, uses_tanh):  # pragma: no cover - compiled
     """Convert gradients with respect to the output of an activation into those with respect to its input."""
-    for o in range(len(s)):
-        for j in range(s.shape[1]):
-            if tanh:
-                s[o, j] *= 1 - values[o, j] * values[o, j]
+    for o in range(len(slopes)):
+        for j in range(slopes.shape[1]):
+            if uses_tanh:
+                slopes[o, j] *= 1 - activations[o, j] * activations[o, j]
             else:
-                s[o, j] *= values[o, j] > 0
+                slopes[o, j] *= activations[o, j] > 0
 
 
-@_part(error_model="numpy")
-def _softmax_slopes(logits, labels, batch, weights):  # pragma: no cover - compiled
+@_inner_kernel(error_model="numpy")
+def _logits_to_slopes_in_place(logits, labels, batch, weights):  # pragma: no cover - compiled
     """Overwrite the `logits [classes, records]` with `weight * (softmax(logits) - one_hot(label))`.
 
     The result is the gradient of the weighted cross-entropies. Column j belongs to the record `batch[j]`.
@@ -245,11 +248,11 @@ def _softmax_slopes(logits, labels, batch, weights):  # pragma: no cover - compi
         logits[labels[batch[j]], j] -= weights[j]
 
 
-@_part
-def _products(w, records, which, z):  # pragma: no cover - compiled
-    """Write the outputs `z[:, j] = w @ records[which[j]]` for a few records, without copying the records."""
+@_inner_kernel
+def _write_products(w, records, batch, z):  # pragma: no cover - compiled
+    """Write the outputs `z[:, j] = w @ records[batch[j]]` for a few records, without copying the records."""
     outputs = len(w)
-    m = len(which)
+    m = len(batch)
     # Four outputs and two records are computed at a time. At the ends, the last one fills the unused places.
     for row0 in range(0, outputs, 4):
         row1 = min(row0 + 1, outputs - 1)
@@ -258,13 +261,13 @@ def _products(w, records, which, z):  # pragma: no cover - compiled
         for j in range(0, m, 2):
             next_j = min(j + 1, m - 1)
             first, second = _dots_four_by_two(
-                w[row0], w[row1], w[row2], w[row3], records[which[j]], records[which[next_j]]
+                w[row0], w[row1], w[row2], w[row3], records[batch[j]], records[batch[next_j]]
             )
             z[row0, j], z[row1, j], z[row2, j], z[row3, j] = first
             z[row0, next_j], z[row1, next_j], z[row2, next_j], z[row3, next_j] = second
 
 
-@_part(fastmath={"reassoc", "contract"})
+@_inner_kernel(fastmath={"reassoc", "contract"})
 def _dots_four_by_two(w0, w1, w2, w3, u, v):  # pragma: no cover - compiled
     """Return `(w0.u, w1.u, w2.u, w3.u)` and `(w0.v, w1.v, w2.v, w3.v)`. One loop for all saves memory accesses."""
     u0 = u1 = u2 = u3 = v0 = v1 = v2 = v3 = w0.dtype.type(0)
@@ -280,7 +283,7 @@ def _dots_four_by_two(w0, w1, w2, w3, u, v):  # pragma: no cover - compiled
     return (u0, u1, u2, u3), (v0, v1, v2, v3)
 
 
-@_part
+@_inner_kernel
 def _write_matrix_gradient(output_gradients, records, batch, out):  # pragma: no cover - compiled
     """Write the gradient of a weight matrix, `out = output_gradients @ records[batch]`, for a small batch.
 
@@ -306,20 +309,20 @@ def _write_matrix_gradient(output_gradients, records, batch, out):  # pragma: no
             _add_five(out[output], factors, record0, record1, record2, record3, record4, begin == 0)
 
 
-@_part(fastmath={"contract"})
-def _add_five(to, factors, p, q, r, s, t, fresh):  # pragma: no cover - compiled
-    """Add five vectors, multiplied by their factors, to `to`. If `fresh`, overwrite `to` instead."""
-    a = factors[0]
-    b = factors[1]
-    c = factors[2]
-    d = factors[3]
-    e = factors[4]
-    if fresh:
-        for i in range(len(to)):
-            to[i] = (a * p[i] + b * q[i]) + (c * r[i] + d * s[i] + e * t[i])
+@_inner_kernel(fastmath={"contract"})
+def _add_five(out, factors, v0, v1, v2, v3, v4, overwrite):  # pragma: no cover - compiled
+    """Add five vectors, multiplied by their factors, to `out`. If `overwrite`, overwrite `out` instead."""
+    f0 = factors[0]
+    f1 = factors[1]
+    f2 = factors[2]
+    f3 = factors[3]
+    f4 = factors[4]
+    if overwrite:
+        for i in range(len(out)):
+            out[i] = (f0 * v0[i] + f1 * v1[i]) + (f2 * v2[i] + f3 * v3[i] + f4 * v4[i])
     else:
-        for i in range(len(to)):
-            to[i] += (a * p[i] + b * q[i]) + (c * r[i] + d * s[i] + e * t[i])
+        for i in range(len(out)):
+            out[i] += (f0 * v0[i] + f1 * v1[i]) + (f2 * v2[i] + f3 * v3[i] + f4 * v4[i])
 
 
 def dense_rows(layout: ModelLayout, loss: PerRecord, features: object, labels: torch.Tensor) -> DenseRows | None:

@@ -66,12 +66,12 @@ class Converted(Feed):
             self.inputs = characters[:, :-1].contiguous()
             self.labels = characters[:, 1:].contiguous()
             return
-        self.labels = self._labels_in(form)
+        self.labels = self._convert_labels(form)
         # `Batches` are read on demand, so for them `inputs` keeps its default from `Feed`, which is None.
         if not isinstance(data.features, Batches):
-            self.inputs = self._typed(torch.as_tensor(data.features))
+            self.inputs = self._convert_inputs(torch.as_tensor(data.features))
 
-    def _labels_in(self, form: LabelForm) -> torch.Tensor:
+    def _convert_labels(self, form: LabelForm) -> torch.Tensor:
         """Return the labels of all records on the device, with the values, type and shape that `form` asks for."""
         data = self._data
         if form.values is not None:
@@ -91,22 +91,21 @@ class Converted(Feed):
     def __call__(self, places: torch.Tensor) -> tuple[Any, torch.Tensor]:
         """Return the inputs and labels of the records with these numbers, in the model's types on its device.
 
-        `self.inputs` is None if the records are read on demand. Such a reading gives None for labels that never change,
-        and the stored labels serve instead.
+        Records that are not in memory are read now. They only come with fresh labels if these may change.
         """
         if self.inputs is not None:
             return self.inputs[places], self.labels[places]
         records: Any = self._data.features
-        inputs, labels = records.fetch(places.numpy(force=True))
+        inputs, fresh_labels = records.fetch(places.numpy(force=True))
         if isinstance(inputs, dict):
-            typed = {name: self._typed(values) for name, values in inputs.items()}
+            converted = {name: self._convert_inputs(values) for name, values in inputs.items()}
         else:
-            typed = self._typed(inputs)
-        if labels is None:
-            return typed, self.labels[places]
-        return typed, self._convert_fresh_labels(labels)
+            converted = self._convert_inputs(inputs)
+        if fresh_labels is None:
+            return converted, self.labels[places]
+        return converted, self._convert_fresh_labels(fresh_labels)
 
-    def _typed(self, inputs: torch.Tensor) -> torch.Tensor:
+    def _convert_inputs(self, inputs: torch.Tensor) -> torch.Tensor:
         """Move inputs to the device. Real and complex numbers get the model's precision, and integers int64."""
         if inputs.is_floating_point():
             return inputs.to(self._device, self._dtype)
@@ -115,10 +114,7 @@ class Converted(Feed):
         return inputs.to(self._device, torch.bool if inputs.dtype == torch.bool else torch.int64)
 
     def _convert_fresh_labels(self, labels: Any) -> torch.Tensor:
-        """Convert freshly read labels to the type, device and shape of `self.labels`.
-
-        Labels that do not fit raise a RunError, which advises a custom training function (`step`).
-        """
+        """Convert freshly read labels to the type, device and shape of `self.labels`, or raise a RunError."""
         known = self.labels
         # Labels that are names arrive as a NumPy array, and get the numbers of their classes.
         if isinstance(labels, np.ndarray):

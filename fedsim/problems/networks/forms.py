@@ -49,14 +49,12 @@ def _class_names_of(data: Data) -> tuple[Any, ...]:
     `data.class_names` has names that the data set states explicitly. Without them, the distinct labels (`data.classes`)
     serve as names. `data.label_values` is only set for a pandas frame with integer labels, which are no names.
     """
-    explicit_names = data.class_names
-    if explicit_names:
-        return explicit_names
-    labels_as_text = data.classes
+    if data.class_names:
+        return data.class_names
     are_numbers_of_data_frame = data.label_values is not None
-    if are_numbers_of_data_frame or all(_is_unnamed_class(k, text) for k, text in enumerate(labels_as_text)):
+    if are_numbers_of_data_frame or all(_is_unnamed_class(k, text) for k, text in enumerate(data.classes)):
         return ()
-    return labels_as_text
+    return data.classes
 
 
 def _is_unnamed_class(number: int, label_text: str) -> bool:
@@ -87,8 +85,8 @@ class Form(ABC):
     def __init__(self, model: torch.nn.Module, data: Data, precision: torch.dtype | None) -> None:
         """Store the data and the number types from which a subclass makes the training step and its batches."""
         self._data = data
-        self._precision = precision  # the lower type for mixed precision, or None
-        self._dtype = next(p.dtype.to_real() for p in model.parameters() if p.requires_grad)  # the type of the inputs
+        self._mixed_precision = precision
+        self._input_dtype = next(p.dtype.to_real() for p in model.parameters() if p.requires_grad)
         self.class_names = _class_names_of(data)
         self.notes: list[str] = []
 
@@ -123,7 +121,7 @@ class CustomForm(Form):
         """Store the settings of the user's training step, and run the step once if lazy layers need their sizes."""
         super().__init__(model, data, precision)
         self._collate = custom.collate
-        self.task = TASK_BY_NAME[custom.task]  # the task that the user has named
+        self.task = TASK_BY_NAME[custom.task]
         # `Originals` are the user's unconverted records. Converted ones may have renumbered labels.
         if not isinstance(data.features, Originals):
             self.notes += _renumbering_notes(data)
@@ -138,10 +136,10 @@ class CustomForm(Form):
         return run(*read_batch(record_numbers))
 
     def step(self, model: torch.nn.Module, function: Any) -> Step:
-        return CustomStep(model, function, self._precision)
+        return CustomStep(model, function, self._mixed_precision)
 
     def feed(self, table: Data, device: torch.device) -> Feed:
-        return AsGiven(table, self._collate, self._dtype, device)
+        return AsGiven(table, self._collate, self._input_dtype, device)
 
     def plain_loop_reason(self, model: torch.nn.Module, feed: Feed) -> str:
         return "it has a custom step"
@@ -187,7 +185,7 @@ class ShortForm(Form):
         self.task = self._task_of(output, labels, predict, type(model).__name__)
         # `_loss` now wraps the trial's copy of `function`, which could keep a copy of the model in memory.
         # So move what the trial has found to a new wrapper of the original.
-        self._loss = self._loss.like(function, data)
+        self._loss = self._loss.with_function(function, data)
         self._add_notes(model, renumbers)
         self._joins_parts = self._may_join_parts(model, function) and isinstance(output, torch.Tensor)
 
@@ -209,17 +207,14 @@ class ShortForm(Form):
         """Return whether the model may read a large batch in parts, with one loss on the joined scores of all parts."""
         # A loss that refers to the model could read a stored activation, which is only that of the last part.
         is_independent = _is_independent_of_model(loss_function, model)
-        loss = self._loss
-        is_mean_over_records = loss.by_records  # Such a loss needs no joining.
-        # The model computes the loss itself, adds its `aux_loss`, or hands its whole result to the loss.
-        needs_more_than_scores = loss.is_computed_by_model or loss.auxiliary or loss.gets_whole_result
-        return is_independent and not is_mean_over_records and not needs_more_than_scores
+        needs_joining = not self._loss.is_mean_over_records
+        return is_independent and needs_joining and not self._loss.needs_more_than_scores
 
     def step(self, model: torch.nn.Module, function: Any) -> DefaultStep:
-        return DefaultStep(self._reader(model), self._loss.like(function, self._data), self._joins_parts)
+        return DefaultStep(self._reader(model), self._loss.with_function(function, self._data), self._joins_parts)
 
     def feed(self, table: Data, device: torch.device) -> Feed:
-        return Converted(table, self._label_form, self._dtype, device)
+        return Converted(table, self._label_form, self._input_dtype, device)
 
     def plain_loop_reason(self, model: torch.nn.Module, feed: Feed) -> str | None:
         """Return why the model must train in the plain loop, node by node, or None if faster ways are safe.
@@ -229,7 +224,7 @@ class ShortForm(Form):
         """
         if isinstance(self._data.features, Batches):
             return self._data.features.why
-        if self._loss.is_computed_by_model or self._loss.auxiliary:
+        if self._loss.is_computed_by_model or self._loss.aux_loss_factor:
             return "it computes its own loss"
         if not self._loss.is_mean:
             return "its loss is no known mean over records"
@@ -239,7 +234,7 @@ class ShortForm(Form):
         return max(EVALUATION_BATCH, fitting)
 
     def _reader(self, model: torch.nn.Module) -> Reader:
-        return Reader(model, self._input_names, self._precision)
+        return Reader(model, self._input_names, self._mixed_precision)
 
     def _choose_label_numbers(self, model: torch.nn.Module, values: Any, always_renumber: bool) -> None:
         """Decide whether the loss gets the integer labels of a pandas frame as they are, or renumbered as 0, 1, ...
@@ -261,10 +256,7 @@ class ShortForm(Form):
             self._note_renumbering(counted_values, is_expected=always_renumber)
 
     def _note_renumbering(self, labels: Any, is_expected: bool) -> None:
-        """Tell the user that the labels have become 0, 1, ..., if that is unexpected or changes regression targets.
-
-        The note advises `step`, the argument for a custom training function.
-        """
+        """Tell the user that the labels have become 0, 1, ..., if that is unexpected or changes regression targets."""
         if not is_expected or self._loss.function is mean_square:
             self.notes.append(
                 f"the labels {few(map(str, labels))} count as classes, so the loss gets the numbers 0 to "
@@ -314,10 +306,7 @@ class ShortForm(Form):
         """
         self._label_form = self._label_form._replace(has_axis=False)
         trial_step, read_batch = self._prepare_trial(model, candidate_loss)
-        # `settle_loss` runs the model, and records in `step.loss` which loss to use.
-        scores, notes = settle_loss(
-            trial_step.read, trial_step.loss, self._users_loss_argument, read_batch, self._trial_records
-        )
+        scores, notes = self._configure_loss_of(trial_step, read_batch)
         self._loss = trial_step.loss
         self.notes += notes
         if has_tried_axis and (trial_step.loss.is_of_user or trial_step.loss.is_computed_by_model):
@@ -325,19 +314,17 @@ class ShortForm(Form):
         _, labels = read_batch(self._trial_records)
         return scores, labels
 
-    def _choose_loss_with_label_axis(self, model: torch.nn.Module, function: Any) -> tuple[Any, torch.Tensor] | None:
-        """Try the loss `function` with labels `[m, 1]`. Return the trial records' scores and labels `[m]`, or None.
+    def _choose_loss_with_label_axis(
+        self, model: torch.nn.Module, candidate_loss: Any
+    ) -> tuple[Any, torch.Tensor] | None:
+        """Try to choose and store a loss that gets labels `[N, 1]`. Return the trial records' scores and flat labels.
 
-        `settle_loss` runs the model, and records in `trial_step.loss` whether to use `function` or the model's own
-        loss. On success, this method stores that loss in `_loss` and adds to `notes`. On failure, the caller must reset
-        `_label_form`.
+        Return None if no loss fits such labels. The caller must then reset `_label_form`.
         """
         self._label_form = self._label_form._replace(has_axis=True)
-        trial_step, read_batch = self._prepare_trial(model, function)
+        trial_step, read_batch = self._prepare_trial(model, candidate_loss)
         try:
-            output, notes = settle_loss(
-                trial_step.read, trial_step.loss, self._users_loss_argument, read_batch, self._trial_records
-            )
+            scores, notes = self._configure_loss_of(trial_step, read_batch)
         except InputError:
             return None
         # Only a loss of the user or the model keeps the label axis, and only if it does not broadcast it.
@@ -347,12 +334,15 @@ class ShortForm(Form):
         self._loss = trial_step.loss
         self.notes += notes
         _, labels = read_batch(self._trial_records)
-        return output, labels[:, 0]
+        return scores, labels[:, 0]
+
+    def _configure_loss_of(self, trial_step: DefaultStep, feed: Feed) -> tuple[Any, list[str]]:
+        """Adapt `trial_step.loss` to the model, in place. Return the trial records' scores, and notes for the user."""
+        return settle_loss(trial_step.reader, trial_step.loss, self._users_loss_argument, feed, self._trial_records)
 
     def _prepare_trial(self, model: torch.nn.Module, loss_function: Any) -> tuple[DefaultStep, Feed]:
         """Return a training step on copies of the model and the loss, and a source of batches, for a test run."""
         model_copy, loss_copy = copied(model, loss_function, share_frozen=True)
-        # With `joins_parts=False`, the step reads each batch in one piece.
         step = DefaultStep(self._reader(model_copy), Loss(loss_copy, self._data), joins_parts=False)
         return step, self.feed(self._data, CPU)
 
@@ -367,7 +357,7 @@ class ShortForm(Form):
         """Let the loss find and store the padding label that it skips. A loss inside the model cannot be probed."""
         if not self._loss.is_computed_by_model:
             stride = 1 + training_labels.numel() // 2**20  # About a million labels suffice.
-            self._loss.find_ignored(output, training_labels[::stride])
+            self._loss.detect_ignored_label(output, training_labels[::stride])
 
     def _infer_task(self, output: Any, labels: torch.Tensor, all_labels: torch.Tensor, predict: Predict | None) -> Task:
         """Return the rule by which outputs predict labels: one-hot labels, classes, or real-valued targets.
@@ -397,8 +387,7 @@ class ShortForm(Form):
     ) -> Task | None:
         """Return a classification task, or None if neither `predict` nor the loss shows how outputs map to classes.
 
-        `_with_targets` pairs the outputs with the labels that they predict. If the labels are real numbers
-        (`is_real_valued`), the scores of regression apply as well.
+        If the labels are real numbers, the scores of regression apply as well.
         """
         outputs_to_classes = classes_of(output, self._loss.targets(labels), self._loss, predict)
         if outputs_to_classes is None:
@@ -423,12 +412,9 @@ class ShortForm(Form):
 
     def _notes_on_aux_loss(self) -> Iterator[str]:
         """Yield a note on whether the `aux_loss` that a model returns counts in the loss."""
-        aux_factor = self._loss.auxiliary
-        model_returns_aux = self._loss.has_auxiliary
-        loss_sees_whole_output = self._loss.gets_whole_result  # The user's loss then decides for itself.
-        if aux_factor:
-            yield f"the loss includes the model's aux_loss, with the factor {aux_factor:g}"
-        elif model_returns_aux and not loss_sees_whole_output:
+        if self._loss.aux_loss_factor:
+            yield f"the loss includes the model's aux_loss, with the factor {self._loss.aux_loss_factor:g}"
+        elif self._loss.model_returns_aux_loss and not self._loss.gets_whole_result:
             yield "the model returns an aux_loss, which the loss leaves out. To add it, use step"
 
     def _notes_on_unused_inputs(self, model: torch.nn.Module) -> Iterator[str]:
@@ -485,9 +471,9 @@ def _broadcasts(step: Step, feed: Feed) -> bool:
     `feed` makes the batches. It tries two batch sizes, because another axis may happen to have the length of one of
     them.
     """
-    for count in (4, 5):
-        with torch.no_grad(), _BroadcastWatch(count) as watch:
-            step(*feed(torch.arange(count) % len(feed.labels)))
+    for batch_size in (4, 5):
+        with torch.no_grad(), _BroadcastWatch(batch_size) as watch:
+            step(*feed(torch.arange(batch_size) % len(feed.labels)))
         if not watch.has_broadcast:
             return False
     return True

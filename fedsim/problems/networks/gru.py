@@ -48,10 +48,10 @@ def _supports(x: torch.Tensor, *other_arguments: Any) -> bool:
 
 def _gru(
     x: torch.Tensor,
-    start: torch.Tensor,
+    initial_states: torch.Tensor,
     parameters: Sequence[torch.Tensor],
     _has_biases: bool,
-    layers: int,
+    n_layers: int,
     _dropout: float,
     _training: bool,
     both_directions: bool,
@@ -61,13 +61,13 @@ def _gru(
     if batch_first:
         x = x.transpose(0, 1)
     last_states = []
-    directions = 2 if both_directions else 1
-    for layer in range(layers):
-        place = layer * directions
-        forward = _states(x, start, parameters, place)
+    n_directions = 2 if both_directions else 1
+    for layer in range(n_layers):
+        index = layer * n_directions
+        forward = _run_direction(x, initial_states, parameters, index)
         last_states.append(forward[-1])
         if both_directions:
-            backward = _states(x.flip(0), start, parameters, place + 1)
+            backward = _run_direction(x.flip(0), initial_states, parameters, index + 1)
             last_states.append(backward[-1])
             x = torch.cat([forward, backward.flip(0)], dim=-1)
         else:
@@ -77,11 +77,16 @@ def _gru(
     return x, torch.stack(last_states)
 
 
-def _states(x: torch.Tensor, start: torch.Tensor, parameters: Sequence[torch.Tensor], place: int) -> torch.Tensor:
-    """Return the states `[steps, batch, hidden]` of one direction of one layer. `place` numbers all of these."""
-    input_weight, state_weight, input_bias, state_bias = parameters[4 * place : 4 * place + 4]
+def _run_direction(
+    x: torch.Tensor, initial_states: torch.Tensor, parameters: Sequence[torch.Tensor], index: int
+) -> torch.Tensor:
+    """Run one direction of one layer, and return its states `[steps, batch, hidden]`.
+
+    `index` is `layer * n_directions + direction`.
+    """
+    input_weight, state_weight, input_bias, state_bias = parameters[4 * index : 4 * index + 4]
     gate_inputs = torch.nn.functional.linear(x, input_weight, input_bias)
-    return _Recurrence.apply(gate_inputs, start[place], state_weight, state_bias)
+    return _Recurrence.apply(gate_inputs, initial_states[index], state_weight, state_bias)
 
 
 class _Recurrence(torch.autograd.Function):
@@ -142,10 +147,10 @@ def _differentiable_gradients(
     states = []
     for gate_inputs in inputs:
         # The input's terms for the reset gate r, the update gate z and the candidate state n, before activation.
-        r, z, n = gate_inputs.chunk(3, dim=-1)
+        input_r, input_z, input_n = gate_inputs.chunk(3, dim=-1)
         state_r, state_z, state_n = torch.nn.functional.linear(state, w, b).chunk(3, dim=-1)
-        n = torch.tanh(n + torch.sigmoid(r + state_r) * state_n)
-        state = n + torch.sigmoid(z + state_z) * (state - n)
+        n = torch.tanh(input_n + torch.sigmoid(input_r + state_r) * state_n)
+        state = n + torch.sigmoid(input_z + state_z) * (state - n)
         states.append(state)
     wanted = [argument for argument, is_needed in zip(arguments, needed, strict=True) if is_needed]
     gradients = iter(torch.autograd.grad(torch.stack(states), wanted, slopes, create_graph=True))

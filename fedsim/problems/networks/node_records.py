@@ -51,14 +51,14 @@ class NodeRecords:
         weights = exists / sizes if batch is None else batch.weights
         if self.shares is None or not by_labels:
             return record_numbers, weights
-        return record_numbers, _by_labels(weights, self.shares[record_numbers])
+        return record_numbers, _reweighted_by_labels(weights, self.shares[record_numbers])
 
 
-def _by_labels(weights: NDArray[np.float64], shares: NDArray[np.float64]) -> NDArray[np.float64]:
+def _reweighted_by_labels(weights: NDArray[np.float64], labelled_shares: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return weights `[rows, width]` of records that give all positions with a label the same weight.
 
     Records without any label keep their weight. Their loss is 0, but models that use batch statistics need them.
     """
-    by_label = weights * shares
-    factors = weights.sum(axis=1) / np.maximum(by_label.sum(axis=1), np.finfo(np.float64).tiny)
-    return np.where(shares > 0, by_label * factors[:, None], weights)
+    label_weights = weights * labelled_shares
+    normalisation = weights.sum(axis=1) / np.maximum(label_weights.sum(axis=1), np.finfo(np.float64).tiny)
+    return np.where(labelled_shares > 0, label_weights * normalisation[:, None], weights)

@@ -42,11 +42,11 @@ class PlainRecords:
         with _without_random_numbers():
             return Explicit(self._gradients(self.table.of(node)[records], x), self.loop.layout.layer_sizes)
 
-    def _gradients(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
-        """Return the gradients `[m, dim]` at x of the m records with the numbers `places`, one after another."""
-        gradients = x.new_empty(len(places), len(x))
-        for row, place in zip(gradients, places, strict=True):
-            row.copy_(self.loop.gradient_of_record(x, place))
+    def _gradients(self, record_numbers: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+        """Return the gradients `[m, dim]` at x of the m records, one after another."""
+        gradients = x.new_empty(len(record_numbers), len(x))
+        for row, record in zip(gradients, record_numbers, strict=True):
+            row.copy_(self.loop.gradient_of_record(x, record))
         return gradients
 
 
@@ -71,19 +71,19 @@ class MappedRecords(PlainRecords):
     `vmap` raises an error if a step looks at the values of a record, so it runs the same code for all of them.
     """
 
-    def _gradients(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+    def _gradients(self, record_numbers: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
         with suppress(*FAILURES), warnings.catch_warnings(action="ignore"):
-            return self.vmapped_gradients(places, x)
-        return super()._gradients(places, x)
+            return self.vmapped_gradients(record_numbers, x)
+        return super()._gradients(record_numbers, x)
 
-    def vmapped_gradients(self, places: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
-        """Return the gradient at x of each of the m records with the numbers `places`, as `[m, dim]`, by `vmap`.
+    def vmapped_gradients(self, record_numbers: torch.Tensor, x: torch.Tensor) -> torch.Tensor:
+        """Return the gradient at x of each of the m records, as `[m, dim]`, by `vmap`.
 
         Raises:
             ValueError: the records do not consist of tensors of the same shapes.
         """
         loop = self.loop
-        batches_of_one = [loop.feed(record_number) for record_number in places.split(1)]
+        batches_of_one = [loop.feed(record_number) for record_number in record_numbers.split(1)]
         stacks, structure = _stack_leaves(batches_of_one)
 
         def loss(point: torch.Tensor, leaves: list[Any]) -> torch.Tensor:
@@ -92,10 +92,9 @@ class MappedRecords(PlainRecords):
 
         # An entry that is None in the batches has no axis to map over.
         record_axes = [None if stack is None else 0 for stack in stacks]
-        # `loss` only replaces the parameters. The model also needs its initial buffers, and its initial attributes,
-        # which the empty state selects.
+        # `loss` only replaces the parameters. The model also needs its initial buffers and attributes.
         loop.layout.load(x, loop.layout.initial_buffers)
-        with loop.in_state({}):
+        with loop.in_initial_state():
             return vmap(grad(loss), in_dims=(None, record_axes), randomness="error")(x.clone(), stacks)
 
 
@@ -112,8 +111,8 @@ def _without_random_numbers() -> Iterator[None]:
             )
 
 
-def is_mean_of_records(loop: Loop, places: torch.Tensor) -> bool:
-    """Return whether the gradient of a batch is the weighted mean of those of its records, numbered `places`.
+def is_mean_of_records(loop: Loop, record_numbers: torch.Tensor) -> bool:
+    """Return whether the gradient of a batch is the weighted mean of those of its records.
 
     A record's weight is the share of its positions that have a label. Both sides are compared after multiplication by
     the total weight. Only one point is tested, so True is no proof.
@@ -122,33 +121,32 @@ def is_mean_of_records(loop: Loop, places: torch.Tensor) -> bool:
     # The test uses a fixed random point near the initial model.
     noise = torch.randn(layout.dim, generator=torch.Generator().manual_seed(0))
     x = noise.mul_(NOISE_SCALE).to(layout.initial).add_(layout.initial)
-    weights = loop.step.amounts(loop.feed.labels[places])
+    weights = loop.step.amounts(loop.feed.labels[record_numbers])
     batch_gradient = torch.empty_like(x)
     with seeded(0):
         weighted_sum = sum(
-            float(weight) * loop.gradient_of_record(x, place) for weight, place in zip(weights, places, strict=True)
+            float(weight) * loop.gradient_of_record(x, record)
+            for weight, record in zip(weights, record_numbers, strict=True)
         )
-        # `gradient_of_record` has loaded x into the model. The empty state gives the model its initial attributes.
-        with loop.in_state({}):
+        # `gradient_of_record` has loaded x into the model.
+        with loop.in_initial_state():
             # Equal weights leave the batch's loss as it is, and only scale it by their sum, the total weight.
-            mean_weight = float(weights.sum()) / len(places)
-            equal_weights = x.new_full(places.shape, mean_weight)
-            loop.write_gradient(places, weights=equal_weights, out=batch_gradient)
+            mean_weight = float(weights.sum()) / len(record_numbers)
+            equal_weights = x.new_full(record_numbers.shape, mean_weight)
+            loop.write_gradient(record_numbers, weights=equal_weights, out=batch_gradient)
     # The results must share 40% of the digits of the model's least precise type, but never more than four digits.
     tolerance = max(1e-4, loop.effects.epsilon**0.4)
     return close(batch_gradient, torch.as_tensor(weighted_sum), tolerance)
 
 
 def first_that_agrees(
-    shortcuts: Iterable[RecordGradients], plain: PlainRecords, records: NDArray[np.int64]
+    shortcuts: Iterable[RecordGradients], plain: PlainRecords, n_records_by_node: NDArray[np.int64]
 ) -> RecordGradients:
     """Return the first faster method whose gradients of single records agree with `plain`, or else `plain`.
 
-    They are compared on two records, at the initial model and after one gradient step. `records` has the number of
-    records of each node.
+    They are compared on the first and last record of node 0, at the initial model and after one gradient step.
     """
-    n_records_of_node_0 = records[0]
-    trial_records = np.array([0, n_records_of_node_0 - 1])
+    trial_records = np.array([0, n_records_by_node[0] - 1])
     expected = _reference_results(plain, trial_records)
     rounding_error = plain.loop.effects.epsilon
     tolerance = rounding_error**0.5

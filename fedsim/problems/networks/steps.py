@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 
 from fedsim.errors import InputError, RunError
 from fedsim.problems.networks.losses import Loss
-from fedsim.problems.networks.reader import Reader, differentiable, field_of, loss_and_scores_in, scores_in
+from fedsim.problems.networks.reader import Reader, field_of, loss_and_scores_in, rnn_backward_context, scores_in
 from fedsim.system.generators import seeded
 
 Fetch = Callable[[torch.Tensor], tuple[Any, Any]]
@@ -51,18 +51,18 @@ class Step(ABC):
     Attributes:
         model: the module.
         function: the user's code apart from the module.
-        by_records: whether the loss of a batch is known to be the mean of the losses of its records.
+        is_mean_over_records: whether the loss of a batch is known to be the mean of the losses of its records.
         joins_parts: whether `in_parts` is available.
-        needs_pass: whether the loss needs more of a forward pass than its outputs, so that `loss_of` is no substitute.
+        loss_needs_forward_pass: whether the outputs alone do not give the loss, so that `loss_of` cannot compute it.
     """
 
-    by_records = joins_parts = False
-    needs_pass = True
+    is_mean_over_records = joins_parts = False
+    loss_needs_forward_pass = True
 
     def __init__(self, model: torch.nn.Module, function: Any) -> None:
         self.model = model
         self.function = function
-        self._updated = [part for part in model.modules() if hasattr(part, "after_step")]
+        self._layers_with_after_step = [part for part in model.modules() if hasattr(part, "after_step")]
 
     @abstractmethod
     def __call__(self, inputs: Any, labels: Any) -> Outcome:
@@ -74,14 +74,14 @@ class Step(ABC):
 
     @abstractmethod
     def loss_of(self, outputs: Any, labels: Any) -> torch.Tensor:
-        """Return the loss of a batch with these outputs, or that of each record if `by_records`."""
+        """Return the loss of a batch with these outputs, or that of each record if `is_mean_over_records`."""
 
     def amounts(self, labels: torch.Tensor) -> torch.Tensor:
         """Return the weight of each record in a mean, float64 `[m]`, from the labels that are known beforehand."""
         return torch.ones(len(labels), dtype=torch.float64, device=labels.device)
 
     def weighted(self, inputs: Any, labels: Any, weights: torch.Tensor) -> torch.Tensor:
-        """Return the sum of the records' losses with these `weights`. This needs `by_records`."""
+        """Return the sum of the records' losses with these `weights`. This needs `is_mean_over_records`."""
         raise NotImplementedError
 
     def in_parts(self, fetch: Fetch, parts: Sequence[torch.Tensor]) -> Outcome:
@@ -90,11 +90,11 @@ class Step(ABC):
 
     def loss_at(self, tensors: Tensors, inputs: Any, labels: Any) -> torch.Tensor:
         """Return the loss of a batch with other parameters."""
-        return _with_tensors(self.model, tensors, lambda: self(inputs, labels).loss)
+        return _call_with_tensors(self.model, tensors, lambda: self(inputs, labels).loss)
 
     def after_step(self) -> None:
         """Let layers that are in training mode update their buffers."""
-        for layer in self._updated:
+        for layer in self._layers_with_after_step:
             if layer.training and isinstance(layer, AfterStep):
                 layer.after_step()
 
@@ -128,11 +128,12 @@ class CustomStep(Step):
         self._autocast_context = (
             partial(torch.autocast, device, precision, cache_enabled=False) if precision else nullcontext
         )
-        self._differentiable = differentiable(model)
+        self._rnn_backward_context = rnn_backward_context(model)
 
     def __call__(self, inputs: Any, labels: Any) -> Outcome:
+        """Call the user's step on the batch `inputs`. That contains the labels, so `labels` is unused."""
         try:
-            with self._autocast_context(), self._differentiable():
+            with self._autocast_context(), self._rnn_backward_context():
                 result = self.function(self.model, inputs)
         except RuntimeError as error:
             needs_gradients = not torch.is_grad_enabled() and "does not require grad" in str(error)
@@ -145,7 +146,7 @@ class CustomStep(Step):
         return _checked_outcome(result)
 
     def outputs(self, inputs: Any, tensors: Tensors | None = None) -> Any:
-        return _with_tensors(self.model, tensors or {}, lambda: self(inputs, None).outputs)
+        return _call_with_tensors(self.model, tensors or {}, lambda: self(inputs, None).outputs)
 
     def loss_of(self, outputs: Any, labels: Any) -> torch.Tensor:
         raise RunError("loss: only the step knows its loss. Give model.loss the unchanged outputs of model(inputs)")
@@ -154,21 +155,17 @@ class CustomStep(Step):
 class DefaultStep(Step):
     """The model reads the inputs, and a loss compares its result with the labels, unless the model has its own loss."""
 
-    def __init__(self, read: Reader, loss: Loss, joins_parts: bool) -> None:
-        """Combine a model, which `read` calls, with a loss.
+    def __init__(self, reader: Reader, loss: Loss, joins_parts: bool) -> None:
+        """Combine a model, which `reader` calls, with a loss.
 
         With `joins_parts`, the model may read a large batch in parts, whose outputs are joined for the loss.
         """
-        super().__init__(read.model, loss.function)
-        self.read = read
+        super().__init__(reader.model, loss.function)
+        self.reader = reader
         self.loss = loss
-        self.by_records = loss.by_records  # whether the loss of a batch is the mean of the losses of its records
+        self.is_mean_over_records = loss.is_mean_over_records
         self.joins_parts = joins_parts
-        model_computes_loss = loss.is_computed_by_model
-        model_adds_term = loss.auxiliary
-        loss_reads_whole_model_result = loss.gets_whole_result
-        # In these cases, the outputs alone do not give the loss. It needs the forward pass.
-        self.needs_pass = bool(model_computes_loss or model_adds_term or loss_reads_whole_model_result)
+        self.loss_needs_forward_pass = loss.needs_more_than_scores
 
     def __call__(self, inputs: Any, labels: Any) -> Outcome:
         """Pass a batch through the model, and return its loss, scores and labels.
@@ -182,21 +179,17 @@ class DefaultStep(Step):
         if self.loss.is_computed_by_model:
             loss, scores = self._models_own_loss(inputs, labels)
         else:
-            model_result = self.read.result(inputs)
+            model_result = self.reader.result(inputs)
             loss, scores = self._loss_of_result(model_result, labels)
         return Outcome(loss, scores, labels, count=count)
 
     def _models_own_loss(self, inputs: Any, labels: Any) -> tuple[torch.Tensor, Any]:
-        """Call the model, and return the mean of the loss that it computes itself, and its scores.
-
-        `if_labelled` replaces the loss by 0 if all labels of the batch are ignored.
-        """
-        call_model = self.read.result
-        model_takes_labels = bool(self.read.label_argument)
-        result = call_model(inputs, labels if model_takes_labels else None)
+        """Call the model, and return the mean of the loss that it computes itself, and its scores."""
+        model_takes_labels = bool(self.reader.label_argument)
+        result = self.reader.result(inputs, labels if model_takes_labels else None)
         value, scores = loss_and_scores_in(result)
         assert value is not None
-        return self.loss.if_labelled(value.mean(), labels), scores
+        return self.loss.zero_if_unlabelled(value.mean(), labels), scores
 
     def _loss_of_result(self, result: Any, labels: Any) -> tuple[torch.Tensor, Any]:
         """Return the loss of a model's result, with its `aux_loss` if this counts, and its scores."""
@@ -204,16 +197,17 @@ class DefaultStep(Step):
         scores = scores_in(result)
         gets_whole_result = loss.gets_whole_result and not isinstance(result, torch.Tensor)
         value = loss(result if gets_whole_result else scores, labels)
-        auxiliary_term = field_of(result, "aux_loss") if loss.auxiliary else None
+        auxiliary_term = field_of(result, "aux_loss") if loss.aux_loss_factor else None
         if auxiliary_term is not None:
-            value = value + loss.auxiliary * auxiliary_term
+            value = value + loss.aux_loss_factor * auxiliary_term
         return value, scores
 
     def outputs(self, inputs: Any, tensors: Tensors | None = None) -> Any:
-        return self.read(inputs, tensors)
+        return self.reader(inputs, tensors)
 
     def loss_of(self, outputs: Any, labels: Any) -> torch.Tensor:
-        if self.by_records and not self.loss.skips_ignored_labels:
+        """Return the loss of each record if the batch's loss is their plain mean, and otherwise the batch's loss."""
+        if self.is_mean_over_records and not self.loss.skips_ignored_labels:
             return self.loss.per_record(outputs, labels)
         return self.loss(outputs, self.loss.targets(labels) if self.loss.shifts_labels else labels)
 
@@ -221,9 +215,13 @@ class DefaultStep(Step):
         return self.loss.amounts(labels)
 
     def weighted(self, inputs: Any, labels: Any, weights: torch.Tensor) -> torch.Tensor:
-        by_label = weights * self.amounts(labels).to(weights)
-        factor = weights.sum() / by_label.sum().clamp(min=torch.finfo(weights.dtype).eps ** 2)
-        return factor * (by_label * self.loss.per_record(self.read(inputs), labels)).sum()
+        """Return the weighted sum of the records' losses, in which records with more labels count more.
+
+        The total weight stays that of `weights`.
+        """
+        label_weights = weights * self.amounts(labels).to(weights)
+        normalisation = weights.sum() / label_weights.sum().clamp(min=torch.finfo(weights.dtype).eps ** 2)
+        return normalisation * (label_weights * self.loss.per_record(self.reader(inputs), labels)).sum()
 
     def in_parts(self, fetch: Fetch, parts: Sequence[torch.Tensor]) -> Outcome:
         """Pass a large batch through the model one part at a time, and compute the loss of the joined outputs.
@@ -235,7 +233,7 @@ class DefaultStep(Step):
             # The backward pass repeats this call, and needs the same dropout and the same records.
             with seeded(seed):
                 inputs, labels = fetch(part)
-                model_outputs = self.read(inputs)
+                model_outputs = self.reader(inputs)
                 return model_outputs, labels
 
         # To save memory, `checkpoint` drops the activations of a part, and computes them again in the backward pass.
@@ -262,7 +260,7 @@ class _Call(torch.nn.Module):
         return function()
 
 
-def _with_tensors(model: torch.nn.Module, tensors: Tensors, function: Callable[[], Any]) -> Any:
+def _call_with_tensors(model: torch.nn.Module, tensors: Tensors, function: Callable[[], Any]) -> Any:
     """Call a function while the model has other parameters and buffers."""
     named = {f"model.{name}": tensor for name, tensor in tensors.items()}
     return functional_call(_Call(model), named, (function,), tie_weights=False)

@@ -60,7 +60,7 @@ class Task:
         return self.predicts_numbers and bool(labels.isnan().all())
 
 
-def _tensors(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
+def _require_tensors(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
     if not (isinstance(outputs, torch.Tensor) and isinstance(labels, torch.Tensor)):
         raise InputError(
             f"problem.task: {task} needs two tensors, but the step returns {type(outputs).__name__} as outputs and "
@@ -69,35 +69,35 @@ def _tensors(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.
     return outputs, labels
 
 
-def _misfit(task: str, outputs: torch.Tensor, labels: torch.Tensor, advice: str) -> InputError:
+def _misfit_error(task: str, outputs: torch.Tensor, labels: torch.Tensor, advice: str) -> InputError:
     return InputError(
         f"problem.task: got {task}, but the step returns outputs {list(outputs.shape)} and labels {list(labels.shape)}"
         f" of the type {str(labels.dtype).removeprefix('torch.')}. {advice}"
     )
 
 
-def _of_classes(outputs: Any, labels: Any) -> Pair:
+def _prepare_classes(outputs: Any, labels: Any) -> Pair:
     """Return the outputs as `[labels, classes]`, and the labels as a flat vector of class numbers.
 
     A record may have many labels, such as one for each token. Flattening lets batches with records of different lengths
     be joined. Negative labels become `IGNORED`.
     """
-    outputs, labels = _tensors("classes", outputs, labels)
+    outputs, labels = _require_tensors("classes", outputs, labels)
     if labels.shape == outputs.shape and labels.dim() > 1:
         labels = labels.argmax(dim=1)  # one-hot labels, or probabilities
     fits = outputs.dim() > 1 and outputs.shape[1] > 1 and outputs[:, 0].shape == labels.shape
     if not fits or labels.is_floating_point():
         advice = "Return the scores of the classes on axis 1, and the numbers of the right classes without this axis"
-        raise _misfit("classes", outputs, labels, advice)
+        raise _misfit_error("classes", outputs, labels, advice)
     labels = labels.reshape(-1).long()
     return outputs.movedim(1, -1).reshape(-1, outputs.shape[1]), labels.masked_fill(labels < 0, IGNORED)
 
 
 def _in_same_shape(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
     """Return outputs and labels in one shape with at least one axis. Labels `[m, 1]` become `[m]`."""
-    outputs, labels = _tensors(task, outputs, labels)
+    outputs, labels = _require_tensors(task, outputs, labels)
     if outputs.squeeze().shape != labels.squeeze().shape:
-        raise _misfit(task, outputs, labels, "Return one output for each label")
+        raise _misfit_error(task, outputs, labels, "Return one output for each label")
     is_column = labels.shape[1:] == (1,)
     if is_column:
         labels = labels[:, 0]
@@ -105,7 +105,7 @@ def _in_same_shape(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, 
     return outputs.reshape(labels.shape), labels
 
 
-def _of_binary(outputs: Any, labels: Any) -> Pair:
+def _prepare_binary(outputs: Any, labels: Any) -> Pair:
     """Return the outputs and the integer labels of a task with two classes, in the same shape.
 
     Each label must be 0, 1, or the marker of a missing label, `IGNORED` (-100). A nan becomes this marker.
@@ -113,11 +113,13 @@ def _of_binary(outputs: Any, labels: Any) -> Pair:
     outputs, labels = _in_same_shape("binary", outputs, labels)
     labels = labels.double().nan_to_num(IGNORED)
     if not ((labels == 0) | (labels == 1) | (labels == IGNORED)).all():
-        raise _misfit("binary", outputs, labels, "Return the labels 0 and 1, and -100 for those that do not count")
+        raise _misfit_error(
+            "binary", outputs, labels, "Return the labels 0 and 1, and -100 for those that do not count"
+        )
     return outputs, labels.long()
 
 
-def _of_numbers(outputs: Any, labels: Any) -> Pair:
+def _prepare_numbers(outputs: Any, labels: Any) -> Pair:
     outputs, labels = _in_same_shape("numbers", outputs, labels)
     return outputs, labels.double()
 
@@ -137,9 +139,9 @@ def _with_record_axis(outputs: Any, labels: Any) -> Pair:
 
 
 TASK_BY_NAME: dict[str | None, Task] = {
-    "classes": Task(_of_classes, Classes(axis=1), has_accuracy=True),
-    "binary": Task(_of_binary, Classes(), has_accuracy=True),
-    "numbers": Task(_of_numbers, predicts_numbers=True),
+    "classes": Task(_prepare_classes, Classes(axis=1), has_accuracy=True),
+    "binary": Task(_prepare_binary, Classes(), has_accuracy=True),
+    "numbers": Task(_prepare_numbers, predicts_numbers=True),
     None: Task(_with_record_axis),
 }
 """The tasks of a custom step, by name."""
@@ -165,7 +167,7 @@ class Answers:
         keeps_predictions = predicts_classes or self._with_outputs
         # Only a tensor with axes can have a label for each record. A custom step may return no labels at all.
         if keeps_predictions and _has_axes(labels):
-            self._keep_answers(outputs, labels)
+            self._keep_predictions(outputs, labels)
         self._add_loss(float(outcome.loss), weight=float(outcome.count), labels=labels)
 
     def _add_loss(self, loss: float, weight: float, labels: Any) -> None:
@@ -176,7 +178,7 @@ class Answers:
             self._weighted_loss_sum += weight * loss
             self._total_weight += weight
 
-    def _keep_answers(self, outputs: Any, labels: torch.Tensor) -> None:
+    def _keep_predictions(self, outputs: Any, labels: torch.Tensor) -> None:
         """Keep on the CPU a batch's labels, its predicted classes if there are any, and its outputs if wanted."""
         self._labels.append(labels.cpu())
         if self._task.rule is not None:

@@ -381,10 +381,10 @@ def test_constraints_move_points_to_the_nearest_ones_that_meet_them(tmp_path):
     p = own(tmp_path, "return x.sum()", dim=3, lower=[-1, 0, 0], upper=[1, 4, 1], constraints=linear)
     points = torch.from_numpy(rng.random((20, 3)))
     found = p.inside(points).numpy()
-    meets = {"type": "ineq", "fun": lambda z: np.array(upper)[:3] - np.array(matrix)[:3] @ p.real(z)}
-    equal = {"type": "eq", "fun": lambda z: p.real(z).sum() - 1}
+    meets = {"type": "ineq", "fun": lambda z: np.array(upper)[:3] - np.array(matrix)[:3] @ p.to_user_units(z)}
+    equal = {"type": "eq", "fun": lambda z: p.to_user_units(z).sum() - 1}
     for z, nearest in zip(points.numpy(), found, strict=True):
-        assert (np.array(matrix) @ p.real(nearest) <= np.array(upper) + 1e-9).all()
+        assert (np.array(matrix) @ p.to_user_units(nearest) <= np.array(upper) + 1e-9).all()
         best = minimize(lambda v, z=z: ((v - z) ** 2).sum(), nearest, bounds=[(0, 1)] * 3, constraints=[meets, equal])
         assert ((nearest - z) ** 2).sum() <= best.fun + 1e-9
     assert torch.equal(p.inside(torch.from_numpy(found)), torch.from_numpy(found))
