@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from fedsim.cli.job import leads
+from fedsim.cli.job import is_rank_zero
 
 MESSAGE = "Compiling numerical code. This takes some seconds, and later runs read it from a cache."
 SECONDS_BEFORE_MESSAGE = 0.5  # seconds of compilation after which the message is shown
@@ -22,38 +22,35 @@ def compilation_explained(tell: Callable[[str], None] | None) -> Iterator[None]:
         return
     from numba.core import event
 
-    class Watch(event.Listener):
+    class CompilationTimer(event.Listener):
         """Adds up the compilation time. Compiling a function includes compiling the functions that it calls."""
 
-        depth = 0
-        began = 0.0
-        spent = 0.0
-        told = False
+        nesting_depth = 0
+        outermost_start_time = 0.0
+        finished_seconds = 0.0
+        has_told = False
 
         def on_start(self, event: Any) -> None:
-            """Note that numba starts to compile a function. Tell the user once, after `SECONDS_BEFORE_MESSAGE` in all.
-
-            `depth` counts nested compilations. The outermost one started at `began`, and the finished ones took `spent`
-            seconds.
-            """
+            """Note that numba starts to compile a function. Tell the user once, when the total time becomes long."""
             now = time.perf_counter()
-            if not self.depth:
-                self.began = now
-            self.depth += 1
-            if not self.told and self.spent + now - self.began >= SECONDS_BEFORE_MESSAGE:
-                self.told = True
+            if not self.nesting_depth:
+                self.outermost_start_time = now
+            self.nesting_depth += 1
+            total_seconds = self.finished_seconds + now - self.outermost_start_time
+            if not self.has_told and total_seconds >= SECONDS_BEFORE_MESSAGE:
+                self.has_told = True
                 tell(MESSAGE)
 
         def on_end(self, event: Any) -> None:
-            self.depth -= 1
-            if not self.depth:
-                self.spent += time.perf_counter() - self.began
+            self.nesting_depth -= 1
+            if not self.nesting_depth:
+                self.finished_seconds += time.perf_counter() - self.outermost_start_time
 
-    with event.install_listener("numba:compile", Watch()):
+    with event.install_listener("numba:compile", CompilationTimer()):
         yield
 
 
 def write_to_stderr(message: str) -> None:
     """Write a line for a user without a progress display; in a job of several processes, rank 0 writes it."""
-    if leads():
+    if is_rank_zero():
         print(message, file=sys.stderr, flush=True)

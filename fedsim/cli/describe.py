@@ -45,7 +45,7 @@ TRAITS = """To choose a method for a network without a server:
 """
 
 
-def names_of() -> dict[str, dict[str, str]]:
+def kinds_by_section() -> dict[str, dict[str, str]]:
     """Return the kinds of all sections of a scenario, as `{section: {kind: one line about it}}`.
 
     They are read from the JSON schema, so that no numerical code is imported.
@@ -75,7 +75,7 @@ def _enumerated_kinds(section_schema: dict[str, Any]) -> dict[str, str]:
     return {choice: SUMMARIES[choice] for choice in choices}
 
 
-def traits_of() -> dict[str, dict[str, str]]:
+def traits_by_algorithm() -> dict[str, dict[str, str]]:
     """Return the properties that help to choose an algorithm: the columns of a table, by kind of algorithm."""
     choices = json.loads(SCHEMA.read_text(encoding="utf-8"))["properties"]["algorithm"]["anyOf"]
     return {choice["title"]: choice["x-traits"] for choice in choices if "x-traits" in choice}
@@ -134,7 +134,7 @@ def _class_of(section: str, kind: str) -> type:
     if has_class_for_each_kind:
         return registry.find(section, kind, Path.cwd())
     # All kinds of this section share one class, so only the name of the kind is left to check.
-    kinds = names_of()[section]
+    kinds = kinds_by_section()[section]
     if kind not in kinds:
         raise InputError(f"{section}.kind: {kind!r} is not known{did_you_mean(kind, kinds)}; known: {', '.join(kinds)}")
     return registry.find(section, SHARED_CLASS_BY_SECTION[section], Path.cwd())
@@ -146,8 +146,12 @@ def _key_lines(keys_class: type) -> list[str]:
 
     lines = []
     for key in keys_of_section(keys_class):
-        # `key.default` is a text, which is empty for a key without a default.
-        default = {"": "required", "null": "optional"}.get(key.default, f"default {key.default}")
+        if key.is_required:
+            default = "required"
+        elif key.default == "null":
+            default = "optional"
+        else:
+            default = f"default {key.default}"
         lines.append(f"  {key.name}: {key.values}; {default}")
         if key.meaning:
             lines.append(fill(key.meaning, WIDTH, initial_indent=" " * 6, subsequent_indent=" " * 6))

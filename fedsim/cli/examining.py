@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fedsim.cli.arguments import Json, Overrides, ScenarioFile, Short
-from fedsim.cli.job import leads
+from fedsim.cli.job import is_rank_zero
 from fedsim.files import writing
 from fedsim.results.folder import to_json
 from fedsim.system.wrapping import wrapped
@@ -214,10 +214,10 @@ def rates(
         print(to_json({**table.as_dict(), "file": str(file)}))
         return
     _print_rates(table)
-    pictures = _draw_best_rates(table, file.with_suffix(""))
+    figure_files = _draw_best_rates(table, file.with_suffix(""))
     print(f"\nrates    {file}   (use it: rates: {{file: {file.name}}})")
-    for picture in pictures:
-        print(f"figure   {picture}")
+    for figure_file in figure_files:
+        print(f"figure   {figure_file}")
 
 
 def _show_solver_progress() -> None:
@@ -279,7 +279,7 @@ def calibrate(
     import fedsim.tools.calibrate
 
     cluster = fedsim.tools.calibrate.calibrate(scenario, overrides or ())
-    if not leads():
+    if not is_rank_zero():
         return
     if out is None:
         print(yaml.safe_dump({"cluster": cluster}, sort_keys=False), end="")
@@ -302,11 +302,11 @@ def doctor(
         from fedsim.tools.doctor import examine
 
     def show(line: str) -> None:
-        if leads() and not as_json:
+        if is_rank_zero() and not as_json:
             print(line, flush=True)
 
     facts = examine(show)
-    if as_json and leads():
+    if as_json and is_rank_zero():
         print(to_json(facts))
     if facts["problems"]:
         sys.exit(1)

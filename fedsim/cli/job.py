@@ -15,8 +15,8 @@ from fedsim.results.folder import RUN, continuation, to_json
 def summary_on_error(as_json: bool) -> Iterator[None]:
     """Handle an error or an interruption of the run inside this context, and raise it again.
 
-    With `--json`, the JSON summary of the run is printed first, with its status. In a job, only rank 0 prints
-    (`leads`). An interruption becomes an error that contains the folder, because typer would only return an exit code.
+    With `--json`, the JSON summary of the run is printed first, with its status. In a job, only rank 0 prints.
+    An interruption becomes an error that contains the folder, because typer would only return an exit code.
     """
     from fedsim.results.result import STUDY, load
 
@@ -28,7 +28,7 @@ def summary_on_error(as_json: bool) -> Iterator[None]:
     except BaseException as error:
         folder = folder_of(error)
         is_input_error = isinstance(error, InputError)
-        if as_json and folder is not None and not is_input_error and leads():
+        if as_json and folder is not None and not is_input_error and is_rank_zero():
             with suppress(InputError):  # The run ended before it wrote any results.
                 print(to_json(load(folder).summary()))
         if isinstance(error, KeyboardInterrupt) and folder and has_results(folder):
@@ -61,6 +61,7 @@ def leave_job(error: BaseException | None) -> None:
         sys.modules["fedsim.parallel.collectives"].end(error)
 
 
-def leads() -> bool:
+def is_rank_zero() -> bool:
     """Return whether this process prints the output: it is rank 0 of its job, or the only process."""
-    return "fedsim.parallel.collectives" not in sys.modules or sys.modules["fedsim.parallel.collectives"].leads()
+    collectives = sys.modules.get("fedsim.parallel.collectives")  # Light commands do not import it.
+    return collectives is None or collectives.leads()

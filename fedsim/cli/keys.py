@@ -38,6 +38,10 @@ class Key:
     values: str
     meaning: str
 
+    @property
+    def is_required(self) -> bool:
+        return self.default == ""
+
 
 def keys_of_section(cls: type) -> list[Key]:
     """Return the keys of a section, required ones first. A `kind` with a single value is left out."""
@@ -56,9 +60,8 @@ def keys_of_section(cls: type) -> list[Key]:
             continue
         name = _name_in_scenarios(field.name, types[field.name])
         keys.append(Key(name, default_of(field), values_of(types[field.name]), meaning))
-    # A default is a text, such as "0" or "false". It is empty only for a required key.
-    required = [key for key in keys if not key.default]
-    optional = [key for key in keys if key.default]
+    required = [key for key in keys if key.is_required]
+    optional = [key for key in keys if not key.is_required]
     return required + optional
 
 
@@ -101,16 +104,20 @@ def _meanings(cls: type, names: list[str]) -> dict[str, str]:
 
 def values_of(type_: Any) -> str:
     """Describe the values that a key accepts, such as `number > 0 or auto`."""
-    # An alias that a `type` statement has defined holds its type in `__value__`.
-    type_ = getattr(type_, "__value__", type_)
-    if members := _members(type_):
-        return _alternatives(members)
+    type_ = _resolve_alias(type_)
+    if members := _union_members(type_):
+        return _union_text(members)
     if origin := get_origin(type_):
         return _values_of_generic(origin, get_args(type_))
     if is_dataclass(type_) and isinstance(type_, type):
-        return _alternatives([type_])
+        return _union_text([type_])
     name = getattr(type_, "__name__", str(type_))
     return WORDS_BY_TYPE.get(type_, name)
+
+
+def _resolve_alias(type_: Any) -> Any:
+    """Return the type behind an alias that a `type` statement has defined. Other types are returned unchanged."""
+    return getattr(type_, "__value__", type_)
 
 
 def _values_of_generic(origin: Any, arguments: tuple[Any, ...]) -> str:
@@ -138,12 +145,9 @@ def _list_of(entries: str) -> str:
     return f"nested {entries.removeprefix('nested ')}" if is_nested else f"list of {entries}"
 
 
-def _members(type_: Any) -> list[Any]:
-    """Return the members of a union apart from None, or an empty list for other types.
-
-    Nested unions are flattened. An alias from a `type` statement is replaced by its definition, `__value__`.
-    """
-    type_ = getattr(type_, "__value__", type_)
+def _union_members(type_: Any) -> list[Any]:
+    """Return the members of a possibly nested union apart from None, or an empty list for other types."""
+    type_ = _resolve_alias(type_)
     if get_origin(type_) is Annotated:
         inner = get_args(type_)[0]
     else:
@@ -153,11 +157,11 @@ def _members(type_: Any) -> list[Any]:
     members = []
     for part in get_args(inner):
         if part is not type(None):
-            members += _members(part) or [part]
+            members += _union_members(part) or [part]
     return members
 
 
-def _alternatives(types: list[Any]) -> str:
+def _union_text(types: list[Any]) -> str:
     """Describe the members of a union, such as `number, auto | none or {kind: ring | torus}`.
 
     Plain types come first, then all literal values, and last the dataclasses that a `kind` key selects.
@@ -165,7 +169,7 @@ def _alternatives(types: list[Any]) -> str:
     literal_values = [word for member in types if get_origin(member) is Literal for word in get_args(member)]
     kind_names = [kind for member in types for kind in _kinds(member)]
     plain_types = [member for member in types if get_origin(member) is not Literal and not _kinds(member)]
-    texts = list(dict.fromkeys(map(_name, plain_types)))
+    texts = list(dict.fromkeys(map(_member_text, plain_types)))
     if literal_values:
         texts.append(" | ".join(map(str, literal_values)))
     if kind_names:
@@ -181,7 +185,7 @@ def _kinds(type_: Any) -> tuple[str, ...]:
     return ()
 
 
-def _name(type_: Any) -> str:
+def _member_text(type_: Any) -> str:
     if isinstance(type_, type) and is_dataclass(type_):
         return "section"
     return values_of(type_)
@@ -204,16 +208,16 @@ def _bounds(marks: list[Any]) -> list[str]:
     return [", ".join(texts)] if texts else []
 
 
-def default_of(f: Field[Any]) -> str:
+def default_of(field: Field[Any]) -> str:
     """Return a key's default as it is written in a scenario, or an empty text if the key is required."""
-    if f.default_factory is MISSING:
-        value = f.default
+    if field.default_factory is MISSING:
+        value = field.default
     else:
-        value = f.default_factory()
-    return "" if value is MISSING else _written(value)
+        value = field.default_factory()
+    return "" if value is MISSING else _as_inline_yaml(value)
 
 
-def _written(value: Any) -> str:
+def _as_inline_yaml(value: Any) -> str:
     """Return a value as it is written in a YAML file, on one line."""
     if is_dataclass(value):
         # Of a component, only write the kind and the keys that differ from its defaults.
@@ -222,9 +226,9 @@ def _written(value: Any) -> str:
         kind = getattr(value, "kind", None)
         value = keys if kind is None else {"kind": kind, **keys}
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{key}: {_written(inner)}" for key, inner in value.items()) + "}"
+        return "{" + ", ".join(f"{key}: {_as_inline_yaml(inner)}" for key, inner in value.items()) + "}"
     if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_written, value))}]"
+        return f"[{', '.join(map(_as_inline_yaml, value))}]"
     if value is None:
         return "null"
     if isinstance(value, bool):

@@ -34,9 +34,9 @@ def list_(
     as_json: Json = False,
 ) -> None:
     """List the kinds that a scenario can use in each section."""
-    from fedsim.cli.describe import describe, names_of
+    from fedsim.cli.describe import describe, kinds_by_section
 
-    names = names_of() | _shipped_files(section)
+    names = kinds_by_section() | _shipped_files(section)
     if section is not None and section not in names:
         raise InputError(
             f"list: there is no section {section!r}{did_you_mean(section, names)}. Use one of {', '.join(names)}"
@@ -58,9 +58,9 @@ def _print_kinds(sections: dict[str, dict[str, str]], section: str | None) -> No
         for kind, summary in kinds.items():
             print(f"  {kind:<26}{summary}".rstrip())
     if section == "algorithm":
-        from fedsim.cli.describe import TRAITS, as_columns, traits_of
+        from fedsim.cli.describe import TRAITS, as_columns, traits_by_algorithm
 
-        print(f"\n{TRAITS}\n{as_columns(traits_of())}")
+        print(f"\n{TRAITS}\n{as_columns(traits_by_algorithm())}")
 
 
 def _shipped_files(section: str | None) -> dict[str, dict[str, str]]:

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli import examining, listing, presenting, running
-from fedsim.cli.job import leads, leave_job, results_folder_hint
+from fedsim.cli.job import is_rank_zero, leave_job, results_folder_hint
 from fedsim.files import UNWRITABLE, unwritable
 
 app = typer.Typer(
@@ -83,8 +83,7 @@ def main() -> None:
         # `Stopped` means that all processes have stopped after a checkpoint, so they can leave together.
         failure = None if isinstance(error, Stopped) else error
         leave_job(failure)
-        is_rank_zero = leads()
-        if is_rank_zero:
+        if is_rank_zero():
             message = printable(f"fedsim: {error}{results_folder_hint(error)}")
             print(wrapped(message, sys.stderr), file=sys.stderr)
         sys.exit(error.exit_code)

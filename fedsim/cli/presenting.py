@@ -271,11 +271,12 @@ def watch(
 ) -> None:
     """Show the page of `report` while a study runs. Only this machine can reach it, and it changes nothing."""
     import platform
+    from urllib.parse import urlsplit
 
     from fedsim.report.watch import watch as serve
 
     with closing(serve(folder, port)) as page, suppress(KeyboardInterrupt):
-        used_port = page.url.split(":")[2].partition("/")[0]
+        used_port = urlsplit(page.url).port
         print(f"open     {page.url}")
         print(f"tunnel   ssh -L {used_port}:127.0.0.1:{used_port} {platform.node()}   (if your browser is elsewhere)")
         print("Ctrl-C ends this.", flush=True)

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from fedsim.cli.job import leads
+from fedsim.cli.job import is_rank_zero
 from fedsim.errors import InputError, few, shell_word
 from fedsim.files import writing
 from fedsim.results.folder import RUN, to_json
@@ -16,16 +16,16 @@ from fedsim.system.wrapping import labelled, wrapped
 LABEL_BY_SUFFIX = {".tex": "table", ".html": "page"}
 
 
-def print_result(result: Any, as_json: bool, pictures: bool) -> None:
-    """Print a result, and draw its figures if `pictures`. In a job, only rank 0 does this."""
-    if not leads():
+def print_result(result: Any, as_json: bool, with_figures: bool) -> None:
+    """Print a result, and optionally draw its figures. In a job, only rank 0 does this."""
+    if not is_rank_zero():
         return
     if as_json:
         print(to_json(result.summary()))
         return
     from fedsim.parallel.collectives import connected
 
-    files = _write_files(result) if pictures else []
+    files = _write_files(result) if with_figures else []
     n_processes = connected().size
     if n_processes > 1 and "algorithm" in result.facts:
         print(f"{result.facts['algorithm']} on {n_processes} processes, digest {result.digest}")
@@ -63,8 +63,8 @@ def _print_main_files(folder: Path, files: list[Path]) -> None:
     """Print the folder, one file of each kind, and the command for a report if none was written."""
     print(f"results  {folder}")
     # Figures come in several formats, so only the first file of each label is shown.
-    one_of_each_kind = {LABEL_BY_SUFFIX.get(file.suffix, "figure"): file for file in reversed(files)}
-    for label, file in one_of_each_kind.items():
+    first_file_by_label = {LABEL_BY_SUFFIX.get(file.suffix, "figure"): file for file in reversed(files)}
+    for label, file in first_file_by_label.items():
         print(f"{label:<8} {file}")
     if not any(file.suffix == ".html" for file in files):
         print(f"report   fedsim report {shell_word(folder)}")
@@ -128,9 +128,9 @@ def _print_for_pipe(result: Any, files: list[Path]) -> None:
     """Print a result as plain text: a sweep's selected parameters, the values, notes, files and conclusion."""
     conclusion = ""
     if "sweep" in result.facts:
-        _print_cells(result)
+        _print_sweep_selection(result)
     if len(result.runs) > 1:
-        conclusion = _print_comparison(result)
+        conclusion = _print_table_and_get_conclusion(result)
     else:
         last = result.runs[0].summary()["last"]
         nonzero_values = {name: value for name, value in last.items() if value}  # Unused costs are 0.
@@ -143,7 +143,7 @@ def _print_for_pipe(result: Any, files: list[Path]) -> None:
         print(f"\n{conclusion}")
 
 
-def _print_comparison(result: Any) -> str:
+def _print_table_and_get_conclusion(result: Any) -> str:
     """Print the table of a study, and return its conclusion."""
     # These import pandas, which a single run does not need.
     from fedsim.results.compare import compare
@@ -159,7 +159,7 @@ def _print_comparison(result: Any) -> str:
         return ""
 
 
-def _print_cells(result: Any) -> None:
+def _print_sweep_selection(result: Any) -> None:
     """Print the numbers of the runs of a sweep, and the selected cell of each variant."""
     from fedsim.results.comparison.curves import tie_note
     from fedsim.study.sweep import counts

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def shown(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
+def run_progress_display(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
     """Yield a callback that shows progress, speed, virtual time and the latest metrics, or None without a terminal.
 
     Args:
@@ -66,7 +66,7 @@ class _RunDisplay:
         if name not in self._task_of_run:
             self._task_of_run[name] = self.bar.add_task(name, total=total, facts="")
         is_sweep = "failed" in row
-        facts = _ended_runs_text(now, horizon, row) if is_sweep else _facts(now, row)
+        facts = _ended_runs_text(now, horizon, row) if is_sweep else _observation_text(now, row)
         self.bar.update(self._task_of_run[name], completed=now, total=total, facts=facts)
 
 
@@ -86,7 +86,7 @@ def sweep_progress_display(wanted: bool, silent: bool = False) -> Iterator[Progr
         return
     if not sys.stderr.isatty():
         with _announcing_compilation(silent):
-            yield _cell_lines()
+            yield _sweep_progress_logger()
         return
     display = _SweepDisplay()
     with display.live, before_debugging(display.live.stop), compilation_explained(write_to_stderr):
@@ -96,7 +96,7 @@ def sweep_progress_display(wanted: bool, silent: bool = False) -> Iterator[Progr
 @contextmanager
 def _announcing_compilation(silent: bool) -> Iterator[None]:
     """Show no progress bar, but say when numerical code is being compiled, unless `silent`."""
-    with shown(wanted=False, silent=silent):
+    with run_progress_display(wanted=False, silent=silent):
         yield
 
 
@@ -117,36 +117,36 @@ class _SweepDisplay:
         self.live = Live(self._bar, console=Console(stderr=True), transient=True)
 
     def start(self, name: str, sweep: dict[str, Any]) -> None:
+        """Show an empty bar for the runs of a sweep, and the command with which you can watch its folder."""
         self._hint = f"\nwatch    fedsim watch {shell_word(sweep['folder'])}"
         self(name, 0, sweep["runs"], {"failed": 0})
 
-    def __call__(self, name: str, now: float, total: float, row: dict[str, Any]) -> None:
-        """Show that `now` of `total` runs have ended, and the best parameters so far, which `row` holds.
-
-        The parameters are those of every progress callback. `name` is not needed.
-        """
+    def __call__(self, name: str, n_ended: float, n_runs: float, status: dict[str, Any]) -> None:
+        """Show how many runs have ended, and the best parameters so far. This is a progress callback."""
         from rich.console import Group
         from rich.text import Text
 
-        self._bar.update(self._task, completed=now, total=total, description=_ended_runs_text(now, total, row))
-        self.live.update(Group(self._bar, *self._best_so_far(row), Text(self._hint)))
+        self._bar.update(
+            self._task, completed=n_ended, total=n_runs, description=_ended_runs_text(n_ended, n_runs, status)
+        )
+        self.live.update(Group(self._bar, *self._best_so_far(status), Text(self._hint)))
 
     @staticmethod
     def _best_so_far(status: dict[str, Any]) -> list[Any]:
         """Return a blank line and a table of each variant's best parameters, or nothing if there are none yet."""
         from rich.text import Text
 
-        from fedsim.cli.terminal import cell_text, table
+        from fedsim.cli.terminal import swept_values_text, table
 
         most_variants = 12  # to fit on the screen
         best = [*status.get("best", {}).items()][:most_variants]
-        lines = [[variant, cell_text(parameters), f"{value:.3g}"] for variant, (parameters, value) in best]
+        lines = [[variant, swept_values_text(parameters), f"{value:.3g}"] for variant, (parameters, value) in best]
         if not lines:
             return []
-        return [Text(), table(["variant", "best so far", status["metric"]], lines, texts=2)]  # two columns of text
+        return [Text(), table(["variant", "best so far", status["metric"]], lines, n_text_columns=2)]
 
 
-def _cell_lines(pause: float = 30.0) -> Progress:
+def _sweep_progress_logger(pause: float = 30.0) -> Progress:
     """Return a callback that logs a sweep's progress and remaining time, at most once in `pause` seconds."""
     start_time = last_printed = time.perf_counter()
     n_ended_at_start: float | None = None
@@ -175,12 +175,12 @@ def _best_values_text(status: dict[str, Any]) -> str:
     return f"; best {status['metric']}: {values}" if values else ""
 
 
-def _ended_runs_text(now: float, total: float, row: dict[str, Any]) -> str:
-    failed = f", {row['failed']} failed" if row["failed"] else ""
-    return f"{now:.0f} of {total:.0f} runs ended{failed}"
+def _ended_runs_text(n_ended: float, n_runs: float, status: dict[str, Any]) -> str:
+    failed = f", {status['failed']} failed" if status["failed"] else ""
+    return f"{n_ended:.0f} of {n_runs:.0f} runs ended{failed}"
 
 
-def _facts(now: float, row: dict[str, Any]) -> str:
+def _observation_text(now: float, row: dict[str, Any]) -> str:
     """Return the virtual time `now`, and the speed and the metrics in the observation `row`, as text.
 
     The speed uses the wall time that the run itself has recorded. So it is also right for a run in another process, and

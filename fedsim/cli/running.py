@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from fedsim.cli.arguments import Hooks, Json, NoPlot, NoProgress, Overrides, ScenarioFile, ScenarioOrFolder, Short
-from fedsim.cli.job import leads, summary_on_error
+from fedsim.cli.job import is_rank_zero, summary_on_error
 from fedsim.cli.printing import print_result
 from fedsim.errors import InputError, printable
 from fedsim.results.folder import RUN, to_json
@@ -31,23 +31,24 @@ def run(
     no_plot: NoPlot = False,
 ) -> None:
     """Run a scenario. With variants or several seeds, it prints a table and draws a figure that compares them."""
-    from fedsim.cli.progress import shown
+    from fedsim.cli.progress import run_progress_display
     from fedsim.runtime.user_hooks import hooks
 
-    with summary_on_error(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
+    display = run_progress_display(wanted=not (no_progress or as_json), silent=as_json)
+    with summary_on_error(as_json), hooks(hook or ()), display as progress:
         import fedsim.study.run  # On a new installation, this import compiles code.
 
-        started = _started(folder) if requeued else None
-        if started:
-            result = fedsim.study.run.resume(started, progress=progress)
+        folder_to_resume = _folder_of_first_attempt(folder) if requeued else None
+        if folder_to_resume:
+            result = fedsim.study.run.resume(folder_to_resume, progress=progress)
         else:
             result = fedsim.study.run.run(
                 scenario, overrides=overrides or (), short=short, folder=folder, progress=progress
             )
-    print_result(result, as_json, pictures=not no_plot)
+    print_result(result, as_json, with_figures=not no_plot)
 
 
-def _started(folder: Path | None) -> Path | None:
+def _folder_of_first_attempt(folder: Path | None) -> Path | None:
     """Return the folder of a requeued job, or None if its first attempt has left no run there."""
     from fedsim.results.result import STUDY
     from fedsim.study.rank_agreement import on_root
@@ -93,20 +94,18 @@ def flower(
 ) -> None:
     """Run a Flower app (ServerApp and ClientApp) without changing it."""
     import fedsim.study.run
-    from fedsim.cli.progress import shown
+    from fedsim.cli.progress import run_progress_display
     from fedsim.parallel.collectives import connected
     from fedsim.scenario.from_app import scenario_of
 
     # Apps may print. With --json, the standard output only contains the result.
-    if as_json:
-        printed = redirect_stdout(sys.stderr)
-    else:
-        printed = nullcontext()
-    with summary_on_error(as_json), shown(not (no_progress or as_json), silent=as_json) as progress, printed:
+    redirected_app_output = redirect_stdout(sys.stderr) if as_json else nullcontext()
+    display = run_progress_display(wanted=not (no_progress or as_json), silent=as_json)
+    with summary_on_error(as_json), display as progress, redirected_app_output:
         connected()  # Only one process of a job prints errors.
         scenario = scenario_of(app_folder, config or (), clients, seed, processes, client_timeout)
         result = fedsim.study.run.run(scenario, overrides=settings or (), folder=folder, progress=progress)
-    print_result(result, as_json, pictures=not no_plot)
+    print_result(result, as_json, with_figures=not no_plot)
 
 
 def sweep(
@@ -149,8 +148,8 @@ def sweep(
 
         overrides = _sweep_overrides(values or ())
         if only_lists_cells:
-            numbered = sweeping.numbered(load_study(scenario, overrides=overrides, short=short))
-            print(to_json(numbered) if as_json else _cell_ranges(numbered))
+            ranges_by_stage = sweeping.numbered(load_study(scenario, overrides=overrides, short=short))
+            print(to_json(ranges_by_stage) if as_json else _cell_ranges(ranges_by_stage))
             return
         executor = _slurm_executor_for(scenario, overrides, short, folder, slurm or ()) if on == "slurm" else None
         with hooks(hook or ()):
@@ -165,7 +164,7 @@ def sweep(
                 jobs=jobs,
             )
     if cell is None:
-        print_result(result, as_json, pictures=not no_plot)
+        print_result(result, as_json, with_figures=not no_plot)
     else:
         _print_single_cell(result, cell, as_json)
 
@@ -194,7 +193,7 @@ def _print_single_cell(result: Any, cell: int, as_json: bool) -> None:
     """Print the outcome of one numbered cell of a sweep's grid. In a job of several processes, only rank 0 prints."""
     from fedsim.study.sweep import cell_facts, cell_line
 
-    if leads():
+    if is_rank_zero():
         print(to_json(cell_facts(result, cell)) if as_json else cell_line(result, cell))
 
 
@@ -206,9 +205,9 @@ def _check_executor_options(on: str, slurm: list[str] | None, jobs: int | None) 
         raise InputError(f"{'--slurm' if slurm else '--jobs'}: this option is for a cluster. Add --on slurm")
 
 
-def _cell_ranges(numbered: Mapping[str, Sequence[int]]) -> str:
+def _cell_ranges(ranges_by_stage: Mapping[str, Sequence[int]]) -> str:
     """Return a line for each stage of a sweep, with the numbers of its first and its last cell."""
-    return "\n".join(f"{stage} {first}-{last}" for stage, (first, last) in numbered.items())
+    return "\n".join(f"{stage} {first}-{last}" for stage, (first, last) in ranges_by_stage.items())
 
 
 def _user_accepts_danger(folder: Path) -> bool:
@@ -218,7 +217,6 @@ def _user_accepts_danger(folder: Path) -> bool:
     """
     from fedsim.results.ownership import reason_unsafe
 
-    # This is a text about foreign links or code, or empty. `plays` says that the folder's code would be run.
     danger = reason_unsafe(folder, plays=True)
     if not danger:
         return False
@@ -240,14 +238,15 @@ def resume(
 ) -> None:
     """Resume a run or a study from its last checkpoint. The result equals that of an uninterrupted run."""
     import fedsim.study.run
-    from fedsim.cli.progress import shown
+    from fedsim.cli.progress import run_progress_display
     from fedsim.runtime.user_hooks import hooks
 
     if not trust and sys.stdin.isatty():
         trust = _user_accepts_danger(folder)
-    with summary_on_error(as_json), hooks(hook or ()), shown(not (no_progress or as_json), silent=as_json) as progress:
+    display = run_progress_display(wanted=not (no_progress or as_json), silent=as_json)
+    with summary_on_error(as_json), hooks(hook or ()), display as progress:
         result = fedsim.study.run.resume(folder, progress=progress, trust=trust, overrides=horizon or ())
-    print_result(result, as_json, pictures=not no_plot)
+    print_result(result, as_json, with_figures=not no_plot)
 
 
 def replay(

@@ -30,33 +30,36 @@ MIN_VARIANTS = 3  # variants that the end of a study shows on any screen
 Cell = str | tuple[str, str]  # a text, or a median with its quartiles
 
 
-def table(heads: Sequence[str], rows: Iterable[Sequence[Cell]], texts: int = 1) -> Table:
-    """Return a table whose first `texts` columns may be wrapped. The others hold numbers, which never are."""
-    shown = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="none", border_style="dim")
-    cells = [[_text(cell) for cell in row] for row in rows]
+def table(heads: Sequence[str], rows: Iterable[Sequence[Cell]], n_text_columns: int = 1) -> Table:
+    """Return a table whose first columns hold text, which may be wrapped. The others hold numbers, which never are."""
+    rich_table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="none", border_style="dim")
+    cells = [[_styled_cell(cell) for cell in row] for row in rows]
     for k, head in enumerate(heads):
-        if k < texts:
-            shown.add_column(_text(head), justify="left", overflow="fold")
+        if k < n_text_columns:
+            rich_table.add_column(_styled_cell(head), justify="left", overflow="fold")
             continue
         longest_line = max((len(line) for row in cells for line in row[k].plain.splitlines()), default=1)
         longest_word = max(map(len, head.split()), default=0)
-        shown.add_column(_text(head), justify="right", min_width=max(longest_line, longest_word), overflow="fold")
+        rich_table.add_column(
+            _styled_cell(head), justify="right", min_width=max(longest_line, longest_word), overflow="fold"
+        )
     for row in cells:
-        shown.add_row(*row)
-    return shown
+        rich_table.add_row(*row)
+    return rich_table
 
 
-def _text(cell: Cell) -> Text:
+def _styled_cell(cell: Cell) -> Text:
+    """Return a cell for rich. The second text of a pair is dimmed, and has its own line."""
     first, second = (cell, "") if isinstance(cell, str) else cell
     return Text.assemble(printable(first), (f"\n{second}" if second else "", "dim"))
 
 
-def _say(console: Console, lines: Iterable[str], style: str = "") -> None:
+def _print_lines(console: Console, lines: Iterable[str], style: str = "") -> None:
     for line in lines:
         console.print(Text(printable(line), style))
 
 
-def cell_text(cell: Mapping[str, Any]) -> str:
+def swept_values_text(cell: Mapping[str, Any]) -> str:
     """Return a cell, which is a point of a sweep's grid, as `name=value, ...`.
 
     The name is the last part of the dotted key. If several keys share that, it is the key without its first part.
@@ -74,13 +77,12 @@ def cell_text(cell: Mapping[str, Any]) -> str:
 
 def print_answer(result: Result | StudyResult) -> None:
     """Print one table, its notes, and last the conclusion. The table has as many variants as fit on the screen."""
-    from fedsim.results.answer import MAX_TABLE_ROWS as MAX_VARIANTS
-    from fedsim.results.answer import answer
+    from fedsim.results.answer import MAX_TABLE_ROWS, answer
 
     console = Console(highlight=False)
-    outcome = answer(result)
-    for n_variants in range(MAX_VARIANTS, MIN_VARIANTS - 1, -1):
-        rendered = _rendered_answer(outcome, n_variants, console.width)
+    study_answer = answer(result)
+    for n_variants in range(MAX_TABLE_ROWS, MIN_VARIANTS - 1, -1):
+        rendered = _rendered_answer(study_answer, n_variants, console.width)
         fits_screen = len(console.render_lines(rendered)) <= console.height - RESERVED_LINES
         if fits_screen or n_variants == MIN_VARIANTS:
             console.print(rendered)
@@ -118,13 +120,11 @@ def _notes_below_table(study_answer: Answer, n_shown: int) -> list[str]:
 
     If the table has room for only `n_shown` of the variants, a hint is added to the note on the seeds.
     """
-    # Each view of the answer has a line for each variant.
-    n_variants = max((len(view.lines) for view in study_answer.views), default=0)
     if not study_answer.notes:
         return list(study_answer.caveats)
     seed_note = study_answer.notes[0]  # If there are variants, the first note counts their seeds.
-    if n_variants > n_shown:
-        seed_note += f" {n_shown} of {n_variants} variants; `fedsim compare` shows all."
+    if study_answer.n_variants > n_shown:
+        seed_note += f" {n_shown} of {study_answer.n_variants} variants; `fedsim compare` shows all."
     return [seed_note, *study_answer.caveats]
 
 
@@ -159,33 +159,23 @@ def _table_with_selected_parameters(study_answer: Answer, heads: list[str], rows
     choices = study_answer.result.facts.get("select", {}).get("choices", ())
     if not choices:
         return table(heads, table_rows)
-    selected_by_variant = {choice["variant"]: cell_text(choice["cell"]) for choice in choices}
-    runs_by_name = study_answer.views[0].lines
+    selected_by_variant = {choice["variant"]: swept_values_text(choice["cell"]) for choice in choices}
+    runs_by_name = study_answer.views[0].runs_by_variant
     for row, (name, _) in zip(table_rows, rows, strict=True):
         first_run = runs_by_name[name][0]
         row.insert(1, selected_by_variant[first_run.variant])
-    return table([heads[0], "selected", *heads[1:]], table_rows, texts=2)  # the first two columns are text
+    return table([heads[0], "selected", *heads[1:]], table_rows, n_text_columns=2)
 
 
 def _fitting_cells(rows: Rows, room: int) -> list[list[Cell]]:
-    """Return the cells of the rows. Quartiles move below their median if the numbers need over `room` characters.
+    """Return the cells of the rows. Quartiles move below their median if the numbers need over `room` characters."""
+    from fedsim.results.comparison.tables import spread_text, texts
 
-    A row has a name and spreads, each of which is a median with quartiles. `table` shows a pair of texts on two lines.
-    """
-    from fedsim.results.comparison.tables import texts as median_and_quartiles
-
-    on_two_lines: list[list[Cell]] = []
-    on_one_line: list[list[str]] = []
-    for name, spreads in rows:
-        pairs = [median_and_quartiles(spread) for spread in spreads]
-        on_two_lines.append([name, *pairs])
-        on_one_line.append([name, *(" ".join(pair).strip() for pair in pairs)])
-
-    number_columns = list(zip(*on_one_line, strict=True))[1:]
-    needed_width = sum(max(map(len, column)) for column in number_columns)
-    if needed_width > room:
-        return on_two_lines
-    return [[*row] for row in on_one_line]
+    number_columns = zip(*(spreads for _name, spreads in rows), strict=True)
+    width_on_one_line = sum(max(len(spread_text(spread)) for spread in column) for column in number_columns)
+    if width_on_one_line <= room:
+        return [[name, *map(spread_text, spreads)] for name, spreads in rows]
+    return [[name, *map(texts, spreads)] for name, spreads in rows]
 
 
 def print_last(result: Result) -> None:
@@ -209,16 +199,16 @@ def print_comparison(frame: pd.DataFrame) -> None:
 
     console = Console(highlight=False)
     for section in (*final_values(frame), *tables(frame)):
-        _say(console, [section.title or frame.attrs["question"]], "bold")
+        _print_lines(console, [section.title or frame.attrs["question"]], "bold")
         rows = [[name, *map(_on_two_lines, values)] for name, *values in section.rows]
         for columns in split_columns(_column_widths(section), console.width):
-            console.print(_table_of_columns(section.heads, rows, columns), "")
-    _say(console, frame.attrs.get("notes", []), "dim")
+            console.print(_table_of_columns(section.flat_headings, rows, columns), "")
+    _print_lines(console, frame.attrs.get("notes", []), "dim")
 
 
 def _column_widths(section: Section) -> list[int]:
     """Return the characters that each column needs, if values take two lines and long names are wrapped."""
-    names, *value_columns = zip(section.heads, *section.rows, strict=True)
+    names, *value_columns = zip(section.flat_headings, *section.rows, strict=True)
     widths = [min(max(map(len, names)), NAME_WIDTH)]
     for head, *values in value_columns:
         lines = [line for value in values for line in _on_two_lines(value)]
@@ -227,7 +217,7 @@ def _column_widths(section: Section) -> list[int]:
 
 
 def _on_two_lines(text: str) -> tuple[str, str]:
-    """Return a median and its quartiles, or a reason and its details, for two lines."""
+    """Split a cell such as "2 [1, 3]" or "not reached (1 of 3)" before its bracket."""
     place = max(text.find(" ["), text.find(" ("))
     if place < 0:
         return (text, "")

@@ -24,7 +24,7 @@ def comparisons(result: Result | StudyResult) -> tuple[list[Table], list[str]]:
     notes: list[str] = []
     # Without a budget, `compare` gives the costs to reach a common value. With one, it gives the values at that cost.
     budgets: list[tuple[str, float] | None] = [None]
-    if common_budget := _common_end(result):
+    if common_budget := _common_budget(result):
         budgets.append(common_budget)
     for budget in budgets:
         try:
@@ -37,7 +37,7 @@ def comparisons(result: Result | StudyResult) -> tuple[list[Table], list[str]]:
     return list(by_caption.values()), list(dict.fromkeys(notes))
 
 
-def _common_end(result: Result | StudyResult) -> tuple[str, float] | None:
+def _common_budget(result: Result | StudyResult) -> tuple[str, float] | None:
     """Return the preferred cost that all finished runs have spent, and the largest amount that all of them reached.
 
     A cost is skipped if one run ended below the amount at which another run started, since they have no amount in
@@ -53,6 +53,11 @@ def _common_end(result: Result | StudyResult) -> tuple[str, float] | None:
 
 
 def _tables(frame: pd.DataFrame) -> list[Table]:
+    """Convert a comparison to tables for the page, whose captions begin with its question."""
     question = str(frame.attrs["question"])
-    question = question[:1].upper() + question[1:]
-    return [Table(f"{question}: {t.title}" if t.title else question, t.heads, t.rows) for t in tables(frame)]
+    capitalised = question[:1].upper() + question[1:]
+    page_tables = []
+    for section in tables(frame):
+        caption = f"{capitalised}: {section.title}" if section.title else capitalised
+        page_tables.append(Table(caption, section.flat_headings, section.rows))
+    return page_tables

@@ -6,8 +6,7 @@ import base64
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from operator import itemgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,21 +15,22 @@ from fedsim.columns import CLOCKS, COSTS, MAIN, column_of
 from fedsim.report.parts import text_of
 from fedsim.report.sweeps import cell_runs, label_of, method_of
 from fedsim.results.answer import Answer, View
-from fedsim.results.comparison.choices import own_variants
+from fedsim.results.comparison.choices import variants_of_user
 from fedsim.results.comparison.curves import (
-    EDGE_MARK,
+    Quartiles,
     Spread,
     band,
     broke_off,
-    final_value,
+    final_quartiles,
+    has_log_axis,
     is_maximised,
-    is_positive,
     observed,
+    without_edge_mark,
 )
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import texts
 from fedsim.results.comparison.tuning import cell_value
-from fedsim.results.figures.panel import is_spread_out, limits, visible_part
+from fedsim.results.figures.panel import default_limits, is_spread_out, visible_part
 from fedsim.results.folder import CLIENTS
 from fedsim.results.frames import Frames, read_frames
 from fedsim.results.result import ENDED_STATUSES, Result, StudyResult
@@ -45,19 +45,19 @@ MOST_CLIENTS = 2000
 
 
 @dataclass
-class _Pool:
+class _ArrayPool:
     """Lists of numbers in Base64. Equal lists, such as the rounds of all variants, are stored once."""
 
     lists: list[str] = field(default_factory=list)
-    _places: dict[bytes, int] = field(default_factory=dict)
+    _index_by_content: dict[bytes, int] = field(default_factory=dict)
 
     def add(self, values: NDArray[np.floating]) -> int:
         """Store numbers as little-endian float64, and return their index in `lists`."""
         raw = np.asarray(values, "<f8").tobytes()
-        if raw not in self._places:
-            self._places[raw] = len(self.lists)
+        if raw not in self._index_by_content:
+            self._index_by_content[raw] = len(self.lists)
             self.lists.append(base64.b64encode(raw).decode())
-        return self._places[raw]
+        return self._index_by_content[raw]
 
 
 def page_data(answer: Answer, swept: StudyResult | None, select: dict[str, Any]) -> dict[str, Any]:
@@ -72,14 +72,14 @@ def page_data(answer: Answer, swept: StudyResult | None, select: dict[str, Any])
     """
     runs = observed(answer.result.runs)
     metrics, costs = _menus(answer, runs) if runs else ([], [])
-    columns = _columns(answer, runs, names=[*metrics, *costs])
+    columns = _axis_facts_by_column(answer, runs, names=[*metrics, *costs])
     colour_numbers = _colour_numbers(answer)
     content = _Content(answer, metrics, costs, columns, colour_numbers)
-    views = [content.view(view) for view in answer.views]  # Each call adds its arrays to `content.pool`.
+    views = [content.add_view(view) for view in answer.views]
     data: dict[str, Any] = {"metrics": metrics, "costs": costs, "columns": columns, "views": views}
     if answer.question.budget is not None:
         data["budget"] = {"cost": answer.cost, "amount": answer.question.budget}
-    tuning = _tuning(swept, select, answer.question, colour_numbers) if swept else None
+    tuning = _tuning_data(swept, select, answer.question, colour_numbers) if swept else None
     return {**data, "tuning": tuning, "pool": content.pool.lists}
 
 
@@ -92,30 +92,30 @@ class _Content:
         metrics: the menu of metrics, beginning with that of the question.
         costs: the same for costs.
         columns: the label and the axis of each metric and cost.
-        looks: the number of each method. Those below `N_COLOURS` have their own colour.
+        colour_number_by_method: the number of each method. Those below `N_COLOURS` have their own colour.
     """
 
     answer: Answer
     metrics: list[str]
     costs: list[str]
     columns: dict[str, dict[str, Any]]
-    looks: dict[str, int]
-    pool: _Pool = field(default_factory=_Pool)
+    colour_number_by_method: dict[str, int]
+    pool: _ArrayPool = field(default_factory=_ArrayPool)
     graphs_left: int = MAX_GRAPHS
 
-    def view(self, view: View) -> dict[str, Any]:
-        """Return the data of one panel of the page: its title, and the numbers and curves of each variant.
+    def add_view(self, view: View) -> dict[str, Any]:
+        """Add the arrays of a panel to the pool, and return its title and the numbers and curves of each variant.
 
         To keep the page small, only the first variants get the metrics of their clients and a drawing of their graph.
         """
         variants = []
-        for place, (name, runs) in enumerate(view.lines.items()):
+        for place, (name, runs) in enumerate(view.runs_by_variant.items()):
             variant = self._variant(view, name, place)
             shows_clients = place < N_COLOURS  # as many variants as there are colours
-            variant["clients"] = _clients(runs, self.pool) if shows_clients else None
+            variant["clients"] = _client_data(runs, self.pool) if shows_clients else None
             variant["graph"] = self._take_graph(runs, place)
             variants.append(variant)
-        return {"title": view.title, "level": view.level, "variants": variants}
+        return {"title": view.title, "level": view.target, "variants": variants}
 
     def _variant(self, view: View, name: str, place: int) -> dict[str, Any]:
         """Return the numbers and curves of a variant, which has this `place` in the ranking of its panel (`view`).
@@ -123,21 +123,20 @@ class _Content:
         Only the first `N_COLOURS` methods have a colour, and the others are grey. A grey variant that is ranked low
         only gets the main metric and the main cost, which come first in their lists.
         """
-        runs = view.lines[name]
+        runs = view.runs_by_variant[name]
         method = _colour_key(name, runs)
-        colour_by_method = self.looks
-        colour_number = colour_by_method[method]
+        colour_number = self.colour_number_by_method[method]
         has_own_colour = colour_number < N_COLOURS
         is_detailed = place < MAX_DETAILED_VARIANTS or has_own_colour
         metrics = self.metrics if is_detailed else self.metrics[:1]
         costs = self.costs if is_detailed else self.costs[:1]
-        numbers = _numbers(self.answer, view, runs, metrics, costs)
+        numbers = _table_cells(self.answer, view, runs, metrics, costs)
         curves = {metric: self._curves_by_cost(runs, metric, costs) for metric in metrics}
         return {"name": name, "look": colour_number, **numbers, "method": method, "curves": curves}
 
     def _curves_by_cost(self, runs: Sequence[Result], metric: str, costs: Sequence[str]) -> dict[str, Any]:
         """Return the curves of a metric, with a variant's share of the points that the page may have."""
-        n_variants = sum(len(view.lines) for view in self.answer.views)
+        n_variants = sum(len(view.runs_by_variant) for view in self.answer.views)
         points = max(20, min(MAX_CURVE_POINTS, ALL_POINTS // n_variants))
         return dict(_curves(runs, metric, costs, self.columns[metric]["log"], points, self.pool))
 
@@ -150,27 +149,25 @@ class _Content:
         max_graphs_of_panel = max(3, equal_share_of_panel // 2)
         if not self.graphs_left or place >= max_graphs_of_panel:
             return None
-        graph = _graph(runs, self.answer.cost)
+        graph = _animation_data(runs, self.answer.cost)
         if graph:
             self.graphs_left -= 1
         return graph
 
 
-def _columns(answer: Answer, runs: Sequence[Result], names: list[str]) -> dict[str, dict[str, Any]]:
+def _axis_facts_by_column(answer: Answer, runs: Sequence[Result], names: list[str]) -> dict[str, dict[str, Any]]:
     """Return the label, the direction and the axis of each metric and cost in `names`."""
-    columns = {name: _column([run for run in runs if run.has(name)], name) for name in names}
+    columns = {name: _axis_facts([run for run in runs if run.has(name)], name) for name in names}
     if runs:
         # For the main metric, the question overrides the default direction.
-        higher_is_better = answer.question.highest
-        columns[answer.metric]["higher"] = higher_is_better
+        columns[answer.metric]["higher"] = answer.question.highest
     return columns
 
 
 def _menus(answer: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]]:
     """Return the metrics and the costs that the page offers, each beginning with that of the question."""
     recorded = list(dict.fromkeys(name for run in runs for name in run.columns))
-    changing_metrics = _metrics(runs, recorded)
-    metrics = list(dict.fromkeys([answer.metric, *changing_metrics]))
+    metrics = list(dict.fromkeys([answer.metric, *_changing_metrics(runs, recorded)]))
 
     def has_grown(run: Result, cost: str) -> bool:
         return run.has(cost) and run.column(cost)[-1] > run.column(cost)[0]
@@ -182,42 +179,56 @@ def _menus(answer: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]
 
 def _colour_key(name: str, runs: Sequence[Result]) -> str:
     """Return the name under which a line has its colour. The cells of a tuning have that of their method."""
-    return method_of(runs[0]) if runs[0].facts.get("is_tuning") else name.removesuffix(EDGE_MARK)
+    return method_of(runs[0]) if runs[0].facts.get("is_tuning") else without_edge_mark(name)
+
+
+class _Curve(NamedTuple):
+    """A curve of the page, by the method whose colour it has, and by the first of its runs."""
+
+    method: str
+    first_run: Result
 
 
 def _colour_numbers(answer: Answer) -> dict[str, int]:
     """Number the methods from 0. The first `N_COLOURS` get a colour of their own, and the others are grey."""
-    # There is a pair (method, first run) for each curve. Each panel (view) lists its best curve first.
-    curves = [(_colour_key(name, runs), runs[0]) for view in answer.views for name, runs in view.lines.items()]
-    n_methods = len({method for method, _ in curves})
+    # Each view lists its best curve first.
+    curves = [
+        _Curve(_colour_key(name, runs), runs[0]) for view in answer.views for name, runs in view.runs_by_variant.items()
+    ]
+    n_methods = len({curve.method for curve in curves})
     order_methods = _in_scenario_order if n_methods <= N_COLOURS else _own_methods_first
     distinct_methods = dict.fromkeys(order_methods(curves, answer.result))
     return {method: number for number, method in enumerate(distinct_methods)}
 
 
-def _in_scenario_order(curves: list[tuple[str, Result]], result: Result | StudyResult) -> list[str]:
-    """Return the methods of pairs (method, run) in the scenario's order, which the colours of figures follow too."""
+def _in_scenario_order(curves: list[_Curve], result: Result | StudyResult) -> list[str]:
+    """Return the methods of the curves in the scenario's order, which the colours of figures follow too."""
     place_by_run_id = {id(run): place for place, run in enumerate(result.runs)}
-    places_and_methods = [(place_by_run_id[id(run)], method) for method, run in curves]
-    return [method for _, method in sorted(places_and_methods, key=itemgetter(0))]
+    ordered = sorted(curves, key=lambda curve: place_by_run_id[id(curve.first_run)])
+    return [curve.method for curve in ordered]
 
 
-def _own_methods_first(curves: list[tuple[str, Result]], result: Result | StudyResult) -> list[str]:
-    """Return the methods of pairs (method, run), the user's own first. Those may take half of the colours."""
-    of_user = own_variants(result)[: N_COLOURS // 2]
+def _own_methods_first(curves: list[_Curve], result: Result | StudyResult) -> list[str]:
+    """Return the methods of the curves, the user's own first. Those may take half of the colours."""
+    of_user = variants_of_user(result)[: N_COLOURS // 2]
     own_methods = [method for method, run in curves if run.variant in of_user]
     other_methods = [method for method, run in curves if run.variant not in of_user]
     return own_methods + other_methods
 
 
-def _metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
+def _changing_metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
     """Return the metrics that change, the most informative first, without those of single nodes or experts."""
-    names = [c for c in recorded if column_of(c).kind in ("metric", "budget") and not c.rpartition(".")[2].isdigit()]
-    changing = [c for c in names if any(run.has(c) and len(set(run.column(c))) > 1 for run in runs)]
-    return sorted(changing, key=lambda c: MAIN.index(c) if c in MAIN else len(MAIN))
+    changing = []
+    for name in recorded:
+        is_of_one_node_or_expert = name.rpartition(".")[2].isdigit()
+        if column_of(name).kind not in ("metric", "budget") or is_of_one_node_or_expert:
+            continue
+        if any(run.has(name) and len(set(run.column(name))) > 1 for run in runs):
+            changing.append(name)
+    return sorted(changing, key=lambda name: MAIN.index(name) if name in MAIN else len(MAIN))
 
 
-def _column(runs: Sequence[Result], name: str) -> dict[str, Any]:
+def _axis_facts(runs: Sequence[Result], name: str) -> dict[str, Any]:
     """Return the label of a column, whether higher is better, and whether its axis is logarithmic.
 
     A metric or a budget is drawn on the vertical axis, and also gets limits. The others are costs on the horizontal
@@ -229,35 +240,30 @@ def _column(runs: Sequence[Result], name: str) -> dict[str, Any]:
     if is_cost:
         return {**facts, "log": is_spread_out([run for run in runs if not broke_off(run)], name)}
     has_values = any(not np.isnan(run.column(name)).all() for run in runs)
-    is_log = column.kind == "metric" and has_values and is_positive(runs, name)
-    return {**facts, "log": is_log, "limits": limits(runs, name) if has_values else (None, None)}
+    is_log = column.kind == "metric" and has_values and has_log_axis(runs, name)
+    return {**facts, "log": is_log, "limits": default_limits(runs, name) if has_values else (None, None)}
 
 
-def _numbers(
+def _table_cells(
     answer: Answer, view: View, runs: Sequence[Result], metrics: list[str], costs: list[str]
 ) -> dict[str, Any]:
     """Return the cells of a variant's row in the table, for every choice in the menus.
 
     "final" has the values at the end of the runs. "toLevel" has the costs until the main metric reaches the view's
-    target (`view.level`). "atBudget" has the metrics when the question's budget is spent.
+    target. "atBudget" has the metrics when the question's budget is spent.
     """
 
     def cell(spread: Spread) -> list[Any]:
-        """Return a table cell as `[median, text of the median, text of the quartiles]`.
-
-        `spread` has three quartiles, or the reason why there are none. A missing or non-finite median is None.
-        """
+        """Return a table cell for the page's script. A missing or non-finite median is None."""
+        median = spread.median if isinstance(spread, Quartiles) and math.isfinite(spread.median) else None
         median_text, quartiles_text = texts(spread)
-        if isinstance(spread, str):
-            return [None, median_text, quartiles_text]
-        _, median, _ = spread
-        return [median if math.isfinite(median) else None, median_text, quartiles_text]
+        return [median, median_text, quartiles_text]
 
     question = answer.question
-    cells = {"final": {name: cell(final_value(runs, name)) for name in (*metrics, *costs)}, "toLevel": {}}
-    if view.level is not None:
+    cells = {"final": {name: cell(final_quartiles(runs, name)) for name in (*metrics, *costs)}, "toLevel": {}}
+    if view.target is not None:
         for cost in costs:
-            cost_to_target = replace(question, cost=cost, target=view.level)
+            cost_to_target = replace(question, cost=cost, target=view.target)
             cells["toLevel"][cost] = cell(cost_to_target.spread(runs))
     if question.budget is not None:
         cells["atBudget"] = {name: cell(replace(question, metric=name).spread(runs)) for name in metrics}
@@ -265,7 +271,7 @@ def _numbers(
 
 
 def _curves(
-    runs: Sequence[Result], metric: str, costs: Sequence[str], is_log: bool, max_points: int, pool: _Pool
+    runs: Sequence[Result], metric: str, costs: Sequence[str], is_log: bool, max_points: int, pool: _ArrayPool
 ) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield for each cost the median curve of a metric with its band, and the curves of runs that broke off.
 
@@ -290,7 +296,7 @@ def _curves(
         yield cost, {"line": line, "broken": broken}
 
 
-def _graph(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
+def _animation_data(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
     """Return the data of the animated graph for a variant's first run that has frames, or None.
 
     Frames are snapshots of the nodes' errors and the edges' traffic. Each is labelled with an observed cost, so the
@@ -343,7 +349,7 @@ def _counted_cost(cost: str) -> str:
     return cost if is_count else "communications"
 
 
-def _clients(runs: Sequence[Result], pool: _Pool) -> dict[str, Any] | None:
+def _client_data(runs: Sequence[Result], pool: _ArrayPool) -> dict[str, Any] | None:
     """Return the final metrics of each client in a variant's first run that has them, or None.
 
     Private runs are skipped, because their privacy guarantee does not cover these metrics.
@@ -367,7 +373,7 @@ def _clients(runs: Sequence[Result], pool: _Pool) -> dict[str, Any] | None:
     }
 
 
-def _tuning(
+def _tuning_data(
     swept: StudyResult, select: dict[str, Any], page_question: Question, colour_numbers: dict[str, int]
 ) -> dict[str, Any] | None:
     """Return every cell of a sweep whose runs have ended, with its median over the seeds.
@@ -375,7 +381,7 @@ def _tuning(
     A cell is one combination of swept values. It is judged by the criterion in `select`, or else by the final value of
     the page's metric.
     """
-    criterion = Question.stored(select) if select else Question(page_question.metric, page_question.highest)
+    criterion = Question.stored(select) if select else page_question.about_final_value()
     chosen = _chosen_parameters(select)
     cells = []
     for variant_number, (variant, runs_by_cell) in enumerate(cell_runs(swept).items()):

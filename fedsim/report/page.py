@@ -23,10 +23,10 @@ from fedsim.report.parts import Table
 from fedsim.results.answer import Answer, answer
 from fedsim.results.comparison.choices import notes_of, overlap_notes
 from fedsim.results.comparison.conclusion import Verdict
-from fedsim.results.comparison.curves import Spread, final_value, outcomes
-from fedsim.results.comparison.tables import texts
+from fedsim.results.comparison.curves import Spread, final_quartiles, outcome_summary
+from fedsim.results.comparison.tables import spread_text, texts
 from fedsim.results.folder import write_whole
-from fedsim.results.ownership import refuse_traps
+from fedsim.results.ownership import refuse_unsafe_folder
 from fedsim.results.result import ENDED_STATUSES, Result, StudyResult, load, with_runs
 
 FILE = "report.html"
@@ -54,8 +54,7 @@ def write(folder: str | Path, out: str | Path | None = None) -> Path:
     """
     result = load(folder)
     if out is None:
-        # The report is then written into the folder, which is refused if it is a foreign one that is not safe to use.
-        refuse_traps(result.folder)
+        refuse_unsafe_folder(result.folder)
     file = Path(out) if out else result.folder / FILE
     text = html(result)
     with writing(file):
@@ -93,6 +92,11 @@ def _templates() -> Environment:
     return Environment(loader=loader, autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
 
 
+def _macros() -> Any:
+    """Return the macros of `answer.html`, each of which renders one section of the page."""
+    return _templates().get_template("answer.html").module
+
+
 @cache
 def _bokeh() -> str:
     """Return the scripts of BokehJS, with their licence. Importing the Python package would take seconds.
@@ -110,9 +114,8 @@ def _bokeh() -> str:
 
 def no_data(folder: Path) -> dict[str, Any]:
     """Return the data of a page which says that the folder has no results yet."""
-    fragments: Any = _templates().get_template("answer.html").module
     headline = _Headline(panel_title="", sentence=f"There are no results in {folder} yet.")
-    top_of_page = fragments.top(
+    top_of_page = _macros().top(
         name=folder.name,
         status="waiting",
         fine=False,  # styles the status as still open
@@ -151,7 +154,7 @@ def live_data(study_answer: Answer, details: str) -> dict[str, Any]:
 
 def _middle_sections(study_answer: Answer, notes: list[str], has_sweep: bool) -> dict[str, str]:
     """Return the HTML of the overview, the notes, the warnings and the selected parameters. Some may be empty."""
-    macros: Any = _templates().get_template("answer.html").module
+    macros = _macros()
     result = study_answer.result
     stopped_runs = [run for run in result.runs if run.status not in ("waiting", "running")]
     failures_table = runs.not_finished(stopped_runs)
@@ -181,8 +184,7 @@ def _drawn_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
     """
     result = study_answer.result
     tuning = result.tuning
-    has_observations = bool(study_answer.views)
-    if tuning and not has_observations and "select" in result.facts:
+    if tuning and not study_answer.has_observations and "select" in result.facts:
         select = result.facts["select"]
         seeds = ", ".join(map(str, select["seeds"]))
         note = f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."
@@ -198,15 +200,13 @@ def _top(study_answer: Answer, all_runs: list[Result], has_ended: bool) -> str:
 
     `all_runs` has the runs of the tuning, followed by the reported runs.
     """
-    fragments: Any = _templates().get_template("answer.html").module
     result = study_answer.result
     progress_sentence = _status_sentence(result)
-    _, have_reported_runs_finished = runs.status_summary(result.runs)
-    short_status = all_runs[0].outcome if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcomes(all_runs)}"
-    return fragments.top(
+    short_status = all_runs[0].outcome if len(all_runs) == 1 else f"{len(all_runs)} runs: {outcome_summary(all_runs)}"
+    return _macros().top(
         name=_name_of(result),
         status=short_status,
-        fine=have_reported_runs_finished,
+        fine=runs.all_finished(result.runs),
         headlines=_headlines(study_answer, has_ended, progress_sentence),
         claim=_claim(result),
         standing="" if has_ended else progress_sentence,
@@ -217,7 +217,7 @@ def _top(study_answer: Answer, all_runs: list[Result], has_ended: bool) -> str:
 def _overview(study_answer: Answer) -> Table:
     """Return the answer of each variant in all panels."""
     heads, rows = study_answer.overview()
-    cells = [[name, *(" ".join(texts(spread)).strip() for spread in row)] for name, row in rows]
+    cells = [[name, *map(spread_text, row)] for name, row in rows]
     return Table(_with_unicode_signs(str(study_answer.question)), heads, cells)
 
 
@@ -226,12 +226,11 @@ def _single_answer(study_answer: Answer, name: str, its_runs: list[Result]) -> s
     question = study_answer.question
     if not question.is_final:
         return f"{_with_unicode_signs(str(question))}: {_median_text(question.spread(its_runs))}"
-    quartiles_or_reason = final_value(its_runs, study_answer.metric)
-    has_final_value = isinstance(quartiles_or_reason, tuple)
-    if not has_final_value:
+    quartiles_or_reason = final_quartiles(its_runs, study_answer.metric)
+    if isinstance(quartiles_or_reason, str):
         return f"{name}: {quartiles_or_reason}"
     median_value = _median_text(quartiles_or_reason)
-    median_cost = _median_text(final_value(its_runs, study_answer.cost))
+    median_cost = _median_text(final_quartiles(its_runs, study_answer.cost))
     metric_label = column_of(study_answer.metric).label
     return f"Final {metric_label}: {median_value}, after {median_cost} {column_of(study_answer.cost).label}"
 
@@ -251,7 +250,7 @@ def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> l
             headlines.append(_Headline(panel.title, sentence, second_sentence))
         elif has_ended:
             # A verdict compares variants. After the end, only a panel with a single variant has none.
-            variant, its_runs = next(iter(panel.lines.items()))
+            variant, its_runs = next(iter(panel.runs_by_variant.items()))
             headlines.append(_Headline(panel.title, f"{_single_answer(study_answer, variant, its_runs)}."))
     if headlines:
         return headlines
@@ -313,7 +312,7 @@ def contents(study_answer: Answer, with_figures: bool = True) -> dict[str, Any]:
         "constants": runs.constants(result),
         "sources": sources.sources(result),
         "machine": runs.machine(all_runs),
-        "listed": runs.listed(all_runs),  # the table of all runs
+        "listed": runs.digest_table(all_runs),
         "digest": result.digest,
         "tuning_digest": tuning.digest if tuning else None,
         "is_study": len(all_runs) > 1,
@@ -325,11 +324,11 @@ def _status_sentence(result: Result | StudyResult) -> str:
     """Return a sentence about the status of the runs, and one about those of the tuning."""
     tuning = result.tuning
     if tuning and not result.runs:
-        return f"The tuning has had {len(tuning.runs)} runs so far: {outcomes(tuning.runs)}."
-    sentence, _ = runs.status_summary(result.runs)
+        return f"The tuning has had {len(tuning.runs)} runs so far: {outcome_summary(tuning.runs)}."
+    sentence = runs.status_sentence(result.runs)
     if not tuning:
         return sentence
-    of_tuning, _ = runs.status_summary(tuning.runs)
+    of_tuning = runs.status_sentence(tuning.runs)
     return f"{sentence} Tuning: {of_tuning}"
 
 

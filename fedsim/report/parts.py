@@ -26,7 +26,7 @@ class Table:
         rows: one list of cells per row.
         notes: lines under the table.
         prose: whether cells contain sentences, which may be wrapped. Numbers are never wrapped.
-        words: columns that contain text, even if it looks like numbers.
+        text_columns: columns that contain text, even if it looks like numbers.
         merges: whether a value that is the same in all columns is written once.
     """
 
@@ -35,26 +35,25 @@ class Table:
     rows: list[list[str]]
     notes: list[str] = field(default_factory=list)
     prose: bool = False
-    words: tuple[str, ...] = ()
+    text_columns: tuple[str, ...] = ()
     merges: bool = False
 
     def is_number(self, column: int, cell: str) -> bool:
         """Return whether a cell contains a number, which is aligned right."""
-        return not self.prose and self.columns[column] not in self.words and bool(NUMBER.match(cell))
+        return not self.prose and self.columns[column] not in self.text_columns and bool(NUMBER.match(cell))
 
     def wraps(self, column: int, cell: str) -> bool:
         """Return whether a cell may be wrapped, because it contains text or is long."""
-        return self.columns[column] in self.words or len(cell) > MAX_UNWRAPPED_LENGTH
+        return self.columns[column] in self.text_columns or len(cell) > MAX_UNWRAPPED_LENGTH
 
     def fitted(self) -> list[Table]:
         """Return tables that fit the width of the page: the table itself, transposed, or split between columns.
 
-        A table with sentences (`prose`) or columns of text (`words`) stays as it is, because its cells can wrap.
+        A table with sentences or columns of text stays as it is, because its cells can wrap.
         """
-        if self.prose or self.words or sum(self._widths) <= PAGE_CHARACTERS:
+        if self.prose or self.text_columns or sum(self._widths) <= PAGE_CHARACTERS:
             return [self]
-        heads, *body = zip(self.columns, *self.rows, strict=True)
-        transposed = replace(self, columns=list(heads), rows=[list(row) for row in body])
+        transposed = self._transposed()
         if sum(transposed._widths) <= PAGE_CHARACTERS:
             return [transposed]
         # Split the orientation with fewer columns, which usually gives fewer parts.
@@ -62,10 +61,14 @@ class Table:
             to_split = transposed
         else:
             to_split = self
-        parts = [to_split._part(columns) for columns in split_columns(to_split._widths, PAGE_CHARACTERS)]
+        parts = [to_split._continuation(columns) for columns in split_columns(to_split._widths, PAGE_CHARACTERS)]
         return [replace(parts[0], caption=self.caption), *parts[1:]]
 
-    def _part(self, columns: list[int]) -> Table:
+    def _transposed(self) -> Table:
+        heads, *body = zip(self.columns, *self.rows, strict=True)
+        return replace(self, columns=list(heads), rows=[list(row) for row in body])
+
+    def _continuation(self, columns: list[int]) -> Table:
         """Return some columns as the continuation of a table. The last part has the notes."""
         head = [self.columns[place] for place in columns]
         rows = [[row[place] for place in columns] for row in self.rows]
@@ -131,7 +134,7 @@ def number(value: float) -> str:
     return f"{value:.4g}"
 
 
-def spread(values: list[float]) -> str:
+def median_with_quartiles(values: list[float]) -> str:
     """Return the median as text, with the quartiles if they differ."""
     low, middle, high = quartiles(values)
     if low == high:

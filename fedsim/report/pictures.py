@@ -61,10 +61,10 @@ def partitions(runs: dict[str, Result]) -> list[dict[str, Any]]:
     """Return the bars and the caption of each different partition of the data, at most four."""
     recorded = [run.facts.get("problem", {}).get("partition") for run in runs.values()]
     distinct = list({repr(facts): facts for facts in recorded if facts}.values())
-    return [_partition(facts) for facts in distinct[:4]]
+    return [_partition_bars(facts) for facts in distinct[:4]]
 
 
-def _partition(facts: dict[str, Any]) -> dict[str, Any]:
+def _partition_bars(facts: dict[str, Any]) -> dict[str, Any]:
     """Return the caption of a partition, and a bar (name, records, lengths of its segments) for each node."""
     # The page draws these bars itself, since importing matplotlib takes as long as reading a thousand runs.
     table = np.array(facts["counts"], dtype=np.int64)  # columns: node, records, and the records of each class
@@ -91,7 +91,7 @@ def _partition_caption(records: np.ndarray, n_classes: int) -> str:
     return caption
 
 
-def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
+def topologies(run_by_variant: dict[str, Result]) -> tuple[list[Picture], list[str]]:
     """Return figures of up to four different graphs, and notes on the graphs without a figure.
 
     A note says why a graph cannot be drawn. If the page animates a graph from recorded snapshots (frames), it needs no
@@ -100,7 +100,7 @@ def topologies(runs: dict[str, Result]) -> tuple[list[Picture], list[str]]:
     figures: list[Picture] = []
     notes = []
     seen = set[str]()
-    for name, run in runs.items():
+    for name, run in run_by_variant.items():
         rates = _drawn_rates(run)
         is_animated = (run.folder / FRAMES).exists()
         if is_animated:
@@ -127,7 +127,7 @@ def _drawn_rates(run: Result) -> dict[str, Any] | None:
 def _figure_or_note(name: str, run: Result, rates: dict[str, Any] | None) -> Picture | str:
     """Return the figure of a run's graph, or a note that says why there is none. An error also becomes a note."""
     try:
-        return _topology(run, rates)
+        return _draw_topology_or_explain(run, rates)
     except (FedsimError, OSError, ValueError, KeyError) as error:
         return f"The graph of {name} is not drawn: {error}"
 
@@ -141,7 +141,7 @@ def _degrees_in_words(edges: np.ndarray, n_nodes: int) -> str:
     return f"nodes have {low} to {high} neighbours"
 
 
-def _topology(run: Result, rates: dict[str, Any] | None) -> Picture | str:
+def _draw_topology_or_explain(run: Result, rates: dict[str, Any] | None) -> Picture | str:
     """Return the figure of a run's graph, or the reason why there is none."""
     from fedsim.topology.build import build
 
@@ -149,13 +149,13 @@ def _topology(run: Result, rates: dict[str, Any] | None) -> Picture | str:
     if graph.is_server:
         return f"All {graph.n} nodes communicate only with a server, so there is no graph to draw."
     caption = f"{graph.name}: {graph.n} nodes, {graph.m} edges; {_degrees_in_words(graph.edges, graph.n)}"
-    shown = {graph.name: np.ones(graph.m)}
+    rates_by_title = {graph.name: np.ones(graph.m)}
     if graph.n > MAX_DRAWN_NODES:
         return f"{caption}: too many nodes to draw."
     if rates is not None:
         from fedsim.topology.rates.build import build_rates
 
         unscaled = {key: value for key, value in rates.items() if key != "scale"}
-        shown = {f"{rates.get('kind')} rates": build_rates(unscaled, graph, run.base).rates}
+        rates_by_title = {f"{rates.get('kind')} rates": build_rates(unscaled, graph, run.base).rates}
         caption += f"; edge widths show the {rates.get('kind')} gossip rates"
-    return embedded(lambda file: draw_rates(graph, shown, file), f"Drawing of the graph. {caption}.", caption)
+    return embedded(lambda file: draw_rates(graph, rates_by_title, file), f"Drawing of the graph. {caption}.", caption)

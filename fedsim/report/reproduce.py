@@ -20,7 +20,7 @@ MAX_SHOWN_SCENARIOS = 24  # scenarios that are printed in full
 
 
 @dataclass(frozen=True)
-class Again:
+class Instructions:
     """Instructions to reproduce a result.
 
     Attributes:
@@ -34,7 +34,7 @@ class Again:
     files: list[tuple[str, str]] = field(default_factory=list)
 
 
-def instructions(result: Result | StudyResult) -> Again:
+def instructions(result: Result | StudyResult) -> Instructions:
     """Return the commands, notes and scenario files with which a reader can reproduce a run or a study."""
     runs = result.runs
     commands = [] if isinstance(result, Result) else _study_commands(result)
@@ -46,11 +46,11 @@ def instructions(result: Result | StudyResult) -> Again:
         commands.append(("Each run separately, in one process", in_one_process))
         commands.append(("With four MPI processes, which gives the same digests", with_mpi))
     if real_time_runs:
-        replays = [f"fedsim replay {_quoted(run.folder)}" for run in real_time_runs]
+        replays = [f"fedsim replay {shell_word(run.folder)}" for run in real_time_runs]
         commands.append(
             ("Live runs depend on real time. Their recorded traces reproduce the results bit for bit", replays)
         )
-    return Again(commands, _notes(runs), files=[*_study_scenario_files(result), *_scenarios_of_runs(result)])
+    return Instructions(commands, _notes(runs), files=[*_study_scenario_files(result), *_scenarios_of_runs(result)])
 
 
 def _is_live(run: Result) -> bool:
@@ -80,6 +80,7 @@ def _study_commands(study: StudyResult) -> list[tuple[str, list[str]]]:
 
 
 def _override_text(value: Any) -> str:
+    """Return a value as it is written after `KEY=` on the command line: as one line of YAML."""
     if isinstance(value, str):
         return value
     return yaml.safe_dump(value, default_flow_style=True, width=10**6).split("\n")[0]
@@ -110,18 +111,14 @@ def _commands_for_runs(result: Result | StudyResult, runs: list[Result], command
     Each repetition writes to `again/NAME`, where NAME is the name of the original run's folder.
     """
     if len(runs) > MAX_LISTED_COMMANDS:
-        root = _quoted(result.folder)
+        root = shell_word(result.folder)
         run_folder_name = '$(basename "$(dirname "$s")")'  # The shell variable s is the path of a run's scenario.
         loop = f'for s in {root}/*/{SCENARIO}; do {command} "$s" --folder "again/{run_folder_name}"; done'
         return [loop]
     return [
-        f"{command} {_quoted(run.folder / SCENARIO)} --folder {_quoted(Path('again') / run.folder.name)}"
+        f"{command} {shell_word(run.folder / SCENARIO)} --folder {shell_word(Path('again') / run.folder.name)}"
         for run in runs
     ]
-
-
-def _quoted(path: Path) -> str:
-    return shell_word(path)
 
 
 def _notes(runs: list[Result]) -> list[str]:

@@ -6,39 +6,40 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import few
-from fedsim.report.parts import Table, spread, text_of
-from fedsim.results.comparison.curves import outcomes, variants
-from fedsim.results.comparison.grouping import nested
+from fedsim.report.parts import Table, median_with_quartiles, text_of
+from fedsim.results.comparison.curves import outcome_summary, variants
+from fedsim.results.comparison.grouping import dotted_items
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
 
 MAX_VALUE_COLUMNS = 6  # largest number of columns with values in a table of constants
-SECTIONS_OF_EACH = ("name", "claim", "seed", "data_seed", "keep", "checkpoint", "engine")
+HIDDEN_SECTIONS = ("name", "claim", "seed", "data_seed", "keep", "checkpoint", "engine")
 
 
-def status_summary(runs: list[Result]) -> tuple[str, bool]:
-    """Return a sentence about the status of the runs, and whether all of them finished."""
-    states = {run.outcome for run in runs}
-    have_finished = states in ({"finished"}, {"finished", "pruned"})
+def all_finished(runs: list[Result]) -> bool:
+    """Return whether some runs have finished, and all others were pruned by a search."""
+    return {run.outcome for run in runs} - {"pruned"} == {"finished"}
+
+
+def status_sentence(runs: list[Result]) -> str:
+    """Return a sentence about the status of the runs."""
     if not runs:
-        sentence = "No run has started yet."
-    elif not have_finished:
-        sentence = _unfinished_sentence(runs)
-    elif "pruned" in states:
-        sentence = f"All {len(runs)} runs have ended: {outcomes(runs)}."
-    elif len(runs) == 1:
-        sentence = "The run finished."
-    else:
-        sentence = f"{len(runs)} of {len(runs)} runs finished."
-    return sentence, have_finished
+        return "No run has started yet."
+    if not all_finished(runs):
+        return _unfinished_sentence(runs)
+    if any(run.outcome == "pruned" for run in runs):
+        return f"All {len(runs)} runs have ended: {outcome_summary(runs)}."
+    if len(runs) == 1:
+        return "The run finished."
+    return f"{len(runs)} of {len(runs)} runs finished."
 
 
 def _unfinished_sentence(runs: list[Result]) -> str:
     """Say that some runs did not finish, and what the page shows of them."""
     if len(runs) == 1:
         return f"The run did not finish ({runs[0].outcome}). This page shows its observations until then."
-    counts = f"Not all of {len(runs)} runs finished: {outcomes(runs)}."
+    counts = f"Not all of {len(runs)} runs finished: {outcome_summary(runs)}."
     return f"{counts} This page also shows the observations of the others."
 
 
@@ -70,7 +71,12 @@ def _problem_name(problem: dict[str, Any]) -> str:
 def not_finished(runs: list[Result], caption: str = "Runs that did not finish") -> Table | None:
     """Return the runs that failed, diverged, were interrupted or have not started, with their error messages."""
     rows = [
-        [run.variant, text_of(run.facts.get("seed")), run.outcome, run.facts.get("error") or _observed(run)]
+        [
+            run.variant,
+            text_of(run.facts.get("seed")),
+            run.outcome,
+            run.facts.get("error") or _observation_count_text(run),
+        ]
         for run in runs
         if run.status not in ("finished", "pruned")
     ]
@@ -79,13 +85,13 @@ def not_finished(runs: list[Result], caption: str = "Runs that did not finish") 
     return Table(caption, ["variant", "seed", "status", "message"], rows, prose=True)
 
 
-def _observed(run: Result) -> str:
+def _observation_count_text(run: Result) -> str:
     if not run.observations:
         return "no observations yet"
     return f"{run.observations} observations so far"
 
 
-def listed(runs: list[Result]) -> Table:
+def digest_table(runs: list[Result]) -> Table:
     """Return a table of all runs with their digests."""
     rows = [
         [
@@ -98,28 +104,30 @@ def listed(runs: list[Result]) -> Table:
         ]
         for run in runs
     ]
-    # These columns are formatted as text, even if a digest begins like a number.
+    # A digest may begin like a number.
     text_columns = ("ended by", "digest of the result", "digest of the scenario")
-    return Table("Runs and their digests", ["variant", "seed", "status", *text_columns], rows, words=text_columns)
+    return Table(
+        "Runs and their digests", ["variant", "seed", "status", *text_columns], rows, text_columns=text_columns
+    )
 
 
 def costs(result: Result | StudyResult) -> Table | None:
     """Return the total costs of each variant: medians and quartiles over its runs."""
-    # A bill has the total of each cost of one run. Runs without any total are left out.
-    bills_by_variant = {}
+    # Runs without any total are left out.
+    totals_by_variant = {}
     for variant, runs in variants(result).items():
-        bills_by_variant[variant] = [bill for bill in map(_total_costs, runs) if bill]
-    all_bills = [bill for bills in bills_by_variant.values() for bill in bills]
-    names = list(dict.fromkeys(cost for bill in all_bills for cost, amount in bill.items() if amount))
+        totals_by_variant[variant] = [totals for totals in map(_total_costs, runs) if totals]
+    all_totals = [totals for totals_of_runs in totals_by_variant.values() for totals in totals_of_runs]
+    names = list(dict.fromkeys(cost for totals in all_totals for cost, amount in totals.items() if amount))
     if not names:
         return None
     rows = []
-    for variant, bills in bills_by_variant.items():
+    for variant, totals_of_runs in totals_by_variant.items():
         cells = []
         for cost in names:
-            amounts = [bill.get(cost, 0.0) for bill in bills]
-            cells.append(spread(amounts) if amounts else "–")
-        rows.append([variant, str(len(bills)), *cells])
+            amounts = [totals.get(cost, 0.0) for totals in totals_of_runs]
+            cells.append(median_with_quartiles(amounts) if amounts else "–")
+        rows.append([variant, str(len(totals_of_runs)), *cells])
     notes = [
         "Totals over all nodes, median over runs [lower, upper quartile]. Bytes are the encoded messages between nodes;"
         " wire_bytes is the traffic between the processes of this job. Wall seconds were measured on this machine,"
@@ -154,14 +162,13 @@ def first_run_by_variant(result: Result | StudyResult) -> dict[str, Result]:
 def constants(result: Result | StudyResult) -> list[Table]:
     """Return the constants with their formulas. Variants with equal constants share a column."""
     first_runs = first_run_by_variant(result)
-    # The variants by the text of their constants.
-    groups = dict[str, list[str]]()
+    variants_by_constants = dict[str, list[str]]()
     for name, run in first_runs.items():
         if run.constants:
-            groups.setdefault(repr(run.constants), []).append(name)
+            variants_by_constants.setdefault(repr(run.constants), []).append(name)
     common_title = "value" if len(first_runs) == 1 else "all variants"
     columns = []
-    for names in groups.values():
+    for names in variants_by_constants.values():
         title = common_title if len(names) == len(first_runs) else few(names, 4)
         columns.append((title, first_runs[names[0]].constants))
     return [_constants_table(columns[k : k + MAX_VALUE_COLUMNS]) for k in range(0, len(columns), MAX_VALUE_COLUMNS)]
@@ -175,12 +182,12 @@ def _constants_table(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:
     for name, formula in dict.fromkeys(key for values in by_column for key in values):
         rows.append([name, *(values.get((name, formula), "–") for values in by_column), formula])
     caption = "Constants of the problems and algorithms"
-    return Table(caption, ["constant", *titles, "formula"], rows, words=("formula",))
+    return Table(caption, ["constant", *titles, "formula"], rows, text_columns=("formula",))
 
 
 def settings(runs: dict[str, Result]) -> list[Table]:
     """Return a table of the settings that all variants share, and one of those in which they differ."""
-    by_variant = {name: _flat(run.settings) for name, run in runs.items()}
+    by_variant = {name: _shown_settings(run.settings) for name, run in runs.items()}
     shared, differing_keys = _shared_and_differing(list(by_variant.values()))
     shared_rows = [[key, text_of(value)] for key, value in shared.items() if value is not None]
     caption = "Settings of all runs" if len(runs) > 1 else "Settings"
@@ -204,9 +211,10 @@ def _shared_and_differing(all_settings: list[dict[str, Any]]) -> tuple[dict[str,
     return shared, differing_keys
 
 
-def _flat(settings: dict[str, Any]) -> dict[str, Any]:
-    shown = {name: section for name, section in settings.items() if name not in SECTIONS_OF_EACH}
-    return {key: value for key, value in nested(shown) if not (isinstance(value, dict) and value)}
+def _shown_settings(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that the page lists, by dotted key. A section only has an entry of its own if it is empty."""
+    shown = {name: section for name, section in settings.items() if name not in HIDDEN_SECTIONS}
+    return {key: value for key, value in dotted_items(shown) if not (isinstance(value, dict) and value)}
 
 
 def machine(runs: list[Result]) -> Table | None:

@@ -56,20 +56,22 @@ def sources(result: Result | StudyResult) -> list[Source]:
     return [_source(kind, runs) for kind, runs in groups.items()]
 
 
-def _source(kind: str, runs: dict[str, Result]) -> Source:
+def _source(kind: str, run_by_variant: dict[str, Result]) -> Source:
     """Describe an algorithm, given the first run of each variant that uses it."""
-    facts = next(iter(runs.values())).facts
+    facts = next(iter(run_by_variant.values())).facts
     text = _documentation(kind)
-    paragraphs = [" ".join(p.split()) for p in text.split("\n\n")]
+    paragraphs = [" ".join(paragraph.split()) for paragraph in text.split("\n\n")]
     return Source(
         kind=kind,
         paper=facts["paper"],
         provenance=MEANING.get(facts["provenance"]) or str(facts["provenance"]),
-        variants=list(runs),
-        differences=[match[0] for p in paragraphs if (match := DIFFERENCES.search(p))],
+        variants=list(run_by_variant),
+        differences=[match[0] for paragraph in paragraphs if (match := DIFFERENCES.search(paragraph))],
         text=text,
-        notes=_by_text({name: run.facts.get("notes", []) for name, run in runs.items()}),
-        guarantees=_by_text({name: _bound(run.facts.get("guarantee")) for name, run in runs.items()}),
+        notes=_merged_lines({name: run.facts.get("notes", []) for name, run in run_by_variant.items()}),
+        guarantees=_merged_lines(
+            {name: _guarantee_lines(run.facts.get("guarantee")) for name, run in run_by_variant.items()}
+        ),
     )
 
 
@@ -88,7 +90,7 @@ def _documentation(kind: str) -> str:
     return ""
 
 
-def _bound(guarantee: dict[str, Any] | None) -> list[str]:
+def _guarantee_lines(guarantee: dict[str, Any] | None) -> list[str]:
     """Return a line with the convergence bound that `run.json` records, or no line if the run has none.
 
     If a hypothesis of the theorem is broken, the formula is no bound. It then only indicates a slope on a log axis.
@@ -104,14 +106,14 @@ def _bound(guarantee: dict[str, Any] | None) -> list[str]:
     return [f"{formula}; a slope only, since these hypotheses are broken: {'; '.join(broken_hypotheses)}"]
 
 
-def _by_text(lines: dict[str, list[str]]) -> list[str]:
+def _merged_lines(lines_by_variant: dict[str, list[str]]) -> list[str]:
     """Return each line once. If it does not concern all variants, it starts with the names of those concerned."""
-    groups: dict[str, list[str]] = {}
-    for name, of_variant in lines.items():
-        for line in of_variant:
-            groups.setdefault(line, []).append(name)
-    n_variants = len(lines)
-    return [line if len(names) == n_variants else f"{few(names)}: {line}" for line, names in groups.items()]
+    variants_by_line: dict[str, list[str]] = {}
+    for name, lines in lines_by_variant.items():
+        for line in lines:
+            variants_by_line.setdefault(line, []).append(name)
+    n_variants = len(lines_by_variant)
+    return [line if len(names) == n_variants else f"{few(names)}: {line}" for line, names in variants_by_line.items()]
 
 
 def privacy(result: Result | StudyResult) -> tuple[list[str], list[Table]]:
@@ -130,7 +132,7 @@ def privacy(result: Result | StudyResult) -> tuple[list[str], list[Table]]:
             f" {', '.join(dict.fromkeys(columns))}, and the table of the partition. It does not cover the choice of"
             " hyper-parameters either."
         )
-    return lines, [_promises(private)]
+    return lines, [_privacy_table(private)]
 
 
 def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
@@ -150,9 +152,9 @@ def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
     return [text]
 
 
-def _promises(private: dict[str, Result]) -> Table:
+def _privacy_table(run_by_variant: dict[str, Result]) -> Table:
     """Return a table of the privacy guarantees, with a column for each variant. Rows without values are left out."""
-    shown = {
+    title_by_key = {
         "epsilon": "ε against an observer of the broadcasts",
         "epsilon_server": "ε against the server",
         "delta": "δ",
@@ -167,11 +169,14 @@ def _promises(private: dict[str, Result]) -> Table:
         "noise": "noise",
         "refused": "refused",
     }
-    facts = {name: run.facts["privacy"] for name, run in private.items()}
-    rows = [[title, *(text_of(p.get(key)) for p in facts.values())] for key, title in shown.items()]
+    facts_by_variant = {name: run.facts["privacy"] for name, run in run_by_variant.items()}
+    rows = [
+        [title, *(text_of(privacy_facts.get(key)) for privacy_facts in facts_by_variant.values())]
+        for key, title in title_by_key.items()
+    ]
     notes = [
         "The table shows the first run of each variant; a single value in a row holds for all variants.",
         "∞: there is no protection from this observer, who is trusted.",
     ]
     rows = [row for row in rows if set(row[1:]) != {"–"}]
-    return Table("Privacy guarantees", ["", *facts], rows, notes, prose=True, merges=True)
+    return Table("Privacy guarantees", ["", *facts_by_variant], rows, notes, prose=True, merges=True)

@@ -6,22 +6,24 @@ from typing import Any
 
 from fedsim.columns import column_of
 from fedsim.report.parts import Table, text_of
-from fedsim.results.comparison.curves import EDGE_MARK, edge_notes, outcomes, tie_note
+from fedsim.results.comparison.curves import EDGE_MARK, edge_notes, outcome_summary, tie_note
 from fedsim.results.comparison.question import Question
 from fedsim.results.result import Result, StudyResult, Subset
 
 
 def axes(study: StudyResult) -> Table | None:
     """Return a table of the swept values, the number of cells and the status of the runs, for each variant."""
-    swept = study.facts.get("sweep", {}).get("axes", {})
-    if not swept:
+    axes_by_variant = study.facts.get("sweep", {}).get("axes", {})
+    if not axes_by_variant:
         return None
-    keys = list(dict.fromkeys(key for of_variant in swept.values() for key in of_variant))
+    keys = list(dict.fromkeys(key for variant_axes in axes_by_variant.values() for key in variant_axes))
     rows = []
-    for variant, of_variant in swept.items():
+    for variant, variant_axes in axes_by_variant.items():
         runs = [run for run in study.runs if _belongs_to(run, variant)]
-        cells = len({repr(run.facts.get("cell")) for run in runs})
-        rows.append([variant, *(text_of(of_variant.get(key)) for key in keys), str(cells), outcomes(runs) or "none"])
+        n_cells = len({repr(run.facts.get("cell")) for run in runs})
+        rows.append(
+            [variant, *(text_of(variant_axes.get(key)) for key in keys), str(n_cells), outcome_summary(runs) or "none"]
+        )
     return Table("The grid", ["variant", *keys, "cells", "runs"], rows)
 
 
@@ -130,7 +132,11 @@ def method_of(run: Result) -> str:
 
 
 def _variant_of(run: Result) -> str:
-    return (run.facts.get("of") or run.facts["name"]) if run.facts.get("cell") else run.variant
+    """Return the name of a run's variant without its swept values. A sweep without variants has the study's name."""
+    has_swept_values = bool(run.facts.get("cell"))
+    if not has_swept_values:
+        return run.variant
+    return run.facts.get("of") or run.facts["name"]
 
 
 def cell_runs(swept: StudyResult) -> dict[str, list[list[Result]]]:

@@ -63,7 +63,7 @@ class Watch:
         self._run_cache: dict[Path, _CachedRun] = {}
         self._folder_snapshot: Any = None  # the folder's facts, file stamps and statuses at the last update
         self._statuses: list[str] | None = None  # the status of each run at the last update
-        self._details_html = ""  # the details of the page at the last update
+        self._details_html = ""
         self._page_data: dict[str, Any] = {}
         self._lock = threading.Lock()
         self._closed = threading.Event()
@@ -80,7 +80,7 @@ class Watch:
             self._server.server_close()
 
     def wait(self) -> None:
-        """Return when another thread has called `close`."""
+        """Block until another thread calls `close`."""
         while not self._closed.wait(1.0):  # Windows handles Ctrl-C between two waits only.
             pass
 
@@ -103,8 +103,7 @@ class Watch:
 
     def _read_folder(self) -> tuple[Result | StudyResult, list[Result], Any]:
         """Return the folder's result, all its runs, and a snapshot that changes when a file or a status changes."""
-        # `with_runs` passes every run through `_cached_run`, which brings its entry in `_run_cache` up to date.
-        result = with_runs(load(self.folder), choose=self._cached_run)
+        result = with_runs(load(self.folder), choose=self._refresh_cache_entry)
         runs = [*result.runs, *(result.tuning.runs if result.tuning else ())]
         cache_entries = [self._run_cache[run.folder] for run in runs]
         file_stamps_and_statuses = [(entry.files, entry.status) for entry in cache_entries]
@@ -129,7 +128,7 @@ class Watch:
             return self._details_html
         return details_of(study_answer, with_figures=has_ended)
 
-    def _cached_run(self, run: Result) -> Result:
+    def _refresh_cache_entry(self, run: Result) -> Result:
         """Return the cached result of a run if its files are unchanged, and otherwise cache and return `run`."""
         files = _file_stamps(run.folder)
         cached = self._run_cache.get(run.folder)

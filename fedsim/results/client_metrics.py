@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-HELD_OUT = "held out "  # prefix of the arrays with the numbers of the clients' records, which are no columns
+HELD_OUT_PREFIX = "held out "  # prefix of the arrays with the numbers of the clients' records, which are no columns
 
 
 def write_clients(folder: Path, columns: Mapping[str, NDArray[Any]], data: Any = None) -> None:
@@ -31,8 +31,8 @@ def write_clients(folder: Path, columns: Mapping[str, NDArray[Any]], data: Any =
     for split, attribute_name in (("test", "own_tests"), ("validation", "own_validation")):
         if len(getattr(data, attribute_name, ())):
             records_of_clients = RecordLists.of(getattr(data, attribute_name))
-            arrays[f"{HELD_OUT}{split}"] = _original_indices(records_of_clients.records, data.places)
-            arrays[f"{HELD_OUT}{split} ends"] = records_of_clients.ends
+            arrays[f"{HELD_OUT_PREFIX}{split}"] = _original_indices(records_of_clients.records, data.places)
+            arrays[f"{HELD_OUT_PREFIX}{split} ends"] = records_of_clients.ends
     with whole(folder / CLIENTS) as file:
         np.savez_compressed(file, **arrays)  # type: ignore[arg-type]
 
@@ -54,7 +54,7 @@ def held_out_arrays(folder: Path) -> dict[str, NDArray[np.int64]]:
     if not (folder / CLIENTS).exists():
         return {}
     with np.load(folder / CLIENTS, allow_pickle=False) as saved:
-        return {name: saved[name] for name in saved.files if name.startswith(HELD_OUT)}
+        return {name: saved[name] for name in saved.files if name.startswith(HELD_OUT_PREFIX)}
 
 
 def read_held_out(folder: Path, node: int, split: str) -> NDArray[np.int64]:
@@ -63,7 +63,7 @@ def read_held_out(folder: Path, node: int, split: str) -> NDArray[np.int64]:
     Raises:
         InputError: the run has no such records or node.
     """
-    key = f"{HELD_OUT}{split}"
+    key = f"{HELD_OUT_PREFIX}{split}"
     arrays = held_out_arrays(folder)
     if key not in arrays:
         raise InputError(
@@ -96,7 +96,7 @@ def read_clients(folder: Path, facts: Mapping[str, Any]) -> pd.DataFrame:
             " set problem.partition.held_out to 0.2, and run the scenario to its end"
         )
     with np.load(file, allow_pickle=False) as saved:
-        frame = pd.DataFrame({name: saved[name] for name in saved.files if not name.startswith(HELD_OUT)})
+        frame = pd.DataFrame({name: saved[name] for name in saved.files if not name.startswith(HELD_OUT_PREFIX)})
     names = facts.get("problem", {}).get("partition", {}).get("names")
     has_names = bool(names) and len(names) == len(frame)
     frame.index = pd.Index(names if has_names else range(len(frame)), name="client")

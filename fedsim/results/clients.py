@@ -11,11 +11,11 @@ import pandas as pd
 from numpy.typing import NDArray
 
 from fedsim.errors import InputError
-from fedsim.results.client_metrics import HELD_OUT, held_out_arrays
+from fedsim.results.client_metrics import HELD_OUT_PREFIX, held_out_arrays
 from fedsim.results.comparison import tables
 from fedsim.results.comparison.choices import stated_question
-from fedsim.results.comparison.curves import is_maximised, outcomes
-from fedsim.results.comparison.grouping import Lines, grouped
+from fedsim.results.comparison.curves import is_maximised, outcome_summary
+from fedsim.results.comparison.grouping import RunsByVariant, ungrouped
 from fedsim.results.comparison.latex import tabular
 from fedsim.results.comparison.question import SIGNIFICANCE_LEVEL
 from fedsim.results.comparison.tables import Section, lines_of
@@ -51,8 +51,7 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
         InputError: no run trains every client alone, or runs have other clients.
     """
     results = several(folders)
-    # Without a key to group by, all variants are in one group, whose title is empty.
-    runs_by_variant = grouped("compare", results)[""]
+    runs_by_variant = ungrouped("compare", results)
     finished = {name: [run for run in runs if run.status == "finished"] for name, runs in runs_by_variant.items()}
     algorithms = {name: runs[0].facts.get("algorithm") for name, runs in finished.items() if runs}
     default_baseline = _first_local_variant(algorithms)
@@ -79,7 +78,7 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
 def _compare_with_baselines(
     values: Mapping[str, Mapping[int, Values]],
     baseline_of: Mapping[str, str],
-    runs_by_variant: Lines,
+    runs_by_variant: RunsByVariant,
     metric: str,
     n_held_out: NDArray[np.int64],
 ) -> tuple[dict[str, Any], dict[str, dict[str, int]]]:
@@ -118,16 +117,17 @@ def _values_by_seed(tables_by_seed: Mapping[int, pd.DataFrame], metric: str) -> 
     return {seed: table[metric].to_numpy(float) for seed, table in tables_by_seed.items()}
 
 
-def _baselines(finished: Lines, kinds: Mapping[str, Any], default: str) -> dict[str, str]:
+def _baselines(runs_by_variant: RunsByVariant, algorithm_by_variant: Mapping[str, Any], default: str) -> dict[str, str]:
     """Return the baseline of each variant: the first variant of its panel in which the clients train alone.
 
-    A study with a `report` axis has one panel for each value on this axis. A panel without such a variant gets
-    `default`. `finished` has the finished runs of each variant, and `kinds` its algorithm.
+    A study has one panel for each value of its `report` axis. A panel without such a variant gets `default`.
     """
-    panel_of = {name: finished[name][0].facts.get("reported_as", {}).get("value") for name in kinds}
+    panel_of = {
+        name: runs_by_variant[name][0].facts.get("reported_as", {}).get("value") for name in algorithm_by_variant
+    }
     baseline_by_panel = {}
-    for name, kind in kinds.items():
-        if kind == ALONE:
+    for name, algorithm in algorithm_by_variant.items():
+        if algorithm == ALONE:
             baseline_by_panel.setdefault(panel_of[name], name)
     return {name: baseline_by_panel.get(panel, default) for name, panel in panel_of.items()}
 
@@ -138,19 +138,21 @@ def _sample_sizes(run: Result, metric: str) -> NDArray[np.int64]:
     A metric `own_validation_...` uses the client's validation records, which the stored `ends [n + 1]` delimit. Any
     other uses its test records, which the column "tests" counts.
     """
-    ends = held_out_arrays(run.folder).get(f"{HELD_OUT}validation ends")
+    ends = held_out_arrays(run.folder).get(f"{HELD_OUT_PREFIX}validation ends")
     if metric.startswith("own_validation_") and ends is not None:
         return np.diff(ends)
     return run.clients["tests"].to_numpy()
 
 
-def _caveats(groups: Lines, metric: str) -> list[str]:
+def _caveats(runs_by_variant: RunsByVariant, metric: str) -> list[str]:
     """Return notes on runs that are left out, and on limits of the comparison."""
     notes = []
-    for name, runs in groups.items():
+    for name, runs in runs_by_variant.items():
         if unfinished := [run for run in runs if run.status != "finished"]:
-            notes.append(f"{name}: runs that did not finish are left out ({outcomes(unfinished)} of {len(runs)})")
-    finished = [run for runs in groups.values() for run in runs if run.status == "finished"]
+            notes.append(
+                f"{name}: runs that did not finish are left out ({outcome_summary(unfinished)} of {len(runs)})"
+            )
+    finished = [run for runs in runs_by_variant.values() for run in runs if run.status == "finished"]
     if _differ_in_held_out_records(finished):
         notes.append(
             "the held-out records of a client differ between the runs, so a row may mix different clients. Set"
@@ -247,11 +249,13 @@ def _margin_of_chance(
     return np.hypot(np.nan_to_num(margin_of_seeds), margin_of_records)
 
 
-def _refuse_other_clients(first: pd.DataFrame, by_seed: Mapping[str, Mapping[int, pd.DataFrame]]) -> None:
+def _refuse_other_clients(
+    first_table: pd.DataFrame, tables_by_variant: Mapping[str, Mapping[int, pd.DataFrame]]
+) -> None:
     """Raise an error if the same client has other records in some of the runs."""
-    for name, tables_by_seed in by_seed.items():
+    for name, tables_by_seed in tables_by_variant.items():
         for seed, table in tables_by_seed.items():
-            if not np.array_equal(table["records"], first["records"]):
+            if not np.array_equal(table["records"], first_table["records"]):
                 raise InputError(
                     f"compare --clients: in {name} with seed {seed}, the clients have other records than in the first"
                     " run. Set problem.partition.seed, so that a client has the same records in all runs"

@@ -41,7 +41,7 @@ def save(root: Path, number: int, arrays: Mapping[str, np.ndarray], before: Fact
         sha256, extends_old = _hash_and_compare(content, old)
         if old is not None and extends_old:
             file = root / old["file"]
-            bytes_in_file = _size(old) if file.exists() else 0
+            bytes_in_file = _n_bytes(old) if file.exists() else 0
         else:
             _, _, short_name = name.rpartition(".")  # "values" for "cluster.record.values"
             file = root / f"grown-{number:08d}-{short_name}.bin"
@@ -56,7 +56,7 @@ def _hash_and_compare(content: memoryview, old: Mapping[str, Any] | None) -> tup
 
     Both come from one pass, since the hash of the beginning can be continued.
     """
-    old_bytes = _size(old) if old else 0
+    old_bytes = _n_bytes(old) if old else 0
     sha256 = hashlib.sha256(content[:old_bytes])
     extends_old = old is not None and len(content) >= old_bytes and sha256.hexdigest() == old["sha256"]
     sha256.update(content[old_bytes:])
@@ -86,7 +86,7 @@ def load(root: Path, facts: Facts) -> dict[str, np.ndarray]:
         if not FILE.fullmatch(entry["file"]):
             raise ValueError(f"it names {entry['file']!r}")
         with (root / entry["file"]).open("rb") as file:
-            content = file.read(_size(entry))
+            content = file.read(_n_bytes(entry))
         if hashlib.sha256(content).hexdigest() != entry["sha256"]:
             raise ValueError(f"{entry['file']} is not what was written")
         arrays[name] = np.frombuffer(content, np.dtype(entry["type"])).reshape(entry["shape"])
@@ -101,5 +101,6 @@ def remove_others(root: Path, kept: list[Facts]) -> None:
             patiently(file.unlink)
 
 
-def _size(facts: Mapping[str, Any]) -> int:
-    return math.prod(facts["shape"]) * int(facts["type"][2:])
+def _n_bytes(entry: Mapping[str, Any]) -> int:
+    """Return the bytes of the array that an entry describes. Its type, such as "<f8", ends with the bytes per item."""
+    return math.prod(entry["shape"]) * int(entry["type"][2:])

@@ -25,18 +25,18 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 
-def is_own(found: Result | StudyResult) -> bool:
+def is_own(result: Result | StudyResult) -> bool:
     """Return whether this user created the folder, and it is not a copy."""
-    folder_stat = found.folder.stat()
+    folder_stat = result.folder.stat()
     try:
         # A new file shows which owner this user's files get here. Some file systems give root's files to another user.
-        with tempfile.TemporaryFile(dir=found.folder) as file:
+        with tempfile.TemporaryFile(dir=result.folder) as file:
             owner_of_new_files = os.fstat(file.fileno()).st_uid
     except OSError:
         return False
     belongs_to_user = folder_stat.st_uid == owner_of_new_files
     # `run.json` or `study.json` records the inode number of the folder in which it was written. A copy gets a new one.
-    is_original = found.facts.get("inode") == folder_stat.st_ino
+    is_original = result.facts.get("inode") == folder_stat.st_ino
     return is_original and belongs_to_user
 
 
@@ -60,7 +60,7 @@ def named_by_user(sections: Any, base: Path) -> list[Code]:
     return [(name, base) for name in _code_references(sections)]
 
 
-def refuse_traps(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> None:
+def refuse_unsafe_folder(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> None:
     """Raise an error if `reason_unsafe` finds a reason not to use the folder.
 
     Raises:
@@ -74,7 +74,7 @@ def refuse_traps(folder: str | Path, plays: bool = False, allowed: Iterable[Code
 def reason_unsafe(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> str:
     """Return the reason why a copied or foreign folder is not safe to use, or an empty text if it is safe.
 
-    There are two kinds of traps: links to other places, to which fedsim would write, and code that fedsim would run.
+    There are two dangers: links to other places, to which fedsim would write, and code that fedsim would run.
 
     Args:
         folder: the folder of a run or a study.
@@ -84,9 +84,9 @@ def reason_unsafe(folder: str | Path, plays: bool = False, allowed: Iterable[Cod
     results = load(folder)
     if is_own(results):
         return ""
-    links = list(_links(results.folder))
+    links = list(_outward_links(results.folder))
     if plays:
-        code_in_folder = set(_code(results))
+        code_in_folder = set(_code_in_scenarios(results))
         allowed_names = {name for name, _base_folder in allowed}
         unapproved_code = sorted(code_in_folder - allowed_names)
     else:
@@ -108,9 +108,8 @@ def saved_scenario(run: Result) -> Scenario:
     from fedsim.scenario.load import load_study
 
     refuse_objects(run.folder, run.facts)
-    # Loading a scenario may import its code. With `plays`, `refuse_traps` raises an error if the scenario of an
-    # untrusted folder visibly refers to code. `guarded` blocks any code that this check has missed.
-    refuse_traps(run.folder, plays=True)
+    # Loading a scenario may import its code. `guarded` blocks any code that the first check has missed.
+    refuse_unsafe_folder(run.folder, plays=True)
     with guarded(run.folder):
         return load_study(run.folder / SCENARIO, base=run.base).runs[0]
 
@@ -122,23 +121,25 @@ def refuse_objects(folder: Path, facts: Mapping[str, Any]) -> None:
         InputError: contains the names of these sections.
     """
     if facts.get("objects"):
-        raise InputError(f"{folder}: {_objects(facts['objects'])}, which the folder does not contain. Run it again")
+        raise InputError(
+            f"{folder}: {_were_objects_phrase(facts['objects'])}, which the folder does not contain. Run it again"
+        )
 
 
-def objects_of(found: Result | StudyResult) -> dict[str | None, tuple[str, ...]]:
+def object_sections_by_variant(result: Result | StudyResult) -> dict[str | None, tuple[str, ...]]:
     """Return the sections that were given as Python objects, by variant."""
-    return {run.facts.get("variant"): tuple(run.facts.get("objects", ())) for run in found.runs}
+    return {run.facts.get("variant"): tuple(run.facts.get("objects", ())) for run in result.runs}
 
 
 def objects_needed_again(
-    found: Result | StudyResult, given: Mapping[str, Any], variants: Mapping[str, Mapping[str, Any]]
+    result: Result | StudyResult, given: Mapping[str, Any], variants: Mapping[str, Mapping[str, Any]]
 ) -> dict[str | None, dict[str, Any]]:
     """Return the Python objects that a resumed run or study needs, as `{variant: {section: object}}`.
 
     The variant is None for a run that has no variant.
 
     Args:
-        found: the run or the study to resume.
+        result: the run or the study to resume.
         given: the objects that the user passes for all variants, by section.
         variants: the objects that the user passes for single variants.
 
@@ -147,17 +148,17 @@ def objects_needed_again(
     """
     from fedsim.scenario.provided_objects import objects_in
 
-    needed_by_variant = objects_of(found)
+    needed_by_variant = object_sections_by_variant(result)
     passed_by_variant = {variant: {**given, **variants.get(str(variant), {})} for variant in needed_by_variant}
 
     def lacks_object(variant: str | None) -> bool:
-        passed_sections = objects_in(passed_by_variant[variant], found.folder).names
+        passed_sections = objects_in(passed_by_variant[variant], result.folder).names
         return not set(needed_by_variant[variant]) <= set(passed_sections)
 
     has_missing = any(map(lacks_object, needed_by_variant))
     if complaint := _complaint_about_objects(needed_by_variant, given, variants, has_missing):
-        correct_call = resuming(repr(str(found.folder)), needed_by_variant)
-        raise InputError(f"{found.folder}: {complaint}. To resume, call {correct_call}")
+        correct_call = resume_call_text(repr(str(result.folder)), needed_by_variant)
+        raise InputError(f"{result.folder}: {complaint}. To resume, call {correct_call}")
     return {
         variant: {section: passed_by_variant[variant][section] for section in sections}
         for variant, sections in needed_by_variant.items()
@@ -185,10 +186,10 @@ def _complaint_about_objects(
         return ""
     if not needed:
         return "no section was an object"
-    return f"{_objects(needed)}, which the folder does not contain"
+    return f"{_were_objects_phrase(needed)}, which the folder does not contain"
 
 
-def resuming(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:
+def resume_call_text(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:
     """Return the text of the Python call that resumes a run or a study, such as `fedsim.resume('run', problem=...)`.
 
     `objects` has for each variant the names of the sections that were Python objects. Its key is None for a run that
@@ -208,7 +209,7 @@ def resuming(folder: str, objects: Mapping[str | None, Sequence[str]]) -> str:
     return f"fedsim.resume({folder}, variants={dictionary})"
 
 
-def _objects(names: Sequence[str]) -> str:
+def _were_objects_phrase(names: Sequence[str]) -> str:
     """Return the beginning of a sentence about sections that were Python objects."""
     if len(names) == 1:
         return f"{names[0]} was an object from Python"
@@ -217,29 +218,33 @@ def _objects(names: Sequence[str]) -> str:
 
 def adopt(folder: str | Path) -> None:
     """Mark a copied folder as trusted, so that fedsim may run the code that it refers to."""
-    found = load(folder)
-    for part in (found, *found.runs, *([found.tuning, *found.tuning.runs] if found.tuning else [])):
+    result = load(folder)
+    parts = [result, *result.runs]
+    if result.tuning:
+        parts += [result.tuning, *result.tuning.runs]
+    for part in parts:
+        # Writing the facts records the folder's current inode number, which marks it as an original.
         write_facts(part.folder / (RUN if isinstance(part, Result) else STUDY), part.facts)
 
 
-def _links(folder: Path) -> Iterator[Path]:
+def _outward_links(folder: Path) -> Iterator[Path]:
     """Yield links in the folder that point outside of it."""
     root = folder.resolve()
     return (path for path in folder.rglob("*") if path.is_symlink() and not path.resolve().is_relative_to(root))
 
 
-def _code(found: Result | StudyResult) -> Iterator[str]:
+def _code_in_scenarios(result: Result | StudyResult) -> Iterator[str]:
     """Yield the texts in a folder's scenarios that look like code: `file.py:name`, `module:name`, apps, commands."""
-    if isinstance(found, StudyResult) and "source" in found.facts:
+    if isinstance(result, StudyResult) and "source" in result.facts:
         # A study stores how it was started, as `{"source": scenario, "overrides": ...}`.
-        study_arguments = found.facts["source"]
-        yield from _in_sections(study_arguments.get("source"))
-        yield from _in_sections(study_arguments.get("overrides"))
-    for run in (*found.runs, *(found.tuning.runs if found.tuning else ())):
-        yield from _in_sections(run.settings)
+        study_arguments = result.facts["source"]
+        yield from _code_in_sections(study_arguments.get("source"))
+        yield from _code_in_sections(study_arguments.get("overrides"))
+    for run in (*result.runs, *(result.tuning.runs if result.tuning else ())):
+        yield from _code_in_sections(run.settings)
 
 
-def _in_sections(sections: Any) -> Iterator[str]:
+def _code_in_sections(sections: Any) -> Iterator[str]:
     if isinstance(sections, Mapping):
         yield from _code_references({key: value for key, value in sections.items() if key not in ("name", "claim")})
 

@@ -213,9 +213,9 @@ class Result(_Folder):
             InputError: the run has no such client or records.
         """
         from fedsim.results.client_metrics import read_held_out
-        from fedsim.results.models import numbered
+        from fedsim.results.models import resolve_node_name
 
-        client_number: Any = numbered(self.folder, client)
+        client_number: Any = resolve_node_name(self.folder, client)
         return read_held_out(self.folder, client_number, split)
 
     @property
@@ -237,9 +237,12 @@ class Result(_Folder):
     @property
     def base(self) -> Path:
         """Folder for relative file names of the scenario: the original one, or else a folder above the results."""
-        places = [Path(self.facts["base"]), *self.folder.resolve().parents]
-        named = [os.path.expanduser(name) for name in self.facts.get("files", {})]
-        return next((place for place in places if all((place / name).is_file() for name in named)), places[0])
+        original = Path(self.facts["base"])
+        file_names = [os.path.expanduser(name) for name in self.facts.get("files", {})]
+        for candidate in (original, *self.folder.resolve().parents):
+            if all((candidate / name).is_file() for name in file_names):
+                return candidate
+        return original
 
     @property
     def runs(self) -> list[Result]:
@@ -248,9 +251,7 @@ class Result(_Folder):
 
     def summary(self) -> dict[str, Any]:
         """Return the output of `fedsim run --json`."""
-        last_rows = self._table.slice(max(self._table.num_rows - 1, 0)).to_pylist()
-        last = last_rows[0] if last_rows else {}
-        last = {name: float("nan") if value is None else value for name, value in last.items()}
+        last = self._last_observation()
         totals = {name: last[name] for name in COSTS if name in last}
         return {
             "folder": str(self.folder),
@@ -259,6 +260,13 @@ class Result(_Folder):
             "totals": totals,
             "last": last,
         }
+
+    def _last_observation(self) -> dict[str, Any]:
+        """Return the last row of metrics, with NaN for missing values. It is empty if nothing has been observed."""
+        if not self.observations:
+            return {}
+        (row,) = self._table.slice(self.observations - 1).to_pylist()
+        return {name: float("nan") if value is None else value for name, value in row.items()}
 
     def model(self, which: Which = "mean") -> torch.nn.Module | NDArray[Any]:
         """Return a trained model: the `"mean"` of all nodes, a node's (by number or name), or `"best"` (see `keep`).
@@ -314,17 +322,7 @@ class StudyResult(_Folder):
         """The metrics of all runs in one data frame. Its first columns are `variant`, `seed` and the swept keys."""
         import pandas as pd
 
-        if not self.runs:
-            frames = [pd.DataFrame({"variant": [], "seed": []})]
-        else:
-            frames = []
-        for run in self.runs:
-            frame = run.metrics.copy()
-            frame.insert(0, "variant", run.variant)
-            frame.insert(1, "seed", run.seed)
-            for place, (key, value) in enumerate(run.facts.get("cell", {}).items(), 2):
-                frame.insert(place, key, [value] * len(frame))
-            frames.append(frame)
+        frames = [_labelled_metrics(run) for run in self.runs] or [pd.DataFrame({"variant": [], "seed": []})]
         return pd.concat(frames, ignore_index=True)
 
     @property
@@ -357,6 +355,16 @@ class StudyResult(_Folder):
             "digest": self.digest,
             "runs": [{"variant": run.variant, "seed": run.seed, **run.summary()} for run in self.runs],
         }
+
+
+def _labelled_metrics(run: Result) -> pd.DataFrame:
+    """Return a copy of a run's metrics that begins with columns for its variant, its seed and its swept values."""
+    frame = run.metrics.copy()
+    frame.insert(0, "variant", run.variant)
+    frame.insert(1, "seed", run.seed)
+    for place, (key, value) in enumerate(run.facts.get("cell", {}).items(), start=2):
+        frame.insert(place, key, [value] * len(frame))
+    return frame
 
 
 @dataclass(frozen=True)

@@ -58,9 +58,9 @@ def check(
         raise InputError(f"check: got the precision {precision:g}. Use a number between 0 and 1")
     prepare_machine()
     study = scenario if isinstance(scenario, Study) else study_of(scenario, sections, overrides, short)
-    study = fitted_to_problem(study)  # This also drops the baselines that do not apply.
+    study = fitted_to_problem(study)
     if study.uses_builtin_search:
-        announce(study, has_plan=True)  # prints the plan of the search
+        announce(study, prints_plan=True)
     # The privacy settings of the runs must be comparable.
     refuse_mixtures((run.variant or run.folder, run.privacy) for run in (*study.tuning, *study.runs))
     return map_variants(study, lambda p: describe(p, precision, ranks), shared={})
@@ -69,28 +69,28 @@ def check(
 def describe(p: Prepared, precision: float, ranks: int | None = None) -> dict[str, Any]:
     """Return the facts of one prepared run as plain data."""
     with unseen() if p.has_custom_classes else nullcontext():
-        return _described(p, precision, ranks)
+        return _rehearse_and_describe(p, precision, ranks)
 
 
-def _described(p: Prepared, precision: float, ranks: int | None) -> dict[str, Any]:
+def _rehearse_and_describe(prepared: Prepared, precision: float, ranks: int | None) -> dict[str, Any]:
     """Return the facts of a variant, after a rehearsal of its first round."""
-    rehearse(p)
-    guarantee = guarantee_of(p)  # the theoretical bound that the method declares
-    facts = _basic_facts(p) | _communication_facts(p)
-    is_flower_app = not p.kind.has_models  # It hides its models, which the two forecasts need.
+    rehearse(prepared)
+    declared_bound = guarantee_of(prepared)
+    facts = _basic_facts(prepared) | _communication_facts(prepared)
+    is_flower_app = not prepared.kind.has_models  # It hides its models, which the two forecasts need.
     if ranks is not None and not is_flower_app:
-        facts["spread"] = spread(p, ranks)  # the nodes and traffic of each process
-    if p.platform is not None and not is_flower_app:
-        facts["cluster"] = on_cluster(p)
-    quick_certificate = try_quick_proof(p)  # fedsim's own attempt to prove a rate, if that takes little time
+        facts["spread"] = spread(prepared, ranks)  # the nodes and traffic of each process
+    if prepared.platform is not None and not is_flower_app:
+        facts["cluster"] = on_cluster(prepared)
+    quick_certificate = try_quick_proof(prepared)  # fedsim's own attempt to prove a rate, if that takes little time
     if quick_certificate is not None:
         scope = quick_certificate.scope_text(which="every")
         facts["certified"] = {**quick_certificate.as_dict(), "about": scope}
-    if guarantee is not None:
-        facts["guarantee"] = asdict(guarantee)
-        assumptions_hold = not guarantee.broken
+    if declared_bound is not None:
+        facts["guarantee"] = asdict(declared_bound)
+        assumptions_hold = not declared_bound.broken
         if assumptions_hold:
-            facts["expected"] = _expected(p, guarantee.rate, guarantee.prefactor, precision)
+            facts["expected"] = _costs_to_precision(prepared, declared_bound.rate, declared_bound.prefactor, precision)
     return facts
 
 
@@ -100,7 +100,7 @@ def _basic_facts(p: Prepared) -> dict[str, Any]:
         "variant": p.scenario.variant,
         "topology": {"name": p.topology.name, "n": p.topology.n, "edges": p.topology.m, "summary": p.topology.summary},
         "problem": {"kind": p.problem.kind, "dim": p.problem.dim, "L": p.setting.L, "mu": p.setting.mu},
-        **_table(p),
+        **_data_facts(p),
         **provenance(p.algorithm),
         "constants": [asdict(constant) for constant in p.algorithm.constants(p.setting)],
         "warnings": _warnings(p),
@@ -131,7 +131,7 @@ def _communication_facts(p: Prepared) -> dict[str, Any]:
     return {"mixing": mixing}
 
 
-def _table(p: Prepared) -> dict[str, Any]:
+def _data_facts(p: Prepared) -> dict[str, Any]:
     """Describe the table of the records, if there is one."""
     from fedsim.data.table import summary
 
@@ -139,7 +139,7 @@ def _table(p: Prepared) -> dict[str, Any]:
     return {"data": description} if description else {}
 
 
-def _expected(p: Prepared, rate: float, prefactor: float, precision: float) -> dict[str, float]:
+def _costs_to_precision(p: Prepared, rate: float, prefactor: float, precision: float) -> dict[str, float]:
     """Return the time (or rounds) and the costs until the bound is below `precision`, relative to the start."""
     time = max(0.0, math.log(prefactor / precision) / rate)
     if p.kind.in_rounds:
@@ -205,10 +205,10 @@ def _warnings_on_problem(p: Prepared) -> list[str]:
     return warnings
 
 
-def _agreement(gap: float, rounds: int | None) -> str:
+def _averaging_speed_text(gap: float, rounds_to_exact_average: int | None) -> str:
     """Return a sentence with the convergence rate of averaging with time-varying weights."""
-    if rounds is not None:
-        return f"{rounds} rounds give all nodes the exact average"
+    if rounds_to_exact_average is not None:
+        return f"{rounds_to_exact_average} rounds give all nodes the exact average"
     return f"each round multiplies the distance to the average by {1 - gap:.6g}, on average"
 
 
@@ -266,7 +266,7 @@ def _mixing_text(mixing: dict[str, Any]) -> str:
     """Return the words on how fast a mixing matrix averages."""
     gap = mixing["spectral_gap"]
     if mixing["changes"]:
-        return f"time-varying; {_agreement(gap, mixing['exact_after'])}"
+        return f"time-varying; {_averaging_speed_text(gap, mixing['exact_after'])}"
     return f"spectral gap {gap:.6g}"
 
 
@@ -292,10 +292,10 @@ def _table_line(table: dict[str, Any]) -> str:
     )
 
 
-def _certified_lines(found: dict[str, Any]) -> list[str]:
-    if found["proved"] is None:
-        return [f"  certified  no rate {found['about']};", "             `fedsim certify` explains why"]
-    return [f"  certified  {found['proved']},", f"             {found['about']}"]
+def _certified_lines(certificate: dict[str, Any]) -> list[str]:
+    if certificate["proved"] is None:
+        return [f"  certified  no rate {certificate['about']};", "             `fedsim certify` explains why"]
+    return [f"  certified  {certificate['proved']},", f"             {certificate['about']}"]
 
 
 def _guarantee_lines(bound: dict[str, Any], expected: dict[str, float] | None) -> list[str]:
@@ -319,11 +319,17 @@ def _guarantee_lines(bound: dict[str, Any], expected: dict[str, float] | None) -
 
 
 def _costs_as_text(costs: dict[str, float]) -> str:
-    named = {k: v for k, v in costs.items() if k != "precision"}
-    return ", ".join(f"{k} {v:.4g}" if k == "time" else f"{v:.4g} {k.replace('_', ' ')}" for k, v in named.items())
+    """Return a text such as "time 20, 320 gradients". The entry "precision" is no cost, and is left out."""
+    parts = []
+    for name, amount in costs.items():
+        if name == "time":
+            parts.append(f"time {amount:.4g}")
+        elif name != "precision":
+            parts.append(f"{amount:.4g} {name.replace('_', ' ')}")
+    return ", ".join(parts)
 
 
-def _number(value: float | None) -> str:
+def _constant_text(value: float | None) -> str:
     return "unknown" if value is None else f"{value:.6g}"
 
 
@@ -335,4 +341,4 @@ def _model_as_text(problem: dict[str, Any]) -> str:
         condition = f", L/mu = {problem['L'] / problem['mu']:.4g}"
     else:
         condition = ""
-    return f"dim {problem['dim']}, L = {_number(problem['L'])}, mu = {_number(problem['mu'])}{condition}"
+    return f"dim {problem['dim']}, L = {_constant_text(problem['L'])}, mu = {_constant_text(problem['mu'])}{condition}"

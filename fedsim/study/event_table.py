@@ -47,11 +47,11 @@ def events(folder: str | Path, until: float | None = None) -> pd.DataFrame:
         raise InputError(f"{run.folder}: there are no observations yet. Give `until`")
     # Every process of a job gets the events of all nodes.
     engine = {**scenario.engine, "transport": "local"}
-    p = prepare(replace(scenario, sections={**scenario.sections, "engine": engine}))
-    runner = p.runner()
+    prepared = prepare(replace(scenario, sections={**scenario.sections, "engine": engine}))
+    runner = prepared.runner()
     assert isinstance(runner, Events)
     end = run.last("time") if until is None else until
-    return _table(runner, end, p.layout.nodes)
+    return _table(runner, end, prepared.layout.nodes)
 
 
 def _table(runner: Events, end: float, nodes: np.ndarray) -> pd.DataFrame:

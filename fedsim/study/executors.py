@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 # Default number of jobs on submitit. Each of them spends some seconds on imports, and waits in the queue.
 DEFAULT_JOBS = 100
 MOST_AT_ONCE = 100_000
+# These tell a worker the user's hooks, and which code a copied folder may run.
+FORWARDED_VARIABLES = (HOOKS_ENV_VARIABLE, UNTRUSTED)
 # Runs share global random generators, so the threads of one worker take turns.
 _ONE_AT_A_TIME = threading.Lock()
 # The problems, topologies and rates that a worker keeps for the next tasks of a sweep, by the sweep's token.
@@ -112,25 +114,27 @@ class Workers:
             self._submit_until_ended(waiting, until, shipment, ended)
 
     def _submit_until_ended(
-        self, waiting: list[Path], until: Until | None, shipment: Shipment, ended: Callable[[Path], None]
+        self, waiting: list[Path], until: Until | None, shipment: Shipment, on_ended: Callable[[Path], None]
     ) -> None:
         """Submit the waiting runs that no other command has locked, wait for them, and repeat until none is left.
 
         A run leaves `waiting` when it has ended, or has reached the budget `until`. The `shipment` carries the user's
         code and Python objects to the workers.
         """
-        remove_ended_from_waiting = partial(_collect_ended, waiting, until, ended)
+        remove_ended_from_waiting = partial(_remove_and_report_ended, waiting, until, on_ended)
         fruitless_attempts = 0
         while waiting:
-            free = [folder for folder in waiting if _is_free(folder)]
+            free = _recover_free_runs(waiting)
             if not free:
                 time.sleep(PAUSE_SECONDS)
                 remove_ended_from_waiting()
                 continue
-            work_before = _saved_work(waiting)
-            futures = self._submit(_prepare_attempt(free), until, shipment)
+            work_before = _checkpointed_seconds(waiting)
+            free = _untried_first(free)
+            _clear_earlier_errors(free)
+            futures = self._submit(free, until, shipment)
             errors = _wait_for(futures, remove_ended_from_waiting)
-            has_progressed = _saved_work(waiting) != work_before
+            has_progressed = _checkpointed_seconds(waiting) != work_before
             fruitless_attempts = 0 if has_progressed else fruitless_attempts + 1
             if fruitless_attempts == 2:
                 raise _mark_killed_and_describe(waiting, errors)
@@ -157,8 +161,7 @@ class Workers:
 
     def _tasks(self, folders: Sequence[Path], jobs: int, until: Until | None, shipment: Shipment) -> list[Task]:
         """Return one task for each job. A unique token keeps Dask from answering a repeated task from its cache."""
-        # These variables tell a worker the user's hooks, and which code a copied folder may run.
-        environment = {name: os.environ[name] for name in (HOOKS_ENV_VARIABLE, UNTRUSTED) if name in os.environ}
+        environment = {name: os.environ[name] for name in FORWARDED_VARIABLES if name in os.environ}
         return [
             Task(share, until, shipment, environment, version=__version__, sweep=self._sweep, token=uuid.uuid4().hex)
             for share in _shares_of_tasks(folders, jobs)
@@ -179,23 +182,27 @@ def _shares_of_tasks(folders: Sequence[Path], jobs: int) -> list[tuple[str, ...]
     return [names[start:] + names[:start] for start in starts]
 
 
-def _collect_ended(waiting: list[Path], until: Until | None, ended: Callable[[Path], None]) -> bool:
+def _remove_and_report_ended(waiting: list[Path], until: Until | None, on_ended: Callable[[Path], None]) -> bool:
     """Remove the runs that have ended from `waiting`, and report them. Return whether none is left."""
-    settled = [folder for folder in waiting if _is_settled(folder, until)]
+    settled = [folder for folder in waiting if _is_settled_and_unlocked(folder, until)]
     for folder in settled:
         waiting.remove(folder)
-        ended(folder)
+        on_ended(folder)
     return not waiting
 
 
-def _prepare_attempt(folders: Sequence[Path]) -> list[Path]:
-    """Clear the errors of earlier attempts, and return the runs in the order in which they are submitted."""
-    # Runs with the status "waiting" come first, since False sorts before True. The others were tried before, and
-    # come last, so that one that kills its worker does not hold up the rest.
-    ordered = sorted(folders, key=lambda folder: RunFolder(folder).read_run()["status"] != "waiting")
-    for folder in ordered:
+def _untried_first(folders: Sequence[Path]) -> list[Path]:
+    """Put the runs that were tried before last, so that one that kills its worker does not hold up the rest."""
+
+    def was_tried(folder: Path) -> bool:
+        return RunFolder(folder).read_run()["status"] != "waiting"
+
+    return sorted(folders, key=was_tried)
+
+
+def _clear_earlier_errors(folders: Sequence[Path]) -> None:
+    for folder in folders:
         _update_if_unlocked(folder, ("interrupted", "failed"), error=None)
-    return ordered
 
 
 def _objects_of(run: Scenario) -> dict[str, Any]:
@@ -247,16 +254,16 @@ def _collect_while_alive(waiter: threading.Thread, collect: Callable[[], bool]) 
         collect_seconds = time.perf_counter() - start_time
 
 
-def _is_settled(folder: Path, until: Until | None) -> bool:
+def _is_settled_and_unlocked(folder: Path, until: Until | None) -> bool:
     """Return whether a run has its result, and its worker has written all files."""
     if RunFolder(folder).read_run()["status"] == "running" or not is_settled(folder, until):
         return False
     return is_abandoned(folder)
 
 
-def _is_free(folder: Path) -> bool:
-    """Return whether no process simulates a run. If its worker was lost, correct its status."""
-    return _update_if_unlocked(folder, ("running",), status="interrupted")
+def _recover_free_runs(folders: Sequence[Path]) -> list[Path]:
+    """Return the runs that no process simulates. Those still marked as running have lost their worker: correct that."""
+    return [folder for folder in folders if _update_if_unlocked(folder, ("running",), status="interrupted")]
 
 
 def _update_if_unlocked(folder: Path, statuses: Sequence[str], **facts: Any) -> bool:
@@ -266,16 +273,19 @@ def _update_if_unlocked(folder: Path, statuses: Sequence[str], **facts: Any) -> 
     """
     with claim(folder) as state:
         files = RunFolder(folder)
-        if state is State.FREE:
+        if state is State.ACQUIRED:
             before = files.read_run()
             if before["status"] in statuses:
                 files.write_run({**before, **facts})
-        return state is State.FREE
+        return state is State.ACQUIRED
 
 
-def _saved_work(folders: Sequence[Path]) -> dict[Path, float]:
+def _checkpointed_seconds(folders: Sequence[Path]) -> dict[Path, float]:
     """Return the seconds of computation in the last checkpoint of each run."""
-    return {f: max((saved["wall_seconds"] for saved in RunFolder(f).checkpoints()), default=0.0) for f in folders}
+    return {
+        folder: max((checkpoint["wall_seconds"] for checkpoint in RunFolder(folder).checkpoints()), default=0.0)
+        for folder in folders
+    }
 
 
 def _mark_killed_and_describe(folders: Sequence[Path], task_errors: Sequence[str]) -> RunError:
@@ -329,11 +339,7 @@ def advance(task: Task) -> str:
 def _simulate_in_worker(
     folder: Path, objects: Mapping[str, Any], object_cache: dict[str, Any], until: Until | None
 ) -> None:
-    """Simulate the run in `folder`, unless it has already been tried and has recorded an error.
-
-    `objects` are the script's Python objects for this run. `object_cache` has what this worker has built for earlier
-    runs, such as problems. A task is a list of runs that the executor gives to a worker.
-    """
+    """Simulate the run in `folder` with the script's Python `objects`, unless it has already recorded an error."""
     if len(object_cache) > MOST_CACHED_OBJECTS:
         object_cache.clear()
     facts = RunFolder(folder).read_run()
@@ -349,9 +355,8 @@ def _set_up_worker(task: Task) -> None:
     if "SUBMITIT_EXECUTOR" in os.environ and threading.current_thread() is threading.main_thread():
         # submitit announces the time limit with SIGUSR2. As SIGTERM, it makes the run save a checkpoint and stop.
         signal.signal(signal.SIGUSR2, lambda *_: signal.raise_signal(signal.SIGTERM))
-    # The first environment variable lists the user's hooks. The second is set for an untrusted folder, and lists the
-    # only code that may run for it. The values of an earlier task must not stay.
-    for name in (HOOKS_ENV_VARIABLE, UNTRUSTED):
+    # The values of an earlier task must not stay.
+    for name in FORWARDED_VARIABLES:
         os.environ.pop(name, None)
     os.environ.update(task.environment)
 
@@ -370,13 +375,19 @@ def slurm_executor(settings: Sequence[str], logs: Path) -> Executor:
         executor = submitit.SlurmExecutor(logs)
     except RuntimeError:
         raise InputError("--on slurm: srun was not found. Start the command on a login node of the cluster") from None
-    options: dict[str, Any] = {}
-    for setting in settings:
-        key, equals, value = setting.partition("=")
-        options[key.replace("_", "-")] = value if equals else True
+    options = _parse_sbatch_options(settings)
     # submitit sets these options itself, and passes on all others.
     defaults = {"job-name": "fedsim", "time": 60, "signal-delay-s": 90}
     of_submitit = {key.replace("-", "_"): options.pop(key, default) for key, default in defaults.items()}
     # fedsim limits the number of jobs itself. By default, submitit would run at most 256 of them at once.
     executor.update_parameters(**of_submitit, array_parallelism=MOST_AT_ONCE, additional_parameters=options)
     return executor
+
+
+def _parse_sbatch_options(settings: Sequence[str]) -> dict[str, Any]:
+    """Turn `["cpus_per_task=2", "exclusive"]` into `{"cpus-per-task": "2", "exclusive": True}`."""
+    options: dict[str, Any] = {}
+    for setting in settings:
+        key, equals, value = setting.partition("=")
+        options[key.replace("_", "-")] = value if equals else True
+    return options

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim import __version__
 from fedsim.errors import InputError
 from fedsim.results.folder import CHECKPOINT, RUN, SCENARIO, RunFolder, from_json, to_json
-from fedsim.results.models import rename, trust
+from fedsim.results.models import allow_rebuilding, move_cached_module
 from fedsim.results.result import Result
 from fedsim.results.versions import version_of
 from fedsim.runtime.build import prepare
@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 HORIZON = "schedule.horizon"
-LONGER, SHORTER = ".longer", ".shorter"  # endings of the copy, and of the original while it is replaced
+LONGER_SUFFIX = ".longer"  # of the copy that is extended
+SHORTER_SUFFIX = ".shorter"  # of the original, while it is replaced
 NEW_RUN_ADVICE = "Start a new run with this horizon"
 
 
@@ -157,16 +158,15 @@ def _differences(recorded: Mapping[str, Any], now: Mapping[str, Any]) -> Iterato
             yield name, recorded[name], value
 
 
-def extend(scenario: Scenario, folder: Path, progress: Progress | None) -> None:
+def extend_run(scenario: Scenario, folder: Path, progress: Progress | None) -> None:
     """Simulate the rest of a longer run, and replace the finished run in `folder` by it."""
     folder = folder.resolve()
-    copy = folder.with_name(folder.name + LONGER)
+    copy = folder.with_name(folder.name + LONGER_SUFFIX)
     on_root(lambda: _copy_as_interrupted(scenario, folder, copy))
     run_one(scenario, copy, progress=progress, again=True)
     on_root(lambda: _swap(folder, copy))
-    # `_swap` has moved the files. What follows only updates what this process remembers about the folder.
-    rename(copy, folder)
-    trust(folder)  # This process has run the custom code, so it may use it again to rebuild the model.
+    move_cached_module(copy, folder)
+    allow_rebuilding(folder)  # This process has already run the custom code.
 
 
 def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
@@ -194,17 +194,16 @@ def _assign_checkpoints_to(scenario: Scenario, checkpoints: list[dict[str, Any]]
     files.write_manifest([{**saved, "scenario": scenario.digest(), "parameters": {}} for saved in checkpoints])
 
 
-def _usable_checkpoints(short: Result, long: Scenario, files: RunFolder) -> list[dict[str, Any]]:
-    """Return the checkpoints of the finished run `short` from which the longer run can continue.
+def _usable_checkpoints(finished: Result, longer: Scenario, files: RunFolder) -> list[dict[str, Any]]:
+    """Return the checkpoints of the finished run `finished` from which the longer run can continue.
 
     The finished run has observed its metrics at its horizon, which the longer run may not do.
     """
-    old_horizon = short.settings["schedule"]["horizon"]
-    if long.keep is not None and not _observes_at(long, old_horizon):
+    old_horizon = finished.settings["schedule"]["horizon"]
+    if longer.keep is not None and not _observes_at(longer, old_horizon):
         return []  # The saved best model may stem from an observation that the longer run does not make.
     # Only checkpoints from before the last observation are usable.
-    n_rows_of_short_run = short.observations
-    return [checkpoint for checkpoint in files.checkpoints() if checkpoint["rows"] < n_rows_of_short_run]
+    return [checkpoint for checkpoint in files.checkpoints() if checkpoint["rows"] < finished.observations]
 
 
 def _observes_at(scenario: Scenario, time: float) -> bool:
@@ -221,7 +220,7 @@ def _swap(folder: Path, copy: Path) -> None:
     files = RunFolder(copy)
     origin = {"horizon": short.settings["schedule"]["horizon"], "digest": short.digest}
     files.write_run({**files.read_run(), "extended_from": origin})
-    folder.rename(folder.with_name(folder.name + SHORTER))
+    folder.rename(folder.with_name(folder.name + SHORTER_SUFFIX))
     # The old run is now set aside. This moves `copy` to `folder`, and then deletes the old run.
     finish_swaps(folder)
 
@@ -233,10 +232,10 @@ def finish_swaps(folder: Path) -> None:
     `X.shorter` thus marks an unfinished swap. `folder` is a run, or a study that contains runs.
     """
     folder = folder.resolve()
-    for old_run in (folder.with_name(folder.name + SHORTER), *folder.glob(f"*{SHORTER}")):
+    for old_run in (folder.with_name(folder.name + SHORTER_SUFFIX), *folder.glob(f"*{SHORTER_SUFFIX}")):
         destination = old_run.with_suffix("")
         is_renamed = destination.exists()
-        extended_run = destination if is_renamed else old_run.with_suffix(LONGER)
+        extended_run = destination if is_renamed else old_run.with_suffix(LONGER_SUFFIX)
         if (old_run / RUN).exists() and _is_extended_run(extended_run):
             if not is_renamed:
                 extended_run.rename(destination)

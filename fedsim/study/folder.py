@@ -14,7 +14,7 @@ from fedsim.files import UNWRITABLE, unwritable
 from fedsim.parallel.collectives import connected
 from fedsim.privacy.joint_spending import composed
 from fedsim.results.folder import RUN, SCENARIO, WRITTEN, write_facts
-from fedsim.results.ownership import objects_of, resuming
+from fedsim.results.ownership import object_sections_by_variant, resume_call_text
 from fedsim.results.result import ENDED_STATUSES, STUDY, StudyResult, load
 from fedsim.runtime.digest import combined
 from fedsim.study.rank_agreement import on_root
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from fedsim.parallel.transport import Transport
 
 
-def usable_folder(folder: str | Path | None, name: str, scenario: str | None = None) -> Path:
+def usable_folder(folder: str | Path | None, name: str, scenario_yaml: str | None = None) -> Path:
     """Return the folder for the results.
 
     Args:
         folder: the one that the user chose, if any.
         name: name of the study, for a new folder.
-        scenario: the text of `scenario.yaml` if this is a single run.
+        scenario_yaml: the text of `scenario.yaml` if this is a single run.
 
     Raises:
         InputError: the folder already contains results or files with the same names, or is not writable.
@@ -40,7 +40,7 @@ def usable_folder(folder: str | Path | None, name: str, scenario: str | None = N
             root = Path(folder)
         else:
             root = _new_folder(name, Path("runs"))
-        refuse_results(root, scenario)
+        refuse_results(root, scenario_yaml)
         refuse_unwritable(root)
     except OSError as error:
         raise InputError(
@@ -49,16 +49,16 @@ def usable_folder(folder: str | Path | None, name: str, scenario: str | None = N
     return root
 
 
-def refuse_results(root: Path, scenario: str | None = None) -> None:
+def refuse_results(root: Path, scenario_yaml: str | None = None) -> None:
     """Check that a folder contains no files that a run or a study would overwrite.
 
-    The text of `scenario` may be there, if an earlier process was killed before its run started.
+    A `scenario.yaml` with the text `scenario_yaml` is allowed: a process that was killed before its run leaves it.
 
     Raises:
         InputError: the message names the files.
     """
     existing = [name for name in WRITTEN if (root / name).exists()]
-    has_only_this_scenario = existing == [SCENARIO] and (root / SCENARIO).read_text(encoding="utf-8") == scenario
+    has_only_this_scenario = existing == [SCENARIO] and (root / SCENARIO).read_text(encoding="utf-8") == scenario_yaml
     if existing and not has_only_this_scenario:
         raise InputError(
             f"{root}: this folder already contains results, or files with the same names ({', '.join(existing)})."
@@ -71,7 +71,7 @@ def _hint_on_existing_results(root: Path) -> str:
     with suppress(InputError):
         results = load(root)
         if any(run.status not in ENDED_STATUSES for run in results.runs):
-            return f", or resume this run with {_call_to_resume(root, objects_of(results))}"
+            return f", or resume this run with {_call_to_resume(root, object_sections_by_variant(results))}"
         if processes.is_command_line:
             return ", or leave out --folder for a numbered one"
         return f", or none for a numbered one. To load these results, use fedsim.load({str(root)!r})"
@@ -82,7 +82,7 @@ def _call_to_resume(root: Path, objects_by_variant: Any) -> str:
     """Return the command that resumes a folder, or the Python call if this is a script or the runs need objects."""
     if processes.is_command_line and not any(objects_by_variant.values()):
         return f"`fedsim resume {shell_word(root)}`"
-    return resuming(repr(str(root)), objects_by_variant)
+    return resume_call_text(repr(str(root)), objects_by_variant)
 
 
 def refuse_unwritable(root: Path) -> None:
@@ -91,11 +91,11 @@ def refuse_unwritable(root: Path) -> None:
     Raises:
         InputError: this is not possible.
     """
-    place = next(path for path in (root, *root.absolute().parents) if path.exists())
-    if not place.is_dir():
-        raise InputError(f"{root}: {place} is not a folder. Choose another place for the results")
-    if not os.access(place, os.W_OK | os.X_OK):
-        raise InputError(f"{place}: this folder is read-only. Choose another place for the results")
+    nearest_existing = next(path for path in (root, *root.absolute().parents) if path.exists())
+    if not nearest_existing.is_dir():
+        raise InputError(f"{root}: {nearest_existing} is not a folder. Choose another place for the results")
+    if not os.access(nearest_existing, os.W_OK | os.X_OK):
+        raise InputError(f"{nearest_existing}: this folder is read-only. Choose another place for the results")
 
 
 def _new_folder(name: str, root: Path) -> Path:

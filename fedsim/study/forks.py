@@ -41,7 +41,7 @@ def _detach_from_original() -> None:
 class Fork:
     """A copy of this process that calls `main`, with pipes as its input and output, like `subprocess.Popen`."""
 
-    _pipes: ClassVar[list[IO[bytes]]] = []  # of all copies; one that stayed open in another copy would never end
+    _parent_ends: ClassVar[list[IO[bytes]]] = []
 
     def __init__(self, main: Callable[[], None]) -> None:
         """Fork a child process that calls `main`. The parent talks to it through `stdin` and `stdout`."""
@@ -50,17 +50,17 @@ class Fork:
         self.stdin = os.fdopen(to_child, "wb")
         self.stdout = os.fdopen(from_child, "rb")
         self.returncode: int | None = None
-        self._waiting = threading.Lock()
-        # The class lists the parent's ends of all pipes. A child closes them, or its siblings would never end.
-        Fork._pipes = [pipe for pipe in (*Fork._pipes, self.stdin, self.stdout) if not pipe.closed]
+        self._wait_lock = threading.Lock()
+        # A child must close the parent's ends of all pipes, or its siblings would never end.
+        Fork._parent_ends = [pipe for pipe in (*Fork._parent_ends, self.stdin, self.stdout) if not pipe.closed]
         self.pid = os.fork()
         is_child = self.pid == 0
         if is_child:
-            self._serve(main, child_input, child_output)  # This exits the child, and never returns.
+            self._run_child_and_exit(main, child_input, child_output)
         os.close(child_input)
         os.close(child_output)
 
-    def _serve(self, main: Callable[[], None], input_descriptor: int, output_descriptor: int) -> None:
+    def _run_child_and_exit(self, main: Callable[[], None], input_descriptor: int, output_descriptor: int) -> None:
         """Run `main` in the forked child, and exit without returning to the code of the parent process.
 
         The two file descriptors are the pipes that become the child's standard input and output.
@@ -84,8 +84,8 @@ class Fork:
         """In the forked child, make two descriptors the standard input and output, and close the parent's pipes."""
         # Threads of the parent may have held the locks of these file objects, so they must be neither used nor closed.
         # This reference keeps the garbage collector from closing them.
-        self._unused = sys.stdin, sys.stdout, sys.stderr
-        for pipe in Fork._pipes:
+        self._inherited_streams = sys.stdin, sys.stdout, sys.stderr
+        for pipe in Fork._parent_ends:
             os.close(pipe.fileno())
         for descriptor, standard in ((input_descriptor, 0), (output_descriptor, 1)):
             os.dup2(descriptor, standard)
@@ -96,9 +96,10 @@ class Fork:
 
     def wait(self) -> int:
         """Wait until the copy has ended, and return its exit code, or minus the signal that has killed it."""
-        with self._waiting:
+        with self._wait_lock:
             if self.returncode is None:
-                self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+                _pid, status = os.waitpid(self.pid, 0)
+                self.returncode = os.waitstatus_to_exitcode(status)
         return self.returncode
 
     def __enter__(self) -> Self:

@@ -48,10 +48,10 @@ def _study_of_file(
     return load_study(file, overrides=overrides, short=short, base=_base_of(located(file)))
 
 
-def _base_of(scenario: Path) -> Path | None:
+def _base_of(file: Path) -> Path | None:
     """Return the folder of the files that a scenario names, if a run has written the scenario.
 
     Otherwise return None: the files are next to the scenario.
     """
-    written = scenario.name == SCENARIO and (scenario.parent / RUN).exists()
-    return Result(scenario.parent).base if written else None
+    is_in_run_folder = file.name == SCENARIO and (file.parent / RUN).exists()
+    return Result(file.parent).base if is_in_run_folder else None

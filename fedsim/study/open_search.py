@@ -20,7 +20,7 @@ from fedsim.results.comparison.tuning import Choice, choose, score_of
 from fedsim.results.result import Result
 from fedsim.scenario.grid import UNSETTLED_CAVEAT, Axes, Cell, count_values, written
 from fedsim.scenario.load import Study, load_study
-from fedsim.study.plan import STEP_SAFETY_FACTOR, reduced_steps, say
+from fedsim.study.plan import STEP_SAFETY_FACTOR, say, step_keys_to_reduce
 from fedsim.study.rank_agreement import on_root
 from fedsim.study.walk import next_cell
 
@@ -28,14 +28,13 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
     from fedsim.scenario.selection import Select
 
-NOTABLE_GAIN = (
-    0.05  # If the last quarter of an unfinished search has gained this much, more trials may find a better cell.
-)
+# If the last quarter of an unfinished search has gained this much, more trials may find a better cell.
+NOTABLE_GAIN = 0.05
 INVALID_SCORE = [math.inf] * 3  # score of a cell with a value that the method rejects
 
 
 @dataclass
-class _Tuning:
+class _VariantSearch:
     """The search of one variant: its cells with their scores, and their runs."""
 
     axes: Axes
@@ -48,7 +47,7 @@ def open_search(
     folder: Path,
     create_folders: Callable[[Study], None],
     simulate_runs: Callable[[Sequence[Scenario]], None],
-    on_trials_saved: Callable[[int], None],
+    on_unused_trials: Callable[[int], None],
 ) -> tuple[Study, list[Choice]]:
     """Tune every variant with fedsim's own search, which is called open because it needs no fixed ranges.
 
@@ -59,13 +58,13 @@ def open_search(
         folder: folder of the tuning runs.
         create_folders: creates the folders of a study's tuning runs, on rank 0.
         simulate_runs: simulates runs to their end.
-        on_trials_saved: told how many trials a variant has saved by converging early, for the display of progress.
+        on_unused_trials: told how many trials a variant has saved by converging early, for the display of progress.
 
     Returns:
         The study with all tuning runs and the runs of the selected cells, and the reasons for this selection.
     """
-    tunings = {variant: _Tuning(axes) for variant, axes in study.axes.items()}
-    search = _Search(study, folder, tunings, reduced_steps(study), on_trials_saved)
+    tunings = {variant: _VariantSearch(axes) for variant, axes in study.axes.items()}
+    search = _Search(study, folder, tunings, step_keys_to_reduce(study), on_unused_trials)
     while cells := search.propose_cells():
         new_runs = search.add_runs(cells)
         on_root(partial(create_folders, search.study))
@@ -84,16 +83,16 @@ class _Search:
     Attributes:
         study: the study with the tuning runs so far.
         folder: folder of these runs.
-        reduced_steps: for some variants, the key of the step size that is reduced after the tuning.
-        on_trials_saved: called with the number of cells that a converged search does not need.
+        step_key_by_variant: for some variants, the key of the step size that is reduced after the tuning.
+        on_unused_trials: called with the number of cells that a converged search does not need.
         choices: the selected cells of the variants whose search has ended.
     """
 
     study: Study
     folder: Path
-    tunings: dict[str | None, _Tuning]
-    reduced_steps: dict[str | None, str]
-    on_trials_saved: Callable[[int], None]
+    tunings: dict[str | None, _VariantSearch]
+    step_key_by_variant: dict[str | None, str]
+    on_unused_trials: Callable[[int], None]
     choices: dict[str | None, Choice] = field(default_factory=dict)
 
     @property
@@ -127,20 +126,19 @@ class _Search:
         choice_fields = on_root(partial(_choice_fields, self.select, name, tuning, self.folder, has_converged))
         choice = Choice(**choice_fields)
         # If the data depend on the seed, the tuned step size is reduced, since it may diverge on other data.
-        self.choices[variant] = _with_smaller_step(choice, self.reduced_steps.get(variant))
+        self.choices[variant] = _with_smaller_step(choice, self.step_key_by_variant.get(variant))
         self._report_end(name, tuning, choice)
 
-    def _report_end(self, name: str, tuning: _Tuning, choice: Choice) -> None:
+    def _report_end(self, name: str, tuning: _VariantSearch, choice: Choice) -> None:
         """Take a variant's unused trials off the total of the progress display, and print its best values."""
         n_allowed_trials = self.select.n_cells_tried(tuning.axes)
         n_unused_trials = n_allowed_trials - len(tuning.history)
-        self.on_trials_saved(n_unused_trials)
+        self.on_unused_trials(n_unused_trials)
         best_values = ", ".join(
             f"{key.removeprefix('algorithm.')}={written(value)}" for key, value in choice.cell.items()
         )
-        n_tried = choice.cells  # The message calls a trial a cell.
         progress = f"{len(self.choices)} of {len(self.tunings)}"
-        say("tuned", f"{progress}: {name} in {n_tried} cells: {best_values or 'no keys'}")
+        say("tuned", f"{progress}: {name} in {choice.cells} cells: {best_values or 'no keys'}")
 
     def add_runs(self, cells: Mapping[str | None, Cell]) -> list[Scenario]:
         """Add the tuning runs of each variant's new cell to the study, and return them."""
@@ -174,11 +172,7 @@ def _tuning_runs(study: Study, cells: Mapping[str | None, Cell]) -> Iterator[Sce
 def _scores(
     select: Select, folder: Path, variants: Iterable[str | None], runs: Sequence[Scenario]
 ) -> list[list[float]]:
-    """Return a score for each variant, from its finished runs. A variant without runs gets the worst score.
-
-    Scores compare entry by entry, and lower is better. A score is `[metric]`, or, if `select` has a target,
-    `[seeds that miss the target, cost to reach it, metric]`. A variant has no runs if its method rejected a value.
-    """
+    """Return each variant's `score_of` its finished runs, or the worst score if its method has rejected the values."""
     scores = []
     for variant in variants:
         results = [Result(folder / run.folder) for run in runs if run.parent_variant == variant]
@@ -186,7 +180,9 @@ def _scores(
     return scores
 
 
-def _choice_fields(select: Select, name: str, tuning: _Tuning, folder: Path, has_converged: bool) -> dict[str, Any]:
+def _choice_fields(
+    select: Select, name: str, tuning: _VariantSearch, folder: Path, has_converged: bool
+) -> dict[str, Any]:
     """Return the fields of a variant's `Choice`: its best values, or the first ones if all trials have failed."""
     runs = [(dict(run.cell), Result(folder / run.folder)) for run in tuning.runs]
     try:
@@ -211,7 +207,7 @@ def _first_cell_as_choice(select: Select, name: str, runs: Sequence[tuple[Cell, 
     )
 
 
-def _needs_more_trials(tuning: _Tuning) -> bool:
+def _needs_more_trials(tuning: _VariantSearch) -> bool:
     """Return whether a search has not yet changed every key, or has clearly improved in its last trials."""
     for key, axis in tuning.axes.items():
         tried_values = {repr(cell[key]) for cell, _ in tuning.history}
@@ -231,13 +227,13 @@ def _still_gains(scores: Sequence[list[float]]) -> bool:
     last_quarter = len(scores) // 4
     earlier_best = min(scores[:-last_quarter])
     best = min(scores)
-    has_target = len(best) > 1  # Without a target, a score only has the metric.
+    has_target = len(best) > 1
     if not has_target:
         return _is_clear_gain(earlier_best[-1], best[-1])
     earlier_failed_seeds, earlier_cost, earlier_metric = earlier_best
     failed_seeds, cost_to_target, metric = best
     if failed_seeds < earlier_failed_seeds:
-        return True  # More seeds reach the target.
+        return True
     if math.isfinite(cost_to_target):
         return _is_clear_gain(earlier_cost, cost_to_target)
     return _is_clear_gain(earlier_metric, metric)
@@ -253,6 +249,5 @@ def _with_smaller_step(choice: Choice, key: str | None) -> Choice:
     """Return the choice with the step size under `key` multiplied by `STEP_SAFETY_FACTOR`, if there is a key."""
     if key is None:
         return choice
-    return replace(
-        choice, cell={**choice.cell, key: float(f"{STEP_SAFETY_FACTOR * choice.cell[key]:.3g}")}, tuned=choice.cell
-    )
+    smaller_step = float(f"{STEP_SAFETY_FACTOR * choice.cell[key]:.3g}")  # rounded to three digits
+    return replace(choice, cell={**choice.cell, key: smaller_step}, tuned=choice.cell)

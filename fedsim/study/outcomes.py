@@ -19,7 +19,7 @@ MACHINE_ERRORS = (OSError, MemoryError, ImportError, Unavailable)
 GPU_ERROR_PHRASES = ("CUDA error", "CUDA driver", "CUBLAS_STATUS", "CUDNN_STATUS", "NCCL", "DataLoader worker")
 
 
-def is_of_machine(error: BaseException) -> bool:
+def is_machine_fault(error: BaseException) -> bool:
     """Return whether the machine is to blame for an error, so that the run might succeed elsewhere or later.
 
     Some causes are known by their type (`MACHINE_ERRORS`, such as `OSError`). NumPy and torch raise general errors,
@@ -48,8 +48,8 @@ def note_failure(folder: Path, error: Exception) -> None:
     facts = files.read_run()
     is_unexpected = not isinstance(error, FedsimError)
     error_text = f"{type(error).__name__}: {error}" if is_unexpected else str(error)
-    if is_of_machine(error):
-        # The machine is to blame, for example by a lack of memory, so a later command continues the run.
+    if is_machine_fault(error):
+        # With this status, a later command continues the run.
         facts |= {"status": "interrupted", "error": error_text}
     else:
         failed_while_running = facts["status"] == "failed"  # A run that has started writes this status itself.
@@ -62,17 +62,17 @@ def note_failure(folder: Path, error: Exception) -> None:
     files.write_run(facts)
 
 
-def has_failed(folder: Path) -> bool:
+def has_failed_by_own_fault(folder: Path) -> bool:
     """Return whether a run has ended with an error that does not belong to the machine."""
     facts = RunFolder(folder).read_run()
     return facts["status"] == "failed" and bool(facts.get("is_result"))
 
 
-def incomplete(missing: Sequence[Path], runs: int) -> str:
+def missing_runs_message(missing: Sequence[Path], n_runs: int) -> str:
     """Return the message of a command after which some of its runs are still missing."""
     facts = RunFolder(missing[0]).read_run()
     reason = facts.get("error") or f"it is {facts['status']}"
     return (
-        f"{len(missing)} of {runs} runs are missing, so the study is incomplete. The first is {missing[0].name}:"
+        f"{len(missing)} of {n_runs} runs are missing, so the study is incomplete. The first is {missing[0].name}:"
         f" {reason}\nThe others have ended. Repeat the command to try these again"
     )

@@ -10,14 +10,14 @@ from fedsim.components import user_code
 from fedsim.errors import Unavailable, few
 from fedsim.results.folder import RUN, RunFolder
 from fedsim.results.result import STUDY, StudyResult
-from fedsim.study.pending import start_again
+from fedsim.study.pending import reset_run
 from fedsim.study.plan import say
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 
-def renew_outdated(runs: Sequence[Scenario], root: Path) -> None:
+def reset_outdated_runs(runs: Sequence[Scenario], root: Path) -> None:
     """Reset the runs whose files have changed since an earlier sweep in this folder, and say which files.
 
     A folder's name has a hash of the files that the scenario names or imports, so changing those just leads to a new
@@ -31,13 +31,13 @@ def renew_outdated(runs: Sequence[Scenario], root: Path) -> None:
     # A run that gets a new folder replaces an old run. The old one's file hashes show which files have changed.
     replaced = [run.facts for run in StudyResult(root).runs if run.folder.name not in current_folders]
     earlier_facts = {(facts["variant"], facts["seed"]): facts for facts in replaced}
-    changes = []  # the changed files of each run
+    changed_files_by_run = []
     for run in runs:
         facts_of_replaced_run = earlier_facts.get((run.variant, run.seed), {})
-        changes.append(_reset_if_outdated(run, root / run.folder, facts_of_replaced_run))
-    n_repeated = sum(1 for files in changes if files)
+        changed_files_by_run.append(_reset_if_outdated(run, root / run.folder, facts_of_replaced_run))
+    n_repeated = sum(1 for files in changed_files_by_run if files)
     if n_repeated > 0:
-        names = few(dict.fromkeys(name for files in changes for name in files))
+        names = few(dict.fromkeys(name for files in changed_files_by_run for name in files))
         say("repeat", f"{names} changed since the last sweep in this folder, so {n_repeated} runs are repeated")
 
 
@@ -56,7 +56,7 @@ def _reset_if_outdated(run: Scenario, folder: Path, earlier_facts: Mapping[str, 
     loaded = RunFolder(folder).read_run().get("loaded", {})
     files = user_code.changed(loaded, run.base)
     if files:
-        start_again(run, folder)
+        reset_run(run, folder)
     return files
 
 
@@ -64,10 +64,10 @@ def _changed_since(facts: Mapping[str, Any], run: Scenario) -> list[str]:
     """Return the files and modules whose hash differs from that in the facts of an earlier run."""
     if not facts:
         return []
-    marks = run.resume_fingerprints()
+    fingerprints = run.resume_fingerprints()
     changed = []
     for kind in ("files", "modules"):
-        new_hashes = marks.get(kind, {})
+        new_hashes = fingerprints.get(kind, {})
         for name, old_hash in facts.get(kind, {}).items():
             if name in new_hashes and new_hashes[name] != old_hash:
                 changed.append(name)
@@ -79,8 +79,8 @@ def file_guard(runs: Sequence[Scenario]) -> Callable[[], None]:
 
     A search reads its scenario for every generation, and would otherwise compare cells on different data.
     """
-    places = {place for run in runs for place in run.files().values()}
-    hashes = {str(place.absolute()): user_code.hash_of(place) for place in places}
+    paths = {path for run in runs for path in run.files().values()}
+    hashes = {str(path.absolute()): user_code.hash_of(path) for path in paths}
 
     def check() -> None:
         if files := user_code.changed(hashes, Path()):

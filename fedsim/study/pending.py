@@ -26,7 +26,7 @@ from fedsim.errors import Diverged, InputError, Unavailable
 from fedsim.parallel.collectives import connected
 from fedsim.results.folder import RUN, SCENARIO, RunFolder, from_json, to_json
 from fedsim.results.result import Result
-from fedsim.study.outcomes import has_failed, is_of_machine, note_failure
+from fedsim.study.outcomes import has_failed_by_own_fault, is_machine_fault, note_failure
 from fedsim.system.locks import LOCK, MARKER, alone, holding
 
 if TYPE_CHECKING:
@@ -43,20 +43,18 @@ Until = tuple[str, float]
 
 
 class State(IntEnum):
-    """State of a run when a command tries to lock it."""
+    """The outcome of an attempt to lock a run."""
 
-    # This command has locked the run.
-    FREE = 0
+    ACQUIRED = 0
     ENDED = 1
-    # Another command has locked it.
-    HELD = 2
+    HELD_BY_OTHER = 2
 
 
 class Waiting(Generic[T]):
     """Runs that have not ended. If another command has locked a run, it is tried again after all others."""
 
     def __init__(self, runs: Iterable[T]) -> None:
-        self._runs = OrderedDict.fromkeys(runs)
+        self._runs = OrderedDict.fromkeys(runs)  # an ordered set
         self._n_locked_in_a_row = 0
 
     def __len__(self) -> int:
@@ -92,12 +90,9 @@ class Waiting(Generic[T]):
             time.sleep(PAUSE_SECONDS)
             self._n_locked_in_a_row = 0
 
-    def note(self, run: T, state: State) -> None:
-        """Put a run from `take` back at the end of the queue if another command has locked it (`State.HELD`).
-
-        `_runs` is a dictionary that serves as an ordered set, so its values are None.
-        """
-        if state is State.HELD:
+    def requeue_if_held(self, run: T, state: State) -> None:
+        """Put a run from `take` back at the end of the queue if another command has locked it."""
+        if state is State.HELD_BY_OTHER:
             self._runs[run] = None
             self._n_locked_in_a_row += 1
         else:
@@ -123,7 +118,7 @@ def read_run_of_study(folder: Path, objects: Mapping[str, Any] | None = None) ->
         raise Unavailable(str(error)) from error
 
 
-def start_again(scenario: Scenario, folder: Path) -> None:
+def reset_run(scenario: Scenario, folder: Path) -> None:
     """Remove the results of a run of a sweep, unless another command simulates it."""
     with holding(folder) as got_lock:
         if not got_lock:
@@ -172,17 +167,20 @@ def read_pending_run(folder: Path, objects: Mapping[str, Any] | None = None) -> 
     if changed := user_code.changed(files_loaded_by_custom_code, scenario.base):
         raise _error_on_change(folder, ", ".join(changed))
     if _matches_recorded_facts(scenario, facts):
-        return replace(scenario, original_digest=facts["scenario_digest"])  # The run keeps its original digest.
+        return replace(scenario, original_digest=facts["scenario_digest"])
     # The difference may be harmless, if an earlier version of fedsim has started the run.
     return _accept_earlier_version_or_raise(scenario, folder, facts)
 
 
 def _matches_recorded_facts(scenario: Scenario, facts: Mapping[str, Any]) -> bool:
     """Return whether a scenario has the digest, the file hashes and the metrics that `run.json` has recorded."""
-    current_facts = from_json(
-        to_json(scenario.resume_fingerprints())
-    )  # The round trip gives them the types of recorded values.
+    current_facts = _fingerprints_as_stored(scenario)
     return all(facts.get(name) == value for name, value in current_facts.items())
+
+
+def _fingerprints_as_stored(scenario: Scenario) -> dict[str, Any]:
+    """Return a scenario's fingerprints with the types that they have when they are read from `run.json`."""
+    return from_json(to_json(scenario.resume_fingerprints()))
 
 
 def _with_facts_of_study(scenario: Scenario, facts: Mapping[str, Any]) -> Scenario:
@@ -226,7 +224,7 @@ def _check_unchanged_since_start(scenario: Scenario, files: set[str], folder: Pa
 
     The hashes of files outside of `files` are ignored, since an earlier version may not have recorded them.
     """
-    fingerprints = from_json(to_json(scenario.resume_fingerprints()))  # with the types of the recorded values
+    fingerprints = _fingerprints_as_stored(scenario)
     fingerprints["files"] = {name: hashed for name, hashed in fingerprints["files"].items() if name in files}
     for name, current_value in fingerprints.items():
         if name in facts and facts[name] != current_value:
@@ -270,33 +268,35 @@ def has_ended(folder: Path, until: Until | None = None) -> bool:
 
 def is_settled(folder: Path, until: Until | None = None) -> bool:
     """Return whether a run has ended, or has failed for a reason of its own. A later command tries such a run again."""
-    return has_ended(folder, until) or has_failed(folder)
+    return has_ended(folder, until) or has_failed_by_own_fault(folder)
 
 
 def _was_observed_at(folder: Path, until: Until | None) -> bool:
     """Return whether the last observation of a run has reached the budget `until`."""
     run = Result(folder)
-    if until is None:
-        return False
-    has_started = "topology" in run.facts  # A run records its graph when it starts.
-    if not has_started:
+    if until is None or not _has_started(run):
         return False
     last_observation = run.summary()["last"]
-    n_nodes = run.facts["topology"]["n"]  # needed for a budget per node
+    n_nodes = run.facts["topology"]["n"]
     return has_reached(last_observation, n_nodes, until)
 
 
-def prune(folder: Path, until: Until) -> None:
-    """Mark a run as stopped early, because a search found it worse than others at the budget `until`.
+def _has_started(run: Result) -> bool:
+    """Return whether a run has recorded its graph, which it does when it starts."""
+    return "topology" in run.facts
 
-    `until` is a cost and its amount, and is recorded as `{cost: amount}`. The checkpoints are removed. A run that has
-    already ended or failed is left as it is. `alone` keeps other commands out meanwhile.
+
+def prune(folder: Path, until: Until) -> None:
+    """Mark a run as stopped early by a search at the budget `until`, and remove its checkpoints.
+
+    A run that has already ended or failed is left as it is.
     """
     with alone(folder):
         files = RunFolder(folder)
         if not is_settled(folder):
             facts = files.read_run()
-            files.write_run({**facts, "status": "pruned", "pruned_at": dict([until])})
+            cost, amount = until
+            files.write_run({**facts, "status": "pruned", "pruned_at": {cost: amount}})
             files.remove_checkpoints()
 
 
@@ -315,8 +315,9 @@ def reopen(folder: Path, until: Until | None) -> None:
 def claim(folder: Path, until: Until | None = None) -> Iterator[State]:
     """Lock the folder of a run for this job, if it is free, and yield its state on all ranks."""
     transport = connected()
-    with _locked(folder, until) if transport.rank == 0 else nullcontext(State.HELD) as state:
-        yield State(int(transport.broadcast(np.array([state], np.uint8))[0]))
+    with _locked(folder, until) if transport.rank == 0 else nullcontext(State.HELD_BY_OTHER) as state:
+        state_on_root = transport.broadcast(np.array([state], np.uint8))[0]
+        yield State(int(state_on_root))
 
 
 @contextmanager
@@ -325,9 +326,9 @@ def _locked(folder: Path, until: Until | None = None) -> Iterator[State]:
     # The `Journal` of a run locks the folder, too. With `lends`, it uses this lock instead of failing to get one.
     with holding(folder, lends=True) as got_lock:
         if got_lock:
-            yield State.ENDED if has_ended(folder, until) else State.FREE
+            yield State.ENDED if has_ended(folder, until) else State.ACQUIRED
         else:
-            yield State.HELD  # by another command
+            yield State.HELD_BY_OTHER
 
 
 def simulate_folder(
@@ -356,8 +357,7 @@ def simulate_folder(
         siblings: similar runs of a sweep, whose rounds may be computed together with those of this run.
 
     Returns:
-        FREE if this call has got the lock and simulated the run, HELD if another command has the lock, and ENDED if
-        the run had ended before.
+        The outcome of locking the run. Only with `ACQUIRED` has this call simulated it.
     """
     from fedsim.study.single_run import run_one
 
@@ -373,7 +373,7 @@ def simulate_folder(
         return None
 
     with claim(folder, until) as state:
-        if state is not State.FREE:
+        if state is not State.ACQUIRED:
             return state
         error = attempt()
         if error and _deserves_second_attempt(error):
@@ -389,7 +389,7 @@ def _deserves_second_attempt(error: Exception) -> bool:
     Divergence and invalid input would recur. An error of the machine, such as a lack of memory, leaves the run to a
     later command.
     """
-    return not isinstance(error, Diverged | InputError) and not is_of_machine(error)
+    return not isinstance(error, Diverged | InputError) and not is_machine_fault(error)
 
 
 def _report_failure(error: Exception, folder: Path, scenario: Scenario | None, errors: list[Exception] | None) -> None:

@@ -22,7 +22,7 @@ from fedsim.scenario.combinations import needs_server
 from fedsim.scenario.grid import Axis, Range, written
 from fedsim.scenario.learning_rate import LR
 from fedsim.scenario.load import Study, load_study
-from fedsim.study.variants import refuse_unrecorded
+from fedsim.study.variants import check_question_is_recorded
 from fedsim.study.worker_pool import MOST_CACHED_OBJECTS
 from fedsim.system.wrapping import labelled
 
@@ -99,8 +99,7 @@ def _problem_scales(run: Scenario, object_cache: dict[str, Any]) -> Scales:
 def _laplacian_range(setting: RunSetting) -> tuple[float, float]:
     """Return the smallest positive and the largest eigenvalue of the graph's Laplacian, or defaults if it has none."""
     default_range = Scales.laplacian
-    has_edges = setting.topology.m > 0
-    if not has_edges:
+    if setting.topology.m == 0:
         return default_range
     try:
         low, high = map(_rounded, setting.laplacian_eigenvalues)
@@ -114,7 +113,7 @@ def _rounded(value: float) -> float:
     return float(f"{value:.6g}")
 
 
-def _reason_not_applicable(study: Study, run: Scenario, shared: dict[str, Any]) -> str:
+def _reason_not_applicable(study: Study, run: Scenario, object_cache: dict[str, Any]) -> str:
     """Return the reason why the baseline of this run does not apply, or an empty text.
 
     A baseline must fit the topology, be meant for such scenarios, and start without an error. The cost by which the
@@ -122,24 +121,23 @@ def _reason_not_applicable(study: Study, run: Scenario, shared: dict[str, Any]) 
     """
     assert study.select
     question = Question.of(study.select)
-    variant_name = run.parent_variant
-    kind = study.baselines["kinds"][variant_name]
-    topology, _, problem = prepare_problem(run, shared)
+    kind = study.baselines["kinds"][run.parent_variant]
+    topology, _, problem = prepare_problem(run, object_cache)
     algorithm = run.provided.algorithm or run.make_algorithm()
     if reason := _topology_mismatch(algorithm, has_server=topology.is_server):
         return reason
-    reason = _other_purpose(run, algorithm, kind, question, problem.has_gradient)
+    reason = _reason_meant_for_other_scenarios(run, algorithm, kind, question, problem.has_gradient)
     # Only `baselines: all` leaves out methods for other purposes. A method that the user has listed is tried.
     if reason and study.baselines["asked"] == "all":
         return reason
     try:
-        prepared = _prepare_and_try_start(study, run, shared)
+        prepared = _prepare_and_try_start(study, run, object_cache)
     except (InputError, Unsupported) as error:
         # An error's text begins with its key. One about `select` is the scenario's fault, and not the method's.
         if str(error).startswith("select"):
             raise
         return reason_without_location(str(error), run.origin.file)
-    return _uncounted_cost(prepared, kind, _column_of_cost(question))
+    return _reason_cost_ignores_work(prepared, kind, _column_of_cost(question))
 
 
 def _column_of_cost(question: Question) -> str:
@@ -157,16 +155,18 @@ def _topology_mismatch(algorithm: Any, has_server: bool) -> str:
     return ""
 
 
-def _prepare_and_try_start(study: Study, run: Scenario, shared: dict[str, Any]) -> Prepared:
+def _prepare_and_try_start(study: Study, run: Scenario, object_cache: dict[str, Any]) -> Prepared:
     """Prepare a run and try its start, so that the errors with which it would fail are raised now."""
-    prepared = prepare(run, shared)
-    refuse_unrecorded(study, prepared)
+    prepared = prepare(run, object_cache)
+    check_question_is_recorded(study, prepared)
     prepared.runner()
     rehearse(prepared)
     return prepared
 
 
-def _other_purpose(run: Scenario, algorithm: Any, kind: str, question: Question, has_gradient: bool) -> str:
+def _reason_meant_for_other_scenarios(
+    run: Scenario, algorithm: Any, kind: str, question: Question, has_gradient: bool
+) -> str:
     """Return why `baselines: all` leaves out a method that is meant for other scenarios, or an empty text.
 
     `question` has the metric and the cost that the study compares.
@@ -188,7 +188,7 @@ def _other_purpose(run: Scenario, algorithm: Any, kind: str, question: Question,
     return ""
 
 
-def _uncounted_cost(prepared: Prepared, method: str, cost: str) -> str:
+def _reason_cost_ignores_work(prepared: Prepared, method: str, cost: str) -> str:
     """Return a reason if a baseline would win only because `cost` ignores its effort, or else an empty text.
 
     For example, a method that only queries function values would need 0 gradients.
@@ -204,7 +204,7 @@ def _uncounted_cost(prepared: Prepared, method: str, cost: str) -> str:
     return ""
 
 
-def reduced_steps(study: Study) -> dict[str | None, str]:
+def step_keys_to_reduce(study: Study) -> dict[str | None, str]:
     """Return the swept key of the step size for each variant whose tuned step must be reduced for safety.
 
     The best step size is close to one that diverges, and may diverge on other data. So it is reduced if the variant's
@@ -229,9 +229,7 @@ def reduced_steps(study: Study) -> dict[str | None, str]:
 def study_notes(study: Study) -> list[str]:
     """Return the warnings of a study, and a note if its tuned step sizes are reduced for seed-dependent data."""
     notes = list(study.warnings)
-    # fedsim's own search multiplies such step sizes by `STEP_SAFETY_FACTOR`, since they may diverge on other data.
-    has_reduced_steps = study.uses_builtin_search and reduced_steps(study)
-    if has_reduced_steps:
+    if study.uses_builtin_search and step_keys_to_reduce(study):
         notes.append(
             f"the data depend on the seed, so the reported runs have {STEP_SAFETY_FACTOR} times the tuned step sizes"
         )
@@ -252,11 +250,7 @@ def plan_lines(study: Study) -> Iterator[tuple[str, str]]:
 
 
 def _effort_lines(study: Study) -> Iterator[tuple[str, str]]:
-    """Yield labels and lines with the numbers of runs and seeds, and what a study that tunes compares.
-
-    A cell is a combination of swept values. `study.axes` has the axes of each variant, and `n_cells_tried` counts the
-    cells that are tried on them.
-    """
+    """Yield labels and lines with the numbers of runs and seeds, and with the question of a study that tunes."""
     n_seeds = len({run.seed for run in study.runs})
     select = study.select
     if select is None:
@@ -281,13 +275,13 @@ def _axis_as_text(axis: Axis) -> str:
     return f"in [{few(map(written, axis), 6)}]"
 
 
-def announce(study: Study, has_plan: bool, notes: Sequence[str] = ()) -> None:
-    """Print the warnings of a study before its first run, and if it `has_plan`, also the plan and the `notes`."""
-    if has_plan:
+def announce(study: Study, prints_plan: bool, notes: Sequence[str] = ()) -> None:
+    """Print the warnings of a study before its first run. With `prints_plan`, also print the plan and the `notes`."""
+    if prints_plan:
         for label, line in plan_lines(study):
             say(label, line)
     warnings = study_notes(study)
-    if has_plan:
+    if prints_plan:
         for note in dict.fromkeys(notes):
             if note not in warnings:
                 say("note", note)

@@ -28,15 +28,15 @@ from fedsim.results.ownership import (
     named_by_user,
     objects_needed_again,
     refuse_objects,
-    refuse_traps,
+    refuse_unsafe_folder,
 )
 from fedsim.results.result import STUDY, Result, StudyResult, load
 from fedsim.runtime.play import Progress
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import parsed, plain
 from fedsim.scenario.shipped import located
-from fedsim.study.driver import end_study, report_to, run_study, simulate
-from fedsim.study.extend import extend, finish_swaps, longer_scenario
+from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate
+from fedsim.study.extend import extend_run, finish_swaps, longer_scenario
 from fedsim.study.folder import attach_folder_to_errors, readable_everywhere, refuse_unwritable, usable_folder
 from fedsim.study.loading import study_of
 from fedsim.study.pending import has_ended, read_pending_run
@@ -145,7 +145,7 @@ def _folder_for_results(study: Study, requested_folder: str | Path | None) -> Pa
 
 def _run_single(study: Study, root: Path, progress: Progress | None, earlier: Mapping[str, Result]) -> Result:
     """Simulate a study's only run. If an earlier run differs only in its cluster, just compute the new times."""
-    announce(study, has_plan=False)  # prints only the warnings
+    announce(study, prints_plan=False)
     scenario = next(iter(study.runs))
     if scenario.folder in earlier and (result := try_retime(scenario, earlier[scenario.folder], root)):
         return result
@@ -195,7 +195,7 @@ def _changed_study_and_old_runs(
             f"{folder}: this folder contains results. To compute them for another cluster, add a "
             "setting such as cluster.file=phones; to continue, use `fedsim resume`"
         )
-    refuse_traps(folder, plays=True)  # A copied folder may have links or code that would be unsafe in a simulation.
+    refuse_unsafe_folder(folder, plays=True)
     results = load(folder)
     if not results.runs:
         command = f"fedsim resume {shell_word(folder)}"
@@ -233,8 +233,8 @@ def _question_of(results: Result | StudyResult) -> dict[str, Any]:
     recorded = results.facts.get("select") or results.facts.get("question") or {}
     criterion = {key: recorded[key] for key in ("metric", "best", "at", "to", "cost") if key in recorded}
     # Reports show a score on test records in place of the one on validation records.
-    if shown_in_reports := stated_question([results]):
-        criterion["metric"] = shown_in_reports.metric
+    if reported_question := stated_question([results]):
+        criterion["metric"] = reported_question.metric
     return criterion
 
 
@@ -271,12 +271,12 @@ def resume(
     """
     prepare_machine()
     on_root(lambda: _repair_and_check_folder(folder, trust))
-    given = {"topology": topology, "problem": problem, "algorithm": algorithm}
-    given = plain({name: value for name, value in given.items() if value is not None})
-    of_variants = plain(variants or {})
+    common_objects = {"topology": topology, "problem": problem, "algorithm": algorithm}
+    common_objects = plain({name: value for name, value in common_objects.items() if value is not None})
+    variant_objects = plain(variants or {})
     changes = parsed(overrides)
     with _restricting_custom_code(folder, changes):
-        return _resume(Path(folder), changes, given, of_variants, progress)
+        return _resume(Path(folder), changes, common_objects, variant_objects, progress)
 
 
 def _resume(
@@ -292,14 +292,14 @@ def _resume(
         saved = _load_saved_runs(root, readable, changes, common_objects, variant_objects)
         if changes:
             return saved.extend(changes, progress)
-        if isinstance(saved.results, Result) and saved.results.status == "finished":  # a single, finished run
+        if saved.is_single_run and saved.results.status == "finished":
             return Result(root)
         sweep_arguments = saved.sweep_source()  # None unless the folder holds a sweep
         waiting = [] if sweep_arguments else saved.pending()
     # The runs continue in the real folder, after the temporary copy has been removed.
     if sweep_arguments:
         return continue_sweep(sweep_arguments, root, progress)
-    return _continue_runs(waiting, root, progress, is_single_run=isinstance(saved.results, Result))
+    return _continue_runs(waiting, root, progress, is_single_run=saved.is_single_run)
 
 
 def _load_saved_runs(
@@ -332,7 +332,7 @@ def _continue_runs(
         if is_single_run:
             scenario, folder = waiting[0]
             return run_one(scenario, folder, progress=progress, again=True)
-        errors = simulate(waiting, ended=report_to(progress), progress=progress)
+        errors = simulate(waiting, ended=final_row_reporter(progress), progress=progress)
         return end_study(root, errors)
 
 
@@ -352,17 +352,23 @@ class _SavedRuns:
     readable: Path
     objects: Mapping[Any, Any]
 
+    @property
+    def is_single_run(self) -> bool:
+        return isinstance(self.results, Result)
+
+    def _objects_of(self, run: Result) -> Mapping[str, Any]:
+        return self.objects[run.facts.get("variant")]
+
     def extend(self, changes: Mapping[str, Any], progress: Progress | None) -> Result | StudyResult:
         """Extend the finished runs to the horizon in `changes`. All runs are checked before the first one starts."""
         runs = self.results.runs
-        longer = [longer_scenario(run, self.objects[run.facts.get("variant")], changes) for run in runs]
+        longer = [longer_scenario(run, self._objects_of(run), changes) for run in runs]
         for scenario, run in zip(longer, runs, strict=True):
             if scenario is None:  # The run already has this horizon.
                 continue
             named_scenario, folder = self._with_real_folder(scenario, run)
-            extend(named_scenario, folder, progress)  # the function of `study/extend.py`
-        is_single_run = isinstance(self.results, Result)
-        return Result(self.root) if is_single_run else end_study(self.root, errors=())
+            extend_run(named_scenario, folder, progress)
+        return Result(self.root) if self.is_single_run else end_study(self.root, errors=())
 
     def sweep_source(self) -> dict[str, Any] | None:
         """Return the arguments with which a sweep is loaded again, or None if this is no sweep."""
@@ -371,14 +377,9 @@ class _SavedRuns:
         return self.results.facts["source"] | {"base": str(self.results.cells[0].base)}
 
     def pending(self) -> list[tuple[Scenario, Path]]:
-        """Return the scenario and the folder of each run to continue, with the Python objects of its variant.
-
-        This rank may have read the runs from a temporary copy, but the returned folders are the real ones. A study
-        gives its runs that have not ended. A single run is always returned, so only call this if it is unfinished.
-        """
-        is_single_run = isinstance(self.results, Result)
-        runs = [run for run in self.results.runs if is_single_run or not has_ended(run.folder)]
-        scenarios = [read_pending_run(run.folder, self.objects[run.facts.get("variant")]) for run in runs]
+        """Return the scenario and the real folder of each run to continue. A single run counts even if it has ended."""
+        runs = [run for run in self.results.runs if self.is_single_run or not has_ended(run.folder)]
+        scenarios = [read_pending_run(run.folder, self._objects_of(run)) for run in runs]
         return [self._with_real_folder(scenario, run) for scenario, run in zip(scenarios, runs, strict=True)]
 
     def _with_real_folder(self, scenario: Scenario, run: Result) -> tuple[Scenario, Path]:
@@ -419,8 +420,7 @@ def _repair_and_check_folder(folder: str | Path, trust: bool) -> None:
     """Prepare a folder for `resume`, and raise an error if it cannot be written to or is unsafe to run.
 
     First, this completes what a killed process has left half done: replacing a run by its extension, or creating the
-    folder's files. With `trust`, the folder is then adopted as the user's own. Otherwise `refuse_traps` rejects a
-    copied folder that would be unsafe to run.
+    folder's files. With `trust`, a copied folder is then adopted as the user's own.
     """
     root = Path(folder)
     finish_swaps(root)
@@ -435,4 +435,4 @@ def _repair_and_check_folder(folder: str | Path, trust: bool) -> None:
     if trust:
         adopt(folder)
     else:
-        refuse_traps(folder, plays=True)
+        refuse_unsafe_folder(folder, plays=True)

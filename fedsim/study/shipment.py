@@ -33,14 +33,16 @@ class Shipment:
             OSError: the file cannot be read.
             RunError: it has changed.
         """
-        content = Path(self.file).read_bytes() if self.file else b""
-        if self.file and hashlib.sha256(content).hexdigest() != self.sha256:
-            raise RunError(f"{self.file}: this file has changed since the command wrote it. Repeat the command")
         # The objects are pickled separately, because loading them needs the user's code.
-        sources, objects = pickle.loads(content) if content else ({}, b"")
-        del content
+        sources, pickled_objects = pickle.loads(self._verified_content()) if self.file else ({}, b"")
         with user_code.pinned_as(sources):
-            yield pickle.loads(objects) if objects else {}
+            yield pickle.loads(pickled_objects) if pickled_objects else {}
+
+    def _verified_content(self) -> bytes:
+        content = Path(self.file).read_bytes()
+        if hashlib.sha256(content).hexdigest() != self.sha256:
+            raise RunError(f"{self.file}: this file has changed since the command wrote it. Repeat the command")
+        return content
 
 
 @contextmanager

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 MOST_STACKED_CELLS = 12  # cells of a stack, beyond which a further one saves little
 
 
-def families(cells: Iterable[tuple[Scenario, Path]], workers: int) -> dict[Path, list[Path]]:
+def families(runs_with_folders: Iterable[tuple[Scenario, Path]], workers: int) -> dict[Path, list[Path]]:
     """Map the folder of each run to its family: the folders of runs that differ only in float hyper-parameters.
 
-    `cells` has the scenario and the folder of each run. Families are small enough to leave work for every worker.
+    Families are small enough to leave work for every worker.
     """
-    groups = _similar_runs(cells)
+    groups = _similar_runs(runs_with_folders)
     n_runs = sum(map(len, groups))
     largest_size = min(MOST_STACKED_CELLS, math.ceil(n_runs / workers))
     family_of = {}
@@ -48,37 +48,34 @@ def _similar_runs(runs_with_folders: Iterable[tuple[Scenario, Path]]) -> list[li
     for run, folder in runs_with_folders:
         if "seconds" in (run.stop or {}):
             continue
-        sections = {**run.sections, "algorithm": _without_reals(run.algorithm)}
+        sections = {**run.sections, "algorithm": _with_floats_masked(run.algorithm)}
         similar[json.dumps([run.seed, run.data_seed, sections], sort_keys=True, default=str)].append(folder)
     return list(similar.values())
 
 
-def _without_reals(value: Any) -> Any:
+def _with_floats_masked(value: Any) -> Any:
+    """Replace all floats in nested settings by one placeholder, so that settings that differ only in them are equal."""
     if isinstance(value, Mapping):
-        return {key: _without_reals(inner) for key, inner in value.items()}
+        return {key: _with_floats_masked(inner) for key, inner in value.items()}
     return "real" if isinstance(value, float) else value
 
 
 class Family:
     """The cells in these folders, for the worker that simulates them. They are read when one of them needs a stack."""
 
-    def __init__(self, folders: Sequence[str], shared: dict[str, Any]) -> None:
-        """Remember the folders of similar runs, whose rounds can be computed together. Nothing is read yet.
-
-        This class reads and starts the runs, while `Siblings` does the joint computation in the engine. `shared` is the
-        worker's cache of built problems and topologies.
-        """
+    def __init__(self, folders: Sequence[str], object_cache: dict[str, Any]) -> None:
+        """Remember the folders of similar runs, whose rounds can be computed together. Nothing is read yet."""
         self.folders = folders
-        self._shared = shared
+        self._object_cache = object_cache
         self._scenarios: dict[str, Scenario] = {}
-        self._siblings = Siblings(self._read_algorithms)
+        self._siblings = Siblings(self._load_scenarios_and_build_algorithms)
 
-    def _read_algorithms(self) -> list[Any]:
+    def _load_scenarios_and_build_algorithms(self) -> list[Any]:
         self._scenarios = {name: read_run_of_study(Path(name)) for name in self.folders}
-        return [prepare(run, self._shared).algorithm for run in self._scenarios.values()]
+        return [prepare(run, self._object_cache).algorithm for run in self._scenarios.values()]
 
     @property
-    def has_stack(self) -> bool:
+    def computes_runs_together(self) -> bool:
         """Whether a cell was suitable for a stack, so that this worker should simulate the others, too."""
         return self._siblings.stack is not None
 
@@ -91,4 +88,6 @@ class Family:
         """Simulate one of the cells; see `simulate_folder`."""
         self._siblings.cell = self.folders.index(folder)
         siblings = self._siblings if len(self.folders) > 1 else None
-        return simulate_folder(Path(folder), self._scenarios.get(folder), self._shared, until=until, siblings=siblings)
+        return simulate_folder(
+            Path(folder), self._scenarios.get(folder), self._object_cache, until=until, siblings=siblings
+        )

@@ -105,22 +105,22 @@ def _close_unfinished() -> None:
             loop.close()
 
 
-def _steps(p: Prepared) -> Generator[Step]:
+def _steps(prepared: Prepared) -> Generator[Step]:
     with with_user_traceback():
-        runner = p.runner()
+        runner = prepared.runner()
         try:
-            for row in observations(p, runner):
-                yield Step(row.get("round"), row.get("time"), _state(p, runner), row, runner.notes())
+            for row in observations(prepared, runner):
+                yield Step(row.get("round"), row.get("time"), _copy_of_state(prepared, runner), row, runner.notes())
         finally:
             runner.close()
 
 
-def _state(p: Prepared, runner: Runner) -> Any:
+def _copy_of_state(prepared: Prepared, runner: Runner) -> Any:
     """Return a copy of the current state, in which row i of each per-node field belongs to node i.
 
     A synchronous algorithm gets an instance of its own state class, and an asynchronous one a plain namespace.
     """
-    rows_in_node_order = np.argsort(p.layout.nodes)
+    rows_in_node_order = np.argsort(prepared.layout.nodes)
     per_node_fields = runner.row_names
     current_fields = runner.final()
     tensors: dict[str, Any] = {}

@@ -13,9 +13,9 @@ from fedsim.components.trust import is_distrusting
 from fedsim.errors import InputError
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import prepare as prepare_machine
-from fedsim.results.comparison.curves import outcomes
+from fedsim.results.comparison.curves import outcome_summary
 from fedsim.results.folder import RUN
-from fedsim.results.ownership import guarded, is_own, named_by_user, refuse_traps
+from fedsim.results.ownership import guarded, is_own, named_by_user, refuse_unsafe_folder
 from fedsim.results.result import STUDY, StudyResult, load
 from fedsim.scenario.load import Study, load_study
 from fedsim.scenario.overrides import parsed
@@ -152,16 +152,12 @@ def _needs_code_restriction(folder: Path, allowed_code: set[Any]) -> bool:
     return bool(copied_folders)
 
 
-def _checked_copies(root: Path, allowed: set[Any]) -> list[Path]:
-    """Return the folders of results in `root` that this user did not create there, after checking them.
-
-    `refuse_traps` raises an error if a folder is unsafe, for example because it names code that is not `allowed`.
-    `plays=True` says that its runs will be simulated, and not only read.
-    """
+def _checked_copies(root: Path, allowed_code: set[Any]) -> list[Path]:
+    """Return the folders of results in `root` that this user did not create there. Raise an error if one is unsafe."""
     folders = [root] if (root / STUDY).exists() else [file.parent for file in root.rglob(RUN)]
     copies = [folder for folder in folders if not is_own(load(folder))]
     for folder in copies:
-        refuse_traps(folder, plays=True, allowed=allowed)
+        refuse_unsafe_folder(folder, plays=True, allowed=allowed_code)
     return copies
 
 
@@ -175,7 +171,7 @@ def continue_sweep(source: Mapping[str, Any], root: Path, progress: Progress | N
 def counts(study: StudyResult) -> str:
     """Return one line: how many cells there are and how they ended."""
     cells = study.cells
-    return f"{len(cells)} cells: {outcomes(cells)}"
+    return f"{len(cells)} cells: {outcome_summary(cells)}"
 
 
 def cell_facts(study: StudyResult, number: int) -> dict[str, Any]:
@@ -196,8 +192,14 @@ def cell_line(study: StudyResult, number: int) -> str:
 
 def _refuse_unusable(root: Path) -> None:
     """Check that a folder is writable, and contains no results except for an earlier sweep, which is continued."""
-    if (root / RUN).exists() or ((root / STUDY).exists() and "sweep" not in StudyResult(root).facts):
+    if _has_results_other_than_sweep(root):
         raise InputError(
             f"{root}: this folder contains results that are not a sweep. Choose another folder, or remove it"
         )
     refuse_unwritable(root)
+
+
+def _has_results_other_than_sweep(root: Path) -> bool:
+    if (root / RUN).exists():
+        return True
+    return (root / STUDY).exists() and "sweep" not in StudyResult(root).facts

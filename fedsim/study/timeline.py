@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -22,13 +22,20 @@ from fedsim.runtime.previews.cluster_forecast import without_gradients
 from fedsim.scenario.scenario import Scenario
 from fedsim.study.retime import replayed_rounds
 
-Span = tuple[str, int, float, float]
-"""Activity (`computing`, `communicating`, `overlapping`), number of the node, start and end in seconds."""
 # Nodes also communicate while they compute.
 SHOWN_AS = {"overlapping": "communicating"}
-KINDS = {"computing": (COLOURS[0], 0.8), "communicating": (COLOURS[1], 0.4)}
+BAR_STYLES = {"computing": (COLOURS[0], 0.8), "communicating": (COLOURS[1], 0.4)}
 # Rounds, or units of time, that are shown by default.
-ROUNDS, DEFAULT_UNITS = 3, 20
+DEFAULT_ROUNDS, DEFAULT_UNITS = 3, 20
+
+
+class Span(NamedTuple):
+    """A period, in simulated seconds, in which a node is `computing`, `communicating` or `overlapping`."""
+
+    activity: str
+    node: int
+    start: float
+    stop: float
 
 
 def timeline(
@@ -56,19 +63,19 @@ def timeline(
     if scenario.cluster is None:
         raise InputError(f"{folder}: the scenario has no cluster section, so there are no times to draw")
     if scenario.schedule["kind"] == "rounds":
-        spans, last = _spans_of_rounds(run, scenario, end)
+        spans, plot_end = _spans_of_rounds(run, scenario, end)
     else:
-        spans, last = _spans_of_events(scenario, end)
-    if not begin < last:
+        spans, plot_end = _spans_of_events(scenario, end)
+    if not begin < plot_end:
         raise InputError(
-            f"timeline: got the period from {begin:g} s to {last:g} s. The end must be later than the start"
+            f"timeline: got the period from {begin:g} s to {plot_end:g} s. The end must be later than the start"
         )
     shown = [
-        (what, node, max(start, begin), min(stop, last))
-        for what, node, start, stop in spans
-        if stop > begin and start < last
+        span._replace(start=max(span.start, begin), stop=min(span.stop, plot_end))
+        for span in spans
+        if span.stop > begin and span.start < plot_end
     ]
-    return _draw(shown, begin, last, out or run.folder / "plots" / "timeline", width)
+    return _draw(shown, begin, plot_end, out or run.folder / "plots" / "timeline", width)
 
 
 def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
@@ -79,14 +86,13 @@ def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tupl
         raise InputError(
             f"{run.folder}: there is no {ACTIVITY}. Only finished runs on a cluster have it, unless they are very large"
         )
-    # The replay calls `watch`, which appends each activity to `spans`.
-    spans, watch = _span_recorder()
+    spans, append_to_spans = _span_recorder()
     # `clocks.now` has the time of each node. `clocks.latest` is one time, at which the last of them is ready.
     latest = 0.0
-    for rounds, clocks in enumerate(replayed_rounds(run, scenario, watch)):
+    for rounds, clocks in enumerate(replayed_rounds(run, scenario, append_to_spans)):
         latest = clocks.latest
         # Rounds in which all nodes are offline take no time.
-        has_enough_rounds = end is None and rounds >= ROUNDS and latest > 0
+        has_enough_rounds = end is None and rounds >= DEFAULT_ROUNDS and latest > 0
         has_passed_end = end is not None and clocks.now.min() > end
         if has_enough_rounds or has_passed_end:
             break
@@ -96,13 +102,12 @@ def _spans_of_rounds(run: Result, scenario: Scenario, end: float | None) -> tupl
 def _spans_of_pooled_records(run: Result, prepared: Prepared, end: float | None) -> tuple[list[Span], float]:
     """Return the activities of a run that trains on all records at the fastest node, and the end of the plot.
 
-    That node computes without a pause, so there is one `(activity, node, start, end)`. All times are simulated seconds.
-    By default, the plot ends with the run.
+    That node computes without a pause. By default, the plot ends with the run.
     """
     assert prepared.platform is not None
     fastest_node = prepared.platform.fastest_node(prepared.problem.records)
     run_seconds = run.last("cluster_seconds")
-    return [("computing", fastest_node, 0.0, run_seconds)], run_seconds if end is None else end
+    return [Span("computing", fastest_node, 0.0, run_seconds)], run_seconds if end is None else end
 
 
 def _spans_of_events(scenario: Scenario, end: float | None) -> tuple[list[Span], float]:
@@ -117,7 +122,7 @@ def _spans_of_events(scenario: Scenario, end: float | None) -> tuple[list[Span],
     seconds_per_unit = timing.unit
     end_seconds = DEFAULT_UNITS * seconds_per_unit if end is None else end
     event_simulation = timing.gossip()
-    spans = list(_spans(event_simulation, until=end_seconds / seconds_per_unit, unit=seconds_per_unit))
+    spans = list(_spans_of_gossip(event_simulation, until=end_seconds / seconds_per_unit, unit=seconds_per_unit))
     return spans, end_seconds
 
 
@@ -142,12 +147,12 @@ def _span_recorder() -> tuple[list[Span], Watch]:
     spans = list[Span]()
 
     def watch(what: str, nodes: np.ndarray, begin: np.ndarray, end: np.ndarray) -> None:
-        spans.extend((what, *span) for span in zip(nodes.tolist(), begin.tolist(), end.tolist(), strict=True))
+        spans.extend(Span(what, *span) for span in zip(nodes.tolist(), begin.tolist(), end.tolist(), strict=True))
 
     return spans, watch
 
 
-def _spans(gossip, until: float, unit: float) -> Iterator[Span]:
+def _spans_of_gossip(gossip, until: float, unit: float) -> Iterator[Span]:
     """Simulate the gossip up to the time `until`, and yield the activities of all nodes, in seconds.
 
     A gradient lasts from the event READ to APPLY. An exchange lasts from OFFER to ANSWER, at the node that started it.
@@ -163,25 +168,25 @@ def _spans(gossip, until: float, unit: float) -> Iterator[Span]:
             if kind in (READ, OFFER):
                 start_times[node, kind] = t
             elif kind == APPLY:
-                yield "computing", node, start_times.pop((node, READ)) * unit, t * unit
+                yield Span("computing", node, start_times.pop((node, READ)) * unit, t * unit)
             elif kind == ANSWER:
-                yield "communicating", node, start_times.pop((node, OFFER)) * unit, t * unit
+                yield Span("communicating", node, start_times.pop((node, OFFER)) * unit, t * unit)
     # Activities that are still open last until the end.
     for (node, kind), t in start_times.items():
-        yield ("computing" if kind == READ else "communicating"), node, t * unit, until * unit
+        yield Span("computing" if kind == READ else "communicating", node, t * unit, until * unit)
 
 
 def _draw(spans: list[Span], begin: float, end: float, out: Path, width: Width | None) -> list[Path]:
     """Save a figure with a row of bars for each node, and return its files."""
     from matplotlib.ticker import MaxNLocator
 
-    n_nodes = max((node for _, node, _, _ in spans), default=0) + 1
+    n_nodes = max((span.node for span in spans), default=0) + 1
     inches = 7.0 if width is None else inches_of("timeline", width)
     height = min(12.0, 1.2 + 0.14 * n_nodes)
     is_for_paper = width is not None
     with panels(1, 1, (inches, height), is_for_paper) as (figure, axes):
         axis = axes[0, 0]
-        for kind in KINDS:
+        for kind in BAR_STYLES:
             _draw_bars(axis, spans, kind)
         axis.barh(0, 0, color="white", edgecolor="grey", linewidth=0.5, label="waiting")  # only for the legend
         axis.set(xlim=(begin, end), ylim=(n_nodes - 0.4, -0.6), xlabel="cluster time (s)", ylabel="node")
@@ -192,7 +197,9 @@ def _draw(spans: list[Span], begin: float, end: float, out: Path, width: Width |
 
 def _draw_bars(axis: Any, spans: list[Span], kind: str) -> None:
     """Draw a horizontal bar for each span that is shown as this kind of activity."""
-    colour, height = KINDS[kind]
-    bars = [(node, start, stop - start) for what, node, start, stop in spans if SHOWN_AS.get(what, what) == kind]
-    nodes, starts, lengths = zip(*bars, strict=True) if bars else ((), (), ())
+    colour, height = BAR_STYLES[kind]
+    shown = [span for span in spans if SHOWN_AS.get(span.activity, span.activity) == kind]
+    nodes = [span.node for span in shown]
+    starts = [span.start for span in shown]
+    lengths = [span.stop - span.start for span in shown]
     axis.barh(nodes, lengths, left=starts, label=kind, height=height, color=colour, edgecolor="white", linewidth=0.3)

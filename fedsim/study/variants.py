@@ -89,13 +89,13 @@ def _one_run_per_cell(study: Study) -> list[list[Scenario]]:
     return [list(cells.values()) for cells in variants.values()]
 
 
-def _try_until_valid(study: Study, cells: list[Scenario], shared: dict[str, Any], with_notes: bool) -> list[str]:
+def _try_until_valid(study: Study, cells: list[Scenario], object_cache: dict[str, Any], with_notes: bool) -> list[str]:
     """Prepare cells until one is valid, and return its notes if wanted. If none is, raise the error of the first."""
     refusals = []
     for scenario in cells:
         try:
-            prepared = prepare(scenario, shared)
-            refuse_unrecorded(study, prepared)
+            prepared = prepare(scenario, object_cache)
+            check_question_is_recorded(study, prepared)
             prepared.runner()  # Building the runner checks its settings.
             return notes(prepared) if with_notes else []
         except InputError as error:
@@ -107,12 +107,12 @@ def _try_until_valid(study: Study, cells: list[Scenario], shared: dict[str, Any]
     raise first_refusal
 
 
-def refuse_unrecorded(study: Study, prepared: Prepared) -> None:
+def check_question_is_recorded(study: Study, prepared: Prepared) -> None:
     """Raise an error before the tuning starts if a run would not record what is needed to select the best values."""
     if study.question:
-        selection_criterion = Question.stored(study.question)  # the metric and the cost in the `select` section
-        _check_metric_is_recorded(selection_criterion, prepared)
-        _check_cost_is_recorded(selection_criterion, prepared)
+        question = Question.stored(study.question)
+        _check_metric_is_recorded(question, prepared)
+        _check_cost_is_recorded(question, prepared)
     _check_record_settings(prepared)
 
 
@@ -154,24 +154,24 @@ def _check_metric_is_recorded(question: Question, prepared: Prepared) -> None:
         )
 
 
-def notes(p: Prepared) -> list[str]:
-    """Return all notes and warnings on the prepared run `p`: on its scenario, graph, problem and algorithm."""
-    guarantee = p.algorithm.guarantee(p.setting)
-    note_on_processes = _warning_on_number_of_processes(p)
+def notes(prepared: Prepared) -> list[str]:
+    """Return all notes and warnings on a run: on its scenario, graph, problem and algorithm."""
+    guarantee = prepared.algorithm.guarantee(prepared.setting)
+    note_on_processes = _warning_on_number_of_processes(prepared)
     lines = [
-        *_meaning_of_alias(p),
-        *p.scenario.warnings,
-        *unused_keys(p),
-        *p.topology.notes,
-        *p.problem.notes,
-        *_tuning_on_test_records(p),
-        *_note_on_node_numbers(p),
-        *p.algorithm.notes(p.setting),
-        *_warning_on_restart_phase(p),
-        *_warning_on_changing_graph(p),
-        *_warnings_on_private_scaling(p),
+        *_meaning_of_alias(prepared),
+        *prepared.scenario.warnings,
+        *unused_keys(prepared),
+        *prepared.topology.notes,
+        *prepared.problem.notes,
+        *_tuning_on_test_records(prepared),
+        *_note_on_node_numbers(prepared),
+        *prepared.algorithm.notes(prepared.setting),
+        *_warning_on_restart_phase(prepared),
+        *_warning_on_changing_graph(prepared),
+        *_warnings_on_private_scaling(prepared),
     ]
-    if p.platform is not None and isinstance(p.algorithm, OwnClient):
+    if prepared.platform is not None and isinstance(prepared.algorithm, OwnClient):
         lines.append(NOTE_ON_CLIENT_TIME)
     if guarantee is not None and guarantee.void:
         failed_assumptions = "; ".join(guarantee.broken)

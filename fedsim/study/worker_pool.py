@@ -35,12 +35,11 @@ MOST_CACHED_OBJECTS = 8
 Worker = subprocess.Popen[bytes] | Fork
 Ended = Callable[[Path], None]
 Families = Mapping[Path, Sequence[Path]]
-Answer = tuple[Worker, State, bool]  # The last value says whether the worker has a stack for the run's family.
 
 
-def should_parallelise(seconds: float, done: int, waiting: int) -> bool:
+def should_parallelise(seconds: float, n_done: int, n_waiting: int) -> bool:
     """Return whether several processes would save time, judging by the duration of the finished runs."""
-    return done > 0 and waiting > 1 and free_cores() > 1 and seconds / done * waiting > LONG_WAIT_SECONDS
+    return n_done > 0 and n_waiting > 1 and free_cores() > 1 and seconds / n_done * n_waiting > LONG_WAIT_SECONDS
 
 
 class Pool(ExitStack):
@@ -51,7 +50,7 @@ class Pool(ExitStack):
         self.idle: list[Worker] = []
         self._gpus: dict[Worker, str] = {}
 
-    def started(self, gpus: Sequence[str]) -> Worker:
+    def start_worker(self, gpus: Sequence[str]) -> Worker:
         """Start a worker on the least used of the `gpus`, and return it. The worker sees no other GPU."""
         used = [gpu for worker, gpu in self._gpus.items() if worker.returncode is None]
         gpu = min(gpus, key=used.count, default="")
@@ -84,12 +83,12 @@ def play_all(
         Stopped: this process has received SIGTERM.
         RunError: the workers of some runs were killed twice. The other runs have ended.
     """
-    lost = _play_in_parallel(folders, ended, until, families or {}, final=False, kept=pool)
+    lost = _play_in_parallel(folders, ended, until, families or {}, is_last_attempt=False, existing_pool=pool)
     if lost and pool:
         # Idle workers hold memory, which the repetition may need.
         pool.close()
         pool.idle.clear()
-    lost_again = _play_in_parallel(lost, ended, until, families={}, final=True)
+    lost_again = _play_in_parallel(lost, ended, until, families={}, is_last_attempt=True)
     killed = [folder for folder in lost_again if RunFolder(folder).read_run()["status"] == "killed"]
     if killed:
         raise RunError(
@@ -122,35 +121,34 @@ def _next_run(
 
 def _play_in_parallel(
     folders: Sequence[Path],
-    ended: Ended | None,
+    on_ended: Ended | None,
     until: Until | None,
     families: Families,
-    final: bool,
-    kept: Pool | None = None,
+    is_last_attempt: bool,
+    existing_pool: Pool | None = None,
 ) -> list[Path]:
     """Simulate the runs in worker processes, and return the folders of those that were left without a result.
 
-    The `final` attempt has one worker, and calls `ended` even for such runs. `families` groups the runs that can be
-    computed together. `kept` is the caller's pool of workers; without it, a new one is used.
+    The last attempt has one worker, and calls `on_ended` even for such runs.
     """
     if not folders:
         return []
     gpus = _gpus_for(folders)
-    n_workers = 1 if final else min(_most_workers(gpus), len(folders))
+    n_workers = 1 if is_last_attempt else min(_most_workers(gpus), len(folders))
     message = "stopped by a signal, after a checkpoint of every active run"
     with (
         stopped_on_sigterm(message),
         shipped(folders[0].parent, objects={}) as code,  # a file with the user's code, for the workers
-        nullcontext(kept) if kept else Pool() as pool,
+        nullcontext(existing_pool) if existing_pool else Pool() as pool,
     ):
         n_missing_workers = n_workers - len(pool.idle)
-        pool.idle += [pool.started(gpus) for _ in range(n_missing_workers)]
+        pool.idle += [pool.start_worker(gpus) for _ in range(n_missing_workers)]
         dispatcher = _Dispatcher(Waiting(folders), pool, gpus, families, until, code)
         with _terminate_workers_on_error(dispatcher.busy):
             for folder in dispatcher.attempted_runs():
-                will_be_retried = not final and folder in dispatcher.lost
-                if ended and not will_be_retried:
-                    ended(folder)
+                will_be_retried = not is_last_attempt and folder in dispatcher.lost
+                if on_ended and not will_be_retried:
+                    on_ended(folder)
     return dispatcher.lost
 
 
@@ -161,6 +159,14 @@ class _Request(NamedTuple):
     until: Any  # None, or a cost and its amount at which the run pauses
     similar_folders: list[str]  # the runs that the worker may compute together
     code_file_and_hash: Sequence[str]  # the user's code
+
+
+class Answer(NamedTuple):
+    """A worker's reply to a request. If it computes similar runs together, it gets the rest of their family next."""
+
+    worker: Worker
+    state: State
+    computes_runs_together: bool
 
 
 @dataclass
@@ -188,7 +194,7 @@ class _Dispatcher:
     def attempted_runs(self) -> Iterator[Path]:
         """Keep all workers busy, and yield each run's folder when its attempt is over, with or without a result.
 
-        A run that another command has locked (`State.HELD`) is not yielded, but tried again.
+        A run that another command has locked is not yielded, but tried again.
         """
         while self.waiting or self.busy:
             while self.waiting and self.pool.idle:
@@ -202,7 +208,7 @@ class _Dispatcher:
             if not computes_runs_together:
                 del self.reserved[worker]
             folder = self._take_back_run(worker, state)
-            if state is not State.HELD:
+            if state is not State.HELD_BY_OTHER:
                 yield folder
 
     def _assign_run(self, worker: Worker) -> None:
@@ -223,13 +229,11 @@ class _Dispatcher:
         has_died = worker.returncode is not None
         if has_died:
             _note_death(folder, worker)
-        idle_worker = self.pool.started(self.gpus) if has_died else worker
-        is_unlocked = state is State.FREE  # No other command is working on the run.
-        is_left_without_result = is_unlocked and not is_settled(folder, self.until)
-        if is_left_without_result:
+        idle_worker = self.pool.start_worker(self.gpus) if has_died else worker
+        if state is State.ACQUIRED and not is_settled(folder, self.until):
             self.lost.append(folder)
         self.pool.idle.append(idle_worker)
-        self.waiting.note(folder, state)
+        self.waiting.requeue_if_held(folder, state)
         return folder
 
 
@@ -242,6 +246,7 @@ def _gpus_for(folders: Sequence[Path]) -> list[str]:
 
 
 def _most_workers(gpus: Sequence[str]) -> int:
+    """Return the number of workers: one for each free core, but by default no more than the GPUs that the runs use."""
     if gpus and "FEDSIM_CORES" not in os.environ:
         return min(len(gpus), free_cores())
     return free_cores()
@@ -259,11 +264,7 @@ def _terminate_workers_on_error(busy: Mapping[Worker, Path]) -> Iterator[None]:
 
 
 def main() -> None:
-    """Run a worker: read one `_Request` per line from standard input, simulate its run, and print an answer.
-
-    The answer is a line with two integers: the run's `State`, and 1 if this worker computes the run together with
-    similar ones (its `Family`), else 0. With 1, the worker gets the rest of the family next.
-    """
+    """Run a worker: for each `_Request` on standard input, simulate its run, and print an `Answer` as two integers."""
     # `requests` is a duplicate of the standard input. Windows cannot load libraries while a thread reads the original.
     requests, answers = pipes_to_parent()
     cached_objects = dict[str, Any]()
@@ -280,8 +281,7 @@ def main() -> None:
             state = _simulate_request(request, family)
         except Stopped:
             return
-        computes_runs_together = family.has_stack
-        answers.write(b"%d %d\n" % (state, computes_runs_together))
+        answers.write(b"%d %d\n" % (state, family.computes_runs_together))
         answers.flush()
 
 
@@ -318,7 +318,7 @@ def _note_death(folder: Path, worker: Worker) -> None:
     error = f"its process {_cause_of_death(worker.wait())}"
     files = RunFolder(folder)
     with claim(folder) as state:
-        if state is State.FREE:
+        if state is State.ACQUIRED:
             files.write_run({**files.read_run(), "status": "killed", "error": error})
 
 
@@ -366,25 +366,22 @@ def _stop(worker: Worker) -> None:
 
 
 def _ask(worker: Worker, request: _Request, answers: SimpleQueue[Answer]) -> None:
-    """Send a run to a worker process, wait for its answer, and put the answer into the queue `answers`.
-
-    An answer has the worker, the state of the run, and whether the worker computes similar runs in one batch.
-    """
+    """Send a run to a worker process, wait for its answer, and put the answer into the queue."""
     assert worker.stdin
     assert worker.stdout
     # The worker may have been killed between two runs, or asked to stop.
     with suppress(OSError, ValueError):
         worker.stdin.write(json.dumps(request).encode() + b"\n")
         worker.stdin.flush()
-    answer = worker.stdout.readline()
-    if not answer:
+    line = worker.stdout.readline()
+    if not line:
         worker.wait()  # Not even a line break was read, so the pipe is closed and the worker has died.
-    if answer.strip():
-        state, computes_runs_together = map(int, answer.split())
-        answers.put((worker, State(state), bool(computes_runs_together)))
+    if line.strip():
+        state, computes_runs_together = map(int, line.split())
+        answers.put(Answer(worker, State(state), bool(computes_runs_together)))
     else:
-        # Without an answer, the run counts as not locked by any process.
-        answers.put((worker, State.FREE, False))
+        # Without an answer, the run counts as attempted by this worker.
+        answers.put(Answer(worker, State.ACQUIRED, computes_runs_together=False))
 
 
 if __name__ == "__main__":

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 Reals = NDArray[np.float64]
-LARGE = 1 << 21  # bytes of a message that measures the bandwidth
-SMALL = 64  # bytes of a message that measures the latency
+LARGE_MESSAGE_BYTES = 1 << 21  # bytes of a message that measures the bandwidth
+SMALL_MESSAGE_BYTES = 64  # bytes of a message that measures the latency
 
 
 def calibrate(scenario: str | Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
@@ -67,11 +67,11 @@ def _measure_links(transport: Transport, prepared: Prepared) -> dict[str, Any]:
     speeds = _pairwise_speeds(transport)  # by sending and receiving rank
     upload = speeds.max(axis=1)[rank_of_node]
     download = speeds.max(axis=0)[rank_of_node]
-    # A message is at least `LARGE` bytes, so that its time shows the bandwidth and not the latency.
-    message_bytes = max(LARGE, prepared.problem.dim * prepared.problem.dtype.itemsize)
+    # A message must be large, so that its time shows the bandwidth and not the latency.
+    message_bytes = max(LARGE_MESSAGE_BYTES, prepared.problem.dim * prepared.problem.dtype.itemsize)
     share_of_speed = _share_under_load(transport, prepared.layout, upload, download, message_bytes)
-    exchange_small_messages = _ring(transport, SMALL)
-    latency = _seconds(transport, exchange_small_messages, times=20)
+    exchange_small_messages = _ring_exchange(transport, SMALL_MESSAGE_BYTES)
+    latency = _time_on_slowest_rank(transport, exchange_small_messages, times=20)
     return {
         "upload": (upload * share_of_speed / MEGABIT).round(3).tolist(),
         "download": (download * share_of_speed / MEGABIT).round(3).tolist(),
@@ -98,7 +98,7 @@ def _share_under_load(transport: Transport, layout: Layout, upload: Reals, downl
     sends = dict.fromkeys(peer_ranks, np.zeros(size, np.uint8))
     receives = {peer: np.zeros(size, np.uint8) for peer in peer_ranks}
     predicted = _predicted_seconds(source, target, upload, download, size)
-    measured = _seconds(transport, lambda: transport.exchange(sends, receives), times=6, average=np.mean)
+    measured = _time_on_slowest_rank(transport, lambda: transport.exchange(sends, receives), times=6, average=np.mean)
     return min(1.0, predicted / measured)
 
 
@@ -129,32 +129,34 @@ def _predicted_seconds(
 
 def _pairwise_speeds(transport: Transport) -> Reals:
     """Return the speed between each pair of processes, measured separately, in bytes/s, `[size, size]`."""
-    rates = np.zeros((transport.size, transport.size))
+    speeds = np.zeros((transport.size, transport.size))
     for source in range(transport.size):
         for target in range(transport.size):
             if source != target:
-                rates[source, target] = LARGE / _seconds(transport, _message(transport, source, target))
-    return rates
+                speeds[source, target] = LARGE_MESSAGE_BYTES / _time_on_slowest_rank(
+                    transport, _pair_exchange(transport, source, target)
+                )
+    return speeds
 
 
-def _message(transport: Transport, source: int, target: int) -> Callable[[], None]:
+def _pair_exchange(transport: Transport, source: int, target: int) -> Callable[[], None]:
     """Return a function with which one process sends a large message to another. The others do nothing."""
-    buffer = np.zeros(LARGE, np.uint8)
+    buffer = np.zeros(LARGE_MESSAGE_BYTES, np.uint8)
     sends = {target: buffer} if transport.rank == source else {}
     receives = {source: buffer} if transport.rank == target else {}
     return lambda: transport.exchange(sends, receives) if sends or receives else None
 
 
-def _ring(transport: Transport, size: int) -> Callable[[], None]:
+def _ring_exchange(transport: Transport, message_bytes: int) -> Callable[[], None]:
     """Return a function with which every process sends to the next one, and receives from the previous one."""
-    following = (transport.rank + 1) % transport.size
-    before = (transport.rank - 1) % transport.size
-    sent = np.zeros(size, np.uint8)
-    received = np.zeros(size, np.uint8)
-    return lambda: transport.exchange({following: sent}, {before: received})
+    next_rank = (transport.rank + 1) % transport.size
+    previous_rank = (transport.rank - 1) % transport.size
+    sent = np.zeros(message_bytes, np.uint8)
+    received = np.zeros(message_bytes, np.uint8)
+    return lambda: transport.exchange({next_rank: sent}, {previous_rank: received})
 
 
-def _seconds(
+def _time_on_slowest_rank(
     transport: Transport, action: Callable[[], None], times: int = 3, average: Callable[[list[float]], Any] = np.median
 ) -> float:
     """Return the seconds that the slowest process needs for `action`, averaged over repetitions after a warm-up."""

@@ -21,7 +21,7 @@ from fedsim.parallel.launchers import command, finished
 from fedsim.parallel.machine import prepare
 
 PACKAGES = ("fedsim", "torch", "numpy", "scipy", "numba", "networkx", "cvxpy", "pandas", "pyarrow", "mpi4py")
-LIBRARY = "from mpi4py import MPI; print(MPI.Get_library_version().strip().splitlines()[0][:80])"
+PRINT_MPI_LIBRARY = "from mpi4py import MPI; print(MPI.Get_library_version().strip().splitlines()[0][:80])"
 
 
 def examine(show: Callable[[str], None] | None = None) -> dict[str, Any]:
@@ -61,13 +61,13 @@ def _examine_software(tell: Callable[[str], None]) -> dict[str, Any]:
 def _examine_machine(tell: Callable[[str], None]) -> dict[str, Any]:
     """Report and return the numerical settings, the CUDA devices, the cache folder and the MPI library."""
     settings = prepare()
-    devices = _cuda()
+    devices = _cuda_device_names()
     cache = str(cache_folder())
     tell(f"  settings   {', '.join(f'{key} = {value}' for key, value in settings.items())}")
     tell(f"  cuda       {', '.join(devices) or 'no device; use engine.device: cpu'}")
     tell(f"  cache      {cache}")
     # A separate process asks MPI, because a wrong library may abort it.
-    mpi_library = _output_of([sys.executable, "-c", LIBRARY])
+    mpi_library = _output_of([sys.executable, "-c", PRINT_MPI_LIBRARY])
     tell(f"  MPI        {mpi_library or 'not found by mpi4py'}")
     return {"machine": settings, "cuda": devices, "cache": cache, "mpi_library": mpi_library}
 
@@ -100,16 +100,16 @@ def _job_failure(kind: str) -> str | None:
     return "two processes cannot exchange bytes"
 
 
-def _output_of(line: list[str]) -> str | None:
+def _output_of(command_line: list[str]) -> str | None:
     """Return the output of a command, or None if it fails or takes more than a minute."""
     try:
-        done = finished(line, 60)
+        process = finished(command_line, 60)
     except (OSError, subprocess.TimeoutExpired):
         return None
-    return done.stdout.strip() if done.returncode == 0 else None
+    return process.stdout.strip() if process.returncode == 0 else None
 
 
-def _cuda() -> list[str]:
+def _cuda_device_names() -> list[str]:
     """Return the CUDA devices that torch finds. The first one also shows the version of NCCL."""
     import torch
     from torch.cuda import nccl

@@ -23,7 +23,7 @@ NOT_COMPARED = ("wall_seconds",)
 
 
 @dataclass(frozen=True)
-class Entry:
+class Launcher:
     """One way to start the scenario: `local`, `mpi:2`, `torch:4`."""
 
     kind: str
@@ -37,37 +37,37 @@ class Entry:
 
 @dataclass(frozen=True)
 class Outcome:
-    """Result of an entry: digests by name of the run, and the difference from the first entry, or None."""
+    """Result of a launcher: digests by name of the run, and the difference from the first launcher, or None."""
 
-    entry: Entry
+    entry: Launcher
     seconds: float
     digests: dict[str, str]
     difference: str | None
 
 
-def parse(on: str) -> list[Entry]:
+def parse(on: str) -> list[Launcher]:
     """Return the entries of a list such as `local,mpi:2,torch:2`.
 
     Raises:
         InputError: an entry is wrong. The message shows the right form.
     """
-    entries = [_parse_entry(text) for text in on.split(",")]
-    if len(entries) < 2:
+    launchers = [_parse_launcher(text) for text in on.split(",")]
+    if len(launchers) < 2:
         raise InputError(f"--on: got {on!r}. Give at least two entries, such as local,mpi:2")
-    return entries
+    return launchers
 
 
-def _parse_entry(text: str) -> Entry:
+def _parse_launcher(text: str) -> Launcher:
     """Return the entry `local`, `mpi:N` or `torch:N`, or raise an InputError."""
     kind, _, size = text.strip().partition(":")
     if kind == "local" and size in ("", "1"):
-        return Entry(kind, size=1)
+        return Launcher(kind, size=1)
     is_launcher = kind in KINDS and kind != "local"
     if not is_launcher or (size and not size.isdigit()):
         raise InputError(f"--on: got {text!r}. Use local, mpi:N and torch:N, such as local,mpi:2,torch:2")
     if not size or int(size) < 1:
         raise InputError(f"--on: {text!r} needs a number of processes, such as {kind}:2")
-    return Entry(kind, int(size))
+    return Launcher(kind, int(size))
 
 
 def verify(
@@ -82,39 +82,39 @@ def verify(
     The `difference` of an outcome says how its result differs, or why its job has failed.
 
     Args:
-        on: the launchers (entries) with their numbers of processes, such as `local,mpi:2,torch:2`.
+        on: the launchers with their numbers of processes, such as `local,mpi:2,torch:2`.
         progress: function that receives every outcome as soon as it is known.
 
     Raises:
         InputError: `on` is wrong, the schedule is live, the device is not the CPU, a launcher is missing, or this
             process itself belongs to a job.
     """
-    entries = parse(on)
+    launchers = parse(on)
     _refuse_unverifiable(scenario, overrides, short)
     arguments = [str(scenario), *overrides, *(["--short"] if short else [])]
     outcomes: list[Outcome] = []
     with tempfile.TemporaryDirectory(prefix="fedsim-verify-") as scratch:
-        for number, entry in enumerate(entries):
-            outcome = _run_entry(entry, arguments, Path(scratch, str(number)), reference=Path(scratch, "0"))
+        for number, launcher in enumerate(launchers):
+            outcome = _run_and_compare(launcher, arguments, Path(scratch, str(number)), reference=Path(scratch, "0"))
             outcomes.append(outcome)
             if progress:
                 progress(outcome)
             has_reference_failed = number == 0 and outcome.difference
             if has_reference_failed:
-                # Without a result of the first entry, the others cannot be compared.
+                # Without a result of the first launcher, the others cannot be compared.
                 break
     return outcomes
 
 
-def _run_entry(entry: Entry, arguments: Sequence[str], folder: Path, reference: Path) -> Outcome:
+def _run_and_compare(launcher: Launcher, arguments: Sequence[str], folder: Path, reference: Path) -> Outcome:
     """Run the scenario into `folder`, and compare it with the results in `reference` unless it is that folder."""
     start_time = time.perf_counter()
-    failure = _run_job(entry, arguments, folder)
+    failure = _run_job(launcher, arguments, folder)
     seconds = time.perf_counter() - start_time
     if failure:
-        return Outcome(entry, seconds, digests={}, difference=failure)
+        return Outcome(launcher, seconds, digests={}, difference=failure)
     difference = None if folder == reference else _difference(reference, folder)
-    return Outcome(entry, seconds, _digests(folder), difference)
+    return Outcome(launcher, seconds, _digests(folder), difference)
 
 
 def as_json(outcomes: Sequence[Outcome]) -> dict[str, Any]:
@@ -132,9 +132,11 @@ def _refuse_unverifiable(scenario: Path, overrides: Sequence[str], short: bool) 
     """Raise an InputError if this process belongs to a job, or if the runs cannot be equal bit for bit."""
     from fedsim.scenario.load import load_study
 
-    around = launchers_around()
-    if around:
-        raise InputError(f"verify starts jobs itself. Run it without {'torchrun' if 'torch' in around else 'mpirun'}")
+    enclosing_launchers = launchers_around()
+    if enclosing_launchers:
+        raise InputError(
+            f"verify starts jobs itself. Run it without {'torchrun' if 'torch' in enclosing_launchers else 'mpirun'}"
+        )
     for run in load_study(scenario, overrides=overrides, short=short).runs:
         if run.schedule.get("kind") == "live":
             raise InputError(
@@ -147,22 +149,23 @@ def _refuse_unverifiable(scenario: Path, overrides: Sequence[str], short: bool) 
             )
 
 
-def _run_job(entry: Entry, arguments: Sequence[str], folder: Path) -> str | None:
+def _run_job(launcher: Launcher, arguments: Sequence[str], folder: Path) -> str | None:
     """Run the scenario into a folder. Return the reason if it fails, or None."""
-    start = [*command(entry.kind, entry.size), "-m", "fedsim", "run", *arguments]
+    command_line = [*command(launcher.kind, launcher.size), "-m", "fedsim", "run", *arguments]
     with stopped_on_sigterm("stopped by a signal, together with the active job"):
-        done = finished([*start, "--folder", str(folder), "--json"])
-    if done.returncode == 0:
+        process = finished([*command_line, "--folder", str(folder), "--json"])
+    if process.returncode == 0:
         return None
     # A message begins with "fedsim: ", possibly after a stray NUL character, and continues on indented lines.
-    messages = re.findall(r"^\0?(fedsim: .*(?:\n  \S.*)*)", done.stderr, re.MULTILINE)
+    messages = re.findall(r"^\0?(fedsim: .*(?:\n  \S.*)*)", process.stderr, re.MULTILINE)
     if not messages:
-        messages = done.stderr.splitlines()[-3:]
+        messages = process.stderr.splitlines()[-3:]
     single_lines = [" ".join(message.split()) for message in messages]
-    return f"the job ended with {done.returncode}: {' / '.join(single_lines)}"
+    return f"the job ended with {process.returncode}: {' / '.join(single_lines)}"
 
 
 def _digests(folder: Path) -> dict[str, str]:
+    """Return the digest of each run by the name of its folder. A single run has the name "run"."""
     from fedsim.results.result import load
 
     return {run.folder.name if run.folder != folder else "run": str(run.digest) for run in load(folder).runs}

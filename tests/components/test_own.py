@@ -19,7 +19,7 @@ import fedsim
 import fedsim.testing
 from fedsim.algorithms.fedavg import FedAvg
 from fedsim.algorithms.optimisers import SGD
-from fedsim.cli.describe import describe, names_of
+from fedsim.cli.describe import describe, kinds_by_section
 from fedsim.errors import FedsimError, InputError, RunError
 from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.scenario.load import load_study
@@ -368,13 +368,13 @@ def test_a_name_in_place_of_a_section_is_told_the_section():
 
 def test_every_kind_describes_itself():
     """`fedsim list SECTION KIND` works for every registered kind, and names the keys of a CSV table."""
-    for section, kinds in names_of().items():
+    for section, kinds in kinds_by_section().items():
         for kind in kinds:
             assert kind == "..." or describe(section, kind)
     assert "  label: text or whole number; required\n      name of the column to predict" in describe("data", "csv")
     assert "\n  order: step_first | mix_first; default step_first\n" in describe("algorithm", "decentralized_sgd")
     assert "bandwidth is an assumption" in describe("cluster", "sites")
-    assert {"krum", "alie"} <= {*names_of()["robust"], *names_of()["adversary"]}
+    assert {"krum", "alie"} <= {*kinds_by_section()["robust"], *kinds_by_section()["adversary"]}
     for section, kind, meant in (("data", "cvs", "csv"), ("adversary", "alei", "alie")):
         with pytest.raises(InputError, match=f"did you mean '{meant}'"):
             describe(section, kind)

@@ -16,7 +16,7 @@ import fedsim
 from fedsim.errors import Diverged, InputError
 from fedsim.report.data import page_data
 from fedsim.report.page import contents, html, write
-from fedsim.report.parts import Table, number, spread, text_of
+from fedsim.report.parts import Table, median_with_quartiles, number, text_of
 from fedsim.report.sweeps import axes
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tuning import cell_value
@@ -457,9 +457,9 @@ def test_values_are_written_as_one_reads_them():
     values = [1234567, 0.1, 1.5e-7, 3.0, float("inf"), float("nan"), None, True, [0.1, 2], {"a": 1}]
     assert [text_of(v) for v in values] == ["1,234,567", "0.1", "1.5e-07", "3", "∞", "–", "–", "yes", "0.1, 2", "a: 1"]
     assert number(1234.5) == "1,234"
-    assert spread([1.0, 1.0]) == "1"
-    assert spread([1.0, 2.0, 3.0]) == "2 [1.5, 2.5]"
-    table = Table("t", ["name", "a", "formula"], [["x", "1", "1 / (4L)"]], words=("formula",))
+    assert median_with_quartiles([1.0, 1.0]) == "1"
+    assert median_with_quartiles([1.0, 2.0, 3.0]) == "2 [1.5, 2.5]"
+    table = Table("t", ["name", "a", "formula"], [["x", "1", "1 / (4L)"]], text_columns=("formula",))
     assert [table.is_number(k, cell) for k, cell in enumerate(table.rows[0])] == [False, True, False]
 
 

@@ -31,12 +31,12 @@ def study(tmp_path_factory):
 
 def test_a_terminal_gets_aligned_tables_and_a_pipe_markdown(study, capsys, monkeypatch):
     """All numbers of `compare` fit 80 columns without a break. Names are no markup."""
-    print_result(study, as_json=False, pictures=False)
+    print_result(study, as_json=False, with_figures=False)
     assert "| variant | runs |" in capsys.readouterr().out
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setenv("TERM", "dumb")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    print_result(study, as_json=False, pictures=False)
+    print_result(study, as_json=False, with_figures=False)
     text = capsys.readouterr().out
     assert f"report   fedsim report {study.folder}\n" in text
     assert "[bold]uniform" in text
@@ -58,7 +58,7 @@ def test_the_end_of_a_large_study_fits_on_one_screen(tmp_path, capsys, monkeypat
     for name, value in {"COLUMNS": "80", "LINES": "24", "TERM": "dumb"}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    print_result(result, as_json=False, pictures=False)
+    print_result(result, as_json=False, with_figures=False)
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) <= 24
     assert max(len(line) for line in lines if str(tmp_path) not in line) <= 80

@@ -170,7 +170,7 @@ def test_code_is_stopped_where_it_would_start(sections, marked, monkeypatch):
     fedsim.run(copy, overrides={"algorithm.participants": "mark.py:clients"}, folder="mine")
     marked.unlink()
     (copy / "scenario.yaml").write_text(json.dumps(SERVER | {"schedule": {"horizon": 1}} | sections))
-    monkeypatch.setattr("fedsim.results.ownership._code", lambda _: ())
+    monkeypatch.setattr("fedsim.results.ownership._code_in_scenarios", lambda _: ())
     for _ in range(2):
         with pytest.raises(InputError, match="would run this code"):
             fedsim.run(copy, overrides=["seed=1"], folder="new")

@@ -578,20 +578,20 @@ def test_a_damaged_checkpoint_is_noticed_and_the_one_before_it_serves(tmp_path, 
 
 def test_a_full_disk_ends_the_run_with_a_readable_result(tmp_path, monkeypatch):
     """After a full disk, all written data are readable, the run is marked as failed, and can be resumed."""
-    whole, message = fedsim.run(EVENTS, folder=tmp_path / "whole"), Recorder._message
+    whole, message = fedsim.run(EVENTS, folder=tmp_path / "whole"), Recorder._serialised
 
     def full(self, row):
         if row["time"] == 7:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return message(self, row)
 
-    monkeypatch.setattr(Recorder, "_message", full)
+    monkeypatch.setattr(Recorder, "_serialised", full)
     with pytest.raises(fedsim.RunError, match="results cannot be written: No space left on device") as failure:
         fedsim.run(EVENTS, folder=tmp_path / "run")
     assert failure.value.folder == tmp_path / "run"
     found = fedsim.load(tmp_path / "run")
     assert (found.status, len(found.metrics)) == ("failed", 7)
-    monkeypatch.setattr(Recorder, "_message", message)
+    monkeypatch.setattr(Recorder, "_serialised", message)
     assert fedsim.resume(found.folder).digest == whole.digest
 
 
@@ -829,12 +829,12 @@ def test_a_failed_run_prints_its_object_and_its_folder(tmp_path):
 
 def test_the_bar_shows_what_playing_alone_took():
     """Events per second are those of the run itself, also where another process played it; metrics follow."""
-    from fedsim.cli.progress import _facts
+    from fedsim.cli.progress import _observation_text
 
     row = {"time": 5.0, "distance": 0.5, "loss": 2.0, "gradients": 300, "dual_gradients": 0, "communications": 700}
     shown = "t=5  500 events/s  distance 5.00e-01  loss 2.00e+00"
-    assert _facts(5.0, row | {"wall_seconds": 2.0}) == shown
-    assert "events/s" not in _facts(0.0, row | {"wall_seconds": 0.0})
+    assert _observation_text(5.0, row | {"wall_seconds": 2.0}) == shown
+    assert "events/s" not in _observation_text(0.0, row | {"wall_seconds": 0.0})
 
 
 @pytest.mark.parametrize(

@@ -244,8 +244,8 @@ def test_workers_and_executors_give_the_same_search(tuned, tmp_path, monkeypatch
         assert outcome(fedsim.sweep(GRAPH, folder=tmp_path / "executor", executor=executor)) == outcome(tuned)
     monkeypatch.setenv("FEDSIM_CORES", "2")
     starts = []
-    started = Pool.started
-    monkeypatch.setattr(Pool, "started", lambda *arguments: starts.append(1) or started(*arguments))
+    started = Pool.start_worker
+    monkeypatch.setattr(Pool, "start_worker", lambda *arguments: starts.append(1) or started(*arguments))
     assert outcome(fedsim.run(GRAPH, folder=tmp_path / "workers")) == outcome(tuned)
     assert len(starts) == 2
 

@@ -184,9 +184,9 @@ def test_workers_take_the_visible_gpus_in_turn(monkeypatch):
     gpus = machine.visible_gpus()
     assert worker_pool._most_workers(gpus) == 3
     pool = worker_pool.Pool()
-    workers = [pool.started(gpus) for _ in range(3)]
+    workers = [pool.start_worker(gpus) for _ in range(3)]
     workers[1].returncode = -9
-    assert [worker.gpu for worker in (*workers, pool.started(gpus))] == ["5", "2", "7", "2"]
+    assert [worker.gpu for worker in (*workers, pool.start_worker(gpus))] == ["5", "2", "7", "2"]
 
 
 def test_objects_are_written_once_and_waiting_jobs_are_cancelled():

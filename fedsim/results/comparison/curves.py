@@ -21,16 +21,22 @@ if TYPE_CHECKING:
 
 EDGE_MARK = "\N{DAGGER}"
 CONDITIONING_FACTOR = 1e4  # factor by which an ill-conditioned problem may amplify rounding errors
-SUM_ROUNDING_FACTOR = (
-    100  # factor by which the rounding error of a sum over all records may exceed that of one operation
-)
+SUM_ROUNDING_FACTOR = 100  # by which the rounding error of a sum over all records may exceed that of one operation
 EPSILON = float(np.finfo(float).eps)
 MAX_DRAWN_VALUE = 1e100  # largest value that is drawn
 PER_EXPERT_METRICS = ("load", "bias")  # metrics with one column per expert, which are recorded on request
 
 
-Spread = tuple[float, float, float] | str
-"""Lower quartile, median and upper quartile over runs, or the reason why there are none."""
+class Quartiles(NamedTuple):
+    """The quartiles of a value over several runs."""
+
+    lower: float
+    median: float
+    upper: float
+
+
+Spread = Quartiles | str
+"""The quartiles over runs, or the reason why there are none."""
 
 
 def observed(runs: Iterable[Result]) -> list[Result]:
@@ -44,8 +50,8 @@ def is_maximised(runs: Iterable[Result], metric: str) -> bool:
     return higher_is_better(metric, declared)
 
 
-def known(run: Result, column: str) -> NDArray[np.float64]:
-    """Return a column without the observations that have no value, as if a black box could not be evaluated."""
+def known_values(run: Result, column: str) -> NDArray[np.float64]:
+    """Return the values of a column without its NaNs. The result is empty if the run lacks the column."""
     values = run.column(column) if run.has(column) else np.zeros(0)
     return values[~np.isnan(values)]
 
@@ -58,7 +64,7 @@ def variants(result: Result | StudyResult) -> dict[str, list[Result]]:
     return groups
 
 
-def outcomes(runs: Sequence[Result]) -> str:
+def outcome_summary(runs: Sequence[Result]) -> str:
     """Return the number of runs with each outcome as text, such as `3 finished, 1 diverged`."""
     states = [run.outcome for run in runs]
     return ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states))
@@ -72,7 +78,7 @@ def band(runs: Sequence[Result], metric: str, cost: str, logarithmic: bool) -> t
     use logarithms. Counts and the privacy loss are not interpolated, but keep their last value. The result is None if
     no run has a value.
     """
-    runs = [run for run in runs if len(known(run, metric))]
+    runs = [run for run in runs if len(known_values(run, metric))]
     if not runs:
         return None
     costs_and_curves = [_drawable_curve(run, metric, cost, logarithmic) for run in runs]
@@ -153,16 +159,16 @@ def reaching_row(run: Result, metric: str, goal: float, highest: bool) -> int | 
     return int(good[0]) if len(good) else None
 
 
-def quartiles(values: Sequence[float]) -> tuple[float, float, float]:
-    """Return the lower quartile, the median and the upper quartile. They are NaN if there are no values."""
+def quartiles(values: Sequence[float]) -> Quartiles:
+    """Return the quartiles of some values, or NaNs if there are none."""
     if len(set(values)) < 2:
         value = float(values[0]) if values else math.nan
-        return value, value, value
+        return Quartiles(value, value, value)
     if not all(map(math.isfinite, values)):  # They cannot be interpolated.
-        return tuple(np.quantile(values, [0.25, 0.5, 0.75], method="nearest").tolist())
+        return Quartiles(*np.quantile(values, [0.25, 0.5, 0.75], method="nearest").tolist())
     # This is `np.quantile`, bit for bit, whose overhead would dominate the tables of a large study.
     ordered = sorted(values)
-    return _quartile(ordered, 1), _quartile(ordered, 2), _quartile(ordered, 3)
+    return Quartiles(_quartile(ordered, 1), _quartile(ordered, 2), _quartile(ordered, 3))
 
 
 def _quartile(ordered: Sequence[float], quarter: int) -> float:
@@ -175,7 +181,7 @@ def _quartile(ordered: Sequence[float], quarter: int) -> float:
     return high - (high - low) * (1 - fraction)
 
 
-def final_value(runs: Sequence[Result], column: str) -> Spread:
+def final_quartiles(runs: Sequence[Result], column: str) -> Spread:
     """Return the quartiles of the last values of a column over the runs, or a text that says why there are none.
 
     For a metric, the text gives the outcomes of the runs that diverged, failed or were killed, if there are any. It is
@@ -184,8 +190,8 @@ def final_value(runs: Sequence[Result], column: str) -> Spread:
     if column_of(column).kind == "metric":
         broken = [run for run in runs if broke_off(run)]
         if broken:
-            return broken[0].outcome if len(runs) == 1 else outcomes(broken)
-    curves = [known(run, column) for run in runs]
+            return broken[0].outcome if len(runs) == 1 else outcome_summary(broken)
+    curves = [known_values(run, column) for run in runs]
     ends = [float(curve[-1]) for curve in curves if len(curve)]
     if ends:
         return quartiles(ends)
@@ -194,8 +200,11 @@ def final_value(runs: Sequence[Result], column: str) -> Spread:
     return "–"
 
 
-def start_of(run: Result, metric: str) -> float:
-    """Return the size of the first finite value that is not 0, as the consensus error is after a common start."""
+def initial_size(run: Result, metric: str) -> float:
+    """Return the absolute value at which a metric starts, or 0 if it has none.
+
+    Values that are 0 or not finite are skipped. For example, the consensus error is 0 after a common start.
+    """
     values = run.column(metric)
     return float(np.abs(values[np.isfinite(values) & (values != 0)][:1]).sum())
 
@@ -210,7 +219,7 @@ def rounding_level(run: Result, metric: str) -> float:
     power = column_of(metric).rounding
     if not power:
         return 0.0
-    level = start_of(run, metric) * (CONDITIONING_FACTOR * EPSILON) ** power
+    level = initial_size(run, metric) * (CONDITIONING_FACTOR * EPSILON) ** power
     if metric == "suboptimality":
         # It is a difference of two objectives, which may be far larger than it.
         level = max(level, SUM_ROUNDING_FACTOR * EPSILON * abs(run.facts.get("optimal_loss", 0.0)))
@@ -238,26 +247,29 @@ def grid_edges_by_variant(result: Result | StudyResult) -> dict[str, list[str]]:
     return {choice["variant"]: choice["edges"] for choice in choices if choice["edges"]}
 
 
+def without_edge_mark(name: str) -> str:
+    """Return a variant's name without the dagger that refers to a footnote on its tuning."""
+    return name.removesuffix(EDGE_MARK)
+
+
 def edge_notes(result: Result | StudyResult) -> list[str]:
     """Return footnotes on the tuned variants whose best parameters may lie outside those that were tried.
 
-    Either a selected value is at an edge of the tried range, or a search had not converged ("unsettled"). Each note
-    begins with the dagger that marks the variant in tables. A method that was tuned once for each panel, such as `n =
-    8` and `n = 16`, lists these titles in one note.
+    Each method with a selected value at an edge of the tried range has a note. All searches that had not settled share
+    a last one.
     """
     space = "range" if result.facts.get("select", {}).get("trials") else "grid"
     notes = []
-    unconverged = []
-    for reasons, panel_titles in _panels_by_doubt(result).items():
-        label = f"{reasons.method} ({'; '.join(panel_titles)})" if any(panel_titles) else reasons.method
-        # The searches that had not settled share one note, at the end.
-        if reasons.is_unsettled:
-            unconverged.append(label)
-        if reasons.edges:
-            notes.append(f"{EDGE_MARK} {label}: {', '.join(reasons.edges)} of its {space}; the best may lie beyond")
-    if unconverged:
+    unsettled = []
+    for doubt, panel_titles in _panels_by_doubt(result).items():
+        label = f"{doubt.method} ({'; '.join(panel_titles)})" if any(panel_titles) else doubt.method
+        if doubt.is_unsettled:
+            unsettled.append(label)
+        if doubt.edges:
+            notes.append(f"{EDGE_MARK} {label}: {', '.join(doubt.edges)} of its {space}; the best may lie beyond")
+    if unsettled:
         notes.append(
-            f"{EDGE_MARK} {', '.join(unconverged)}: {UNSETTLED_CAVEAT}; more select.trials may find a better cell"
+            f"{EDGE_MARK} {', '.join(unsettled)}: {UNSETTLED_CAVEAT}; more select.trials may find a better cell"
         )
     return notes
 
@@ -277,10 +289,9 @@ class _TuningDoubt(NamedTuple):
 
 
 def _panels_by_doubt(result: Result | StudyResult) -> dict[_TuningDoubt, list[str]]:
-    """Return the titles of the panels in which a method may have better parameters, by method and reasons.
+    """Return for each doubt about a tuning the titles of the panels that it concerns, such as `n = 8`.
 
-    A reason is that a best value lies at an edge of the searched range, or that the search had not converged
-    ("unsettled"). A study may tune a method once for each panel, such as `n = 8`. Otherwise, the only title is empty.
+    In a study without panels, the only title is empty.
     """
     reported_as = {run.variant: run.facts.get("reported_as") for run in result.runs}
     panel_titles: dict[_TuningDoubt, list[str]] = {}
@@ -316,7 +327,7 @@ def default_goal(runs: list[Result], metric: str) -> float | None:
     """
     is_score = is_maximised(runs, metric)
     is_better = operator.gt if is_score else operator.lt
-    curves = [known(run, metric) for run in runs]
+    curves = [known_values(run, metric) for run in runs]
     improving = [values for values in curves if len(values) and is_better(values[-1], values[0])]
     if not improving:
         return None
@@ -361,7 +372,7 @@ def refuse_missing(command: str, runs: Sequence[Result], column: str) -> None:
             raise InputError(f"{command}: {run.folder} did not record {column!r}{hint}. It has {', '.join(names)}")
 
 
-def is_positive(runs: Sequence[Result], metric: str) -> bool:
+def has_log_axis(runs: Sequence[Result], metric: str) -> bool:
     """Return whether a metric is drawn on a logarithmic axis."""
     if is_maximised(runs, metric):
         return False

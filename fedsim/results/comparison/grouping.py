@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 FOLDER = "folder"
 SEPARATOR = re.compile(r"(, |: )")
 
-Lines = dict[str, list["Result"]]
-Leaves = dict[str, Any]
+RunsByVariant = dict[str, list["Result"]]
+FlatSettings = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -28,10 +28,10 @@ class _Variant:
     source: Result | StudyResult
     name: str
     runs: list[Result]
-    at_edge: bool
+    is_tuned_to_edge: bool
 
 
-def grouped(command: str, results: Sequence[Result | StudyResult], by: str | None = None) -> dict[str, Lines]:
+def grouped(command: str, results: Sequence[Result | StudyResult], by: str | None = None) -> dict[str, RunsByVariant]:
     """Return the runs of each variant, in the scenario's order, for each value of `by`.
 
     Args:
@@ -49,7 +49,7 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
     all_variants = []
     for result in results:
         for name, runs in variants(result).items():
-            all_variants.append(_Variant(result, name, runs, at_edge=name in grid_edges_by_variant(result)))
+            all_variants.append(_Variant(result, name, runs, is_tuned_to_edge=name in grid_edges_by_variant(result)))
     if by is None:
         return {"": _runs_by_name(all_variants)}
     if by == FOLDER:
@@ -61,7 +61,13 @@ def grouped(command: str, results: Sequence[Result | StudyResult], by: str | Non
     return _by_key(command, all_variants, by)
 
 
-def _by_folder(results: Sequence[Result | StudyResult], all_variants: Sequence[_Variant]) -> dict[str, Lines]:
+def ungrouped(command: str, results: Sequence[Result | StudyResult]) -> RunsByVariant:
+    """Return the runs of all variants, by the names that tables and figures show."""
+    (only_group,) = grouped(command, results).values()
+    return only_group
+
+
+def _by_folder(results: Sequence[Result | StudyResult], all_variants: Sequence[_Variant]) -> dict[str, RunsByVariant]:
     """Group variants by the folder of their result, and return `{title: {variant: runs}}`."""
     titles = path_titles([result.folder for result in results])
     groups = {
@@ -70,26 +76,30 @@ def _by_folder(results: Sequence[Result | StudyResult], all_variants: Sequence[_
     return _named_groups(groups)
 
 
-def _by_key(command: str, all_variants: Sequence[_Variant], by: str) -> dict[str, Lines]:
+def _by_key(command: str, all_variants: Sequence[_Variant], by: str) -> dict[str, RunsByVariant]:
     """Group variants by the value of the scenario key `by`, and return `{title: {variant: runs}}`.
 
     The key may be a section of the scenario, so each run has a dictionary of settings. An error begins with `command`.
     """
-    settings_by_folder = {run.folder: value_of(run, by) for variant in all_variants for run in variant.runs}
+    settings_by_folder = {run.folder: settings_under(run, by) for variant in all_variants for run in variant.runs}
     if not any(settings_by_folder.values()):
         raise _unknown_key(command, all_variants, by)
     title_by_folder = _titles(by, settings_by_folder)
     groups = _split_by_title(all_variants, title_by_folder)
     # The names of the variants need not repeat the values that the title of their group shows.
     values_shown_in_title = {
-        title_by_folder[folder]: [*map(_text, settings.values())] for folder, settings in settings_by_folder.items()
+        title_by_folder[folder]: [*map(_setting_text, settings.values())]
+        for folder, settings in settings_by_folder.items()
     }
     return _named_groups(_shorten_names(groups, values_shown_in_title))
 
 
 def _unknown_key(command: str, all_variants: Sequence[_Variant], by: str) -> InputError:
     """Return the error for a key that no run has, with a suggestion."""
-    known = [FOLDER, *dict.fromkeys(key for variant in all_variants for key, _ in nested(variant.runs[0].settings))]
+    known = [
+        FOLDER,
+        *dict.fromkeys(key for variant in all_variants for key, _ in dotted_items(variant.runs[0].settings)),
+    ]
     return InputError(
         f"{command}: no run has the key {by!r}{did_you_mean(by, known)}. Give {FOLDER!r}, or a key of the scenario"
         " such as topology.n."
@@ -106,7 +116,7 @@ def _split_by_title(all_variants: Sequence[_Variant], title_by_run: Mapping[Path
     return groups
 
 
-def _by_reported_value(all_variants: Sequence[_Variant]) -> dict[str, Lines]:
+def _by_reported_value(all_variants: Sequence[_Variant]) -> dict[str, RunsByVariant]:
     """Group variants as their study reports them, and return `{title: {method: runs}}`.
 
     A run records its group under `reported_as`, for example `{"value": "n = 8", "method": "EXTRA"}`.
@@ -115,54 +125,56 @@ def _by_reported_value(all_variants: Sequence[_Variant]) -> dict[str, Lines]:
     for variant in all_variants:
         reported_as = variant.runs[0].facts["reported_as"]
         title = reported_as["value"]
-        tried_parameters = _cell_of(variant)  # empty, except for the runs of a tuning
-        groups.setdefault(title, []).append(replace(variant, name=reported_as["method"] + tried_parameters))
+        name = reported_as["method"] + _tuned_values_suffix(variant)
+        groups.setdefault(title, []).append(replace(variant, name=name))
     return _named_groups(groups)
 
 
-def _cell_of(line: _Variant) -> str:
-    """Return the end of a tuning run's name, which has the values of its cell."""
-    facts = line.runs[0].facts
-    return line.name.removeprefix(facts.get("of") or "") if facts.get("is_tuning") and facts.get("cell") else ""
+def _tuned_values_suffix(variant: _Variant) -> str:
+    """Return the end of a variant's name that lists the values tried in a tuning. It is empty outside a tuning."""
+    facts = variant.runs[0].facts
+    if not (facts.get("is_tuning") and facts.get("cell")):
+        return ""
+    tuned_variant_name = facts.get("of") or ""
+    return variant.name.removeprefix(tuned_variant_name)
 
 
-def _named_groups(groups: Mapping[str, Sequence[_Variant]]) -> dict[str, Lines]:
-    """Return `{title: {name: runs}}` for groups of variants, with the same name for a method in all groups.
+def _named_groups(groups: Mapping[str, Sequence[_Variant]]) -> dict[str, RunsByVariant]:
+    """Return `{title: {name: runs}}`, with the same name for a method in all groups.
 
-    `at_edge` means that the tuned parameters are at an edge of those tried. The name then gets a dagger, which refers
-    to a footnote. If one group needs the dagger, all get it, so that the method has one row in a table and one colour
-    in a figure.
+    If a method needs a dagger in one group, it gets one in all. It then has one row in a table and one colour in a
+    figure.
     """
-    at_any_edge = {variant.name for group in groups.values() for variant in group if variant.at_edge}
+    at_any_edge = {variant.name for group in groups.values() for variant in group if variant.is_tuned_to_edge}
     named = {}
     for title, group in groups.items():
-        marked = [replace(variant, at_edge=variant.name in at_any_edge) for variant in group]
+        marked = [replace(variant, is_tuned_to_edge=variant.name in at_any_edge) for variant in group]
         # All groups are passed, since a name that occurs twice in any of them adds the folder to every name.
         named[title] = _runs_by_name(marked, groups=[*groups.values()])
     return named
 
 
 def reported_axis(results: Sequence[Result | StudyResult]) -> str | None:
-    """Return the key that a study reports its variants for, as `reported` in `study.json` has it: panels and columns.
+    """Return the key, such as `topology.n`, whose values each get a panel or a column in the studies' reports.
 
-    None if there is none, or if the results differ in it.
+    The result is None unless all results have the same key.
     """
     keys = {result.facts.get("reported") for result in results}
     return keys.pop() if len(keys) == 1 else None
 
 
-def value_of(run: Result, key: str) -> Leaves:
+def settings_under(run: Result, key: str) -> FlatSettings:
     """Look up a key in the run's scenario, or else in `run.json`, and return the settings there as a flat dictionary.
 
     For example, "topology" gives `{"topology.kind": "ring", "topology.n": 8}`, and an unknown key gives `{}`. Several
     keys may be joined by commas.
     """
     if "," in key:
-        return {name: leaf for part in key.split(",") for name, leaf in value_of(run, part.strip()).items()}
+        return {name: leaf for part in key.split(",") for name, leaf in settings_under(run, part.strip()).items()}
     for root in (run.settings, run.facts):
         value = _look_up(root, key)
         if value is not None:
-            return {name: leaf for name, leaf in nested({key: value}) if not isinstance(leaf, Mapping)}
+            return {name: leaf for name, leaf in dotted_items({key: value}) if not isinstance(leaf, Mapping)}
     return {}
 
 
@@ -175,7 +187,7 @@ def _look_up(root: Mapping[str, Any], dotted_key: str) -> Any:
 
 
 def path_titles(folders: Iterable[Path]) -> dict[Path, str]:
-    """Return each folder's name, with as many of the folders above as tell it from the others."""
+    """Return for each folder the end of its path, with just enough parts to distinguish all folders."""
     places = {folder: folder.resolve() for folder in folders}
     titles: dict[Path, str] = {}
     for depth in range(1, max((len(path.parts) for path in places.values()), default=1) + 1):
@@ -185,7 +197,7 @@ def path_titles(folders: Iterable[Path]) -> dict[Path, str]:
     return titles
 
 
-def _runs_by_name(group: Sequence[_Variant], groups: Sequence[Sequence[_Variant]] = ()) -> Lines:
+def _runs_by_name(group: Sequence[_Variant], groups: Sequence[Sequence[_Variant]] = ()) -> RunsByVariant:
     """Return `{name: runs}` for a group of variants, with the names that tables and figures show.
 
     `groups` are all groups of the table or figure; by default, `group` is the only one. If any group has a name twice,
@@ -197,23 +209,23 @@ def _runs_by_name(group: Sequence[_Variant], groups: Sequence[Sequence[_Variant]
     folder_names = {}
     if has_duplicate_name:
         folder_names = path_titles([variant.source.folder for members in groups for variant in members])
-    by_name: Lines = {}
+    by_name: RunsByVariant = {}
     for variant in group:
         prefix = f"{folder_names[variant.source.folder]}: " if has_duplicate_name else ""
-        dagger = EDGE_MARK if variant.at_edge else ""
+        dagger = EDGE_MARK if variant.is_tuned_to_edge else ""
         by_name.setdefault(prefix + variant.name + dagger, []).extend(variant.runs)
     return by_name
 
 
-def nested(section: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, Any]]:
+def dotted_items(section: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, Any]]:
     """Yield every dotted key with its value. A section comes before its own keys."""
     for key, value in section.items():
         yield f"{above}{key}", value
         if isinstance(value, Mapping):
-            yield from nested(value, f"{above}{key}.")
+            yield from dotted_items(value, f"{above}{key}.")
 
 
-def _titles(grouping_key: str, settings_by_folder: Mapping[Path, Leaves]) -> dict[Path, str]:
+def _titles(grouping_key: str, settings_by_folder: Mapping[Path, FlatSettings]) -> dict[Path, str]:
     """Return a title for each run's folder from the settings that differ between the runs, or from all if none does.
 
     The settings are those under `grouping_key`, such as `topology`. A run without them gets the title "no topology".
@@ -225,7 +237,7 @@ def _titles(grouping_key: str, settings_by_folder: Mapping[Path, Leaves]) -> dic
     return {folder: _title(settings, shown) or f"no {grouping_key}" for folder, settings in settings_by_folder.items()}
 
 
-def _title(settings: Leaves, shown_keys: Sequence[str]) -> str:
+def _title(settings: FlatSettings, shown_keys: Sequence[str]) -> str:
     """Return a title such as `ring, n = 8` from some of the settings, which have dotted keys such as `topology.n`.
 
     A string stands alone. Any other value follows the last part of its key.
@@ -237,11 +249,11 @@ def _title(settings: Leaves, shown_keys: Sequence[str]) -> str:
             parts.append(value)
         elif value is not None:
             short_key = key.rpartition(".")[2]
-            parts.append(f"{short_key} = {_text(value)}")
+            parts.append(f"{short_key} = {_setting_text(value)}")
     return ", ".join(parts)
 
 
-def _text(value: Any) -> str:
+def _setting_text(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return f"{value:g}" if isinstance(value, float) else str(value)
@@ -260,15 +272,15 @@ def _shorten_names(
         # A part that other groups have too belongs to the method, even if it contains this group's value.
         parts_unique_to_group = _parts_only_in(title, groups)
         redundant = {part for part in parts_unique_to_group if _mentions(part, values_by_title[title])}
-        shorter[title] = [replace(variant, name=_without(variant.name, redundant)) for variant in group]
+        shorter[title] = [replace(variant, name=_without_parts(variant.name, redundant)) for variant in group]
     return shorter
 
 
 def _parts_only_in(title: str, groups: Mapping[str, Sequence[_Variant]]) -> set[str]:
     """Return the parts that all names in the group `title` share, and that no name in another group has."""
-    shared = set.intersection(*(_name_parts(line.name) for line in groups[title]))
-    other_lines = [line for other, lines in groups.items() if other != title for line in lines]
-    return shared.difference(*(_name_parts(line.name) for line in other_lines))
+    shared = set.intersection(*(_name_parts(variant.name) for variant in groups[title]))
+    other_variants = [variant for other, group in groups.items() if other != title for variant in group]
+    return shared.difference(*(_name_parts(variant.name) for variant in other_variants))
 
 
 def _name_parts(name: str) -> set[str]:
@@ -282,7 +294,7 @@ def _mentions(text: str, values: Sequence[str]) -> bool:
     return any(re.search(pattern, text) for pattern in patterns)
 
 
-def _without(name: str, redundant: set[str]) -> str:
+def _without_parts(name: str, redundant: set[str]) -> str:
     """Remove parts from a name, unless nothing would remain: `EXTRA, n=8` without `n=8` is `EXTRA`."""
     pieces = SEPARATOR.split(name)  # such as ["EXTRA", ", ", "n=8"]
     parts = pieces[::2]

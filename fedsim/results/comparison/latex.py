@@ -78,11 +78,11 @@ ACCENTS = dict(
 LATIN_CAPITALS = {"alpha": "A", "beta": "B", "epsilon": "E", "zeta": "Z", "eta": "H", "iota": "I", "kappa": "K"} | {
     "mu": "M", "nu": "N", "omicron": "O", "rho": "P", "tau": "T", "chi": "X"
 }  # fmt: skip
-OTHER = r"\fedsimother"
+FALLBACK_MACRO = r"\fedsimother"
 PREAMBLE = (
     "% pdfLaTeX prints code points for characters that its fonts lack. XeLaTeX and LuaLaTeX print them, with a font"
     " that has them (\\setmainfont).",
-    r"\def\fedsimold{OT1}\providecommand" + OTHER + r"[2]{\ifdefined\Umathcode#1\else"
+    r"\def\fedsimold{OT1}\providecommand" + FALLBACK_MACRO + r"[2]{\ifdefined\Umathcode#1\else"
     r"\expandafter\ifx\csname f@encoding\endcsname\fedsimold#2\else"
     r"\ifcsname u8:\detokenize{#1}\endcsname#1\else#2\fi\fi\fi}%",
 )
@@ -97,7 +97,7 @@ NARROW_CHARACTERS = set("ijlI.,:;!'()[]| ")
 def escaped(text: str) -> str:
     """Return LaTeX code that prints a text literally in text mode. Line breaks become spaces."""
     text = unicodedata.normalize("NFC", " ".join(text.split()))
-    text = "".join(c if c.isascii() and c not in SPECIAL else _character(c) for c in text)
+    text = "".join(c if c.isascii() and c not in SPECIAL else _escaped_character(c) for c in text)
     # TeX joins some pairs of characters into one (a ligature), such as two hyphens into a dash.
     has_ligature = re.search(r"--|,,|[?!]`", text)
     if not has_ligature:
@@ -107,7 +107,7 @@ def escaped(text: str) -> str:
     return re.sub(between_punctuation_marks, "{}", text)
 
 
-def _character(c: str) -> str:
+def _escaped_character(c: str) -> str:
     """Return LaTeX code for a special or non-ASCII character."""
     if c in SPECIAL or c in SYMBOLS:
         return SPECIAL.get(c) or SYMBOLS[c]
@@ -133,8 +133,8 @@ def _uncommon_character(c: str) -> str:
         return f"${mark}{{{plain}}}$"
     code_point = r"{\tiny " + f"{ord(c):X}" + "}"
     fallback = escaped(plain) if plain.strip() else code_point
-    # The macro `OTHER` prints its first argument if the engine supports the character, and otherwise its second one.
-    return OTHER + "{" + c + "}{" + fallback + "}"
+    # The macro prints its first argument if the engine supports the character, and otherwise its second one.
+    return FALLBACK_MACRO + "{" + c + "}{" + fallback + "}"
 
 
 def _greek(name: str, capital: bool, final: bool) -> str:
@@ -151,7 +151,7 @@ def _greek(name: str, capital: bool, final: bool) -> str:
 
 def tabular(section: Section) -> list[str]:
     """Return the LaTeX lines of a table, with headings that are wrapped to the width of their cells."""
-    head = [_stacked_heading(heading_lines) for heading_lines in _headings(section)]
+    head = [_stacked_heading(heading_lines) for heading_lines in _wrapped_headings(section)]
     alignments = "l" + "r" * (len(head) - 1)
     top = [r"\begin{tabular}{@{}" + alignments + "@{}}", r"\toprule"]  # `@{}` removes the outer padding.
     if section.spans:
@@ -173,11 +173,10 @@ def _spanning_headings(spans: Sequence[tuple[str, int]]) -> list[str]:
     return [_row(["", *headings]), "".join(rules)]
 
 
-def framed(comment: str, lines: Sequence[str]) -> str:
+def in_small_font(comment: str, lines: Sequence[str]) -> str:
     """Wrap lines of LaTeX in a group with a small font, and put a LaTeX comment above the group."""
     head = [f"% {' '.join(comment.splitlines())}; needs \\usepackage{{booktabs}}"]
-    # `OTHER` is the macro that prints uncommon characters. It is only defined if a line uses it.
-    if any(OTHER in line for line in lines):
+    if any(FALLBACK_MACRO in line for line in lines):
         macro_comment, macro_definition = PREAMBLE
         head.append(macro_comment)
         lines = [macro_definition, *lines]
@@ -206,21 +205,21 @@ def _wrapped_heading(text: str, width: float) -> list[str]:
     return [line.replace(unbreakable_equals, " = ") for line in lines]
 
 
-def fitted(section: Section) -> Section:
+def fit_to_page_column(section: Section) -> Section:
     """Shorten the cells of a table until it fits into the width of a text column of a paper, if possible.
 
     First, dashes replace texts such as `not reached`. If that is not enough, the quartiles are dropped from cells such
     as `2 [1, 3]`.
     """
     if width_of(section) > PAGE_COLUMN_POINTS:
-        section = without_words(section)
+        section = with_dashes_for_words(section)
     if width_of(section) > PAGE_COLUMN_POINTS:
         rows = [[name, *(cell.partition(" [")[0] for cell in cells)] for name, *cells in section.rows]
         section = replace(section, rows=rows)
     return section
 
 
-def without_words(section: Section) -> Section:
+def with_dashes_for_words(section: Section) -> Section:
     """Return a table with a dash in place of words such as `not reached (3 of 3)`."""
     rows = [[name, *("-" if cell[:1].isalpha() else cell for cell in cells)] for name, *cells in section.rows]
     return replace(section, rows=rows)
@@ -228,12 +227,16 @@ def without_words(section: Section) -> Section:
 
 def width_of(section: Section) -> float:
     """Estimate the width of a table in points, for a font size of 8 points."""
-    heads = [" ".join(lines) if len(lines) < 2 else max(lines, key=points) for lines in _headings(section)]
+    heads = [
+        " ".join(lines) if len(lines) < 2 else max(lines, key=width_in_points) for lines in _wrapped_headings(section)
+    ]
     columns = zip(heads, *section.rows, strict=True)
-    return sum(max(map(points, column)) for column in columns) + 2 * CELL_PADDING_POINTS * (len(section.head) - 1)
+    return sum(max(map(width_in_points, column)) for column in columns) + 2 * CELL_PADDING_POINTS * (
+        len(section.head) - 1
+    )
 
 
-def points(text: str) -> float:
+def width_in_points(text: str) -> float:
     """Estimate the width of a cell. Text in brackets has a smaller font."""
     value, bracket, rest = text.partition(" [")
     return sum(map(_letter_points, value)) + 0.75 * sum(map(_letter_points, bracket + rest))
@@ -248,7 +251,7 @@ def _letter_points(letter: str) -> float:
     return 5.8 if letter.isupper() else 4.0
 
 
-def _headings(section: Section) -> list[list[str]]:
+def _wrapped_headings(section: Section) -> list[list[str]]:
     """Wrap the headings so that they are not wider than the values below them."""
     if section.rows:
         columns = zip(*section.rows, strict=True)
@@ -279,16 +282,19 @@ def _cells(cells: Sequence[str]) -> list[str]:
     """Return the values of a row. If all are the same text, such as `not reached (3 of 3)`, it appears only once."""
     if len(cells) > 1 and len(set(cells)) == 1 and cells[0][:1].isalpha():
         return [rf"\multicolumn{{{len(cells)}}}{{c}}{{{escaped(cells[0])}}}"]
-    return list(map(_value, cells))
+    return list(map(_value_cell, cells))
 
 
-def _value(text: str) -> str:
-    value, bracket, rest = escaped(text).partition(" [")
-    value = "--" if value == "-" else value
-    return _powers(f"{value} {{\\tiny [{rest}}}" if bracket else value)
+def _value_cell(text: str) -> str:
+    """Return a cell such as `2 [1, 3]` as LaTeX, with the quartiles in a tiny font."""
+    median, has_quartiles, after_bracket = escaped(text).partition(" [")
+    code = "--" if median == "-" else median
+    if has_quartiles:
+        code += r" {\tiny [" + after_bracket + "}"
+    return _shorten_exponents(code)
 
 
-def _powers(text: str) -> str:
+def _shorten_exponents(text: str) -> str:
     """Write 3.2e-08 as 3.2e-8."""
     return POWER.sub(lambda m: f"{m[1]}e{int(m[2])}", text)
 

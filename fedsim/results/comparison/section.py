@@ -23,7 +23,7 @@ class Section:
     spans: tuple[tuple[str, int], ...] = ()
 
     @property
-    def heads(self) -> list[str]:
+    def flat_headings(self) -> list[str]:
         """The headings in a single line. A column "n = 8" below the common heading "bytes" gets "bytes, n = 8"."""
         if not self.spans:
             return self.head

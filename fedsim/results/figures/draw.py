@@ -47,7 +47,7 @@ def draw_rates(topology: Topology, schemes: dict[str, NDArray[np.float64]], out:
         places = topology.layout
     with panels(1, len(schemes), (3.4 * len(schemes), 3.5)) as (figure, axes):
         for axis, (name, rates) in zip(axes[0], schemes.items(), strict=True):
-            _graph(axis, topology, places, rates)
+            _draw_graph(axis, topology, places, rates)
             axis.set_title(as_label(name))
         return save(figure, out)
 
@@ -97,7 +97,7 @@ def _draw_stacked_bars(axis: Axes, counts: NDArray[np.int64], node_names: Sequen
         axis.set_xticks(range(n_nodes), [as_label(str(name)) for name in node_names], rotation=40, ha="right")
 
 
-def _graph(axis: Axes, topology: Topology, places: NDArray[np.float64], rates: NDArray[np.float64]) -> None:
+def _draw_graph(axis: Axes, topology: Topology, places: NDArray[np.float64], rates: NDArray[np.float64]) -> None:
     """Draw the nodes at `places [n, 2]`, and the edges with widths in proportion to `rates [m]`."""
     from matplotlib.collections import LineCollection
 

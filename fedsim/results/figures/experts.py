@@ -52,15 +52,9 @@ def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Wid
     The plots of the regret and of the Lagrangian have labelled lines, so they get a legend. The panels of the
     Lagrangian each have their own y axis.
     """
-    # `can_draw` says whether a run has the columns for this plot.
     groups = {name: runs for name, runs in variants(result).items() if can_draw(runs[0], metric)}
     for_paper = width is not None
-    if width is None:
-        panel_inches, margin_inches = 3.3, 0.5
-        panels_per_row = min(3, len(groups))
-        inches = panel_inches * panels_per_row + margin_inches
-    else:
-        inches = inches_of("plot", width)
+    inches = _screen_inches(len(groups)) if width is None else inches_of("plot", width)
     rows, columns, height = _arrangement(len(groups), inches)
     shares_y = metric != "lagrangian"
     with panels(rows, columns, (inches, height), for_paper, sharex=True, sharey=shares_y) as (figure, axes):
@@ -76,6 +70,12 @@ def draw(result: Result | StudyResult, metric: str, out: Path | None, width: Wid
             legend_columns, _ = legend_shape(labels, inches, for_paper)
             figure.legend(handles, labels, loc="outside upper center", ncols=legend_columns)
         return save(figure, out or result.folder / "plots" / metric, FORMATS)
+
+
+def _screen_inches(n_panels: int) -> float:
+    """Return the width of a figure for the screen, which has at most three panels in a row."""
+    panel_inches, margin_inches = 3.3, 0.5
+    return panel_inches * min(3, n_panels) + margin_inches
 
 
 def _arrangement(n_panels: int, inches: float) -> tuple[int, int, float]:
@@ -100,11 +100,11 @@ def _draw_panel(axis: Axes, runs: list[Result], metric: str) -> Any:
     if metric == "load":
         return _draw_heat_map(axis, runs[0].metrics)
     if metric == "lagrangian":
-        _draw_terms(axis, runs[0].metrics)
+        _draw_lagrangian_terms(axis, runs[0].metrics)
     elif metric == "regret":
         _draw_regret(axis, runs)
     else:
-        _draw_family(axis, runs[0].metrics, metric)
+        _draw_line_per_expert(axis, runs[0].metrics, metric)
     return None
 
 
@@ -127,7 +127,8 @@ def _label_outer_panels(axes: Any, n_panels: int, metric: str) -> None:
         axis.set_visible(False)
 
 
-def _family(frame: pd.DataFrame, name: str) -> pd.DataFrame:
+def _expert_columns(frame: pd.DataFrame, name: str) -> pd.DataFrame:
+    """Return the columns `NAME.*` of a metric that has one value for each expert."""
     return frame.loc[:, [str(c).startswith(f"{name}.") for c in frame]]
 
 
@@ -135,7 +136,7 @@ def _draw_heat_map(axis: Axes, frame: pd.DataFrame) -> Any:
     """Plot loads relative to their mean, with time on the horizontal axis and one row per expert. White is the mean."""
     from matplotlib.colors import TwoSlopeNorm
 
-    family = _family(frame, "load")
+    family = _expert_columns(frame, "load")
     # The columns are called `load.LAYER.EXPERT`, and `values` is `[columns, observations]`.
     layers = [column.split(".")[1] for column in family]
     values = family.to_numpy(float).T.copy()
@@ -152,11 +153,11 @@ def _draw_heat_map(axis: Axes, frame: pd.DataFrame) -> Any:
     return heat_map
 
 
-def _draw_family(axis: Axes, frame: pd.DataFrame, name: str) -> None:
+def _draw_line_per_expert(axis: Axes, frame: pd.DataFrame, name: str) -> None:
     """Plot a metric that has one column for each expert, such as the bias, as one line per expert."""
     import matplotlib
 
-    expert_columns = _family(frame, name)
+    expert_columns = _expert_columns(frame, name)
     shades = np.linspace(0.15, 0.9, max(2, expert_columns.shape[1]))
     colours = matplotlib.colormaps["viridis"](shades)
     for place, column_name in enumerate(expert_columns):
@@ -202,7 +203,7 @@ def predicted_regret_curve(law: dict[str, Any], steps: np.ndarray, start: float)
     return start + factor * (shape_values - shape_values[0])
 
 
-def _draw_terms(axis: Axes, frame: pd.DataFrame) -> None:
+def _draw_lagrangian_terms(axis: Axes, frame: pd.DataFrame) -> None:
     """Plot the terms of the Lagrangian on a logarithmic axis, without the start."""
     later = frame.iloc[1:]
     for place, (column, title) in enumerate(TERMS.items()):

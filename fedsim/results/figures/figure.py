@@ -56,6 +56,7 @@ PAPER_STYLE: Any = {
 
 Width = Literal["column", "text"] | float
 INCHES = {"column": 3.25, "text": 6.75}
+POINTS_PER_INCH = 72
 MIN_PANEL_INCHES = 1.35  # smallest width of a panel in inches; further panels go to the next row
 
 
@@ -133,19 +134,19 @@ def panels(
 def legend_shape(labels: Sequence[str], inches: float, paper: bool) -> tuple[int, float]:
     """Return the number of columns of a legend that fits the width of the figure, and its height in inches."""
     rc = _legend_style(paper)
-    widths = _widths(labels, paper)
+    widths = _label_widths(labels, paper)
     fitting = [columns for columns in range(1, len(labels) + 1) if _legend_width(widths, columns, paper) <= inches]
-    columns = max(fitting, default=1)
-    rows = math.ceil(len(labels) / columns)
-    lines = rows * (1 + rc["legend.labelspacing"]) + 1
-    # Fewer columns may give the same number of rows. An inch has 72 points.
-    return math.ceil(len(labels) / rows), lines * rc["legend.fontsize"] / 72
+    rows = math.ceil(len(labels) / max(fitting, default=1))
+    fewest_columns = math.ceil(len(labels) / rows)
+    height_in_lines = rows * (1 + rc["legend.labelspacing"]) + 1
+    return fewest_columns, height_in_lines * rc["legend.fontsize"] / POINTS_PER_INCH
 
 
 def legend_fits(labels: Sequence[str], inches: tuple[float, float], paper: bool) -> bool:
     """Return whether a legend with a single column fits into a panel of this width and height."""
-    _, height = legend_shape(labels, 0.0, paper)
-    return height <= inches[1] and _legend_width(_widths(labels, paper), 1, paper) <= inches[0]
+    panel_width, panel_height = inches
+    _, height = legend_shape(labels, inches=0.0, paper=paper)  # Without room, a legend has a single column.
+    return height <= panel_height and _legend_width(_label_widths(labels, paper), 1, paper) <= panel_width
 
 
 def _legend_style(paper: bool) -> dict[str, Any]:
@@ -153,7 +154,7 @@ def _legend_style(paper: bool) -> dict[str, Any]:
     return {"legend.fontsize": rc["font.size"], **rc}
 
 
-def _widths(labels: Sequence[str], paper: bool) -> list[float]:
+def _label_widths(labels: Sequence[str], paper: bool) -> list[float]:
     """Return the width of each label in points."""
     from matplotlib.font_manager import FontProperties
     from matplotlib.textpath import text_to_path
@@ -168,12 +169,13 @@ def _widths(labels: Sequence[str], paper: bool) -> list[float]:
 def _legend_width(widths: Sequence[float], columns: int, paper: bool) -> float:
     """Return the width of a legend in inches."""
     rc = _legend_style(paper)
-    size = rc["legend.fontsize"]
-    handle = (rc["legend.handlelength"] + rc["legend.handletextpad"]) * size
-    gap = rc["legend.columnspacing"] * size
+    font_size = rc["legend.fontsize"]
+    handle = (rc["legend.handlelength"] + rc["legend.handletextpad"]) * font_size
+    gap = rc["legend.columnspacing"] * font_size
     parts = np.array_split(widths, columns)  # as matplotlib fills them
-    # The last `size` is for the margins, and an inch has 72 points.
-    return (sum(handle + part.max(initial=0.0) for part in parts) + gap * (columns - 1) + size) / 72
+    column_widths = [handle + part.max(initial=0.0) for part in parts]
+    margins = font_size
+    return (sum(column_widths) + gap * (columns - 1) + margins) / POINTS_PER_INCH
 
 
 class Drawing(list[Path]):

@@ -22,7 +22,7 @@ def families(texts: Iterable[str]) -> list[str]:
 
     usual = list(matplotlib.rcParams["font.family"])
     characters = {c for text in texts if not text.isascii() for c in text if c.isprintable() and not c.isspace()}
-    missing = characters - _characters(_file(tuple(usual)))
+    missing = characters - _characters(_font_file(tuple(usual)))
     if not missing:
         return usual
     return [*usual, *_fallback_families("".join(sorted(missing)))]
@@ -73,7 +73,7 @@ def _fallback_families(missing: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(names))
 
 
-def _file(usual: tuple[str, ...]) -> str:
+def _font_file(usual: tuple[str, ...]) -> str:
     from matplotlib import font_manager
 
     return str(font_manager.findfont(font_manager.FontProperties(family=list(usual))))

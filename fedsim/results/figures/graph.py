@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from fedsim.errors import InputError, did_you_mean
 from fedsim.files import writing
-from fedsim.results.comparison.curves import EDGE_MARK
-from fedsim.results.comparison.grouping import grouped
+from fedsim.results.comparison.curves import without_edge_mark
+from fedsim.results.comparison.grouping import ungrouped
 from fedsim.results.figures.figure import FORMATS, Drawing, Width, as_label, inches_of, panels, save
 from fedsim.results.frames import Frames, read_frames
-from fedsim.results.ownership import refuse_traps
+from fedsim.results.ownership import refuse_unsafe_folder
 from fedsim.results.result import Folder, Result, several
 
 if TYPE_CHECKING:
@@ -23,6 +23,13 @@ if TYPE_CHECKING:
 
 MAX_DEFAULT_VARIANTS = 4  # variants in a figure by default
 COLOUR_MAP = "RdYlBu_r"
+
+
+class _Recording(NamedTuple):
+    """The frames of a run, and the unit of their clock: "round" or "time"."""
+
+    frames: Frames
+    unit: str
 
 
 def plot_graph(
@@ -53,9 +60,9 @@ def plot_graph(
     results = several(result)
     if out is None:
         # The folder may come from someone else, so check that it is safe to write into.
-        refuse_traps(results[0].folder)
+        refuse_unsafe_folder(results[0].folder)
     file = Path(out) if out else results[0].folder / "plots" / "graph"
-    graphs = _graphs(results, variants)
+    graphs = _recordings(results, variants)
     if at and not all(0 <= clock < np.inf for clock in at):
         raise InputError(f"plot: at: got {list(at)}. Give rounds or times of at least 0")
     if file.suffix == ".gif":
@@ -69,23 +76,19 @@ def plot_graph(
 
 
 def _write_picture(
-    graphs: dict[str, tuple[Frames, str]], at: Sequence[float] | None, width: Width | None, file: Path
+    graphs: dict[str, _Recording], at: Sequence[float] | None, width: Width | None, file: Path
 ) -> Drawing:
     """Write a still picture of the graphs at these rounds or times, by default at the end of the runs."""
-    return _draw(graphs, at or [np.inf], width, write=lambda figure, _: save(figure, file, FORMATS))
+    return _draw_and_write(graphs, at or [np.inf], width, write=lambda figure, _: save(figure, file, FORMATS))
 
 
-def _write_film(graphs: dict[str, tuple[Frames, str]], width: Width | None, file: Path) -> Drawing:
+def _write_film(graphs: dict[str, _Recording], width: Width | None, file: Path) -> Drawing:
     """Write an animation of the graphs. The figure is laid out for the end of the runs, and redrawn for each frame."""
-    return _draw(graphs, [np.inf], width, write=lambda figure, show: _animate(figure, show, graphs, file))
+    return _draw_and_write(graphs, [np.inf], width, write=lambda figure, show: _animate(figure, show, graphs, file))
 
 
-def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, tuple[Frames, str]]:
-    """Return for each variant to draw its snapshots (frames) and its unit of time, "round" or "time".
-
-    All requested `variants` must have frames. Without a request, the first `MAX_DEFAULT_VARIANTS` variants that
-    have frames are used.
-    """
+def _recordings(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str, _Recording]:
+    """Return the recordings of the requested variants, or by default of the first few variants that have one."""
     first_runs = _first_runs(results)
     if variants:
         for name in variants:
@@ -107,21 +110,19 @@ def _graphs(results: Sequence[Any], variants: Sequence[str] | None) -> dict[str,
 
 def _first_runs(results: Sequence[Any]) -> dict[str, Result]:
     """Return the first run of each variant, by its name."""
-    # Without a key to group by, there is a single group. Its names may end in a dagger (`EDGE_MARK`) for a footnote.
-    (only_group,) = grouped("plot", results).values()
-    return {name.removesuffix(EDGE_MARK): runs[0] for name, runs in only_group.items()}
+    return {without_edge_mark(name): runs[0] for name, runs in ungrouped("plot", results).items()}
 
 
-def _with_frames(names: Iterable[str], run_by_name: dict[str, Result]) -> Iterator[tuple[str, tuple[Frames, str]]]:
-    """Yield `(name, (frames, unit of time))` for each named run that has recorded frames."""
+def _with_frames(names: Iterable[str], run_by_name: dict[str, Result]) -> Iterator[tuple[str, _Recording]]:
+    """Yield the name and the recording of each named run that has frames."""
     for name in names:
         run = run_by_name[name]
         if frames := read_frames(run.folder):
-            yield name, (frames, "round" if run.has("round") else "time")
+            yield name, _Recording(frames, "round" if run.has("round") else "time")
 
 
-def _draw(
-    graphs: dict[str, tuple[Frames, str]], times: Sequence[float], width: Width | None, write: Callable[..., Drawing]
+def _draw_and_write(
+    graphs: dict[str, _Recording], times: Sequence[float], width: Width | None, write: Callable[..., Drawing]
 ) -> Drawing:
     """Draw a panel for each variant and time, and return `write(figure, show)`.
 
@@ -135,13 +136,12 @@ def _draw(
     is_one_row = len(times) == 1
     rows, columns = (1, len(graphs)) if is_one_row else (len(graphs), len(times))
     figure_size, panel_inches = _sizes(rows, columns, width)
-    all_frames = [frames for frames, _ in graphs.values()]
+    all_frames = [graph.frames for graph in graphs.values()]
     scale = _colour_scale(all_frames)
     with panels(rows, columns, figure_size, paper=width is not None) as (figure, axes):
         axes_by_variant = axes.T if is_one_row else axes
-        # `_panel` returns a function that updates the panel. Each variant has one such function for each time.
         updates_by_variant = [
-            [_panel(axis, name, frames, unit, scale, panel_inches) for axis in its_axes]
+            [_draw_updatable_panel(axis, name, frames, unit, scale, panel_inches) for axis in its_axes]
             for (name, (frames, unit)), its_axes in zip(graphs.items(), axes_by_variant, strict=True)
         ]
 
@@ -193,7 +193,7 @@ def _add_colour_bar(figure: Any, axes: Any, scale: Any, all_frames: Sequence[Fra
     bar.outline.set_visible(False)
 
 
-def _panel(
+def _draw_updatable_panel(
     axis: Axes, name: str, frames: Frames, unit: str, scale: Any, inches: float
 ) -> Callable[[float, float], None]:
     """Draw a graph, and return a function `show(clock, widest_bytes)` that updates it to a round or time.
@@ -243,13 +243,13 @@ def _errors_within(colour_scale: Any, log_errors: np.ndarray) -> np.ndarray:
     return 10 ** np.clip(without_nan, np.log10(colour_scale.vmin), np.log10(colour_scale.vmax))
 
 
-def _animate(figure: Any, show: Callable[..., None], graphs: dict[str, tuple[Frames, str]], file: Path) -> Drawing:
+def _animate(figure: Any, show: Callable[..., None], graphs: dict[str, _Recording], file: Path) -> Drawing:
     """Write all frames of the longest run as a GIF that pauses at its end."""
     from matplotlib.animation import PillowWriter
 
     from fedsim.results.figures.fonts import use_fonts, without_glyph_warnings
 
-    times_by_run = [frames.clock for frames, _unit in graphs.values()]
+    times_by_run = [graph.frames.clock for graph in graphs.values()]
     frame_times = max(times_by_run, key=lambda times: times[-1])
     frames_per_second = 8
     pause_of_one_second = [frame_times[-1]] * frames_per_second

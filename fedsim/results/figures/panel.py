@@ -10,13 +10,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.columns import CLOCKS, COUNTS, column_of
-from fedsim.results.comparison.curves import band, broke_off, is_positive, observed, rounding_level, start_of
+from fedsim.results.comparison.curves import band, broke_off, has_log_axis, initial_size, observed, rounding_level
 from fedsim.results.figures.figure import Look, as_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-    from fedsim.results.comparison.grouping import Lines
+    from fedsim.results.comparison.grouping import RunsByVariant
     from fedsim.results.comparison.question import Question
     from fedsim.results.result import Result
 
@@ -42,37 +42,37 @@ class Panel:
     """The content of a panel.
 
     Attributes:
-        lines: the runs of each variant.
+        runs_by_variant: the runs of each variant.
         looks: colour, marker and dashes of every variant in the figure.
         metric: name of the metric.
         cost: name of the cost.
         log_metric: whether the axis of the metric is logarithmic.
         log_cost: whether the axis of the cost is logarithmic.
-        largest: the largest cost in the figure.
+        largest_cost: the largest cost in the figure.
         narrow: whether the panel is too narrow for long numbers on its axis.
         theory: whether to draw theoretical bounds.
-        asked: the question of the study. A line marks its budget or target.
+        study_question: the question of the study. A line marks its budget or target.
     """
 
-    lines: Lines
+    runs_by_variant: RunsByVariant
     looks: dict[str, Look]
     metric: str
     cost: str
     log_metric: bool = False
     log_cost: bool = False
-    largest: float = 0.0
+    largest_cost: float = 0.0
     narrow: bool = False
     theory: bool = False
-    asked: Question | None = None
+    study_question: Question | None = None
 
     def draw(self, axis: Axes) -> None:
         """Draw all lines, and choose the scales of the axes."""
-        for name, runs in self.lines.items():
+        for name, runs in self.runs_by_variant.items():
             draw_line(axis, observed(runs), self.metric, self.cost, label_of(name, runs), self.looks[name])
         for line in self.references():
             axis.plot(line.costs, line.values, line.style, color=line.colour, linewidth=1.0, label=line.label)
-        if self.asked:
-            self._mark_question(axis, self.asked)
+        if self.study_question:
+            self._mark_question(axis, self.study_question)
         if self.log_metric:
             axis.set_yscale("log")
         if self.log_cost:
@@ -93,7 +93,7 @@ class Panel:
         # Clipped, the point at cost 0 would look like a long constant line.
         axis.set_xscale("log", nonpositive="mask")
         # Some methods exchange a message before the start. Its tiny cost would take most of the axis.
-        costs = [run.column(self.cost) for runs in self.lines.values() for run in observed(runs)]
+        costs = [run.column(self.cost) for runs in self.runs_by_variant.values() for run in observed(runs)]
         first_costs = [float(column[1]) for column in costs if len(column) > 1 and column[1] != 0]
         if first_costs:
             axis.set_xlim(left=min(first_costs) / 1.2)
@@ -106,7 +106,7 @@ class Panel:
             is_count = column_of(self.cost).name in (*COUNTS, "round")
             most_intervals = 4 if self.narrow else 6
             axis.xaxis.set_major_locator(MaxNLocator(most_intervals, steps=[1, 2, 2.5, 5, 10], integer=is_count))
-        if self.largest >= (1e3 if self.narrow else 1e4):
+        if self.largest_cost >= (1e3 if self.narrow else 1e4):
             axis.xaxis.set_major_formatter(EngFormatter(sep=""))
 
     def references(self) -> list[Reference]:
@@ -114,14 +114,16 @@ class Panel:
 
         The floor is the error that remains because of sampling. It is in the column `METRIC_floor`.
         """
-        runs_by_variant = {name: started for name, runs in self.lines.items() if (started := observed(runs))}
+        observed_by_variant = {
+            name: started for name, runs in self.runs_by_variant.items() if (started := observed(runs))
+        }
         references = []
         if self.theory:
-            for name, runs in runs_by_variant.items():
-                bound = guarantee(runs, self.metric, self.cost, self.looks[name].colour)
+            for name, runs in observed_by_variant.items():
+                bound = guarantee_line(runs, self.metric, self.cost, self.looks[name].colour)
                 if bound is not None:
                     references.append(bound)
-        first_run = next((runs[0] for runs in runs_by_variant.values()), None)
+        first_run = next((runs[0] for runs in observed_by_variant.values()), None)
         floor_column = f"{self.metric}_floor"
         if first_run and first_run.has(floor_column):
             costs = first_run.column(self.cost)
@@ -130,7 +132,7 @@ class Panel:
         return references
 
 
-def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | None]:
+def default_limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | None]:
     """Return `(bottom, top)` of a metric's axis. None leaves a limit automatic.
 
     The top cuts off the huge values of diverging runs, and the bottom cuts off rounding errors.
@@ -141,7 +143,7 @@ def limits(runs: Sequence[Result], metric: str) -> tuple[float | None, float | N
     top = 10.0 * initial_magnitude if has_blown_up else None
 
     rounding_error = max(rounding_level(run, metric) for run in runs)
-    has_rounding_errors = is_positive(runs, metric) and rounding_error > 0 and np.nanmin(values) < rounding_error
+    has_rounding_errors = has_log_axis(runs, metric) and rounding_error > 0 and np.nanmin(values) < rounding_error
     bottom = float(10.0 ** np.floor(np.log10(rounding_error))) if has_rounding_errors else None
     return bottom, top
 
@@ -169,7 +171,7 @@ def draw_line(axis: Axes, runs: Sequence[Result], metric: str, cost: str, label:
     for run in filter(broke_off, runs):
         _draw_broken_off(axis, run, metric, cost, look)
     has_steps = _is_count_or_privacy_loss(metric)
-    logarithmic = is_positive(runs, metric)
+    logarithmic = has_log_axis(runs, metric)
     complete = [run for run in runs if not broke_off(run)]
     median_band = band(complete, metric, cost, logarithmic)
     if median_band is None:
@@ -207,7 +209,7 @@ def visible_part(run: Result, metric: str, cost: str) -> tuple[NDArray[np.float6
     """Return costs and values of a run that diverged or failed, without the values that are too large to draw."""
     costs = run.column(cost)
     values = run.column(metric)
-    seen = np.abs(values) <= BLOW_UP_FACTOR * start_of(run, metric)
+    seen = np.abs(values) <= BLOW_UP_FACTOR * initial_size(run, metric)
     return costs[seen], values[seen]
 
 
@@ -219,7 +221,7 @@ def _draw_broken_off(axis: Axes, run: Result, metric: str, cost: str, look: Look
         axis.plot(costs[-1:], values[-1:], marker="x", markersize=6, color=look.colour)
 
 
-def guarantee(runs: Sequence[Result], metric: str, cost: str, colour: str) -> Reference | None:
+def guarantee_line(runs: Sequence[Result], metric: str, cost: str, colour: str) -> Reference | None:
     """Return the theoretical bound `prefactor * initial value * exp(-rate * time)` as a dashed line.
 
     If its assumptions are violated, the line is dotted and has no prefactor, so that it only shows the slope. If the

@@ -16,7 +16,7 @@ from fedsim.api.rows import alike
 from fedsim.engine.row_blocks import Models, as_tensor, in_blocks
 from fedsim.parallel.collectives import broadcast_scalar, gather_rows
 from fedsim.results.client_metrics import write_clients
-from fedsim.results.models import BEST, NODES, remember, write_mean, write_points, write_rows
+from fedsim.results.models import BEST_FILE, NODES_FILE, cache_module, write_mean, write_points, write_rows
 from fedsim.results.recorder import read_metrics
 from fedsim.runtime.run_json import has_personal_models
 
@@ -75,7 +75,7 @@ class ModelSaver:
         self._best = score
         mean = self._observer.common(x)
         if self._prepared.layout.rank == 0:
-            write_rows(self._folder / BEST, self._without_private_variables(mean[0].numpy()))
+            write_rows(self._folder / BEST_FILE, self._without_private_variables(mean[0].numpy()))
 
     def ended(self, runner: Runner) -> None:
         """Write the final models and the clients' metrics, unless the user's code holds the models, as in Flower.
@@ -99,14 +99,14 @@ class ModelSaver:
         if self._wants_node_models() and not are_equal and p.layout.n * common.nbytes <= MOST_NODE_MODEL_BYTES:
             rows = gather_rows(as_tensor(models).numpy(), p.layout)
             if rows is not None:  # Only rank 0 gets them.
-                write_rows(self._folder / NODES, rows, p.topology.position)
+                write_rows(self._folder / NODES_FILE, rows, p.topology.position)
 
     def _save_common_model(self, common: NDArray[Any], is_used_by_all_nodes: bool) -> None:
         """Write the server's or the mean model on rank 0, and cache the trained module in this process."""
         p = self._prepared
         tensor_layout, shared_tensors = p.problem.tensors()
         # Every rank caches the module: under a launcher, each runs the user's script, which may use it at its end.
-        remember(self._folder, p.problem.module, p.problem.node_states)
+        cache_module(self._folder, p.problem.module, p.problem.node_states)
         if p.layout.rank == 0:
             parameters = self._without_private_variables(common)
             n_nodes_using_common = p.layout.n if is_used_by_all_nodes else 0

@@ -27,19 +27,20 @@ from fedsim.errors import InputError
 from fedsim.privacy.bounds import certified_epsilon, separation, simulated_delta
 from fedsim.privacy.ledger import FILE, Ledger, read
 from fedsim.privacy.noise_multipliers import multipliers
-from fedsim.tools.audit.observer import Noises, Play, Tally
+from fedsim.tools.audit.observer import CanaryRun, NoiseStatistics, Tally
 from fedsim.tools.audit.record_influence import reach_of_own_records
 
 if TYPE_CHECKING:
     from fedsim.api.privacy import Privacy
     from fedsim.runtime.prepared import Prepared
 
-ERROR, LEAST_SLACK = 0.05, 0.05
+ERROR_PROBABILITY = 0.05  # that the certified lower bound of epsilon is wrong
+LEAST_SLACK = 0.05
 # Tolerance for records of the run's data. Single precision sums up thousands of records before the audit takes the
 # difference of one.
 OWN_SLACK = 0.01
 # Delta at which a simulation can check the accountant, and the largest number of random numbers for it.
-DELTA, DRAWS = 1e-3, 4e7
+TEST_DELTA, MAX_RANDOM_NUMBERS = 1e-3, 4e7
 
 
 @dataclass(frozen=True)
@@ -83,9 +84,10 @@ class Verdict:
         A canary is a planted record with the worst possible gradient. `mu` and `shift` say how far a canary moves the
         released values, in standard deviations of their noise: `mu` without sampling, and `shift` with it.
         """
+        percent = 100 - 100 * ERROR_PROBABILITY
         lines = [
             f"claimed    epsilon <= {self.claimed:.6g} at delta = {self.delta:g}",
-            f"certified  epsilon >= {self.certified:.6g} with {100 - 100 * ERROR:g} % confidence, {self.trials} trials",
+            f"certified  epsilon >= {self.certified:.6g} with {percent:g} % confidence, {self.trials} trials",
         ]
         has_unsampled_releases = math.isfinite(self.mu_measured)
         has_sampled_releases = math.isfinite(self.shift_measured)
@@ -118,10 +120,10 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
     if not (folder / FILE).is_file() or "privacy" not in result.facts:
         raise InputError(f"{folder}: this run has no privacy guarantee. Give the folder of a single run with a ledger")
     prepare_machine()
-    p = prepare(saved_scenario(result))
+    prepared = prepare(saved_scenario(result))
     ledger, n_rounds = _read_ledger(folder / FILE)
-    attack_verdict = audit(p, trials, seed, rounds=n_rounds)
-    ledger_error = _ledger_error(p, ledger, result.facts["privacy"]["epsilon"])
+    attack_verdict = audit(prepared, trials, seed, rounds=n_rounds)
+    ledger_error = _ledger_error(prepared, ledger, result.facts["privacy"]["epsilon"])
     claimed_epsilon = ledger.epsilon()
     measured_lower_bound = attack_verdict.certified  # The attack shows that the true epsilon is at least this.
     failure_reason = attack_verdict.broken or ledger_error
@@ -141,15 +143,12 @@ def _read_ledger(file: Path) -> tuple[Ledger, int]:
     return ledger, last_round + 1
 
 
-def _ledger_error(p: Prepared, ledger: Ledger, reported_epsilon: float) -> str | None:
-    """Compare a run's recorded list of noisy releases with its privacy settings. Return the first error or None.
-
-    The settings come from a new `mechanism`, the object that adds the noise in the prepared run `p`.
-    """
+def _ledger_error(prepared: Prepared, ledger: Ledger, reported_epsilon: float) -> str | None:
+    """Compare a run's recorded list of noisy releases with a newly built mechanism. Return the first error or None."""
     from fedsim.runtime.run_features import guard_of
 
-    mechanism = guard_of(p)
-    plan = {kind.name: kind for kind in _plan(p)}
+    mechanism = guard_of(prepared)
+    plan = {kind.name: kind for kind in _plan(prepared)}
     assert mechanism is not None
     assert mechanism.ledger is not None
     for entry in ledger.entries:
@@ -173,25 +172,27 @@ def _plan(p: Prepared) -> tuple[Planned, ...]:
     return p.algorithm.plan(p.setting)  # type: ignore[attr-defined] - prepare refuses others under a privacy section
 
 
-def audit(p: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None = None) -> Verdict:
+def audit(prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None = None) -> Verdict:
     """Test the privacy guarantee of a prepared run by planting `trials` records with the worst possible gradient.
 
     If the guarantee protects users, whole workers are planted instead. Otherwise, the first and the last records of
     every worker are attacked separately, because code that works in chunks may treat them differently, and the
     influence of real records is measured, too. The worst result counts. `rounds` defaults to the run's schedule.
     """
-    privacy = p.setting.privacy
-    rounds = p.setting.rounds if rounds is None else rounds
+    privacy = prepared.setting.privacy
+    rounds = prepared.setting.rounds if rounds is None else rounds
     if privacy is None or not rounds:
         raise InputError("audit: the run released nothing under a privacy section, so there is no guarantee to test")
-    noise_multipliers = multipliers(privacy, _plan(p))
+    noise_multipliers = multipliers(privacy, _plan(prepared))
     protects_workers = privacy.unit == "user"
     planted_positions = ("all",) if protects_workers else ("first", "last")
     attacks = [
-        _attack(p, noise_multipliers, position, trials // len(planted_positions), seed, rounds)
+        _attack(prepared, noise_multipliers, position, trials // len(planted_positions), seed, rounds)
         for position in planted_positions
     ]
-    influence_of_real_records = {} if protects_workers else reach_of_own_records(p, noise_multipliers, rounds, seed)
+    influence_of_real_records = (
+        {} if protects_workers else reach_of_own_records(prepared, noise_multipliers, rounds, seed)
+    )
     return _verdict(attacks, influence_of_real_records, privacy, seed)
 
 
@@ -208,7 +209,7 @@ def _verdict(attacks: list[_Attack], own_reach: dict[str, float], privacy: Priva
     mu = _largest_distance(attacks, "plain")
     shift = _largest_distance(attacks, "sampled")
     planted_reach = {kind: max(attack.reach[kind] for attack in attacks) for kind in attacks[0].reach}
-    noises = Noises()
+    noises = NoiseStatistics()
     for attack in attacks:
         noises += attack.noises
     findings = [
@@ -233,15 +234,15 @@ def _verdict(attacks: list[_Attack], own_reach: dict[str, float], privacy: Priva
         broken="; ".join(findings) or None,
         reach=planted_reach,
         own_reach=own_reach,
-        noise={kind: size for kind, (size, _) in noises.deviations().items()},
-        correlation={of: value for of, (value, _) in noises.correlations().items()},
+        noise={kind: estimate.value for kind, estimate in noises.deviations().items()},
+        correlation={sources: estimate.value for sources, estimate in noises.correlations().items()},
     )
 
 
 def _lower_bound_of_epsilon(attacks: list[_Attack], delta: float) -> float:
     """Return the largest epsilon that an attack proves, by how well it guesses which planted records are present."""
-    # The attacks share the probability `ERROR` that the bound is wrong.
-    error = ERROR / len(attacks)
+    # The attacks share the probability that the bound is wrong.
+    error = ERROR_PROBABILITY / len(attacks)
     return max(certified_epsilon(attack.statistic, attack.is_present, delta, error) for attack in attacks)
 
 
@@ -281,18 +282,17 @@ def _findings_of_simulation(ledger: Ledger, seed: int) -> list[str]:
 
     The run's own delta is too small to be estimated by sampling. So the same releases are accounted at a larger delta.
     """
-    test_delta = DELTA
     releases = _releases_of_most_exposed(ledger)
-    test_ledger = Ledger(test_delta, ledger.relation, ledger.exposure.tolist())
+    test_ledger = Ledger(TEST_DELTA, ledger.relation, ledger.exposure.tolist())
     test_ledger.write(ledger.entries)
     epsilon = test_ledger.epsilon()
-    n_samples = int(min(1e6, DRAWS / max(1, len(releases))))  # `DRAWS` limits the total of random numbers.
+    n_samples = int(min(1e6, MAX_RANDOM_NUMBERS / max(1, len(releases))))
     replaces_record = ledger.relation == "replace_one"
     simulated, error = simulated_delta(releases, epsilon, n_samples, np.random.default_rng(seed), replaces_record)
     # The simulated delta may exceed the claimed one by five standard errors and 2 %.
-    if simulated - 5 * error <= 1.02 * test_delta:
+    if simulated - 5 * error <= 1.02 * TEST_DELTA:
         return []
-    claim = f"for epsilon {epsilon:.4g} it claims delta {test_delta:g}"
+    claim = f"for epsilon {epsilon:.4g} it claims delta {TEST_DELTA:g}"
     return [f"the accountant is wrong: {claim}, but delta is {simulated:.3g}"]
 
 
@@ -309,7 +309,7 @@ def _releases_of_most_exposed(ledger: Ledger) -> list[tuple[float, float]]:
     return releases
 
 
-def _noise_size_findings(noises: Noises) -> list[str]:
+def _noise_size_findings(noises: NoiseStatistics) -> list[str]:
     """Return a finding for each kind of release whose noise is too small by over 1 % and five standard errors."""
     findings = []
     for kind, (measured_over_claimed, standard_error) in noises.deviations().items():
@@ -320,7 +320,7 @@ def _noise_size_findings(noises: Noises) -> list[str]:
     return findings
 
 
-def _correlation_findings(noises: Noises) -> list[str]:
+def _correlation_findings(noises: NoiseStatistics) -> list[str]:
     """Return a finding for each correlation of noises that exceeds 0.05 and six standard errors."""
     findings = []
     # `sources` is "rounds", "coordinates" or "workers".
@@ -399,37 +399,42 @@ def _distance_findings(name: str, distance: _Distance) -> list[str]:
 
 @dataclass(frozen=True)
 class _Attack:
-    """Observations of a group of canaries: log-likelihood ratios in standard deviations, tallies, and sides."""
+    """What an observer has learnt about a group of canaries.
+
+    Attributes:
+        statistic: for each canary, the evidence that it is present, scaled to a variance of 1.
+        is_present: for each canary, whether it really is.
+        reach: by kind of release, the largest change by a canary, relative to the sensitivity.
+    """
 
     statistic: NDArray[np.float64]
     tallies: dict[str, Tally]
     is_present: NDArray[np.bool_]
     ledger: Ledger
     reach: dict[str, float]
-    noises: Noises
+    noises: NoiseStatistics
 
 
 def _attack(
-    p: Prepared, noise_multipliers: dict[str, float], group: str, trials: int, seed: int, rounds: int
+    prepared: Prepared, noise_multipliers: dict[str, float], group: str, trials: int, seed: int, rounds: int
 ) -> _Attack:
     """Run the mechanism on about `trials` planted records, and collect what an observer learns about them.
 
     `group` says what is planted: the `first` or the `last` records of the workers, or whole workers (`all`).
     """
-    runs: list[Play] = []
-    noises = Noises()
+    runs: list[CanaryRun] = []
+    noises = NoiseStatistics()
     while sum(len(run.is_present) for run in runs) < trials or not runs:
         # Every run has another seed. The groups "first" and "last" are attacked in one audit, so theirs differ too.
         seed_offset = 1000 * len(runs) + (1 if group == "last" else 0)
-        runs.append(Play(p, noise_multipliers, group, seed + seed_offset, rounds))
+        runs.append(CanaryRun(prepared, noise_multipliers, group, seed + seed_offset, rounds))
         noises += runs[-1].noises
     tallies = {kind: Tally.joined(run.tallies[kind] for run in runs) for kind in runs[0].tallies}
     statistic = _standardised_statistic(tallies)
     is_present = np.concatenate([run.is_present for run in runs])  # false for a record that is left out or replaced
     # A run without noise shows exactly how far one record changes each kind of release: its "reach".
-    noiseless_run = Play(p, noise_multipliers, group, seed, rounds, silent=True)
-    reach = noiseless_run.reach
-    return _Attack(statistic, tallies, is_present, ledger=runs[0].ledger, reach=reach, noises=noises)
+    noiseless_run = CanaryRun(prepared, noise_multipliers, group, seed, rounds, silent=True)
+    return _Attack(statistic, tallies, is_present, ledger=runs[0].ledger, reach=noiseless_run.reach, noises=noises)
 
 
 def _standardised_statistic(tallies: dict[str, Tally]) -> NDArray[np.float64]:

@@ -62,14 +62,14 @@ class Canaries(Problem):
         # such value for each canary, before its factor `side`. The attacker may know `sign`, and must guess `side`.
         self.sign = torch.ones(self.dim, dtype=torch.float64)
 
-    def raw(self, x: torch.Tensor) -> torch.Tensor:
+    def unsigned_gradients(self, x: torch.Tensor) -> torch.Tensor:
         """Return the canaries' gradients before they are multiplied by their sides, `[..., m]`."""
         return HUGE * (OFFSET + x)
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
         """Return the gradients of whole workers, `[rows, m]`. They are constant, so that local steps keep the sign."""
-        mine = torch.from_numpy(self.owners[None] == np.asarray(nodes)[:, None])
-        return mine * self.side * HUGE
+        is_owner = torch.from_numpy(self.owners[None] == np.asarray(nodes)[:, None])
+        return is_owner * self.side * HUGE
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return 0, because the audit does not use the loss."""
@@ -96,7 +96,7 @@ class CanaryRecords:
         """
         is_canary, coordinates = self._coordinates_of(node, records)
         factors = self._problem.side  # +1 if a canary is present, -1 if it is replaced, and 0 if it is left out
-        canary_gradients = factors * self._problem.raw(x)  # `raw` gives the huge entries.
+        canary_gradients = factors * self._problem.unsigned_gradients(x)
         values = torch.where(is_canary, canary_gradients[coordinates], 0.0)
         self._problem.sign = torch.ones_like(x)
         return OneCoordinateEach(values, coordinates, self._problem, x)
@@ -133,12 +133,13 @@ class OneCoordinateEach(Gradients):
         return self._values.square()[:, None]
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
-        found = torch.zeros(self._problem.dim, dtype=torch.float64)
-        return found.index_add_(0, self._places, weights[:, 0] * self._values)
+        total = torch.zeros(self._problem.dim, dtype=torch.float64)
+        return total.index_add_(0, self._places, weights[:, 0] * self._values)
 
     def scaled(self, factors: torch.Tensor) -> OneCoordinateEach:
         return OneCoordinateEach(self._values * factors[:, 0], self._places, self._problem, self._x)
 
     def minus(self, other: Any) -> OneCoordinateEach:
+        """Return the differences of the gradients, and store their signs in the problem for the observer."""
         self._problem.sign = torch.sign(self._x - other._x)
         return OneCoordinateEach(self._values - other._values, self._places, self._problem, self._x)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -20,10 +20,8 @@ if TYPE_CHECKING:
     from fedsim.api.privacy import Privacy
     from fedsim.runtime.prepared import Prepared
 
-MAX_CANARIES_PER_WORKER, N_NOISE_COORDINATES = (
-    40,
-    40,
-)  # canaries among a worker's records; coordinates that no record changes
+MAX_CANARIES_PER_WORKER = 40
+N_NOISE_COORDINATES = 40  # coordinates that no record changes
 DIFFERENCES = ("difference", "local")  # releases of clipped differences of gradients
 
 
@@ -40,17 +38,27 @@ class Tally:
     @classmethod
     def joined(cls, parts: Iterable[Tally]) -> Tally:
         """Combine the tallies of several runs."""
-        every = list(parts)
-        return cls(np.concatenate([p.weighted_sum for p in every]), np.concatenate([p.squared_weights for p in every]))
+        tallies = list(parts)
+        return cls(
+            np.concatenate([tally.weighted_sum for tally in tallies]),
+            np.concatenate([tally.squared_weights for tally in tallies]),
+        )
 
-    def add(self, canaries: NDArray[np.bool_], weight: float, heard: NDArray[np.float64]) -> None:
+    def add(self, is_released: NDArray[np.bool_], weight: float, values: NDArray[np.float64]) -> None:
         """Add one release that contains some of the canaries."""
-        self.weighted_sum[canaries] += weight * heard[canaries]
-        self.squared_weights[canaries] += weight**2
+        self.weighted_sum[is_released] += weight * values[is_released]
+        self.squared_weights[is_released] += weight**2
+
+
+class Estimate(NamedTuple):
+    """A measured value with its standard error."""
+
+    value: float
+    standard_error: float
 
 
 @dataclass
-class Noises:
+class NoiseStatistics:
     """Statistics of the noise in coordinates that no record changes, in units of the claimed noise.
 
     Attributes:
@@ -66,12 +74,12 @@ class Noises:
     coordinate_totals: tuple[float, int] = (0.0, 0)
     worker_totals: tuple[float, int] = (0.0, 0)
 
-    def add(self, kind: str, heard: NDArray[np.float64]) -> None:
-        """Add the observed noise of one release, `heard [rows, coordinates]`, with one row or one for every worker."""
-        self._add_to_variance(kind, sum_of_squares=float(np.square(heard).sum()), n_values=heard.size)
-        self._add_to_coordinate_correlation(heard)
-        if len(heard) > 1:
-            self._add_to_worker_correlation(heard)
+    def add(self, kind: str, noise: NDArray[np.float64]) -> None:
+        """Add the observed noise of one release, `noise [rows, coordinates]`, with one row or one for every worker."""
+        self._add_to_variance(kind, sum_of_squares=float(np.square(noise).sum()), n_values=noise.size)
+        self._add_to_coordinate_correlation(noise)
+        if len(noise) > 1:
+            self._add_to_worker_correlation(noise)
 
     def _add_to_variance(self, kind: str, sum_of_squares: float, n_values: int) -> None:
         """Add noise values to the sum of squares and the number of values of their kind of release."""
@@ -94,7 +102,7 @@ class Noises:
         products = noise[1:] * noise[:-1]
         self.worker_totals = _plus(self.worker_totals, (float(products.sum()), products.size))
 
-    def __iadd__(self, other: Noises) -> Noises:
+    def __iadd__(self, other: NoiseStatistics) -> NoiseStatistics:
         """Pool the noise statistics of another run with these."""
         for kind, (sum_of_squares, n_values) in other.squares_by_kind.items():
             self._add_to_variance(kind, sum_of_squares, n_values)
@@ -104,13 +112,14 @@ class Noises:
         self.worker_totals = _plus(self.worker_totals, other.worker_totals)
         return self
 
-    def deviations(self) -> dict[str, tuple[float, float]]:
+    def deviations(self) -> dict[str, Estimate]:
         """Return the standard deviation by kind of release, which should be 1, with its standard error."""
         return {
-            kind: (math.sqrt(square / n), 1 / math.sqrt(2 * n)) for kind, (square, n) in self.squares_by_kind.items()
+            kind: Estimate(math.sqrt(square / n), standard_error=1 / math.sqrt(2 * n))
+            for kind, (square, n) in self.squares_by_kind.items()
         }
 
-    def correlations(self) -> dict[str, tuple[float, float]]:
+    def correlations(self) -> dict[str, Estimate]:
         """Return measures of the noise's correlation between rounds, coordinates and workers, with standard errors.
 
         Each is 0 for independent noise.
@@ -129,13 +138,13 @@ class Noises:
         if n_products:
             covariance = sum_of_products / n_products
             variance = total_square / n_values
-            correlations["workers"] = covariance / variance, n_products**-0.5
+            correlations["workers"] = Estimate(covariance / variance, standard_error=n_products**-0.5)
         return correlations
 
 
 def _excess_variance(
     squared_group_sums: float, squared_group_sizes: int, total_square: float, n_values: int
-) -> tuple[float, float]:
+) -> Estimate:
     """Return the relative excess of the variance of sums of noise over that of independent noise, and its error.
 
     The `n_values` noise values, whose squares add up to `total_square`, form groups. The first two arguments are the
@@ -143,14 +152,14 @@ def _excess_variance(
     """
     # The square of a sum of k independent standard normal values has the variance 2 k^2.
     standard_error = math.sqrt(2 * squared_group_sizes) / n_values
-    return squared_group_sums / total_square - 1, standard_error
+    return Estimate(squared_group_sums / total_square - 1, standard_error)
 
 
 def _plus(one: tuple[float, int], other: tuple[float, int]) -> tuple[float, int]:
     return one[0] + other[0], one[1] + other[1]
 
 
-class Silent(Noise):
+class ZeroNoise(Noise):
     """No noise, but the random samples of a seed. The releases then show how far the canaries change them."""
 
     def common_normal(self, purpose: str, step: int, count: int) -> NDArray[np.float64]:
@@ -160,16 +169,16 @@ class Silent(Noise):
         return np.zeros((len(nodes), count))
 
 
-class Play:
+class CanaryRun:
     """One run of the mechanism, with canaries on random sides. An observer sees every release.
 
     Args:
         group: `first` or `last`: the canaries are the first or last records of their workers; `all`: they are whole
             workers.
-        silent: whether no noise is added, and all canaries are in their first form.
+        silent: whether no noise is added, and all canaries are present.
 
     Attributes:
-        is_present: `[m]`, which canaries are in their first form.
+        is_present: `[m]`, which canaries are present.
         tallies: tallies of releases without sampling (`plain`), and with it (`sampled`).
         reach: by kind of release, the largest change by a canary, relative to the sensitivity for which the noise was
             computed.
@@ -178,50 +187,55 @@ class Play:
     """
 
     def __init__(
-        self, p: Prepared, z: dict[str, float], group: str, seed: int, rounds: int, silent: bool = False
+        self,
+        prepared: Prepared,
+        noise_multipliers: dict[str, float],
+        group: str,
+        seed: int,
+        rounds: int,
+        silent: bool = False,
     ) -> None:
-        """Run the algorithm of the prepared run `p` on planted records (canaries), and observe all its noisy releases.
+        """Run the algorithm on planted records (canaries), and observe all its noisy releases.
 
-        `z` has the noise multiplier of each kind of release. `group` makes the canaries the `first` or `last` records
-        of their workers, or whole workers (`all`). Each canary is present with probability 1/2. With `silent`, all are
-        present and no noise is added, which shows their exact influence.
+        `group` makes the canaries the `first` or `last` records of their workers, or whole workers (`all`). Each canary
+        is present with probability 1/2. With `silent`, all are present and no noise is added.
         """
         from fedsim.parallel.layout import Layout
 
-        privacy = p.setting.privacy
+        privacy = prepared.setting.privacy
         assert privacy is not None
-        self._owners = _owners(p, privacy)  # the worker that holds each canary
+        self._owners = _owners(prepared, privacy)  # the worker that holds each canary
         self._has_local_trust = privacy.trust == "local"
-        self._noise_multipliers = z
+        self._noise_multipliers = noise_multipliers
         self._n_canaries = len(self._owners)
         self._sensitivity_factor = privacy.factor
         probability_of_presence = 1.0 if silent else 0.5
         self.is_present = np.random.default_rng(seed).random(self._n_canaries) < probability_of_presence
-        self._problem = self._canary_problem(p, privacy, group)
-        layout = Layout(p.topology)
-        self._guard = Guard(privacy, z, self._problem, layout, seed)  # adds the noise to each release
+        self._problem = self._canary_problem(prepared, privacy, group)
+        layout = Layout(prepared.topology)
+        self._guard = Guard(privacy, noise_multipliers, self._problem, layout, seed)  # adds the noise to each release
         if silent:
-            self._guard.noise = Silent(layout, seed)
-        self._guard.audit_callbacks.append(self._listen)  # The guard calls `_listen` with each release.
-        self._owner_rows = p.topology.position[self._owners]
-        self._start_statistics(n_workers=p.topology.n)
-        self._run_rounds(p.algorithm, layout, seed, rounds)
+            self._guard.noise = ZeroNoise(layout, seed)
+        self._guard.audit_callbacks.append(self._record_release)
+        self._owner_rows = prepared.topology.position[self._owners]
+        self._start_statistics(n_workers=prepared.topology.n)
+        self._run_rounds(prepared.algorithm, layout, seed, rounds)
         assert self._guard.ledger is not None
         self.ledger = self._guard.ledger
         self._store_correlation_between_rounds()
 
     def _start_statistics(self, n_workers: int) -> None:
-        """Create the empty statistics to which `_listen` adds each release."""
+        """Create the empty statistics to which `_record_release` adds each release."""
         # A tally sums the evidence on each planted record: one for releases without sampling, one for those with it.
         self.tallies = {
             kind: Tally(weighted_sum=np.zeros(self._n_canaries), squared_weights=np.zeros(self._n_canaries))
             for kind in ("plain", "sampled")
         }
         self.reach: dict[str, float] = {}  # by kind of release, the largest change by one record / the sensitivity
-        self.noises = Noises()
+        self.noises = NoiseStatistics()
         # Sums of the noise over all releases, and their numbers of terms: in row 0 the server's, then each worker's.
-        self._sums = np.zeros((1 + n_workers, N_NOISE_COORDINATES))
-        self._terms = np.zeros(1 + n_workers, np.int64)
+        self._noise_sums = np.zeros((1 + n_workers, N_NOISE_COORDINATES))
+        self._n_summed_releases = np.zeros(1 + n_workers, np.int64)
 
     def _run_rounds(self, algorithm: Any, layout: Any, seed: int, rounds: int) -> None:
         """Run the algorithm on the problem with the planted records, starting at 0."""
@@ -237,11 +251,11 @@ class Play:
 
         Each of the `N_NOISE_COORDINATES` coordinates without a record has a sum of its noise over all releases.
         """
-        squared_sums = float(np.square(self._sums).sum())
-        squared_term_counts = N_NOISE_COORDINATES * int(self._terms @ self._terms)
+        squared_sums = float(np.square(self._noise_sums).sum())
+        squared_term_counts = N_NOISE_COORDINATES * int(self._n_summed_releases @ self._n_summed_releases)
         self.noises.round_totals = squared_sums, squared_term_counts
 
-    def _canary_problem(self, p: Prepared, privacy: Privacy, group: str) -> Canaries:
+    def _canary_problem(self, prepared: Prepared, privacy: Privacy, group: str) -> Canaries:
         """Return a problem with a coordinate for each planted record (canary), and further ones for pure noise.
 
         Privacy compares two neighbouring data sets: one has the canary, and the other leaves it out or replaces it by a
@@ -252,21 +266,23 @@ class Play:
         # The coordinates for pure noise have no gradient and no owner.
         gradient_factors = np.concatenate([canary_factors, np.zeros(N_NOISE_COORDINATES)])
         owners = np.concatenate([self._owners, np.full(N_NOISE_COORDINATES, -1)])
-        return Canaries(p.problem.records, p.problem.shares, gradient_factors, owners, at_end=group == "last")
+        return Canaries(
+            prepared.problem.records, prepared.problem.shares, gradient_factors, owners, at_end=group == "last"
+        )
 
-    def _listen(self, request: Release | Perturb, seen: NDArray[np.float64]) -> None:
-        """Add one noisy release, `seen [rows, coordinates]`, to the statistics.
+    def _record_release(self, request: Release | Perturb, released: NDArray[np.float64]) -> None:
+        """Add one noisy release, `released [rows, coordinates]`, to the statistics.
 
         The first `_n_canaries` columns each belong to one planted record (canary). The remaining columns hold only
         noise.
         """
         deviations = self._guard.deviations(request)  # the standard deviation of the claimed noise in each row
         divisors = np.where(deviations > 0, deviations, 1.0)
-        in_noise_units = seen / divisors[:, None]
+        in_noise_units = released / divisors[:, None]
         self._tally_canaries(request, in_noise_units)
         if deviations.any():
             # Usually, all rows are released. If only one worker releases, only its row counts: the one with noise.
-            rows = np.flatnonzero(deviations) if _is_of_one_worker(request) else np.arange(len(seen))
+            rows = np.flatnonzero(deviations) if _is_of_one_worker(request) else np.arange(len(released))
             pure_noise = in_noise_units[rows, self._n_canaries :]
             self._tally_noise(request, rows, pure_noise)
 
@@ -332,22 +348,22 @@ class Play:
         is_from_workers = isinstance(request, Perturb) or self._has_local_trust
         first_sum_row = 1 if is_from_workers else 0
         sum_rows = first_sum_row + rows
-        self._sums[sum_rows] += noise
-        self._terms[sum_rows] += 1
+        self._noise_sums[sum_rows] += noise
+        self._n_summed_releases[sum_rows] += 1
 
 
 def _is_of_one_worker(request: Release | Perturb) -> bool:
     return isinstance(request, Perturb) and request.charge.worker is not None
 
 
-def _owners(p: Prepared, privacy: Privacy) -> NDArray[np.int64]:
+def _owners(prepared: Prepared, privacy: Privacy) -> NDArray[np.int64]:
     """Return for each planted test record (canary) the worker that owns it.
 
     Canaries go where they have the most influence. A worker's share is its weight in the mean of all workers. If users
     are protected, all workers that tie for the largest share get one canary each. Otherwise, those that tie for the
     largest weight per record get several each.
     """
-    problem = p.problem
+    problem = prepared.problem
     if privacy.unit == "user":
         return _heaviest(problem.shares)
     # With local trust, each worker releases separately, so its weight in the mean does not matter.

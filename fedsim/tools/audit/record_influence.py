@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from fedsim.api.per_record import Gradients, RecordGradients
 from fedsim.api.privacy import Perturb, Release
 from fedsim.engine.features.guard import Guard
-from fedsim.tools.audit.observer import Silent
+from fedsim.tools.audit.observer import ZeroNoise
 
 if TYPE_CHECKING:
     from fedsim.engine.feature import PassOn
@@ -33,12 +33,12 @@ ROUNDS = 5
 class Magnified:
     """The gradients of a worker's records. That of one record is multiplied by a number."""
 
-    def __init__(self, records: RecordGradients, worker: int, record: int, times: float) -> None:
-        self.chunk = records.chunk
-        self._source = records
+    def __init__(self, source: RecordGradients, worker: int, record: int, factor: float) -> None:
+        self.chunk = source.chunk
+        self._source = source
         self._worker = worker
         self._magnified_record = record
-        self._times = times
+        self._factor = factor
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Gradients:
         """Return the gradients of these records of a node.
@@ -49,11 +49,11 @@ class Magnified:
         if node != self._worker or self._magnified_record not in records:
             return gradients
         factors = torch.ones_like(gradients.squared_norms(), dtype=torch.float64)
-        factors[torch.from_numpy(records == self._magnified_record)] = self._times
+        factors[torch.from_numpy(records == self._magnified_record)] = self._factor
         return gradients.scaled(factors)
 
 
-class EverybodySilent(Silent):
+class ZeroNoiseFullSamples(ZeroNoise):
     """No noise, and every sample contains all records."""
 
     def uniform(self, purpose: str, step: int, count: int, nodes: NDArray[np.int64]) -> NDArray[np.float64]:
@@ -61,8 +61,8 @@ class EverybodySilent(Silent):
         return np.zeros((len(nodes), count))
 
 
-class Repeating(Guard):
-    """A guard that returns the answers of another one, if they are `answers_to_replay`. `answers` contains its own."""
+class ReplayingGuard(Guard):
+    """A guard that logs its releases in `answers`, and can hand those of an earlier run to the algorithm instead."""
 
     answers_to_replay: Sequence[list[Any]] = ()
     answers: list[list[Any]]
@@ -106,28 +106,37 @@ class _Magnification(NamedTuple):
     factor: float
 
 
-def reach_of_own_records(p: Prepared, z: dict[str, float], rounds: int, seed: int) -> dict[str, float]:
+def reach_of_own_records(
+    prepared: Prepared, noise_multipliers: dict[str, float], rounds: int, seed: int
+) -> dict[str, float]:
     """Return, by kind of private output, the largest change by one real record, divided by the sensitivity.
 
     Each value should be at most 1. The record's gradient is made enormous, so that only the clipping limits its effect.
-    No noise is added: the noise multipliers `z` only serve to find the sensitivities. Kinds of outputs that do not
-    occur in the first rounds of the run `p` are left out.
+    No noise is added: the noise multipliers only serve to find the sensitivities. Kinds of outputs that do not
+    occur in the first rounds of the run are left out.
     """
-    privacy = p.setting.privacy
+    privacy = prepared.setting.privacy
     assert privacy is not None
-    worker_weights = np.ones(p.problem.n) if privacy.trust == "local" else p.problem.shares
-    worker = int(np.argmax(worker_weights / p.problem.records))  # Its records have the largest weight.
-    last_record = int(p.problem.records[worker]) - 1
+    worker_weights = np.ones(prepared.problem.n) if privacy.trust == "local" else prepared.problem.shares
+    worker = int(np.argmax(worker_weights / prepared.problem.records))  # Its records have the largest weight.
+    last_record = int(prepared.problem.records[worker]) - 1
     # In the neighbouring data set, the record has the opposite gradient, or none.
     altered_factor = -ENORMOUS if privacy.relation == "replace_one" else 0.0
     n_rounds = min(rounds, ROUNDS)
     largest_changes: dict[str, float] = {}
     # Code that works in chunks may treat the first and the last record differently.
     for record in sorted({0, last_record}):
-        original = _run_without_noise(p, z, _Magnification(worker, record, ENORMOUS), n_rounds, seed)
+        original = _run_without_noise(
+            prepared, noise_multipliers, _Magnification(worker, record, ENORMOUS), n_rounds, seed
+        )
         # The algorithm gets the original's outputs again, so that only the record differs in each computed output.
         altered = _run_without_noise(
-            p, z, _Magnification(worker, record, altered_factor), n_rounds, seed, replayed_answers=original.answers
+            prepared,
+            noise_multipliers,
+            _Magnification(worker, record, altered_factor),
+            n_rounds,
+            seed,
+            replayed_answers=original.answers,
         )
         for kind, change in _relative_changes(original.releases, altered.releases, worker):
             largest_changes[kind] = max(largest_changes.get(kind, 0.0), change)
@@ -152,14 +161,14 @@ def _relative_changes(
 
 
 def _run_without_noise(
-    p: Prepared,
+    prepared: Prepared,
     noise_multipliers: dict[str, float],
     magnification: _Magnification,
     rounds: int,
     seed: int,
     replayed_answers: Sequence[list[Any]] = (),
 ) -> _RunLog:
-    """Run the algorithm of `p` without noise, with the gradient of one record multiplied by a factor.
+    """Run the algorithm without noise, with the gradient of one record multiplied by a factor.
 
     Return two logs of the private outputs: `releases` as an observer sees them, and `answers` in the form that the
     algorithm receives. Given the `replayed_answers` of an earlier run, the algorithm receives those instead.
@@ -168,15 +177,17 @@ def _run_without_noise(
     from fedsim.parallel.layout import Layout
     from fedsim.runtime.start import start_rows
 
-    layout = Layout(p.topology)
-    problem = _with_magnified_record(p.problem, magnification)
-    guard = Repeating(p.setting.privacy, noise_multipliers, problem, layout, seed)  # handles the releases
-    guard.noise = EverybodySilent(layout, seed)
+    layout = Layout(prepared.topology)
+    problem = _with_magnified_record(prepared.problem, magnification)
+    guard = ReplayingGuard(prepared.setting.privacy, noise_multipliers, problem, layout, seed)
+    guard.noise = ZeroNoiseFullSamples(layout, seed)
     guard.answers_to_replay = replayed_answers
     guard.answers = []
     releases = _record_releases(guard, noise_multipliers)
-    algorithm: Any = p.algorithm
-    runner = Rounds(algorithm, problem, layout, {}, start_rows(p.scenario, problem, layout), seed, features=[guard])
+    algorithm: Any = prepared.algorithm
+    runner = Rounds(
+        algorithm, problem, layout, {}, start_rows(prepared.scenario, problem, layout), seed, features=[guard]
+    )
     runner.start()
     runner.advance(rounds)
     return _RunLog(releases, guard.answers)

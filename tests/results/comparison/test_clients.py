@@ -9,7 +9,7 @@ import written_results
 import fedsim
 from fedsim.cli.presenting import compare as command
 from fedsim.errors import InputError
-from fedsim.results.client_metrics import HELD_OUT, write_clients
+from fedsim.results.client_metrics import HELD_OUT_PREFIX, write_clients
 from fedsim.results.result import Subset
 
 LOCAL = {"epochs": 2, "batch": {"size": 10}, "optimiser": {"kind": "sgd", "step": 0.05}}
@@ -123,16 +123,16 @@ def test_few_seeds_need_a_larger_lead(tmp_path):
 
 def test_a_validation_score_has_the_chance_of_its_own_records(tmp_path):
     """One more correct record of ten is no evidence, but 40 of 400 are."""
-    options = {"metric": "own_validation_accuracy", "arrays": {f"{HELD_OUT}validation ends": [0, 10, 410]}}
+    options = {"metric": "own_validation_accuracy", "arrays": {f"{HELD_OUT_PREFIX}validation ends": [0, 10, 410]}}
     runs = made(tmp_path, "F", [[0.8, 0.8]], **options) + made(tmp_path, "alone", [[0.7, 0.7]], **options)
     assert compared(runs).attrs["benefits"]["F"] == {"gain": 1, "lose": 0, "open": 1, "seeds": 1}
 
 
 def test_notes_name_lost_runs_and_other_records(tmp_path):
     """A diverged seed is not dropped silently, and equal numbers of records do not prove equal clients."""
-    runs = made(tmp_path, "F", [[0.5]], arrays={f"{HELD_OUT}test": [3]})
+    runs = made(tmp_path, "F", [[0.5]], arrays={f"{HELD_OUT_PREFIX}test": [3]})
     runs += made(tmp_path, "F", [[9.0]], first_seed=1, status="diverged")
-    runs += made(tmp_path, "alone", [[1.0]], arrays={f"{HELD_OUT}test": [4]})
+    runs += made(tmp_path, "alone", [[1.0]], arrays={f"{HELD_OUT_PREFIX}test": [4]})
     lost, mixed, *_ = compared(runs).attrs["notes"]
     assert lost == "F: runs that did not finish are left out (1 diverged of 2)"
     assert "a row may mix different clients" in mixed

@@ -5,7 +5,7 @@ from written_results import study
 
 from fedsim.results.comparison.conclusion import conclusion, question_notes, verdicts
 from fedsim.results.comparison.curves import variants
-from fedsim.results.comparison.question import Question, ends_before, row_at
+from fedsim.results.comparison.question import Question, ends_before, usable_row_at
 
 FINAL = Question("loss", False, "bytes")
 TARGET = Question("loss", False, "bytes", target=1.0)
@@ -143,7 +143,7 @@ def test_a_failed_seed_counts_as_the_largest_lead(tmp_path):
 def test_variants_are_equal_within_the_margin_or_within_the_noise(tmp_path):
     """B is always 0.1 % behind. C is 10 % behind in the median, but ahead on one seed."""
     runs = [*seeds("A", [9, 2]), *seeds("B", [9, 2.002]), *seeds("C", [9, 2.2], 2), ("C", 2, [9, 1.8])]
-    assert FINAL.equals(variants(study(tmp_path, runs))) == ["A", "B", "C"]
+    assert FINAL.tied_for_first(variants(study(tmp_path, runs))) == ["A", "B", "C"]
 
 
 def test_errors_are_compared_by_ratios_and_scores_by_differences(tmp_path):
@@ -194,9 +194,9 @@ def test_only_a_budget_in_real_time_may_be_passed(tmp_path):
     """A run that `stop.seconds` has ended counts with its last observation, and others with that within the budget."""
     runs = [("timed", 0, [9, 5, 3, 2], {"stopped_by": "seconds >= 1.2"}), ("full", 0, [9, 5, 3, 2])]
     timed, full = study(tmp_path, runs).runs
-    assert row_at(timed, "wall_seconds", 1.2) == 3
-    assert row_at(full, "wall_seconds", 1.2) == 2
-    assert row_at(timed, "round", 1.2) == 1
+    assert usable_row_at(timed, "wall_seconds", 1.2) == 3
+    assert usable_row_at(full, "wall_seconds", 1.2) == 2
+    assert usable_row_at(timed, "round", 1.2) == 1
 
 
 def test_a_budget_per_node_is_used_if_its_total_stopped_the_run(tmp_path):

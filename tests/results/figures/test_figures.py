@@ -13,7 +13,7 @@ import fedsim
 from fedsim.errors import InputError
 from fedsim.results.figures.figure import panels, save
 from fedsim.results.figures.log_ticks import FewDecades
-from fedsim.results.figures.panel import guarantee
+from fedsim.results.figures.panel import guarantee_line
 from fedsim.results.plots import plot
 
 
@@ -224,7 +224,7 @@ def test_the_bound_of_a_line_holds_for_all_its_runs(tmp_path):
     for broken, style in (([], "--"), (["start"], ":")):
         given = [("A", s, [9 - s, 5, 1], {"guarantee": b | {"broken": broken}}) for s, b in enumerate(bounds)]
         found = study(tmp_path / style.replace(":", "dotted"), given)
-        line = guarantee(found.runs, "loss", "round", "black")
+        line = guarantee_line(found.runs, "loss", "round", "black")
         assert line.style == style
         for run, own in zip(found.runs, bounds, strict=True):
             first, rounds = run.metrics["loss"].iloc[0], run.metrics["round"].to_numpy()
