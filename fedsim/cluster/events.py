@@ -75,7 +75,7 @@ class ClusterEvents(Events):
         super().start()
         self._setup_seconds = self._seconds_of_setup()
         layout = self._layout
-        self._gossip = self._time.gossip(self._node_clocks)
+        self._gossip = self._time.gossip(self._has_gradient_events)
         nodes_of_edges = self._gossip.hosts.ends
         starting_end = self._gossip.hosts.starting_end  # 0 or 1: the end of each edge that offers exchanges
         edges = np.arange(len(starting_end))

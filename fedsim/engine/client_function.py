@@ -65,7 +65,12 @@ def train_rows(oracle: Block, work: Work, x: torch.Tensor, metrics: Sequence[str
 
 
 def delegate(
-    work: Work, problem: Problem, nodes: NDArray[np.int64], rows: torch.Tensor, seeds: NDArray, names: Sequence[str]
+    work: Work,
+    problem: Problem,
+    nodes: NDArray[np.int64],
+    rows: torch.Tensor,
+    seeds: NDArray,
+    metric_names: Sequence[str],
 ) -> Worked:
     """Train each node's model in `rows [nodes, dim + buffers]` with the user's function `work`, one by one.
 
@@ -74,7 +79,7 @@ def delegate(
 
     Args:
         seeds: each node's seed, both for `rng` and for the global generators.
-        names: the keys of the metrics to collect.
+        metric_names: the keys of the metrics to collect.
 
     Raises:
         RunError: the function failed, or returned a wrong value. The message names the client.
@@ -86,13 +91,13 @@ def delegate(
         answer = _train_client(work, problem, node, rows[row], seed=int(seeds[row]))
         model, count, metrics = _as_triple(answer, node)
         try:
-            new_rows[row] = _row(problem, model, rows[row])
+            new_rows[row] = _model_as_row(problem, model, rows[row])
             samples[row] = _checked_sample_count(count)
-            metric_rows.append([float(metrics[name]) for name in names])
+            metric_rows.append([float(metrics[name]) for name in metric_names])
         except Exception as error:
             hint = f". Return {EXPECTED_RESULT}" if isinstance(error, TypeError) else ""
             raise _client_error(node, f"{type(error).__name__}: {error}{hint}") from error
-    metric_table = torch.tensor(metric_rows, dtype=torch.float64).reshape(len(rows), len(names))
+    metric_table = torch.tensor(metric_rows, dtype=torch.float64).reshape(len(rows), len(metric_names))
     return Worked(rows=new_rows, samples=samples, metrics=metric_table)
 
 
@@ -105,7 +110,7 @@ def _train_client(work: Work, problem: Problem, node: int, row: torch.Tensor, se
     # Copying the model may consume random numbers. So the generators are seeded again before the user's function.
     with seeded(seed):
         model = _copy_of_model(problem, row)
-        records = _records(problem, node)
+        records = _client_data(problem, node)
     try:
         with seeded(seed):
             return work(model, records, rng)
@@ -150,7 +155,7 @@ def _copy_of_model(problem: Problem, row: torch.Tensor) -> Any:
     return module
 
 
-def _row(problem: Problem, model: Any, like: torch.Tensor) -> torch.Tensor:
+def _model_as_row(problem: Problem, model: Any, like: torch.Tensor) -> torch.Tensor:
     """Return a module, a `state_dict` or a vector as a row with the shape and type of `like`."""
     values = model.state_dict() if isinstance(model, torch.nn.Module) else model
     if isinstance(values, Mapping):
@@ -170,7 +175,7 @@ def _row_of_state_dict(problem: Problem, state_dict: Mapping[str, Any], like: to
     return row
 
 
-def _records(problem: Any, node: int) -> ClientData | None:
+def _client_data(problem: Any, node: int) -> ClientData | None:
     """Return the records of a node as arrays, or None if the problem has none.
 
     If the problem has `client_records`, that method prepares the records as its model gets them. Text data, and the
@@ -184,12 +189,12 @@ def _records(problem: Any, node: int) -> ClientData | None:
         features, labels = tree_map_only(torch.Tensor, lambda values: values.numpy(force=True), records)
     else:
         indices = problem.parts[node]
-        features = _selected(data.features, indices, problem.dtype)
-        labels = _selected(data.labels, indices, problem.dtype)
+        features = _selected_records(data.features, indices, problem.dtype)
+        labels = _selected_records(data.labels, indices, problem.dtype)
     return ClientData(features, labels, node)
 
 
-def _selected(column: Any, indices: NDArray, model_type: torch.dtype) -> NDArray:
+def _selected_records(column: Any, indices: NDArray, model_type: torch.dtype) -> NDArray:
     """Return some records of a column of a data set. Floating-point numbers get the model's type."""
     numpy_type = torch.empty(0, dtype=model_type).numpy().dtype
     values = np.asarray(column[indices])

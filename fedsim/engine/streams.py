@@ -69,25 +69,25 @@ def pair(seed, purpose_id, node, step, draw):  # pragma: no cover - compiled
 
 
 @njit
-def uniform(seed, what, node, step, draw):  # pragma: no cover - compiled
+def uniform(seed, purpose_id, node, step, draw):  # pragma: no cover - compiled
     """Return number `draw` of a stream: a uniform in [0, 1)."""
-    first, second = pair(seed, what, node, step, draw >> 1)
+    first, second = pair(seed, purpose_id, node, step, draw >> 1)
     return second if draw & 1 else first
 
 
 @njit(inline="always")
-def normal_pair(seed, what, node, step, draw):  # pragma: no cover - compiled
+def normal_pair(seed, purpose_id, node, step, draw):  # pragma: no cover - compiled
     """Return two independent standard normals for one counter (Box and Muller)."""
-    first, second = pair(seed, what, node, step, draw)
+    first, second = pair(seed, purpose_id, node, step, draw)
     radius = math.sqrt(-2.0 * math.log(1.0 - first))
     angle = 2.0 * math.pi * second
     return radius * math.cos(angle), radius * math.sin(angle)
 
 
 @njit
-def normal(seed, what, node, step, draw):  # pragma: no cover - compiled
+def normal(seed, purpose_id, node, step, draw):  # pragma: no cover - compiled
     """Return number `draw` of a stream: a standard normal."""
-    first, second = normal_pair(seed, what, node, step, draw >> 1)
+    first, second = normal_pair(seed, purpose_id, node, step, draw >> 1)
     return second if draw & 1 else first
 
 
@@ -110,10 +110,12 @@ def _fill(seed, purpose_id, nodes, step, is_normal, out):  # pragma: no cover - 
 
 
 @njit(cache=True)
-def _fill_seeds(seed, what, nodes, steps, out):  # pragma: no cover - compiled
+def _fill_seeds(seed, purpose_id, nodes, steps, out):  # pragma: no cover - compiled
     for row in range(len(out)):
-        a, b, _, _ = philox(0, steps[row], nodes[row], what, uint64(seed) & _LOW, uint64(seed) >> _32)
-        out[row] = (uint64(a) << _32) | uint64(b)
+        high_word, low_word, _, _ = philox(
+            0, steps[row], nodes[row], purpose_id, uint64(seed) & _LOW, uint64(seed) >> _32
+        )
+        out[row] = (uint64(high_word) << _32) | uint64(low_word)
 
 
 class Streams:

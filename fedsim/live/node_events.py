@@ -13,11 +13,11 @@ from fedsim.engine.events.kernel import (
     Scratch,
     State,
     Table,
+    advance_row_to_time,
     apply,
     finish_remote_exchange,
     read,
     start_remote_exchange,
-    to_time,
 )
 from fedsim.system.kernels import njit
 
@@ -93,7 +93,7 @@ def _read(state, table, scratch, i, t):  # pragma: no cover - compiled
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def _apply(state, table, scratch, i, t):  # pragma: no cover - compiled
-    to_time(state, table, scratch, i, t)
+    advance_row_to_time(state, table, scratch, i, t)
     return apply(state, table, scratch, i)
 
 
@@ -104,7 +104,7 @@ def _write_message(state, table, scratch, i, t, m):  # pragma: no cover - compil
 
 @njit(cache=True, error_model="numpy", nogil=True)
 def _finish_exchange(state, table, scratch, i, t, e, first, own, theirs, depth):  # pragma: no cover - compiled
-    to_time(state, table, scratch, i, t)
+    advance_row_to_time(state, table, scratch, i, t)
     return finish_remote_exchange(state, table, scratch, i, e, 1.0 if first else -1.0, own, 0, theirs, 0, depth)
 
 

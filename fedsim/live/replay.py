@@ -14,7 +14,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.engine.events.flow import lean
-from fedsim.engine.events.kernel import apply, compute, finish_remote_exchange, read, start_remote_exchange, to_time
+from fedsim.engine.events.kernel import (
+    advance_row_to_time,
+    apply,
+    compute,
+    finish_remote_exchange,
+    read,
+    start_remote_exchange,
+)
 from fedsim.errors import RunError
 from fedsim.live.node_events import ACCEPT, ANSWER, APPLY, OFFER, READ, gradient_of
 from fedsim.system.kernels import njit
@@ -303,7 +310,7 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
     offset = starter_row * dim
     sign = 1.0 if moves.is_first_end[move_index] else -1.0
     if moves.kind[move_index] == APPLY:
-        to_time(state, coefficients, scratch, row, t)
+        advance_row_to_time(state, coefficients, scratch, row, t)
         underway.n_records_applied[0] += underway.records[row]
         for c in range(dim):
             scratch.g[c] = underway.gradients[row * dim + c]
@@ -329,7 +336,7 @@ def _apply_or_exchange(state, coefficients, scratch, underway, moves, move_index
             underway.offered[starter_row],
         )
     # The answer to this node's offer has arrived.
-    to_time(state, coefficients, scratch, row, t)
+    advance_row_to_time(state, coefficients, scratch, row, t)
     return finish_remote_exchange(
         state,
         coefficients,

@@ -151,8 +151,7 @@ class LiveEvents(Events):
 
     def _measure_seconds_per_unit(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Return the seconds `[ranks]` that each rank needs in a unit of time: for gradients, and for exchanges."""
-        has_gradient_events = self._node_clocks
-        gradient_seconds = self._gradient_seconds() if has_gradient_events else 0.0
+        gradient_seconds = self._gradient_seconds() if self._has_gradient_events else 0.0
         exchange_seconds = self._exchange_seconds()
         # Nodes of other ranks have negative rows.
         has_own_end = (self._row_of_node[self._ends] >= 0).any(axis=1)
@@ -249,7 +248,7 @@ class LiveEvents(Events):
         while (t := now()) < until and not gossip_thread.done():
             # The job's watchdog takes a rank for stuck unless this counter grows.
             transport.calls += 1
-            if not self._node_clocks:
+            if not self._has_gradient_events:
                 # Without gradients, only wait. Wake up regularly to see whether gossip has failed.
                 remaining_seconds = (until - t) * self._unit
                 time.sleep(min(remaining_seconds, CANCEL_POLL_SECONDS))

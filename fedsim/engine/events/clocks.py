@@ -51,8 +51,8 @@ class Batch(NamedTuple):
 
     def counted_here(self) -> Batch:
         """Return the events that count on this rank: gradients of its rows, and exchanges whose first node it has."""
-        own = self.a >= 0
-        return Batch(self.time[own], self.a[own], self.b[own], self.edge[own])
+        is_counted = self.a >= 0
+        return Batch(self.time[is_counted], self.a[is_counted], self.b[is_counted], self.edge[is_counted])
 
 
 class Clocks:
@@ -96,7 +96,7 @@ class Clocks:
         self._mean_gap = np.concatenate([1.0 / rate_of_node[nodes], 1.0 / rates[edges]])
         self._edges_with_clocks = edges
         self._n_edges = len(rates)
-        self._row = row
+        self._row_of_node = row
         self._total_rate = float(rate_of_node[nodes].sum() + rates[edges].sum())
         # This is the length of time for which ticks are sampled at once.
         self._window = _window_length(rate_of_node if node_clocks else np.empty(0), rates)
@@ -104,10 +104,10 @@ class Clocks:
         self._sample_first_ticks()
 
     def _sample_first_ticks(self) -> None:
-        """Give every clock the time (`next`) and the index (`count`) of its first tick."""
+        """Give every clock the time and the index of its first tick."""
         n_clocks = len(self._first_node)
-        self.count = np.full(n_clocks, -1, np.int64)  # The index -1 means that no tick has been sampled yet.
-        self.next = np.zeros(n_clocks)
+        self.next_tick_index = np.full(n_clocks, -1, np.int64)  # The index -1 means that no tick has been sampled yet.
+        self.next_tick_time = np.zeros(n_clocks)
         # Only the compiled loop in `_ticks_until` samples ticks, and it starts with any missing first tick.
         # With `end=-inf` it does nothing else: no clock passes a tick, so the results need no room.
         self._ticks_until(end=-math.inf, capacity=0)
@@ -133,13 +133,13 @@ class Clocks:
         # The number of ticks is Poisson distributed. There is space for six standard deviations above its mean.
         capacity = int(expected + 6.0 * math.sqrt(expected)) + 64
         while True:
-            clocks_before = self.next.copy(), self.count.copy()
+            clocks_before = self.next_tick_time.copy(), self.next_tick_index.copy()
             n_ticks, time, clock = self._ticks_until(end, capacity)
             did_fit = n_ticks >= 0  # The number is -1 if there are more ticks than `capacity`.
             if did_fit:
                 return time[:n_ticks], clock[:n_ticks]
             # The arrays overflow in about one of 10^9 calls. Restore the clocks, and try again with more room.
-            self.next, self.count = clocks_before
+            self.next_tick_time, self.next_tick_index = clocks_before
             capacity *= 2
 
     def _as_events(self, time: Reals, clock: Ints) -> Batch:
@@ -148,8 +148,8 @@ class Clocks:
         is_gradient = clock < self._n_node_clocks
         edge = np.full(len(time), -1, np.int64)
         edge[~is_gradient] = self._edges_with_clocks[clock[~is_gradient] - self._n_node_clocks]
-        first_row = self._row[self._first_node[clock]]
-        second_row = np.where(is_gradient, NO_PEER, self._row[self._second_node[clock]])
+        first_row = self._row_of_node[self._first_node[clock]]
+        second_row = np.where(is_gradient, NO_PEER, self._row_of_node[self._second_node[clock]])
         return Batch(time, first_row, second_row, edge)
 
     def _ticks_until(self, end: float, capacity: int) -> tuple[int, Reals, Ints]:
@@ -166,8 +166,8 @@ class Clocks:
             self._first_node,
             self._second_node,
             self._mean_gap,
-            self.next,
-            self.count,
+            self.next_tick_time,
+            self.next_tick_index,
             float(end),
             out_time,
             out_clock,
@@ -183,10 +183,10 @@ class Clocks:
         node_clocks = slice(None, self._n_node_clocks)
         edge_clocks = slice(self._n_node_clocks, None)
         nodes_with_clocks = self._first_node[node_clocks]
-        rows_with_clocks = self._row[nodes_with_clocks]
-        n_rows = int((self._row >= 0).sum())  # Nodes on other ranks have a negative row.
+        rows_with_clocks = self._row_of_node[nodes_with_clocks]
+        n_rows = int((self._row_of_node >= 0).sum())  # Nodes on other ranks have a negative row.
         saved = {"clock_now": np.array(self.now)}
-        for name, values in (("next", self.next), ("count", self.count)):
+        for name, values in (("next", self.next_tick_time), ("count", self.next_tick_index)):
             saved[f"node_{name}"] = np.zeros(n_rows, values.dtype)
             saved[f"node_{name}"][rows_with_clocks] = values[node_clocks]
             saved[f"edge_{name}"] = np.zeros(self._n_edges, values.dtype)
@@ -194,7 +194,7 @@ class Clocks:
         return saved
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
-        """Restore the time (`next`) and the index (`count`) of every clock's next tick from the result of `save`.
+        """Restore the time and the index of every clock's next tick from the result of `save`.
 
         Here the clocks of nodes come first, and then those of edges. `saved` has separate arrays: one entry for each
         row of this rank's state, and one for each edge of the graph.
@@ -202,9 +202,8 @@ class Clocks:
         node_clocks = slice(None, self._n_node_clocks)
         edge_clocks = slice(self._n_node_clocks, None)
         node_of_clock = self._first_node[node_clocks]  # Only the clock of an edge also has a second node.
-        row_of_node = self._row
-        row_of_clock = row_of_node[node_of_clock]
-        for name, values in (("next", self.next), ("count", self.count)):
+        row_of_clock = self._row_of_node[node_of_clock]
+        for name, values in (("next", self.next_tick_time), ("count", self.next_tick_index)):
             values[node_clocks] = saved[f"node_{name}"][row_of_clock]
             values[edge_clocks] = saved[f"edge_{name}"][self._edges_with_clocks]
         self.now = float(saved["clock_now"])
@@ -218,11 +217,11 @@ def _window_length(node_rates: Reals, edge_rates: Reals) -> float:
 
 
 @njit(inline="always")
-def _gap(seed, nodes, u, v, mean, clock, tick):  # pragma: no cover - compiled
+def _draw_gap(seed, n_node_clocks, first_node, second_node, mean_gap, clock, tick):  # pragma: no cover - compiled
     """Sample the time between two ticks from an exponential distribution."""
-    what = NODE_CLOCK if clock < nodes else EDGE_CLOCK
-    first, _ = pair(seed, what, u[clock], v[clock], tick)
-    return -math.log(1.0 - first) * mean[clock]
+    stream = NODE_CLOCK if clock < n_node_clocks else EDGE_CLOCK
+    first, _ = pair(seed, stream, first_node[clock], second_node[clock], tick)
+    return -math.log(1.0 - first) * mean_gap[clock]
 
 
 @njit(cache=True)
@@ -241,7 +240,7 @@ def _ticks(
     """
     n_ticks = 0
     for clock in range(len(first_node)):
-        # The first tick is sampled in this loop, too, because numba copies `_gap` to every place that calls it.
+        # The first tick is sampled in this loop, too, because numba copies `_draw_gap` to every place that calls it.
         while tick_index[clock] < 0 or next_time[clock] <= end:
             if tick_index[clock] >= 0:  # The next tick has been sampled and is due, so report it.
                 if n_ticks == len(out_time):
@@ -250,7 +249,9 @@ def _ticks(
                 out_clock[n_ticks] = clock
                 n_ticks += 1
             tick_index[clock] += 1
-            next_time[clock] += _gap(seed, n_node_clocks, first_node, second_node, mean_gap, clock, tick_index[clock])
+            next_time[clock] += _draw_gap(
+                seed, n_node_clocks, first_node, second_node, mean_gap, clock, tick_index[clock]
+            )
     return n_ticks
 
 
@@ -263,12 +264,12 @@ def _sorted(time: Reals, clock: Ints, start: float, end: float) -> tuple[Reals, 
     if len(time) <= FEW:
         order = np.lexsort((clock, time))
         return time[order], clock[order]
-    _sort(time, clock, float(start), float(end))
+    _bucket_sort(time, clock, float(start), float(end))
     return time, clock
 
 
 @njit(cache=True)
-def _sort(time, clock, start, end) -> None:  # pragma: no cover - compiled
+def _bucket_sort(time, clock, start, end) -> None:  # pragma: no cover - compiled
     """Sort by (time, clock) in place, with buckets of about one event each, followed by insertion sort."""
     n = len(time)
     if n < 2:

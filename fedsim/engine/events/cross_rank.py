@@ -50,16 +50,16 @@ class Inbox(NamedTuple):
 class LocalExecutor(Protocol):
     """Runs the events of this rank's rows, one pass at a time."""
 
-    def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
-        """Run all ready events. Return the others, and the first bad event (without one, the number of events)."""
+    def run_ready_events(self, batch: Batch, remaining: Ints) -> tuple[Ints, int]:
+        """Run all ready events. Return the others, and the first non-finite one (or else the number of events)."""
         ...
 
-    def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
+    def started_exchanges(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
         """Return the exchanges with other ranks that the last step started: events, messages `[., dim]`, depths."""
         ...
 
     def complete_exchanges(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
-        """Complete exchanges with the messages at `slots` of the inbox, and return the first bad event."""
+        """Complete exchanges with the messages at `slots` of the inbox, and return the first non-finite event."""
         ...
 
 
@@ -97,17 +97,17 @@ class CrossRankExchanges:
         """
         n_events = len(batch.time)
         remaining = np.arange(n_events)
-        first_bad = n_events
+        first_non_finite = n_events
         self._prepare_exchanges(batch)
         while len(remaining) or self._open_messages:
             # Each pass runs the events that need not wait, exchanges messages with the peers, and completes exchanges.
-            remaining, bad_local_event = self._executor.step(batch, remaining)
-            events, messages, depths = self._executor.sent(batch)
+            remaining, non_finite_local_event = self._executor.run_ready_events(batch, remaining)
+            events, messages, depths = self._executor.started_exchanges(batch)
             self._has_sent_message[events] = True
             self._send_and_receive(events, messages, depths)
-            bad_exchange = self._complete_ready_exchanges(batch)
-            first_bad = min(first_bad, bad_local_event, bad_exchange)
-        return first_bad if first_bad < n_events else -1
+            non_finite_exchange = self._complete_ready_exchanges(batch)
+            first_non_finite = min(first_non_finite, non_finite_local_event, non_finite_exchange)
+        return first_non_finite if first_non_finite < n_events else -1
 
     def _complete_ready_exchanges(self, batch: Batch) -> int:
         """Apply every exchange whose own message has been sent and whose peer's message has arrived.
@@ -121,12 +121,10 @@ class CrossRankExchanges:
         if not len(ready):
             return len(batch.time)
         slots = self._inbox_slot[ready]
-        first_bad = self._executor.complete_exchanges(
-            batch, ready, self._inbox, slots
-        )  # This updates the nodes' variables.
+        first_non_finite = self._executor.complete_exchanges(batch, ready, self._inbox, slots)
         self._free_slots = np.concatenate([self._free_slots, slots])
         self._open_exchanges = self._open_exchanges[~is_ready]
-        return first_bad
+        return first_non_finite
 
     def _prepare_exchanges(self, batch: Batch) -> None:
         """Find and number the exchanges of a batch that involve another rank, and reset their progress."""
@@ -209,7 +207,7 @@ class CrossRankExchanges:
         received = {peer: np.empty(count * message_bytes, np.uint8) for peer, count in received_counts.items() if count}
         self._layout.transport.exchange(bodies, received)
         for peer, body in received.items():
-            self._unpack(peer, body, received_counts[peer])
+            self._unpack_into_inbox(peer, body, received_counts[peer])
 
     def _subtract_from_open_messages(self, sent_counts: dict[int, int], received_counts: dict[int, int]) -> None:
         """Subtract the messages of a pass from the open ones, and drop the peers with which none is open."""
@@ -235,7 +233,7 @@ class CrossRankExchanges:
         parts = self._exchange_number[events], depths, np.ascontiguousarray(messages)
         return np.concatenate([as_bytes(part) for part in parts])
 
-    def _unpack(self, peer: int, body: NDArray[np.uint8], count: int) -> None:
+    def _unpack_into_inbox(self, peer: int, body: NDArray[np.uint8], count: int) -> None:
         """Put the `count` messages that a peer rank has packed into `body` into free slots of the inbox.
 
         `body` has three arrays, each with an entry per message: the index among the exchanges with this peer (int64),

@@ -37,7 +37,7 @@ SQUARING_ACCURACY = 1e-9
 """Modes that differ by more from the squared exponential are not used."""
 _CHECKED_TIMES = (1e-6, 1e-2, 0.3, 1.0, 3.0, 10.0, 30.0)
 _CLUSTER_TOLERANCES = (1e-12, 1e-10, 1e-8, 1e-6, 1e-4)
-_TERMS = 14
+_TAYLOR_TERMS = 14
 _unsigned = np.uint64
 
 
@@ -99,7 +99,9 @@ class Flow:
     """`exp(A t)` of one generator A `[k, k]`.
 
     Attributes:
-        generator: A. is_still: True where A = 0, so that nothing flows. table: what compiled code evaluates.
+        generator: A.
+        is_still: whether A = 0, so that nothing flows.
+        table: the numbers from which compiled code evaluates `exp(A t)`.
         pattern: bool `[k, k]`, where `exp(A t)` can differ from 0: which variable depends on which.
     """
 
@@ -124,9 +126,9 @@ class Flow:
 
         matrix = np.frombuffer(entries).reshape(k, k)
         balanced, (scale, _) = matrix_balance(matrix, permute=False, separate=True)
-        pattern = _pattern(matrix)  # the entries of `exp(A t)` that can differ from 0
+        pattern = _nonzero_pattern(matrix)
         # Repeated squaring always works. A sum over the eigenvalues is faster, and is chosen if it is accurate.
-        slow_method = _squaring(np.ascontiguousarray(balanced), np.ascontiguousarray(scale))
+        slow_method = _table_for_squaring(np.ascontiguousarray(balanced), np.ascontiguousarray(scale))
         is_still = not matrix.any()
         # If A is 0, nothing changes between events, so a faster method is not needed.
         method = slow_method if is_still else _best_table(slow_method, pattern)
@@ -148,8 +150,8 @@ def _best_table(squaring_table: FlowTable, pattern: NDArray[np.bool_]) -> FlowTa
     Sums are tried for several tolerances of merging close eigenvalues. Each is compared with `squaring_table`, which
     uses repeated squaring. `pattern` marks the entries of `exp(A t)` that can differ from 0.
     """
-    candidates = [_modes(squaring_table, pattern, tolerance) for tolerance in _CLUSTER_TOLERANCES]
-    errors = [math.inf if table is None else _difference(table, squaring_table) for table in candidates]
+    candidates = [_table_of_modes(squaring_table, pattern, tolerance) for tolerance in _CLUSTER_TOLERANCES]
+    errors = [math.inf if table is None else _largest_error(table, squaring_table) for table in candidates]
     best = candidates[int(np.argmin(errors))]
     if best is None or min(errors) > SQUARING_ACCURACY:
         return squaring_table
@@ -165,7 +167,7 @@ def _evaluate(flow: CompiledFlow, t: float) -> Matrix:
     return out.reshape(k, k)
 
 
-def _difference(table: FlowTable, reference: FlowTable) -> float:
+def _largest_error(table: FlowTable, reference: FlowTable) -> float:
     """Return the largest error of `exp(A t)` from `table`, compared with `reference`, over some test times t.
 
     The error is relative if entries exceed 1. Both matrices are first balanced: rescaled as `D^-1 exp(A t) D`, with the
@@ -184,11 +186,18 @@ def _difference(table: FlowTable, reference: FlowTable) -> float:
     return worst
 
 
-def _squaring(balanced: Matrix, scale: NDArray[np.float64]) -> FlowTable:
-    return FlowTable(np.zeros((0, 2)), np.zeros(0, np.int64), np.zeros(0), balanced, scale)
+def _table_for_squaring(balanced: Matrix, scale: NDArray[np.float64]) -> FlowTable:
+    """Return a table without modes, for which `exp(A t)` is computed by repeated squaring."""
+    return FlowTable(
+        eigenvalue_parts=np.zeros((0, 2)),
+        n_powers=np.zeros(0, np.int64),
+        modes=np.zeros(0),
+        balanced=balanced,
+        scale=scale,
+    )
 
 
-def _pattern(generator: Matrix) -> NDArray[np.bool_]:
+def _nonzero_pattern(generator: Matrix) -> NDArray[np.bool_]:
     """Return the entries at which some power of A can be non-zero: the transitive closure of the entries of A."""
     reached = np.eye(len(generator), dtype=bool) | (generator != 0.0)
     for _ in range(len(generator)):
@@ -196,7 +205,7 @@ def _pattern(generator: Matrix) -> NDArray[np.bool_]:
     return reached
 
 
-def _modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> FlowTable | None:
+def _table_of_modes(table: FlowTable, pattern: NDArray[np.bool_], tolerance: float) -> FlowTable | None:
     """Write `exp(A t)` as a sum of terms `exp(eigenvalue t) t^j M`, with constant matrices M (modes).
 
     Close eigenvalues count as one (a cluster). The result is None if the clusters' subspaces cannot be separated.
@@ -338,7 +347,7 @@ def _invariant_spaces(matrix: Matrix, eigenvalues: NDArray[np.complex128], clust
 
 
 def _bases_of_cluster(matrix: Matrix, eigenvalues: NDArray[np.complex128], members: list[int]) -> tuple[Any, Any]:
-    """Return `(left, right)`, whose product is the spectral projector of the eigenvalues with indices `members`."""
+    """Return a basis and its dual, whose product is the spectral projector of the eigenvalues `members`."""
     from scipy.linalg import schur, solve_sylvester
 
     outside = np.delete(eigenvalues, members)
@@ -348,7 +357,7 @@ def _bases_of_cluster(matrix: Matrix, eigenvalues: NDArray[np.complex128], membe
         return len(outside) == 0 or np.abs(inside - value).min() < np.abs(outside - value).min()
 
     # The Schur form is sorted so that this cluster comes first.
-    upper, basis, size = schur(matrix.astype(complex), output="complex", sort=belongs)  # pyright: ignore
+    upper, schur_vectors, size = schur(matrix.astype(complex), output="complex", sort=belongs)  # pyright: ignore
     if size != len(members):
         raise np.linalg.LinAlgError("clusters overlap")
     off_diagonal_block = upper[:size, size:]
@@ -357,9 +366,9 @@ def _bases_of_cluster(matrix: Matrix, eigenvalues: NDArray[np.complex128], membe
         decoupling = solve_sylvester(upper[:size, :size], -upper[size:, size:], off_diagonal_block)
     else:
         decoupling = off_diagonal_block  # It is empty: there is nothing to decouple.
-    left = basis[:, :size]
-    right = np.hstack([np.eye(size), decoupling]) @ basis.conj().T
-    return left, right
+    basis_of_cluster = schur_vectors[:, :size]
+    dual_basis = np.hstack([np.eye(size), decoupling]) @ schur_vectors.conj().T
+    return basis_of_cluster, dual_basis
 
 
 def _refined(balanced: Matrix, basis: Any, dual_basis: Any, clusters: list[slice]) -> Space:
@@ -458,11 +467,11 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
         sine_factor = 2.0 * sine * cosine * growth
         for _ in range(sizes[2 + eigenvalue]):
             if imaginary == 0.0:
-                add(out, at, real_factor, numbers, next_mode_offset, size)
+                add_scaled(out, at, real_factor, numbers, next_mode_offset, size)
                 next_mode_offset += size
             else:
-                add(out, at, cosine_factor, numbers, next_mode_offset, size)
-                add(out, at, sine_factor, numbers, next_mode_offset + size, size)
+                add_scaled(out, at, cosine_factor, numbers, next_mode_offset, size)
+                add_scaled(out, at, sine_factor, numbers, next_mode_offset + size, size)
                 next_mode_offset += 2 * size
             # Prepare the factors of the next power j of t. `growth` becomes `exp(real t) t^j`, and no 1 is subtracted.
             growth *= t
@@ -474,7 +483,7 @@ def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
 
 
 @lean
-def add(out, at, factor, values, start, size):  # pragma: no cover - compiled
+def add_scaled(out, at, factor, values, start, size):  # pragma: no cover - compiled
     """Add `factor` times `size` values, from place `start` on, to `out[at:]`."""
     for i in range(size):
         out[_unsigned(at) + _unsigned(i)] += factor * values[_unsigned(start) + _unsigned(i)]
@@ -511,8 +520,8 @@ def _write_by_squaring(numbers, k, t, out, at):  # pragma: no cover - compiled
         doublings = 0
     _combine(numbers, k, step_at, t / 2.0**doublings, balanced_at, 0.0, balanced_at)  # X = B t / 2^doublings
     # 2. Sum the Taylor series of F.
-    _combine(numbers, k, f_at, 1.0 / _TERMS, step_at, 0.0, step_at)  # F = X / _TERMS
-    for term in range(_TERMS - 1, 0, -1):  # Horner: X/1 (1 + X/2 (1 + X/3 (...)))
+    _combine(numbers, k, f_at, 1.0 / _TAYLOR_TERMS, step_at, 0.0, step_at)  # F = X / _TAYLOR_TERMS
+    for term in range(_TAYLOR_TERMS - 1, 0, -1):  # Horner: X/1 (1 + X/2 (1 + X/3 (...)))
         _multiply_matrices(numbers, k, step_at, f_at, product_at)
         _combine(numbers, k, f_at, 1.0 / term, product_at, 1.0 / term, step_at)  # F = (X F + X) / term
     # 3. Double the step until it is B t.

@@ -50,10 +50,7 @@ class RowGradients:
         self._streams = Streams(seed)
         self._counts = counts
         self._compiled = compiled
-        if problem.initial_buffers is None:
-            initial = torch.empty(0)
-        else:
-            initial = problem.initial_buffers
+        initial = torch.empty(0) if problem.initial_buffers is None else problem.initial_buffers
         self.buffers = initial.repeat(len(nodes), 1)
         if compiled is not None:
             self._scratch = np.zeros(max(compiled.scratch, 1))
@@ -64,11 +61,11 @@ class RowGradients:
         view._counts = Counts()
         return view
 
-    def primal(self, rows: Ints, x: torch.Tensor, draws: Ints) -> torch.Tensor:
-        """Return `grad f_i(x_i)` `[rows, dim]`. `draws` is the number of earlier gradients of each row."""
-        batch = self._batch(rows, draws)
+    def primal(self, rows: Ints, x: torch.Tensor, n_earlier_gradients: Ints) -> torch.Tensor:
+        """Return `grad f_i(x_i)` `[rows, dim]`. The number of a row's earlier gradients selects its minibatch."""
+        batch = self._batch(rows, n_earlier_gradients)
         if self._compiled is None:
-            return self._torch_gradients(rows, x, batch, draws)
+            return self._torch_gradients(rows, x, batch, n_earlier_gradients)
         return self._compiled_gradients(rows, x, batch)
 
     def _compiled_gradients(self, rows: Ints, x: torch.Tensor, batch: Minibatch | None) -> torch.Tensor:
@@ -83,25 +80,27 @@ class RowGradients:
             self._write_compiled_gradient(int(row), x[place].numpy(), batch, place, out=gradients[place].numpy())
         return gradients
 
-    def own(self, rows: Ints, x: torch.Tensor, draws: Ints) -> torch.Tensor:
+    def own(self, rows: Ints, x: torch.Tensor, n_earlier_gradients: Ints) -> torch.Tensor:
         """Return the gradients of the nodes' mean losses, without their weights in the objective."""
-        return self._oracle(rows).own(self.primal(rows, x, draws))
+        return self._oracle(rows).own(self.primal(rows, x, n_earlier_gradients))
 
     def exact(self, rows: Ints, x: torch.Tensor) -> torch.Tensor:
         """Return `grad f_i(x_i)` `[rows, dim]` over all records."""
         return self._torch_gradients(rows, x, None, np.zeros(len(rows), np.int64))
 
-    def _torch_gradients(self, rows: Ints, x: torch.Tensor, batch: Minibatch | None, draws: Ints) -> torch.Tensor:
-        """Return gradients that torch computes. `draws` is the number of earlier gradients of each row.
+    def _torch_gradients(
+        self, rows: Ints, x: torch.Tensor, batch: Minibatch | None, n_earlier_gradients: Ints
+    ) -> torch.Tensor:
+        """Return gradients that torch computes.
 
-        A neural network also needs `draws` for its random numbers. It reads and updates the rows' buffers, such as
-        running statistics.
+        A neural network also reads and updates the rows' buffers, such as running statistics, and derives its random
+        numbers from `n_earlier_gradients`.
         """
         oracle = self._oracle(rows)
         is_neural_network = self._problem.trains
         if not is_neural_network:
             return oracle.gradient(x, batch)
-        oracle.numbers = draws
+        oracle.numbers = n_earlier_gradients
         oracle.buffers = self.buffers[rows]
         gradient = oracle.gradient(x, batch)
         self.buffers[rows] = oracle.buffers
@@ -117,9 +116,9 @@ class RowGradients:
             return self._problem.records[self._nodes[rows]]
         return np.full(len(rows), self._sampling.size, np.int64)
 
-    def samples(self, rows: Ints, draws: Ints) -> Ints:
-        """Return the number of records that the gradient with the index `draws[i]` of row `rows[i]` uses."""
-        batch = self._batch(rows, draws)
+    def samples(self, rows: Ints, n_earlier_gradients: Ints) -> Ints:
+        """Return the number of records in the gradient that each row computes after `n_earlier_gradients` others."""
+        batch = self._batch(rows, n_earlier_gradients)
         if batch is None:  # Without minibatches, every gradient uses all records of its node.
             return self._problem.records[self._nodes[rows]]
         return np.count_nonzero(batch.weights, axis=1).astype(np.int64)
@@ -127,10 +126,10 @@ class RowGradients:
     def _oracle(self, rows: Ints) -> BlockOracle:
         return BlockOracle(self._problem, self._nodes[rows], self._streams, self._counts)
 
-    def _batch(self, rows: Ints, draws: Ints) -> Minibatch | None:
+    def _batch(self, rows: Ints, n_earlier_gradients: Ints) -> Minibatch | None:
         if self._sampling is None:
             return None
-        return draw(self._sampling, self._streams.seed, self._nodes[rows], draws, self._problem.records)
+        return draw(self._sampling, self._streams.seed, self._nodes[rows], n_earlier_gradients, self._problem.records)
 
     def _write_compiled_gradient(self, row: int, x: NDArray, batch: Minibatch | None, place: int, out: NDArray) -> None:
         """Write the compiled gradient of one row to `out`. `place` is its row in the minibatch."""

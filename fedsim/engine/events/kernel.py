@@ -16,7 +16,7 @@ compiler's fast math would change this order, so it is off. Everything else serv
 - Small functions get whole arrays and places in them. Slices would need reference counting, and the compiler cannot
   vectorise loops over signed places.
 - The first run must compile the kernel. numba compiles and optimises a function again within each of its callers, so
-  functions with one or two callers are copied into them (`flat`), and large ones are called by address.
+  functions with one or two callers are copied into them (`inlined`), and large ones are called by address.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from numba import typeof, types
 from numpy.typing import NDArray
 
 from fedsim.api.pointers import address_of, function_at
-from fedsim.engine.events.flow import CompiledFlow, add, lean, write_flow
+from fedsim.engine.events.flow import CompiledFlow, add_scaled, lean, write_flow
 from fedsim.engine.sampling import KINDS, draw_batch, width
 from fedsim.parallel.machine import COMPILATION
 from fedsim.system.kernels import njit, one_at_a_time
@@ -51,7 +51,7 @@ TILE = np.int64(2048)
 """Number of coordinates in a tile: few enough for the second-level cache, and enough to make calls cheap."""
 _unsigned = np.uint64
 # numba has a type for every constant such as 0 or True, and would compile functions again for each of them.
-FIRST, ALWAYS = np.int64(0), np.bool_(True)
+NO_OFFSET, ALWAYS = np.int64(0), np.bool_(True)
 
 _reals = types.Array(types.float64, 1, "C")
 _ints = types.Array(types.int64, 1, "C")
@@ -84,8 +84,8 @@ class Table(NamedTuple):
 
     is_still: bool
     flow: CompiledFlow
-    pattern: Pattern
-    full: Pattern
+    flow_pattern: Pattern
+    dense_pattern: Pattern
     point: Reals
     residual: Reals
     gradient_jump: Reals
@@ -100,7 +100,7 @@ class Table(NamedTuple):
 class Data(NamedTuple):
     """The data and the working memory of an objective, and how a node samples records.
 
-    `draw` is the address of the compiled `draw_batch`, or 0 if gradients use all records.
+    `draw_address` is the address of the compiled `draw_batch`, or 0 if gradients use all records.
     """
 
     reals: Reals
@@ -109,9 +109,9 @@ class Data(NamedTuple):
     records: Ints
     nodes: Ints
     seed: np.uint64
-    draw: int
-    kind: int
-    size: int
+    draw_address: int
+    sampling_kind: int
+    batch_size: int
     indices: Ints
     weights: Reals
 
@@ -132,15 +132,25 @@ class State(NamedTuple):
 
 
 class Scratch(NamedTuple):
-    """Working memory for an event: two flow matrices, a sum, tiles, messages, jump, point and gradient."""
+    """Working memory for an event.
 
-    flow: Reals
-    total: Reals
-    own: Reals
-    other: Reals
-    m: Reals
-    m_other: Reals
-    jump: Reals
+    Attributes:
+        flow_matrices: a matrix `exp(A t)` for each of the two nodes of an exchange.
+        running_sum: `[TILE]`, for sums of many terms.
+        tile, other_tile: `[k * TILE]`, some coordinates of the two nodes' variables.
+        difference: `[TILE]`, the first node's message minus the second one's.
+        other_message: `[TILE]`, the second node's message.
+        exchange_factors: `[k]`, the multiple of `difference` that each variable gains.
+        x, g: `[dim]`, a point and its gradient.
+    """
+
+    flow_matrices: Reals
+    running_sum: Reals
+    tile: Reals
+    other_tile: Reals
+    difference: Reals
+    other_message: Reals
+    exchange_factors: Reals
     x: Reals
     g: Reals
 
@@ -151,17 +161,17 @@ def scratch(v: NDArray) -> Scratch:
     Events handle `TILE` coordinates at a time, so that they fit into the processor's cache.
     """
     _, k, dim = v.shape
-    own_variables, other_variables = np.zeros((2, k * TILE), v.dtype)
-    own_message, other_message = np.zeros((2, TILE), v.dtype)
+    tile, other_tile = np.zeros((2, k * TILE), v.dtype)
+    difference, other_message = np.zeros((2, TILE), v.dtype)
     point, gradient = np.zeros((2, dim), v.dtype)
     return Scratch(
-        flow=np.zeros(2 * k * k),  # a matrix exp(A t) for each of the two nodes of an exchange
-        total=np.zeros(TILE),  # a running sum
-        own=own_variables,
-        other=other_variables,
-        m=own_message,
-        m_other=other_message,
-        jump=np.zeros(k),  # the factor with which an exchange changes each variable
+        flow_matrices=np.zeros(2 * k * k),
+        running_sum=np.zeros(TILE),
+        tile=tile,
+        other_tile=other_tile,
+        difference=difference,
+        other_message=other_message,
+        exchange_factors=np.zeros(k),
         x=point,
         g=gradient,
     )
@@ -178,8 +188,8 @@ def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int) -> Table:
     return Table(
         is_still=flow.is_still,  # whether the variables are constant between events
         flow=flow.compiled,
-        pattern=_pattern(flow.pattern),  # the entries of the flow matrix that can differ from 0
-        full=_pattern(np.ones((k, k), dtype=bool)),  # all entries, for products with `gradient_map`
+        flow_pattern=_pattern(flow.pattern),
+        dense_pattern=_pattern(np.ones((k, k), dtype=bool)),
         point=dynamics.point,  # combines the k variables into the point at which a gradient is taken
         residual=dynamics.residual,  # combines the k variables into a term that is added to the gradient
         gradient_jump=dynamics.gradient_jump.ravel(),
@@ -194,8 +204,9 @@ def table(dynamics: Dynamics, flow: Flow, n_sent_coordinates: int) -> Table:
 
 
 def _pattern(used: NDArray[np.bool_]) -> Pattern:
-    first = np.argsort(~used, axis=1, kind="stable")
-    return Pattern(first.ravel().astype(np.int64), used.sum(axis=1).astype(np.int64))
+    """Return the entries in a mask `[k, k]`, in the form that compiled code reads."""
+    used_columns_first = np.argsort(~used, axis=1, kind="stable")
+    return Pattern(columns=used_columns_first.ravel().astype(np.int64), counts=used.sum(axis=1).astype(np.int64))
 
 
 def data(objective: CompiledObjective, records: Ints, nodes: Ints, sampling: Sampling | None, seed: int) -> Data:
@@ -206,12 +217,12 @@ def data(objective: CompiledObjective, records: Ints, nodes: Ints, sampling: Sam
     """
     if sampling is None:
         draw_address = 0  # This tells the kernel to use all records.
-        max_batch_length = kind = size = 0  # unused
+        max_batch_length = sampling_kind = batch_size = 0  # unused
     else:
         max_batch_length = width(sampling, records)
         draw_address = address_of(draw_batch, _DRAW)
-        kind = KINDS[sampling.kind]  # the method of sampling, as an integer
-        size = sampling.size  # the batch size
+        sampling_kind = KINDS[sampling.kind]
+        batch_size = sampling.size
     contiguous_and_writable: Any = ["C", "W"]
     return Data(
         reals=np.require(objective.reals, np.float64, contiguous_and_writable),
@@ -220,9 +231,9 @@ def data(objective: CompiledObjective, records: Ints, nodes: Ints, sampling: Sam
         records=np.require(records, np.int64, contiguous_and_writable),  # the nodes' numbers of records
         nodes=np.require(nodes, np.int64, contiguous_and_writable),  # the node number of each row
         seed=np.uint64(seed),
-        draw=draw_address,
-        kind=kind,
-        size=size,
+        draw_address=draw_address,
+        sampling_kind=sampling_kind,
+        batch_size=batch_size,
         indices=np.zeros(max_batch_length, np.int64),
         weights=np.zeros(max_batch_length),
     )
@@ -233,7 +244,7 @@ class Nodes(NamedTuple):
 
     state: State
     table: Table
-    room: Scratch
+    buffers: Scratch
 
 
 def with_gradient(function: Callable[..., Any], gradient: Any, *arguments: Any) -> Any:
@@ -275,26 +286,26 @@ def _compile(kernel: Any, signature: tuple[types.Type, ...]) -> None:
 
 
 # numba copies these functions into their callers, so it does not compile them separately.
-flat: Any = njit(inline="always")
+inlined: Any = njit(inline="always")
 
 
 @lean
-def _copy(out, to, values, start, size):  # pragma: no cover - compiled
+def _copy(out, out_at, values, values_at, size):  # pragma: no cover - compiled
     for c in range(size):
-        out[_unsigned(to) + _unsigned(c)] = values[_unsigned(start) + _unsigned(c)]
+        out[_unsigned(out_at) + _unsigned(c)] = values[_unsigned(values_at) + _unsigned(c)]
 
 
 @lean
-def _zero(out, to, size):  # pragma: no cover - compiled
+def _zero(out, out_at, size):  # pragma: no cover - compiled
     for c in range(size):
-        out[_unsigned(to) + _unsigned(c)] = 0.0
+        out[_unsigned(out_at) + _unsigned(c)] = 0.0
 
 
 @lean
-def _zero_local_coordinates(m, first, size):  # pragma: no cover - compiled
+def _zero_local_coordinates(difference, first, size):  # pragma: no cover - compiled
     """Set the difference to zero from coordinate `first` of a tile on: local coordinates are not exchanged."""
     for c in range(max(first, 0), size):
-        m[_unsigned(c)] = 0.0
+        difference[_unsigned(c)] = 0.0
 
 
 @lean
@@ -310,15 +321,17 @@ def _all_finite(values, start, size):  # pragma: no cover - compiled
 
 
 @lean
-def _scale_row(out, to, s, p, a, size):  # pragma: no cover - compiled
+def _scale_row(out, out_at, v, at, weight, size):  # pragma: no cover - compiled
     for c in range(size):
-        out[_unsigned(to) + _unsigned(c)] = a * s[_unsigned(p) + _unsigned(c)]
+        out[_unsigned(out_at) + _unsigned(c)] = weight * v[_unsigned(at) + _unsigned(c)]
 
 
 @lean
-def _sum_two_rows(out, to, s, p, a, q, b, size):  # pragma: no cover - compiled
+def _sum_two_rows(out, out_at, v, at0, weight0, at1, weight1, size):  # pragma: no cover - compiled
     for c in range(size):
-        out[_unsigned(to) + _unsigned(c)] = a * s[_unsigned(p) + _unsigned(c)] + b * s[_unsigned(q) + _unsigned(c)]
+        out[_unsigned(out_at) + _unsigned(c)] = (
+            weight0 * v[_unsigned(at0) + _unsigned(c)] + weight1 * v[_unsigned(at1) + _unsigned(c)]
+        )
 
 
 @lean
@@ -376,7 +389,7 @@ def _write_row_of_product(
     """Compute one row of the product of a sparse matrix `[k, k]` and a node's k variables, for `size` coordinates.
 
     The result is the sum of `m[row_at + j] * variable j` over the columns j that can differ from 0, in ascending order.
-    All arrays are flat, and `FIRST` is the offset 0.
+    All arrays are flat.
 
     Args:
         out, out_at: the result goes to `out[out_at : out_at + size]`.
@@ -418,7 +431,7 @@ def _write_row_of_product(
     # The general case: sum the first three terms into the buffer, add the others one by one, and copy the result.
     _sum_three_rows(
         buffer,
-        FIRST,
+        NO_OFFSET,
         v,
         at + j0 * dim,
         m[row_at + j0],
@@ -430,8 +443,8 @@ def _write_row_of_product(
     )
     for column_place in range(column_list_offset + 3, column_list_offset + n_terms):
         j = pattern.columns[column_place]
-        add(buffer, FIRST, m[row_at + j], v, at + j * dim, size)
-    _copy(out, out_at, buffer, FIRST, size)
+        add_scaled(buffer, NO_OFFSET, m[row_at + j], v, at + j * dim, size)
+    _copy(out, out_at, buffer, NO_OFFSET, size)
 
 
 @lean
@@ -446,7 +459,7 @@ def _write_weighted_sum(out, out_at, weights, v, first_at, stride, size):  # pra
             _scale_row(out, out_at, v, first_at + row * stride, weights[row], size)
             is_unwritten = False
         elif weights[row] != 0.0:
-            add(out, out_at, weights[row], v, first_at + row * stride, size)
+            add_scaled(out, out_at, weights[row], v, first_at + row * stride, size)
     if is_unwritten:
         _zero(out, out_at, size)
 
@@ -475,19 +488,21 @@ def _load_tile(
             _copy(tile, a * TILE, v, v_at + a * dim, size)
 
 
-@flat
-def _multiply_part(v, at, dim, matrix, start, pattern, tile, total, size):  # pragma: no cover - compiled
-    """Compute `v <- matrix v` for `size` coordinates of a node, from place `at` on. The matrix begins at `start`."""
-    _load_tile(tile, total, v, at, dim, matrix, start, pattern, ALWAYS, size)
+@inlined
+def _multiply_part(v, at, dim, matrix, matrix_at, pattern, tile, running_sum, size):  # pragma: no cover - compiled
+    """Compute `v <- matrix v` for `size` coordinates of a node, from the offset `at` on."""
+    _load_tile(tile, running_sum, v, at, dim, matrix, matrix_at, pattern, ALWAYS, size)
     for a in range(len(pattern.counts)):
         _copy(v, at + a * dim, tile, a * TILE, size)
 
 
 @lean
-def _multiply(v, at, dim, matrix, pattern, tile, total):  # pragma: no cover - compiled
+def _multiply(v, at, dim, matrix, pattern, tile, running_sum):  # pragma: no cover - compiled
     """Compute `v <- matrix v` for one node, in place."""
-    for lo in range(0, dim, TILE):
-        _multiply_part(v, at + lo, dim, matrix, FIRST, pattern, tile, total, min(TILE, dim - lo))
+    for tile_start in range(0, dim, TILE):
+        _multiply_part(
+            v, at + tile_start, dim, matrix, NO_OFFSET, pattern, tile, running_sum, min(TILE, dim - tile_start)
+        )
 
 
 @lean
@@ -509,12 +524,14 @@ def _store_tile(v, v_at, dim, tile, factors, sign, difference, size):  # pragma:
 
 
 @lean
-def _copy_plus(out, to, values, start, factor, m, size):  # pragma: no cover - compiled
+def _copy_plus(out, out_at, values, values_at, factor, difference, size):  # pragma: no cover - compiled
     for c in range(size):
-        out[_unsigned(to) + _unsigned(c)] = values[_unsigned(start) + _unsigned(c)] + factor * m[_unsigned(c)]
+        out[_unsigned(out_at) + _unsigned(c)] = (
+            values[_unsigned(values_at) + _unsigned(c)] + factor * difference[_unsigned(c)]
+        )
 
 
-@flat
+@inlined
 def _advance_time(state, table, i, t, flow, at):  # pragma: no cover - compiled
     """Set the time of node i to t, and return whether its variables must evolve to that time.
 
@@ -529,8 +546,8 @@ def _advance_time(state, table, i, t, flow, at):  # pragma: no cover - compiled
     return True
 
 
-@flat
-def _write_jump(table, out, edge):  # pragma: no cover - compiled
+@inlined
+def _write_exchange_factors(table, out, edge):  # pragma: no cover - compiled
     """Write to `out [k]` the factor by which each variable takes up the difference of the two messages on an edge.
 
     The factor is `gossip_jump`, which is the same on all edges, plus `edge_jump` times the scale of this edge.
@@ -541,7 +558,7 @@ def _write_jump(table, out, edge):  # pragma: no cover - compiled
             out[a] += table.edge_scale[edge] * table.edge_jump[a]
 
 
-@flat
+@inlined
 def _update_depths(depth, i, j):  # pragma: no cover - compiled
     """Update the depths of both nodes: an exchange follows all earlier exchanges of either node."""
     steps = max(depth[i], depth[j]) + 1
@@ -549,7 +566,7 @@ def _update_depths(depth, i, j):  # pragma: no cover - compiled
     depth[j] = steps
 
 
-@flat
+@inlined
 def gossip(state, table, buffers, i, j, edge, t):  # pragma: no cover - compiled
     """Exchange messages between rows i and j over an edge at time t. Return whether their difference is finite.
 
@@ -560,35 +577,50 @@ def gossip(state, table, buffers, i, j, edge, t):  # pragma: no cover - compiled
         v_i[a] += factors[a] difference
         v_j[a] -= factors[a] difference
 
-    Helpers take an array followed by an offset in it, where `FIRST` is the offset 0.
+    Helpers take an array followed by an offset in it.
     """
     k = len(table.point)
     dim = len(buffers.x)
     v = state.v
     is_finite = True
-    tile_i = buffers.own
-    tile_j = buffers.other
-    difference = buffers.m
-    message_j = buffers.m_other
-    factors = buffers.jump
-    flow_matrices = buffers.flow
+    tile_i = buffers.tile
+    tile_j = buffers.other_tile
+    difference = buffers.difference
+    message_j = buffers.other_message
+    factors = buffers.exchange_factors
+    flow_matrices = buffers.flow_matrices
     # Each node gets the matrix `[k, k]` that evolves it from its last event to t. The two are stored in succession.
-    has_flowed_i = _advance_time(state, table, i, t, flow_matrices, FIRST)
+    has_flowed_i = _advance_time(state, table, i, t, flow_matrices, NO_OFFSET)
     has_flowed_j = _advance_time(state, table, j, t, flow_matrices, k * k)
-    _write_jump(table, factors, edge)
+    _write_exchange_factors(table, factors, edge)
     # The coordinates are handled in pieces (tiles) that fit into the cache. Loading a tile applies the flow matrix.
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
         offset_i = i * k * dim + tile_start
         offset_j = j * k * dim + tile_start
-        _load_tile(tile_i, buffers.total, v, offset_i, dim, flow_matrices, FIRST, table.pattern, has_flowed_i, size)
-        _load_tile(tile_j, buffers.total, v, offset_j, dim, flow_matrices, k * k, table.pattern, has_flowed_j, size)
-        _write_weighted_sum(difference, FIRST, table.message, tile_i, FIRST, TILE, size)  # at first, the message of i
-        _write_weighted_sum(message_j, FIRST, table.message, tile_j, FIRST, TILE, size)
-        add(difference, FIRST, -1.0, message_j, FIRST, size)
+        _load_tile(
+            tile_i,
+            buffers.running_sum,
+            v,
+            offset_i,
+            dim,
+            flow_matrices,
+            NO_OFFSET,
+            table.flow_pattern,
+            has_flowed_i,
+            size,
+        )
+        _load_tile(
+            tile_j, buffers.running_sum, v, offset_j, dim, flow_matrices, k * k, table.flow_pattern, has_flowed_j, size
+        )
+        _write_weighted_sum(
+            difference, NO_OFFSET, table.message, tile_i, NO_OFFSET, TILE, size
+        )  # at first, the message of i
+        _write_weighted_sum(message_j, NO_OFFSET, table.message, tile_j, NO_OFFSET, TILE, size)
+        add_scaled(difference, NO_OFFSET, -1.0, message_j, NO_OFFSET, size)
         # Only the first `n_sent_coordinates` are sent, so the difference is set to 0 in the others.
         _zero_local_coordinates(difference, table.n_sent_coordinates - tile_start, size)
-        is_finite &= _all_finite(difference, FIRST, size)
+        is_finite &= _all_finite(difference, NO_OFFSET, size)
         _store_tile(v, offset_i, dim, tile_i, factors, 1.0, difference, size)
         _store_tile(v, offset_j, dim, tile_j, factors, -1.0, difference, size)
     # A node's depth is its longest chain of exchanges so far. Both nodes get the larger depth, plus 1.
@@ -605,57 +637,72 @@ def finish_dual_exchange(state, table, buffers, i, j, edge):  # pragma: no cover
     """
     dim = len(buffers.x)
     v = state.v
-    factors = buffers.jump
-    # `add(out, at, factor, values, start, size)` adds `factor * values[start:]` to `out[at:]`. `FIRST` is the offset 0.
-    add(buffers.g, FIRST, -1.0, buffers.x, FIRST, dim)  # `buffers.g` becomes the difference.
-    _write_jump(table, factors, edge)
+    factors = buffers.exchange_factors
+    add_scaled(buffers.g, NO_OFFSET, -1.0, buffers.x, NO_OFFSET, dim)  # `buffers.g` becomes the difference.
+    _write_exchange_factors(table, factors, edge)
     # v is the flattened array `[rows, k, dim]`, with k = len(table.point) variables in each row.
     for variable in range(len(table.point)):
         if factors[variable] != 0.0:
-            add(v, (i * len(table.point) + variable) * dim, factors[variable], buffers.g, FIRST, dim)
-            add(v, (j * len(table.point) + variable) * dim, -factors[variable], buffers.g, FIRST, dim)
+            add_scaled(v, (i * len(table.point) + variable) * dim, factors[variable], buffers.g, NO_OFFSET, dim)
+            add_scaled(v, (j * len(table.point) + variable) * dim, -factors[variable], buffers.g, NO_OFFSET, dim)
     _update_depths(state.depth, i, j)
-    return _all_finite(buffers.g, FIRST, dim)
+    return _all_finite(buffers.g, NO_OFFSET, dim)
 
 
-@flat
+@inlined
 def _advance_and_combine(state, table, buffers, i, t, weights, out, out_at):  # pragma: no cover - compiled
     """Evolve the k variables of row i to the time t, and write their sum with `weights [k]` to `out[out_at:]`.
 
     `state.v` is an array `[rows, k, dim]`, flattened. Its coordinates are handled in tiles that fit into the cache.
-    `table.point` and `buffers.x` are only read for their lengths, and `FIRST` is the offset 0.
     """
     k = len(table.point)
     dim = len(buffers.x)
     v = state.v
-    has_flowed = _advance_time(state, table, i, t, buffers.flow, FIRST)
+    has_flowed = _advance_time(state, table, i, t, buffers.flow_matrices, NO_OFFSET)
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
         offset_in_v = i * k * dim + tile_start
         if has_flowed:
-            # Multiply the variables by the flow matrix that `_advance_time` has written. `own` and `total` are buffers.
-            _multiply_part(v, offset_in_v, dim, buffers.flow, FIRST, table.pattern, buffers.own, buffers.total, size)
+            _multiply_part(
+                v,
+                offset_in_v,
+                dim,
+                buffers.flow_matrices,
+                NO_OFFSET,
+                table.flow_pattern,
+                buffers.tile,
+                buffers.running_sum,
+                size,
+            )
         _write_weighted_sum(out, out_at + tile_start, weights, v, offset_in_v, dim, size)
 
 
-@flat
-def read(state, table, room, i, t):  # pragma: no cover - compiled
-    """Start a gradient event: update row i to the time t, and write the point of its gradient to `room.x`."""
-    _advance_and_combine(state, table, room, i, t, table.point, room.x, FIRST)
+@inlined
+def read(state, table, buffers, i, t):  # pragma: no cover - compiled
+    """Start a gradient event: update row i to the time t, and write the point of its gradient to `buffers.x`."""
+    _advance_and_combine(state, table, buffers, i, t, table.point, buffers.x, NO_OFFSET)
 
 
 @lean
-def to_time(state, table, room, i, t):  # pragma: no cover - compiled
+def advance_row_to_time(state, table, buffers, i, t):  # pragma: no cover - compiled
     """Update row i to the time t."""
-    dim = len(room.x)
-    if _advance_time(state, table, i, t, room.flow, FIRST):
-        _multiply(state.v, i * len(table.point) * dim, dim, room.flow, table.pattern, room.own, room.total)
+    dim = len(buffers.x)
+    if _advance_time(state, table, i, t, buffers.flow_matrices, NO_OFFSET):
+        _multiply(
+            state.v,
+            i * len(table.point) * dim,
+            dim,
+            buffers.flow_matrices,
+            table.flow_pattern,
+            buffers.tile,
+            buffers.running_sum,
+        )
 
 
 @lean
-def start_remote_exchange(state, table, room, i, t, messages, place):  # pragma: no cover - compiled
+def start_remote_exchange(state, table, buffers, i, t, messages, place):  # pragma: no cover - compiled
     """Start an exchange with another rank: update row i to the time t, and write its message to `messages[place:]`."""
-    _advance_and_combine(state, table, room, i, t, table.message, messages, place)
+    _advance_and_combine(state, table, buffers, i, t, table.message, messages, place)
 
 
 @lean
@@ -664,7 +711,7 @@ def finish_remote_exchange(
 ):  # pragma: no cover - compiled
     """Update row i after an exchange with a node on another rank. Return whether the change is finite.
 
-    Variable a gains `factors[a] * (own message - other message)`. All arrays are flat, and `FIRST` is the offset 0.
+    Variable a gains `factors[a] * (own message - other message)`. All arrays are flat.
 
     Args:
         state, table, buffers: the nodes' variables, the algorithm's coefficients, and working memory.
@@ -675,31 +722,31 @@ def finish_remote_exchange(
     """
     k = len(table.point)
     dim = len(buffers.x)
-    factors = buffers.jump
-    difference = buffers.m
+    factors = buffers.exchange_factors
+    difference = buffers.difference
     is_finite = True
-    _write_jump(table, factors, edge)
+    _write_exchange_factors(table, factors, edge)
     for tile_start in range(0, dim, TILE):
         size = min(TILE, dim - tile_start)
         # Both ranks subtract the second node's message from the first one's, so that they get the same bits.
         if sign > 0.0:
-            _copy(difference, FIRST, own_messages, own_at + tile_start, size)
-            add(difference, FIRST, -1.0, inbox, other_at + tile_start, size)
+            _copy(difference, NO_OFFSET, own_messages, own_at + tile_start, size)
+            add_scaled(difference, NO_OFFSET, -1.0, inbox, other_at + tile_start, size)
         else:
-            _copy(difference, FIRST, inbox, other_at + tile_start, size)
-            add(difference, FIRST, -1.0, own_messages, own_at + tile_start, size)
+            _copy(difference, NO_OFFSET, inbox, other_at + tile_start, size)
+            add_scaled(difference, NO_OFFSET, -1.0, own_messages, own_at + tile_start, size)
         # Only the first `n_sent_coordinates` of a model are exchanged.
         _zero_local_coordinates(difference, table.n_sent_coordinates - tile_start, size)
-        is_finite &= _all_finite(difference, FIRST, size)
+        is_finite &= _all_finite(difference, NO_OFFSET, size)
         # Variable a of row i starts at (i k + a) dim.
         for a in range(k):
             if factors[a] != 0.0:
-                add(state.v, (i * k + a) * dim + tile_start, sign * factors[a], difference, FIRST, size)
+                add_scaled(state.v, (i * k + a) * dim + tile_start, sign * factors[a], difference, NO_OFFSET, size)
     state.depth[i] = max(state.depth[i], other_depth) + 1
     return is_finite
 
 
-@flat
+@inlined
 def apply(state, table, buffers, i):  # pragma: no cover - compiled
     """Update the k variables v of row i with the gradient g in `buffers.g`. Return whether the update is finite.
 
@@ -722,56 +769,63 @@ def apply(state, table, buffers, i):  # pragma: no cover - compiled
         offset_in_v = i * k * dim + tile_start
         for a in range(k):
             if table.residual[a] != 0.0:
-                add(g, tile_start, table.residual[a], v, offset_in_v + a * dim, size)
+                add_scaled(g, tile_start, table.residual[a], v, offset_in_v + a * dim, size)
         if len(table.gradient_map) > 0:
-            # `table.full` says that every entry of the matrix counts. `own` and `total` are working memory.
             _multiply_part(
                 v,
                 offset_in_v,
                 dim,
                 table.gradient_map,
                 coefficient_set * k * k,
-                table.full,
-                buffers.own,
-                buffers.total,
+                table.dense_pattern,
+                buffers.tile,
+                buffers.running_sum,
                 size,
             )
         for a in range(k):
             factor = table.gradient_jump[coefficient_set * k + a]
             if factor != 0.0:
-                add(v, offset_in_v + a * dim, factor, g, tile_start, size)
+                add_scaled(v, offset_in_v + a * dim, factor, g, tile_start, size)
         is_finite &= _all_finite(g, tile_start, size)
     state.gradients[i] += 1
     return is_finite
 
 
-@flat
-def gradient_event(gradient, state, table, data, room, i, t):  # pragma: no cover - compiled
+@inlined
+def gradient_event(gradient, state, table, data, buffers, i, t):  # pragma: no cover - compiled
     """Run a gradient event of row i. Return whether it is finite, and its number of records."""
-    read(state, table, room, i, t)
-    cost = compute(gradient, state, data, room, i)
-    return apply(state, table, room, i), cost
+    read(state, table, buffers, i, t)
+    n_records = compute(gradient, state, data, buffers, i)
+    return apply(state, table, buffers, i), n_records
 
 
-@flat
-def compute(gradient, state, data, room, i):  # pragma: no cover - compiled
-    """Write the next gradient of row i at the point `room.x` to `room.g`, and return its number of records."""
-    used, cost = _sample_records(data, data.nodes[i], state.gradients[i])
-    gradient(i, room.x, data.indices[:used], data.weights[:used], data.reals, data.ints, data.scratch, room.g)
-    return cost
+@inlined
+def compute(gradient, state, data, buffers, i):  # pragma: no cover - compiled
+    """Write the next gradient of row i at the point `buffers.x` to `buffers.g`, and return its number of records."""
+    batch_length, n_records = _sample_records(data, data.nodes[i], state.gradients[i])
+    gradient(
+        i,
+        buffers.x,
+        data.indices[:batch_length],
+        data.weights[:batch_length],
+        data.reals,
+        data.ints,
+        data.scratch,
+        buffers.g,
+    )
+    return n_records
 
 
-@flat
+@inlined
 def _sample_records(data, node, draw_index):  # pragma: no cover - compiled
     """Sample the minibatch number `draw_index` of a node into `data.indices` and `data.weights`.
 
     Return how many entries of these arrays the gradient should read (0: all records), and how many records it costs.
     """
-    # `draw` is the address of the sampling function, or 0 for full gradients.
-    if data.draw == 0:
+    if data.draw_address == 0:
         return 0, data.records[node]  # There is no minibatch to read, and all records of the node count.
-    n_sampled = _draw_at(data.draw)(
-        data.seed, node, draw_index, data.records[node], data.kind, data.size, data.indices, data.weights
+    n_sampled = _draw_at(data.draw_address)(
+        data.seed, node, draw_index, data.records[node], data.sampling_kind, data.batch_size, data.indices, data.weights
     )
     # An empty minibatch must not be mistaken for all records. So the gradient reads one entry, whose weight is 0.
     return max(n_sampled, 1), n_sampled
@@ -816,7 +870,7 @@ def _outputs(v, last, now, compiled_flow, weights, out):  # pragma: no cover - c
             evolved_weights[a] = weights[a]
         # The matrix is applied to the weights, which is cheaper than to the variables.
         if now != last[i]:
-            write_flow(compiled_flow, now - last[i], exponential, FIRST)  # `FIRST` is the offset 0.
+            write_flow(compiled_flow, now - last[i], exponential, NO_OFFSET)
             # evolved_weights = weights @ exponential, where the matrix `[k, k]` is stored row by row.
             for b in range(k):
                 evolved_weights[b] = 0.0

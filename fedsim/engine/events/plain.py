@@ -32,8 +32,8 @@ Ints = NDArray[np.int64]
 class Rules(Protocol):
     """Effects of events on the state of one node, `v [k, dim]`, in place."""
 
-    def after(self, count: int) -> Rules:
-        """Return the rules of a node that has computed `count` gradients."""
+    def after(self, n_earlier_gradients: int) -> Rules:
+        """Return the rules of a node that has computed this many gradients."""
         ...
 
     def flow(self, v: Reals, elapsed: float) -> None:
@@ -44,8 +44,8 @@ class Rules(Protocol):
         """Return the point at which the gradient is computed, `[dim]`."""
         ...
 
-    def gradient(self, v: Reals, g: Reals, count: int) -> Reals:
-        """Apply gradient number `count` of the node, g, and return the values that must be finite."""
+    def apply_gradient(self, v: Reals, g: Reals, n_earlier_gradients: int) -> Reals:
+        """Apply the gradient g, and return the values that must be finite."""
         ...
 
     def message(self, v: Reals, row: int) -> Reals:
@@ -62,15 +62,15 @@ def play(rules: Rules, gradients: RowGradients, state: State, batch: Batch) -> i
     with np.errstate(all="ignore"):
         for event, (t, row, peer, edge) in enumerate(zip(batch.time, batch.a, batch.b, batch.edge, strict=True)):
             if peer == NO_PEER:
-                is_finite = _gradient(rules, gradients, state, int(row), t)
+                is_finite = _run_gradient_event(rules, gradients, state, int(row), t)
             else:
-                is_finite = _gossip(rules, state, int(row), int(peer), int(edge), t)
+                is_finite = _run_exchange(rules, state, int(row), int(peer), int(edge), t)
             if not is_finite:
                 return event
     return -1
 
 
-class PlainHand:
+class PlainExecutor:
     """The `fedsim.engine.events.cross_rank.LocalExecutor` that runs one event at a time."""
 
     def __init__(self, rules: Rules, gradients: RowGradients, state: State) -> None:
@@ -81,13 +81,13 @@ class PlainHand:
         # A row that has sent a message to another rank keeps that message until the reply arrives.
         self._awaits_reply = np.zeros(len(state.v), bool)
         self._message_of_row: dict[int, Reals] = {}
-        self._started_events: list[int] = []  # the exchanges with other ranks that the last `step` started
+        self._started_events: list[int] = []  # the exchanges with other ranks that the last pass started
 
-    def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
+    def run_ready_events(self, batch: Batch, remaining: Ints) -> tuple[Ints, int]:
         """Run those events whose nodes are not waiting for a reply from another rank.
 
         Args:
-            left: the indices of the events in `batch` that have not run yet.
+            remaining: the indices of the events in `batch` that have not run yet.
 
         Returns:
             The events that must still wait, and the first event with a value that is not finite (or else the number of
@@ -97,7 +97,7 @@ class PlainHand:
         is_blocked = self._awaits_reply.copy()
         first_non_finite = len(batch.time)
         self._started_events = []
-        for event in left.tolist():
+        for event in remaining.tolist():
             ends = int(batch.a[event]), int(batch.b[event])
             # Each end of an event is a row of this rank, or `REMOTE` (on another rank), or `NO_PEER` (for a gradient).
             own_rows = [row for row in ends if row not in (REMOTE, NO_PEER)]
@@ -124,8 +124,8 @@ class PlainHand:
         t = float(batch.time[event])
         with np.errstate(all="ignore"):
             if j == NO_PEER:
-                return _gradient(self._rules, self._gradients, self._state, i, t)
-            return _gossip(self._rules, self._state, i, j, int(batch.edge[event]), t)
+                return _run_gradient_event(self._rules, self._gradients, self._state, i, t)
+            return _run_exchange(self._rules, self._state, i, j, int(batch.edge[event]), t)
 
     def _start_remote_exchange(self, event: int, row: int, t: float) -> None:
         """Advance a row's variables to the time t, and start its exchange with a node on another rank.
@@ -138,8 +138,8 @@ class PlainHand:
         self._awaits_reply[row] = True
         self._started_events.append(event)
 
-    def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
-        """Return what must be sent for the exchanges with other ranks that the last `step` started.
+    def started_exchanges(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
+        """Return what must be sent for the exchanges with other ranks that the last pass started.
 
         Returns:
             The indices of the events in the batch, their messages `[events, dim]`, and the depth of each sender:
@@ -160,7 +160,7 @@ class PlainHand:
         Return the first event with a value that is not finite. If there is none, return the number of events in the
         batch.
         """
-        first_bad = len(batch.time)
+        first_non_finite = len(batch.time)
         for event, slot in zip(events.tolist(), slots.tolist(), strict=True):
             first_end_is_here = batch.a[event] != REMOTE
             row = int(batch.a[event] if first_end_is_here else batch.b[event])
@@ -174,8 +174,8 @@ class PlainHand:
             self._awaits_reply[row] = False
             # The difference is not finite if either message is not, so one test covers both.
             if not np.isfinite(sent - received).all():
-                first_bad = min(first_bad, event)
-        return first_bad
+                first_non_finite = min(first_non_finite, event)
+        return first_non_finite
 
 
 def _rules_of_node(rules: Rules, state: State, i: int) -> Rules:
@@ -188,7 +188,7 @@ def _advance_to(rules: Rules, state: State, i: int, t: float) -> None:
     state.last[i] = t
 
 
-def _gradient(rules: Rules, oracle: RowGradients, state: State, i: int, t: float) -> bool:
+def _run_gradient_event(rules: Rules, oracle: RowGradients, state: State, i: int, t: float) -> bool:
     """Compute a gradient for row i at time t, and update its variables. Return whether the update is finite."""
     _advance_to(rules, state, i, t)
     node_rules = _rules_of_node(rules, state, i)
@@ -196,15 +196,13 @@ def _gradient(rules: Rules, oracle: RowGradients, state: State, i: int, t: float
     gradient_counts = state.gradients
 
     x = torch.from_numpy(node_rules.point(variables)[None])
-    gradient = oracle.primal(np.array([i]), x, draws=gradient_counts[i : i + 1])[0].numpy()  # of the loss f_i, at x
-
-    apply_gradient_in_place = node_rules.gradient
-    values_to_check = apply_gradient_in_place(variables, gradient, int(gradient_counts[i]))
+    gradient = oracle.primal(np.array([i]), x, gradient_counts[i : i + 1])[0].numpy()
+    values_to_check = node_rules.apply_gradient(variables, gradient, int(gradient_counts[i]))
     gradient_counts[i] += 1
     return bool(np.isfinite(values_to_check).all())
 
 
-def _gossip(rules: Rules, state: State, i: int, j: int, edge: int, t: float) -> bool:
+def _run_exchange(rules: Rules, state: State, i: int, j: int, edge: int, t: float) -> bool:
     """Let rows i and j exchange messages at time t, and update their variables `state.v` in place.
 
     Return False if the run has diverged. One test of the difference of the messages covers both of them.
@@ -237,7 +235,7 @@ class TableRules:
         else:
             self._gradient_matrices = table.gradient_map.reshape(-1, table.k, table.k)
 
-    def after(self, count: int) -> Rules:
+    def after(self, n_earlier_gradients: int) -> Rules:
         """Return the same rules, because only the gradient events of a table depend on the count."""
         return self
 
@@ -248,9 +246,9 @@ class TableRules:
 
     def point(self, v: Reals) -> Reals:
         """`point . v`."""
-        return _weighted(self._coefficients.point, v)
+        return _weighted_sum(self._coefficients.point, v)
 
-    def gradient(self, v: Reals, g: Reals, count: int) -> Reals:
+    def apply_gradient(self, v: Reals, g: Reals, n_earlier_gradients: int) -> Reals:
         """Apply the gradient g to a node's variables `v [k, dim]` in place, and return the corrected gradient.
 
         The algorithm's coefficients are `residual [k]`, an optional `matrix [k, k]`, and `factors [k]`:
@@ -261,9 +259,8 @@ class TableRules:
         """
         corrected = g.copy()
         # The coefficients may differ for a node's first, second, ... gradient. The last set applies to all later ones.
-        # `count` is the number of the node's earlier gradients.
-        coefficient_set = min(count, len(self._gradient_factors) - 1)
-        _add(corrected, self._coefficients.residual, v)
+        coefficient_set = min(n_earlier_gradients, len(self._gradient_factors) - 1)
+        _add_weighted_sum(corrected, self._coefficients.residual, v)
         if self._gradient_matrices is not None:
             matrix = self._gradient_matrices[coefficient_set]
             v[:] = _ordered_product(matrix, used=np.ones((len(v), len(v)), bool), v=v)  # No entry is skipped.
@@ -278,8 +275,8 @@ class TableRules:
         there.
         """
         if not self._coefficients.dual:
-            return _weighted(self._coefficients.message, v)
-        s = torch.from_numpy(_weighted(self._coefficients.point, v)[None])
+            return _weighted_sum(self._coefficients.message, v)
+        s = torch.from_numpy(_weighted_sum(self._coefficients.point, v)[None])
         return self._gradients.dual(np.array([row]), s)[0].numpy()
 
     def gossip(self, v: Reals, own: Reals, other: Reals, edge: int) -> None:
@@ -311,26 +308,26 @@ def _ordered_product(matrix: Reals, used: NDArray[np.bool_], v: Reals) -> Reals:
     return out
 
 
-def _add(out: Reals, weights: Reals, v: Reals) -> None:
+def _add_weighted_sum(out: Reals, weights: Reals, v: Reals) -> None:
     for weight, row in zip(weights, v, strict=True):
         if weight != 0.0:
             out += weight * row
 
 
-def _weighted(weights: Reals, v: Reals) -> Reals:
+def _weighted_sum(weights: Reals, v: Reals) -> Reals:
     """Return `weights . v` in the type of `v [k, dim]`. Variables of weight 0 are not read."""
     nonzero = np.flatnonzero(weights)
     if len(nonzero) == 0:
         return np.zeros(v.shape[1], v.dtype)
     out = (weights[nonzero[0]] * v[nonzero[0]]).astype(v.dtype)
-    _add(out, weights[nonzero[1:]], v[nonzero[1:]])
+    _add_weighted_sum(out, weights[nonzero[1:]], v[nonzero[1:]])
     return out
 
 
-def _add_multiples(v: Reals, jump: Reals, d: Reals) -> None:
-    for a, factor in enumerate(jump):
+def _add_multiples(v: Reals, factors: Reals, direction: Reals) -> None:
+    for a, factor in enumerate(factors):
         if factor != 0.0:
-            v[a] += factor * d
+            v[a] += factor * direction
 
 
 class FunctionRules:
@@ -340,26 +337,23 @@ class FunctionRules:
         self._algorithm = algorithm
         self._n_sent_coordinates = n_sent_coordinates
 
-    def after(self, count: int) -> Rules:
-        return FunctionRules(self._algorithm.in_round(count), self._n_sent_coordinates)
+    def after(self, n_earlier_gradients: int) -> Rules:
+        return FunctionRules(self._algorithm.in_round(n_earlier_gradients), self._n_sent_coordinates)
 
     def flow(self, v: Reals, elapsed: float) -> None:
         if elapsed != 0.0:
-            self._write_variables(
-                v,
-                "flow",
-                self._algorithm.flow(self._variables_by_name(v), torch.full((1, 1), elapsed, dtype=torch.float64)),
-            )
+            elapsed_as_tensor = torch.full((1, 1), elapsed, dtype=torch.float64)
+            self._write_variables(v, "flow", self._algorithm.flow(self._variables_by_name(v), elapsed_as_tensor))
 
     def point(self, v: Reals) -> Reals:
         return self._algorithm.point(self._variables_by_name(v))[0].numpy()
 
-    def gradient(self, v: Reals, g: Reals, count: int) -> Reals:
+    def apply_gradient(self, v: Reals, g: Reals, n_earlier_gradients: int) -> Reals:
         """Apply the algorithm's rule for a gradient `g [dim]` to a node's variables `v [k, dim]`, in place.
 
-        `count` is the number of the node's earlier gradients. Return `v`, which the caller checks for finite values.
+        Return `v`, which the caller checks for finite values.
         """
-        count_as_tensor = torch.full((1, 1), count, dtype=torch.int64)
+        count_as_tensor = torch.full((1, 1), n_earlier_gradients, dtype=torch.int64)
         updated = self._algorithm.gradient(self._variables_by_name(v), torch.from_numpy(g[None]), count_as_tensor)
         self._write_variables(v, function_name="gradient", new=updated)
         return v

@@ -53,12 +53,12 @@ class PlainFirst:
         while begin < n_events:
             if self._compiled is None:
                 end = min(begin + EVENTS, n_events)
-                first_bad = self._play_plainly(batch.part(begin, end))
+                first_non_finite = self._play_plainly(batch.part(begin, end))
             else:
                 end = n_events
-                first_bad = self._compiled(batch.part(begin, end))
-            if first_bad >= 0:
-                return begin + first_bad
+                first_non_finite = self._compiled(batch.part(begin, end))
+            if first_non_finite >= 0:
+                return begin + first_non_finite
             begin = end
         return -1
 
@@ -67,14 +67,14 @@ class PlainFirst:
         started = time.perf_counter()
         # The time is booked as compilation, not as running time, so that first runs can be compared with others.
         with COMPILATION.counted():
-            first_bad = self._plain(events)
+            first_non_finite = self._plain(events)
         # A separate sum of seconds decides when to switch to compiled code. A diverged run ends, and needs no switch.
-        has_diverged = first_bad >= 0
+        has_diverged = first_non_finite >= 0
         if not has_diverged:
-            self._add_seconds(time.perf_counter() - started)
-        return first_bad
+            self._compile_if_run_is_long(time.perf_counter() - started)
+        return first_non_finite
 
-    def _add_seconds(self, seconds: float) -> None:
+    def _compile_if_run_is_long(self, seconds: float) -> None:
         """Add to the time spent on events in uncompiled code, and react if the run proves to be long.
 
         After `SHORT_RUN_SECONDS`, a marker file tells later runs to compile from the start. After

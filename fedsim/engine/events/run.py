@@ -110,6 +110,7 @@ class Events(Runner):
         self._read_algorithm(algorithm, setting, n_edges=len(rates))
         self._row_of_node = np.full(layout.n, REMOTE, np.int64)  # Nodes on other ranks keep the marker `REMOTE`.
         self._row_of_node[layout.nodes] = np.arange(layout.rows)
+        self._prepare_gradients()
         self._choose_player(player)
 
     def _read_algorithm(self, algorithm: DynamicsAlgorithm | EventAlgorithm, setting: Setting, n_edges: int) -> None:
@@ -118,7 +119,7 @@ class Events(Runner):
         self._table = _checked_table(algorithm, setting, n_edges=n_edges)
         # Only a table can ask to exchange dual gradients, or switch off the clocks that trigger the nodes' gradients.
         self._uses_dual_gradients = self._table is not None and self._table.dual
-        self._node_clocks = self._table is None or self._table.node_clocks
+        self._has_gradient_events = self._table is None or self._table.node_clocks
         if isinstance(algorithm, EventAlgorithm):
             refuse_missing_model(algorithm.variables, algorithm)
 
@@ -128,7 +129,6 @@ class Events(Runner):
         `auto` takes the fastest one that supports the algorithm and the problem. Nothing is timed, so the choice is the
         same on every machine and for any number of ranks.
         """
-        self._prepare_gradients()  # The choice depends on whether gradients are compiled.
         # With `auto`, a run may begin in plain Python instead of waiting for the compiler.
         self._may_start_uncompiled = wanted == "auto"
         self.player: PlayerName = self._fastest_player() if wanted == "auto" else wanted
@@ -196,14 +196,20 @@ class Events(Runner):
         self._x0 = self._x0[:1].clone()
         self._player = self._make_player()
         self._budget.refuse_start(self.counts)
-        self.spent = self._budget.reached(self.counts)  # the name of a budget that the start has used up, or None
+        self.spent = self._budget.first_reached(self.counts)  # the name of a budget that the start has used up, or None
 
     def clocks(self) -> Clocks:
         """Return the clocks of this rank's nodes and edges, at time 0."""
-        here = np.flatnonzero((self._row_of_node[self._ends] >= 0).any(axis=1))
-        ticks = self._node_clocks
+        edges_here = np.flatnonzero((self._row_of_node[self._ends] >= 0).any(axis=1))
         return Clocks(
-            self._seed, self._layout.nodes, here, self._ends, self._rates, self._row_of_node, ticks, self._node_rates
+            self._seed,
+            self._layout.nodes,
+            edges_here,
+            self._ends,
+            self._rates,
+            self._row_of_node,
+            node_clocks=self._has_gradient_events,
+            node_rates=self._node_rates,
         )
 
     def _start_values(self) -> NDArray:
@@ -219,7 +225,7 @@ class Events(Runner):
         if "gradient" in required_inputs or "mean_gradient" in required_inputs:
             gradient = self._gradients.exact(np.arange(len(x0)), separate(x0))
         if "mean_gradient" in required_inputs:
-            mean = self._mean(gradient)
+            mean = self._communicate_mean(gradient)
 
         if self._table is not None:
             # The algorithm is a table of coefficients, and each variable is a weighted sum of the three inputs.
@@ -242,7 +248,7 @@ class Events(Runner):
         assert isinstance(self._algorithm, EventAlgorithm)
         return start_gradient_names(self._algorithm)
 
-    def _mean(self, gradient: torch.Tensor) -> torch.Tensor:
+    def _communicate_mean(self, gradient: torch.Tensor) -> torch.Tensor:
         """Return the mean of the gradients of all nodes, `[1, dim]`, and count the communication for it.
 
         If models have personal layers, the result is `[rows, dim]`: each row has its own gradient in those last
@@ -283,7 +289,9 @@ class Events(Runner):
 
     def _cross_rank_player(self) -> Callable[[Batch], int]:
         """Return a player that runs this rank's events and exchanges messages with the other ranks."""
-        executor = self._waves() if self.player in ("kernel", "waves") else plain.PlainHand(*self._plain_arguments())
+        executor = (
+            self._waves() if self.player in ("kernel", "waves") else plain.PlainExecutor(*self._plain_arguments())
+        )
         return CrossRankExchanges(executor, self._layout, self._ends, self._problem.dim, self.state.v.dtype).play
 
     def _make_plain_player(self) -> Callable[[Batch], int]:
@@ -341,13 +349,13 @@ class Events(Runner):
         def play(batch: Batch) -> int:
             """Run events up to the first one with a non-finite value. Return its index, or -1 if there is none."""
             # This calls the compiled version of `kernel.play(gradient, ...)`.
-            first_bad, samples = kernel.with_gradient(kernel.play, gradient, state, table, scratch, data, batch)
+            first_non_finite, samples = kernel.with_gradient(kernel.play, gradient, state, table, scratch, data, batch)
             peers = batch.b
-            peers_of_played_events = peers if first_bad < 0 else peers[: first_bad + 1]
+            peers_of_played_events = peers if first_non_finite < 0 else peers[: first_non_finite + 1]
             # An event without a peer is a gradient.
             self.counts.gradients += int(np.count_nonzero(peers_of_played_events == NO_PEER))
             self.counts.samples += samples
-            return first_bad
+            return first_non_finite
 
         return play
 
@@ -372,7 +380,7 @@ class Events(Runner):
         """
         counted = batch.counted_here()  # An exchange between two ranks is paid for by only one of them.
         # Exact costs are only computed if their upper bound comes near the budget.
-        if not self._budget.near(self.counts, self._upper_bound_of_costs(counted)):
+        if not self._budget.could_be_reached(self.counts, self._upper_bound_of_costs(counted)):
             return batch, end
         costs = self._costs(counted, samples_of=self._exact_samples)
         limit = self._budget.last_allowed(self.counts, counted.time, costs)
@@ -441,13 +449,13 @@ class Events(Runner):
         if goes_back.any():
             place = int(np.argmax(goes_back))
             raise InputError(f"trace: event {place} at time {times[place]:g} is earlier than the one before. Sort them")
-        self._play(self._batch(np.asarray(kind), np.asarray(a), np.asarray(b), times))
+        self._play(self._batch_of_trace(np.asarray(kind), np.asarray(a), np.asarray(b), times))
         if len(times):
             self._now = float(times[-1])
         # The ticks of the clocks during the trace are discarded.
         self._clocks.until(self._now)
 
-    def _batch(self, kind: Ints, a: Ints, b: Ints, time: Reals) -> Batch:
+    def _batch_of_trace(self, kind: Ints, a: Ints, b: Ints, time: Reals) -> Batch:
         """Return the events of a trace that involve a node of this rank, with row numbers and edge numbers.
 
         An event of `kind` 0 is a gradient of node `a`. One of `kind` 1 is an exchange between the nodes `a` and `b`.
@@ -472,15 +480,15 @@ class Events(Runner):
 
     def _play(self, batch: Batch) -> None:
         """Run the events of a batch, and count those up to the first one that diverges."""
-        first_bad = self._player(batch)  # the index of the first event with a non-finite value, or -1
-        played = slice(None) if first_bad < 0 else slice(first_bad + 1)
+        first_non_finite = self._player(batch)
+        played = slice(None) if first_non_finite < 0 else slice(first_non_finite + 1)
         first_ends = batch.a[played]
         second_ends = batch.b[played]
         # Two ranks may share an exchange. To count it once, a rank only counts events whose first node it holds.
         is_counted = first_ends != REMOTE
         is_exchange = second_ends != NO_PEER
         self._count_exchanges(batch.edge[played][is_counted & is_exchange])
-        self._refuse_divergence(batch, first_bad)
+        self._refuse_divergence(batch, first_non_finite)
         self._n_events += int(np.count_nonzero(is_counted))
 
     def _count_exchanges(self, edges: Ints) -> None:
@@ -494,17 +502,17 @@ class Events(Runner):
         # `communications` counts all pairs. `exchanges` is the longest chain of them that had to run in succession.
         counts.exchanges = int(self.state.depth.max())
 
-    def _refuse_divergence(self, batch: Batch, first_bad: int) -> None:
+    def _refuse_divergence(self, batch: Batch, first_non_finite: int) -> None:
         """Raise Diverged, on every rank, if an event of any rank has produced a value that is not finite.
 
-        `first_bad` is the index of this rank's first such event in the batch, or -1 if there is none.
+        `first_non_finite` is the index of this rank's first such event in the batch, or -1 if there is none.
         """
 
         def n_own_events_before(moment: float) -> int:
             """Count this rank's earlier events. The sum over all ranks is an event's number in the whole run."""
-            return self._n_events + _earlier(batch, moment)
+            return self._n_events + _n_events_before(batch, moment)
 
-        event = self._non_finite_event(batch, first_bad)
+        event = self._non_finite_event(batch, first_non_finite)
         if self._layout.size > 1:
             event = earliest_of_all_ranks(event.time, event.node, n_own_events_before, self._layout)
         has_happened = event.time < math.inf  # Without any such event, the time is infinite.
@@ -697,7 +705,7 @@ def _start_of_functions(algorithm: EventAlgorithm, x0: torch.Tensor, gradients: 
     return torch.stack([variables[name].expand_as(x0) for name in algorithm.variables], dim=1).numpy()
 
 
-def _earlier(batch: Batch, time: float) -> int:
+def _n_events_before(batch: Batch, time: float) -> int:
     """Return the number of events before a time whose first end is on this rank."""
     return int(np.count_nonzero((batch.a >= 0) & (batch.time < time)))
 

@@ -53,7 +53,7 @@ class Wave(NamedTuple):
         event: `[rows]`, event of each awaited gradient. An exchange of dual gradients has two entries in succession.
         row: `[rows]`, row of each awaited gradient.
         point: `[rows, dim]`, point of each awaited gradient.
-        busy: `[rows]`, rows that must not change in this pass, because an earlier event has not finished.
+        is_blocked: `[rows]`, rows that must not change in this pass, because an earlier event has not finished.
         started_events: `[rows]`, exchanges with other ranks that this pass started.
         awaits_reply: `[rows]`, rows that wait for the answer to such an exchange.
         message: `[rows * dim]` (empty with one rank), the messages that they have sent.
@@ -62,7 +62,7 @@ class Wave(NamedTuple):
     event: Ints
     row: Ints
     point: NDArray
-    busy: NDArray[np.bool_]
+    is_blocked: NDArray[np.bool_]
     started_events: Ints
     awaits_reply: NDArray[np.bool_]
     message: NDArray
@@ -83,7 +83,7 @@ class _PassResult(NamedTuple):
     n_remote_exchanges: int
     n_computed_gradients: int
     n_samples: int
-    first_bad: int
+    first_non_finite: int
 
 
 class Waves:
@@ -107,19 +107,10 @@ class Waves:
         compiled_gradient: Compiled | None,
         has_other_ranks: bool,
     ) -> None:
-        """Prepare to run events in passes. Each pass runs all events whose nodes are not waiting.
-
-        The gradients and messages for which nodes wait after a pass are called a wave. Its arrays are allocated here.
-
-        Args:
-            nodes: the state, the algorithm's coefficients, and working memory (`room`), whose `x` holds one model.
-            dual: whether nodes exchange dual gradients.
-            compiled_gradient: a function to call on the spot, or None to collect points for batches of `gradients`.
-            has_other_ranks: whether some events have a node on another rank.
-        """
+        """Allocate the wave: the gradients and messages for which nodes wait after a pass through the events."""
         state = nodes.state
         n_rows = len(nodes.state.last)
-        dim = len(nodes.room.x)
+        dim = len(nodes.buffers.x)
         self._nodes = nodes
         self._uses_dual_gradients = dual
         self._gradients = gradients
@@ -133,8 +124,7 @@ class Waves:
             event=np.zeros(n_rows, np.int64),
             row=np.zeros(n_rows, np.int64),
             point=np.zeros((0 if compiled_gradient else n_rows, dim), state.v.dtype),
-            # The rows whose further events must wait for the next pass:
-            busy=np.zeros(n_rows, bool),
+            is_blocked=np.zeros(n_rows, bool),
             # The exchanges with other ranks that have started, the rows that await a reply, and what they have sent:
             started_events=np.zeros(n_rows, np.int64),
             awaits_reply=np.zeros(n_rows, bool),
@@ -144,29 +134,29 @@ class Waves:
     def play(self, batch: Batch) -> int:
         """Run a batch of events. Return the first one with a value that is not finite, or -1."""
         remaining = np.arange(len(batch.time))
-        first_bad = len(batch.time)
+        first_non_finite = len(batch.time)
         while len(remaining):
-            remaining, bad_of_step = self.step(batch, remaining)
-            # Continue with the events before the bad one, because an even earlier one may also be bad.
-            if bad_of_step < first_bad:
-                first_bad = bad_of_step
-                remaining = remaining[remaining < bad_of_step]
-        return first_bad if first_bad < len(batch.time) else -1
+            remaining, non_finite_in_pass = self.run_ready_events(batch, remaining)
+            # Continue with the earlier events, because one of them may not be finite either.
+            if non_finite_in_pass < first_non_finite:
+                first_non_finite = non_finite_in_pass
+                remaining = remaining[remaining < non_finite_in_pass]
+        return first_non_finite if first_non_finite < len(batch.time) else -1
 
-    def step(self, batch: Batch, left: Ints) -> tuple[Ints, int]:
-        """Make one pass through the remaining events `left`, and run those whose nodes are not waiting.
+    def run_ready_events(self, batch: Batch, remaining: Ints) -> tuple[Ints, int]:
+        """Make one pass through the remaining events, and run those whose nodes are not waiting.
 
         Return the events that are postponed because a node waits, and the first event with a value that is not finite
         (or else the number of events in the batch).
         """
-        postponed_first = left.copy()
+        postponed_first = remaining.copy()
         result = self._run_pass(batch, postponed_first)  # This moves the postponed events to the front.
         self._counts.gradients += result.n_computed_gradients
         self._counts.samples += result.n_samples
         # The messages of these exchanges must now be sent to other ranks.
         self._started_events = self._wave.started_events[: result.n_remote_exchanges].copy()
 
-        first_non_finite = result.first_bad
+        first_non_finite = result.first_non_finite
         if result.n_requested_gradients:
             # The pass has left these gradients to torch, which computes them in one batch.
             first_non_finite = min(first_non_finite, self._complete_awaited_events(batch, result.n_requested_gradients))
@@ -186,9 +176,9 @@ class Waves:
             *_pass_without_compiled_gradient(no_gradient, self._nodes, no_problem_data, *event_arguments)
         )
 
-    def sent(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
+    def started_exchanges(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
         rows = np.maximum(batch.a[self._started_events], batch.b[self._started_events])
-        messages = self._wave.message.reshape(-1, len(self._nodes.room.x))
+        messages = self._wave.message.reshape(-1, len(self._nodes.buffers.x))
         return self._started_events, messages[rows], self._state.depth[rows]
 
     def complete_exchanges(self, batch: Batch, events: Ints, inbox: Inbox, slots: Ints) -> int:
@@ -202,12 +192,14 @@ class Waves:
         Return the index of the first event with a value that is not finite, or else the number of events in the batch.
         """
         gradients = self._awaited_gradients(batch, n_awaited)
-        n_remote_exchanges, first_bad = _apply_awaited_gradients(self._nodes, batch, self._wave, n_awaited, gradients)
+        n_remote_exchanges, first_non_finite = _apply_awaited_gradients(
+            self._nodes, batch, self._wave, n_awaited, gradients
+        )
         if n_remote_exchanges:
             # In a dual method the message is itself a gradient, so an exchange with another rank can only start now.
             # Record these events, so that their messages are sent. Copy them, because the array is overwritten later.
             self._started_events = self._wave.started_events[:n_remote_exchanges].copy()
-        return first_bad
+        return first_non_finite
 
     def _awaited_gradients(self, batch: Batch, n_awaited: int) -> NDArray:
         """Compute the gradients for which events are waiting. `self._wave` lists their rows and points.
@@ -239,8 +231,7 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         gradient, data: the compiled gradient and its data, or None to request gradients from torch.
         nodes: the state, the algorithm's coefficients, and working memory.
         remaining: indices of events. Postponed events are moved to its front.
-        wave: collects the requested gradients and the started exchanges with other ranks. Its `busy` marks the rows
-            that are blocked for the rest of this pass, and its `awaits_reply` those that wait for another rank.
+        wave: collects the requested gradients and the started exchanges with other ranks, and marks the rows that wait.
         dual: whether messages are dual gradients, which torch computes.
 
     Returns:
@@ -253,10 +244,10 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
     n_remote_exchanges = 0
     n_gradients = 0
     n_records = 0
-    first_bad = len(batch.time)
+    first_non_finite = len(batch.time)
     # This is a loop, because a slice assignment needs numba's runtime, which is off in the version with a gradient.
-    for row in range(len(wave.busy)):
-        wave.busy[row] = wave.awaits_reply[row]
+    for row in range(len(wave.is_blocked)):
+        wave.is_blocked[row] = wave.awaits_reply[row]
     for place in range(len(remaining)):
         event = remaining[place]
         first_row = batch.a[event]
@@ -264,7 +255,7 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         t = batch.time[event]
         is_finite = True
         blocks_rows = True
-        if (first_row >= 0 and wave.busy[first_row]) or (second_row >= 0 and wave.busy[second_row]):
+        if (first_row >= 0 and wave.is_blocked[first_row]) or (second_row >= 0 and wave.is_blocked[second_row]):
             # A node plays its events in order, so both ends wait for the next pass.
             remaining[n_postponed] = event
             n_postponed += 1
@@ -303,12 +294,12 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
                         wave.point[n_requested, c] = buffers.x[c]
                     n_requested += 1
         if blocks_rows and first_row >= 0:
-            wave.busy[first_row] = True
+            wave.is_blocked[first_row] = True
         if blocks_rows and second_row >= 0:
-            wave.busy[second_row] = True
+            wave.is_blocked[second_row] = True
         if not is_finite:
-            first_bad = min(first_bad, event)
-    return n_postponed, n_requested, n_remote_exchanges, n_gradients, n_records, first_bad
+            first_non_finite = min(first_non_finite, event)
+    return n_postponed, n_requested, n_remote_exchanges, n_gradients, n_records, first_non_finite
 
 
 _pass_without_compiled_gradient = njit(cache=True, error_model="numpy")(_pass)
@@ -327,7 +318,7 @@ def _apply_awaited_gradients(nodes, batch, wave, n_gradients, gradients):  # pra
     """
     state, table, buffers = nodes
     n_remote_exchanges = 0
-    first_bad = len(batch.time)
+    first_non_finite = len(batch.time)
     index = 0
     dim = len(buffers.x)
     while index < n_gradients:
@@ -354,8 +345,8 @@ def _apply_awaited_gradients(nodes, batch, wave, n_gradients, gradients):  # pra
             index += 1  # This event has used a second gradient.
         index += 1
         if not is_finite:
-            first_bad = min(first_bad, event)
-    return n_remote_exchanges, first_bad
+            first_non_finite = min(first_non_finite, event)
+    return n_remote_exchanges, first_non_finite
 
 
 @njit(cache=True, error_model="numpy")
@@ -373,7 +364,7 @@ def _complete_remote_exchanges(nodes, batch, events, wave, inbox, depths, slots)
         slots: for each of the `events`, the slot of its reply.
     """
     state, table, buffers = nodes
-    first_bad = len(batch.time)
+    first_non_finite = len(batch.time)
     dim = len(buffers.x)
     for place in range(len(events)):
         event = events[place]
@@ -390,5 +381,5 @@ def _complete_remote_exchanges(nodes, batch, events, wave, inbox, depths, slots)
         if not finish_remote_exchange(
             state, table, buffers, row, edge, sign, wave.message, row * dim, inbox, reply_at, depths[slot]
         ):
-            first_bad = min(first_bad, event)
-    return first_bad
+            first_non_finite = min(first_non_finite, event)
+    return first_non_finite

@@ -27,7 +27,7 @@ from fedsim.api.requests import Attacked, Gather, Mean, Mix, Route, Serve, Sum, 
 from fedsim.components import registry
 from fedsim.compression.packets import Decoded
 from fedsim.engine.feature import Feature, PassOn, Run
-from fedsim.engine.network.request_rows import dense, visible
+from fedsim.engine.network.request_rows import dense, rows_for_receivers
 from fedsim.engine.sums import tree_sum
 from fedsim.errors import RunError, Unsupported
 
@@ -86,6 +86,11 @@ def _places_among(all_senders: Nodes, senders: Nodes) -> NDArray[np.int64]:
     return all_senders.searchsorted(senders) + earlier_of_node[np.argsort(order)]
 
 
+def _requested_facts(custom_attack: Callable[..., torch.Tensor]) -> list[str]:
+    """Return the facts, such as `round`, that an attack names as parameters after its three positional ones."""
+    return list(signature(custom_attack).parameters)[3:]
+
+
 class Adversary(Feature):
     """Carries out an attack. The file of a custom one is in the folder `base`."""
 
@@ -97,10 +102,7 @@ class Adversary(Feature):
         assert attack.kind is not None
         if callable(attack.kind) or ":" in attack.kind:  # a custom function, or its name as `file.py:function`
             self._custom_attack = registry.find("adversary", attack.kind, base)
-        # A custom attack gets three arguments by position. Its further parameters ask for facts, such as `round`.
-        self._attack_keywords = (
-            [] if self._custom_attack is None else list(signature(self._custom_attack).parameters)[3:]
-        )
+        self._attack_keywords = [] if self._custom_attack is None else _requested_facts(self._custom_attack)
         self._round = -1
         self._request_number = 0  # counts the attacked requests of this round
         self._n_requests_to_skip = 0  # the next requests, whose values have been forged in advance
@@ -121,7 +123,7 @@ class Adversary(Feature):
         n_sent_buffers = run.problem.buffers - run.problem.local_buffers  # such as the statistics of batch norm
         self._sends_running_statistics = n_sent_buffers > 0
         is_built_in = registry.comes_with_fedsim(run.algorithm)
-        self._custom_algorithm_name = None if is_built_in else run.algorithm.called  # the name of a custom algorithm
+        self._custom_algorithm_name = None if is_built_in else run.algorithm.called
         n_personal_parameters = run.problem.local_dim
         self._sent_dim = run.problem.dim - n_personal_parameters
 
@@ -144,17 +146,14 @@ class Adversary(Feature):
         self._honest_of_earlier_rounds |= self._honest_of_this_round
 
     def save(self) -> Mapping[str, NDArray]:
-        return {
-            CHECKPOINT_PREFIX + place: rows.numpy(force=True) for place, rows in self._honest_of_earlier_rounds.items()
-        }
+        return {CHECKPOINT_PREFIX + key: rows.numpy(force=True) for key, rows in self._honest_of_earlier_rounds.items()}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
-        ours = {
-            name.removeprefix(CHECKPOINT_PREFIX): rows
+        self._honest_of_earlier_rounds = {
+            name.removeprefix(CHECKPOINT_PREFIX): torch.from_numpy(rows.copy())
             for name, rows in saved.items()
             if name.startswith(CHECKPOINT_PREFIX)
         }
-        self._honest_of_earlier_rounds = {place: torch.from_numpy(rows.copy()) for place, rows in ours.items()}
 
     def notes(self) -> Sequence[str]:
         """Return notes for the result if the attack is weaker or stronger than a user may expect.
@@ -183,7 +182,7 @@ class Adversary(Feature):
             return pass_on(requests)
         self._request_number += 1
         if isinstance(first, Route):  # A node may send any number of items here, instead of one row.
-            return pass_on(self._routed(requests))
+            return pass_on(self._with_forged_items(requests))
         return self._answer_with_forged_rows(requests, pass_on)
 
     def _skip_if_forged_in_advance(self, request: WithValues) -> bool:
@@ -210,7 +209,7 @@ class Adversary(Feature):
         first = requests[0]
         # These are the rows that receivers would use. With compression, a message may only update the receiver's copy
         # of the sender's vector (`request.copies`). The attack then forges that whole copy.
-        true_rows = [visible(request) for request in requests]
+        true_rows = [rows_for_receivers(request) for request in requests]
         self._note_upload_of_models(first, true_rows[0])
 
         attack_differs_by_receiver = "receiver" in self._attack_keywords
@@ -229,14 +228,14 @@ class Adversary(Feature):
         self, requests: list[Any], true_rows: list[torch.Tensor], pass_on: PassOn
     ) -> list[Any]:
         """Pass each block's request on with its Byzantine rows forged, and return the answers."""
-        forged = self.replaced(torch.cat(true_rows), self._network.nodes, self._sending(requests))
+        forged = self.replaced(torch.cat(true_rows), self._network.nodes, self._sender_mask(requests))
         forged_by_block = forged.split([len(rows) for rows in true_rows])
         if requests[0].copies is None:
             return pass_on(_with_values(requests, forged_by_block))
         # With compression, receivers would use their copies of the true rows. Drop these, so they use the forged ones.
         return pass_on(_with_values(requests, forged_by_block, copies=None))
 
-    def _sending(self, requests: list[Any]) -> NDArray[np.bool_]:
+    def _sender_mask(self, requests: list[Any]) -> NDArray[np.bool_]:
         """Return a mask of this rank's nodes that send a message, which the adversary therefore knows.
 
         Usually all nodes send. In a `Sum`, a `Mean` or an `Attacked` request, those that do not take part or have the
@@ -267,8 +266,9 @@ class Adversary(Feature):
         of the server's model, and sets up a local stand-in for the network. `n` is the number of all clients.
         """
         # Every process has all these rows, so the attack needs no network.
-        # `total` sums the rows of all ranks, and `everyone` gathers them with their senders. Here both are local.
-        local_network: Any = SimpleNamespace(total=tree_sum, everyone=lambda rows, senders: (rows.clone(), senders))
+        local_network: Any = SimpleNamespace(
+            total=tree_sum, gather_rows_by_node=lambda rows, senders: (rows.clone(), senders)
+        )
         self._network = local_network
         self._is_byzantine = self._attack.bad(n)
         self.begin_round(version)
@@ -290,15 +290,15 @@ class Adversary(Feature):
             forged = self._row_of_statistical_attack(v, nodes, sends)  # one row for all Byzantine nodes
         if forged is None:  # There is nothing to forge, or no message to base a forgery on.
             return v
-        is_bad = torch.from_numpy(self._is_byzantine[nodes])[:, None].to(v.device)
-        return torch.where(is_bad, forged, v)
+        is_byzantine = torch.from_numpy(self._is_byzantine[nodes])[:, None].to(v.device)
+        return torch.where(is_byzantine, forged, v)
 
     def _rows_of_custom_attack(self, v: torch.Tensor, nodes: Nodes, sends: NDArray[np.bool_]) -> torch.Tensor | None:
         """Return the messages `v` of this rank's `nodes` after the user's attack. `sends` marks those that are sent.
 
         Return None if no Byzantine node of any rank sends.
         """
-        all_messages, all_senders = self._network.everyone(v[torch.from_numpy(sends)], nodes[sends])
+        all_messages, all_senders = self._network.gather_rows_by_node(v[torch.from_numpy(sends)], nodes[sends])
         forged = self._apply_custom_attack(all_messages, all_senders, receiver=None)
         if not self._is_byzantine[all_senders].any():
             return None
@@ -314,14 +314,14 @@ class Adversary(Feature):
         The row is computed from statistics of the honest messages: the rows of `v` in the mask `sends`, on all ranks.
         These statistics are remembered for later rounds in which no honest node sends.
         """
-        is_bad = self._is_byzantine[nodes]
-        of_honest_nodes = self._statistics(v, sends & ~is_bad, self._network.total)
+        is_byzantine = self._is_byzantine[nodes]
+        of_honest_nodes = self._statistics(v, sends & ~is_byzantine, self._network.total)
         statistics = self._remember_or_recall_honest(of_honest_nodes, v)
         # Without any honest message so far, the Byzantine nodes use the statistics of their own rows.
         # All ranks take the same branch, because statistics are sums over all of them.
         if statistics is None:
-            statistics = self._statistics(v, sends & is_bad, self._network.total)
-        return None if statistics is None else self._from_statistics(statistics.to(v.device))
+            statistics = self._statistics(v, sends & is_byzantine, self._network.total)
+        return None if statistics is None else self._forged_from_statistics(statistics.to(v.device))
 
     def _statistics(
         self, v: torch.Tensor, counted: NDArray[np.bool_], total: Callable[[torch.Tensor], torch.Tensor]
@@ -342,10 +342,13 @@ class Adversary(Feature):
         standard_deviation = (sum_of_squared_deviations / count).sqrt()
         return torch.stack([mean, standard_deviation])
 
-    def _from_statistics(self, statistics: torch.Tensor) -> torch.Tensor:
+    def _forged_from_statistics(self, statistics: torch.Tensor) -> torch.Tensor:
+        """Return the message that the attack `ipm` or `alie` forges from the result of `_statistics`."""
         if self._attack.kind == "ipm":
-            return -self._attack.strength * statistics[0]
-        return statistics[0] - self._attack.strength * statistics[1]
+            (mean,) = statistics
+            return -self._attack.strength * mean
+        mean, standard_deviation = statistics
+        return mean - self._attack.strength * standard_deviation
 
     def _key_of_request(self, v: torch.Tensor) -> str:
         return f"{self._request_number}.{v.shape[1]}"
@@ -402,7 +405,7 @@ class Adversary(Feature):
 
         `answers` has the answer to the true messages for each block of nodes. `v` has the true messages of this rank.
         """
-        messages_of_all_ranks, all_senders = self._network.everyone(v)
+        messages_of_all_ranks, all_senders = self._network.gather_rows_by_node(v)
         # Later attacks may need these honest messages, even on a rank that has nothing to forge in this round.
         self._remember_honest_messages(messages_of_all_ranks, all_senders)
         results = []
@@ -434,7 +437,7 @@ class Adversary(Feature):
                 forged = self._apply_custom_attack(messages, senders, receiver)[message_indices]
                 yield _Forgery(receiver_index, byzantine_edges, forged, true=messages[message_indices])
 
-    def _routed(self, requests: list[Any]) -> list[Any]:
+    def _with_forged_items(self, requests: list[Any]) -> list[Any]:
         """Return `Route` requests in which the items (addressed messages) of Byzantine nodes are forged."""
         items = torch.cat([dense(request.v) for request in requests])
         # Integer items are counts or addresses, which the receiver could not use if they were forged.
@@ -457,7 +460,7 @@ class Adversary(Feature):
 
         The attack sees the items of all ranks, so they are gathered first.
         """
-        all_items, all_senders = self._network.everyone(items, own_senders)
+        all_items, all_senders = self._network.gather_rows_by_node(items, own_senders)
         if not len(all_items):
             return items
         if self._custom_attack is not None:
@@ -493,11 +496,11 @@ class Adversary(Feature):
 
         The built-in attacks `ipm` and `alie` compute it from the mean, and for `alie` the spread, of honest ones.
         """
-        is_bad = self._is_byzantine[senders]
-        of_honest_nodes = self._statistics(items, ~is_bad, tree_sum)
+        is_byzantine = self._is_byzantine[senders]
+        of_honest_nodes = self._statistics(items, ~is_byzantine, tree_sum)
         # The statistics are remembered for rounds in which no honest node sends.
         statistics = self._remember_or_recall_honest(of_honest_nodes, items)
         if statistics is None:  # No honest node has ever sent an item.
-            statistics = self._statistics(items, is_bad, tree_sum)
+            statistics = self._statistics(items, is_byzantine, tree_sum)
         assert statistics is not None
-        return self._from_statistics(statistics)
+        return self._forged_from_statistics(statistics)

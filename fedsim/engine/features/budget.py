@@ -37,17 +37,17 @@ class Budget:
     def __bool__(self) -> bool:
         return bool(self.bounds)
 
-    def passed(self, counts: Counts) -> str | None:
+    def first_exceeded(self, counts: Counts) -> str | None:
         """Return the first count that exceeds its bound."""
         return self._first_ending_budget(counts, lambda spent, bound: spent > bound)
 
     def refuse_start(self, counts: Counts) -> None:
         """Raise an `InputError` if the start of the algorithm alone exceeds a bound."""
-        name = self.passed(counts)
+        name = self.first_exceeded(counts)
         if name:
             raise exceeded_at_start(name, f"{self.bounds[name]:g}")
 
-    def reached(self, counts: Counts) -> str | None:
+    def first_reached(self, counts: Counts) -> str | None:
         """Return the first count that has reached its bound."""
         return self._first_ending_budget(counts, lambda spent, bound: spent >= bound)
 
@@ -81,11 +81,11 @@ class Budget:
         events = np.concatenate(self._layout.transport.gather(of_this_rank))
         return events[np.argsort(events[:, 0], kind="stable")]
 
-    def near(self, counts: Counts, most: Mapping[str, int]) -> bool:
+    def could_be_reached(self, counts: Counts, most: Mapping[str, int]) -> bool:
         """Return whether a count could reach its bound if this rank's next events cost at most `most`."""
         possible = Counts()
         possible.restore({name: counts.as_dict()[name] + most[name] for name in self.bounds})
-        return self.reached(possible) is not None
+        return self.first_reached(possible) is not None
 
 
 def _end_of_budget(bound: float, spent_before: int, times: Reals, costs: Reals) -> float | None:
@@ -123,8 +123,8 @@ class CountBudget(Feature):
         Either ends the run. A round that exceeds a bound is undone, and one that only reaches it is kept.
         """
         totals_with_this_round = self._run.costs.after(self._run.counts)
-        name_above_bound = self._budget.passed(totals_with_this_round)
-        if name_above_bound:
-            return Bound(name_above_bound, exceeded=True)
-        name_at_bound = self._budget.reached(totals_with_this_round)
-        return Bound(name_at_bound, exceeded=False) if name_at_bound else None
+        if name := self._budget.first_exceeded(totals_with_this_round):
+            return Bound(name, exceeded=True)
+        if name := self._budget.first_reached(totals_with_this_round):
+            return Bound(name, exceeded=False)
+        return None

@@ -41,7 +41,7 @@ class _ProvisionalDownload(NamedTuple):
     """The buffers of each block before and after a `Serve`. Only later steps show whether clients needed new ones."""
 
     before: list[torch.Tensor]
-    given: list[torch.Tensor]
+    downloaded: list[torch.Tensor]
 
 
 def _median(rows: torch.Tensor) -> torch.Tensor:
@@ -59,12 +59,7 @@ class _Averaged(Feature):
         """
         self._run = run
         is_shared = run.algorithm.communicates and run.algorithm.shares_buffers
-        if is_shared:
-            n_entries = run.problem.buffers
-            n_personal_entries = run.problem.local_buffers
-            self._n_sent_buffers = n_entries - n_personal_entries
-        else:
-            self._n_sent_buffers = 0
+        self._n_sent_buffers = run.problem.buffers - run.problem.local_buffers if is_shared else 0
         self._oracles = run.oracles
         # This function sends the buffers. `answer` replaces it by one that first passes through the other features.
         self._pass_on: PassOn = run.network.respond
@@ -96,7 +91,7 @@ class _Averaged(Feature):
         self._pass_on = pass_on  # The buffers are later sent through the same function.
         # The last exchange may have given clients mean buffers, in case they would train next. Now it is known
         # whether they did, because training changes buffers. So that download is either counted or undone.
-        self._settle_provisional_download()
+        self._count_or_undo_provisional_download()
         answers = pass_on(requests)
         if isinstance(first, Route):
             self._send_with_route(requests)
@@ -168,9 +163,9 @@ class _Averaged(Feature):
         if n_trained:
             sum_of_trained = network.total(torch.cat(buffers)[:, : self._n_sent_buffers] * torch.cat(weights)[:, None])
             mean = sum_of_trained / int(n_trained)
-            self._receive([mean[None]] * len(buffers))
+            self._replace_sent_buffers([mean[None]] * len(buffers))
             self._provisional_download = _ProvisionalDownload(
-                before=buffers, given=[oracle.buffers for oracle in self._oracles]
+                before=buffers, downloaded=[oracle.buffers for oracle in self._oracles]
             )
 
     def _prepare_weighted_means(self, weights: Sequence[torch.Tensor], are_weights_equal: bool) -> None:
@@ -180,7 +175,7 @@ class _Averaged(Feature):
         is_unweighted = are_weights_equal or masks_absent_clients
         self._averaging_requests = [Mean(NO_VALUES_YET, None if is_unweighted else weight) for weight in weights]
 
-    def _settle_provisional_download(self) -> None:
+    def _count_or_undo_provisional_download(self) -> None:
         """Keep or undo a provisional download of mean buffers to the clients.
 
         When a server replies, it is not known whether clients will train next, and so need the mean buffers. They get
@@ -192,7 +187,7 @@ class _Averaged(Feature):
             return
         # Training replaces the tensor of buffers, so a block has trained if it no longer holds the offered tensor.
         has_trained_here = any(
-            f.buffers is not offered for f, offered in zip(self._oracles, download.given, strict=True)
+            f.buffers is not offered for f, offered in zip(self._oracles, download.downloaded, strict=True)
         )
         n_ranks_that_trained = self._run.total(np.array([int(has_trained_here)]))[0]
         if n_ranks_that_trained:
@@ -205,10 +200,10 @@ class _Averaged(Feature):
         """Count the costs of a download of mean buffers that the clients have already got without charge.
 
         For this, their earlier buffers (`download.before`) are averaged on the network, and the result is discarded.
-        The mean (`download.given`) becomes the reference that shows whether a client trains again.
+        The mean (`download.downloaded`) becomes the reference that shows whether a client trains again.
         """
         self._send_buffers(self._averaging_requests, download.before)
-        self._buffers_when_last_received = download.given
+        self._buffers_when_last_received = download.downloaded
         # The weights of the clients that had trained no longer apply, so plan an unweighted mean for the next average.
         self._averaging_requests = [Mean(NO_VALUES_YET) for _ in self._averaging_requests]
 
@@ -226,7 +221,7 @@ class _Averaged(Feature):
         self._is_timed_separately = False  # The simulated clock treats them as a part of the routed messages.
         answers = self._send_buffers(requests, senders_buffers)
         means = [self._means_of_received(oracle, answer) for oracle, answer in zip(self._oracles, answers, strict=True)]
-        self._receive(means)
+        self._replace_sent_buffers(means)
 
     def _can_carry_model(self, items: Any) -> bool:
         """Return whether each item of a `Route` is at least as long as a model without its personal layers."""
@@ -240,7 +235,7 @@ class _Averaged(Feature):
             means.append(reduce(torch.add, rows) / len(rows) if len(rows) else own)
         return torch.stack(means)
 
-    def _receive(self, means: Sequence[torch.Tensor]) -> None:
+    def _replace_sent_buffers(self, means: Sequence[torch.Tensor]) -> None:
         """Replace the buffers that are sent, block by block."""
         for oracle, mean in zip(self._oracles, means, strict=True):
             mean = mean.expand(len(oracle.nodes), -1)
@@ -251,7 +246,7 @@ class _Averaged(Feature):
 
         The result is None if the round had no such exchange.
         """
-        self._settle_provisional_download()  # Count a download of mean buffers if clients used it, or else undo it.
+        self._count_or_undo_provisional_download()
         if not self._averaging_requests:
             return None
         # The stored requests are means or mixing steps, so their answers are the averages.
@@ -305,15 +300,15 @@ class Buffers(_Averaged):
 
     def end_blocks(self, oracles: Sequence[BlockOracle], cohort: Cohort | None) -> None:
         if means := self._average():
-            self._receive(means)
+            self._replace_sent_buffers(means)
 
     def complete(self, x: torch.Tensor) -> torch.Tensor:
-        return torch.cat([x, self._rows().to(x.device)], dim=1)
+        return torch.cat([x, self._buffers_of_all_blocks().to(x.device)], dim=1)
 
     def fields(self) -> Mapping[str, NDArray]:
-        return {BUFFERS_FIELD: self._rows().numpy(force=True)}
+        return {BUFFERS_FIELD: self._buffers_of_all_blocks().numpy(force=True)}
 
-    def _rows(self) -> torch.Tensor:
+    def _buffers_of_all_blocks(self) -> torch.Tensor:
         return torch.cat([oracle.buffers for oracle in self._oracles])
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
@@ -353,6 +348,11 @@ class ClientBuffers(_Averaged):
         # This has a pair `(buffers, layers)` for each block. Comparing with it shows whether a round has changed them.
         self._buffers_and_layers_before_training: list[tuple[Any, Any]] = []
 
+    @property
+    def _has_personal_state(self) -> bool:
+        """Whether clients keep personal layers or local buffers."""
+        return self._client_row_length > 0
+
     def _initial_client_rows(self, x0: torch.Tensor, local_buffers: torch.Tensor) -> ClientRows:
         """Return each client's personal layers from its initial model, followed by the one row of `local_buffers`.
 
@@ -377,16 +377,15 @@ class ClientBuffers(_Averaged):
         """Start a round: give the clients the server's buffers, and their own personal layers and local buffers."""
         for oracle in oracles:
             oracle.buffers = self._server_buffers.expand(len(oracle.nodes), -1)
-        has_personal_state = self._client_row_length > 0
-        if has_personal_state:
+        if self._has_personal_state:
             # A client may run on another rank than the one that stores its row. `fetched` moves the rows there.
             rows_of_running_clients = cohort.fetched(self._client_rows.take(cohort.rows))
-            self._hand_out_own_rows(oracles, rows_of_running_clients)
+            self._hand_out_personal_states(oracles, rows_of_running_clients)
         self._oracles = oracles
         self._reset_round_state(oracles)  # The last round's way of averaging buffers no longer applies.
         self._buffers_and_layers_before_training = [(oracle.buffers, oracle.layers) for oracle in oracles]
 
-    def _hand_out_own_rows(self, oracles: Sequence[BlockOracle], rows: torch.Tensor) -> None:
+    def _hand_out_personal_states(self, oracles: Sequence[BlockOracle], rows: torch.Tensor) -> None:
         """Give each block the personal layers and the local buffers of its clients.
 
         `rows` has a row `[personal layers | local buffers]` for each client, block after block.
@@ -404,15 +403,14 @@ class ClientBuffers(_Averaged):
         averages = self._average()
         if averages is not None:
             self._server_buffers = averages[0]  # All blocks of clients have received the same average.
-        has_personal_state = self._client_row_length > 0
-        if has_personal_state:
+        if self._has_personal_state:
             self._store_personal_state(oracles, cohort)
 
     def _store_personal_state(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
         """Store the personal layers and local buffers of the round's clients (`cohort`), if they have changed."""
         # If clients ran on other ranks than those that store them, all ranks must send rows back, even unchanged ones.
         if self._have_changed(oracles) or cohort.has_moved_clients:
-            states_to_store_here = cohort.returned(self._own_rows(oracles))
+            states_to_store_here = cohort.returned(self._personal_states(oracles))
             self._client_rows = self._client_rows.after(rows=cohort.rows, latest=states_to_store_here)
 
     def _have_changed(self, oracles: Sequence[BlockOracle]) -> bool:
@@ -420,7 +418,7 @@ class ClientBuffers(_Averaged):
         pairs = zip(oracles, self._buffers_and_layers_before_training, strict=True)
         return any(oracle.buffers is not buffers or oracle.layers is not layers for oracle, (buffers, layers) in pairs)
 
-    def _own_rows(self, oracles: Sequence[BlockOracle]) -> list[torch.Tensor]:
+    def _personal_states(self, oracles: Sequence[BlockOracle]) -> list[torch.Tensor]:
         """Return what the clients of each block keep to themselves: personal layers, then local buffers."""
         local_buffers = [oracle.buffers[:, self._n_sent_buffers :] for oracle in oracles]
         layers = [oracle.layers for oracle in oracles if oracle.layers is not None]
@@ -436,8 +434,7 @@ class ClientBuffers(_Averaged):
         """
         server_buffers = self._server_buffers.cpu()
         have_same_parameters = alike(x)
-        has_personal_state = self._client_row_length > 0
-        if have_same_parameters and not has_personal_state:
+        if have_same_parameters and not self._has_personal_state:
             # All models are equal, so one row is broadcast to all.
             return repeated(torch.cat([x[:1], server_buffers], dim=1), len(x))
 

@@ -74,7 +74,7 @@ class Guard(Feature):
         self.budget = budget
         self._layout = layout
         self._worker_weights = problem.shares
-        self._n_records_by_worker = problem.records  # the number of records of each worker
+        self._n_records_by_worker = problem.records
         self._most_records = int(problem.records.max())
         secure = privacy is not None and privacy.secure_noise
         self.noise = Noise(layout, None if secure else seed)
@@ -91,13 +91,13 @@ class Guard(Feature):
 
     def _start_bookkeeping(self) -> None:
         """Start the bookkeeping by which releases (noisy results that the algorithm publishes) are checked."""
-        self._leaks: Leaks | None = None  # only for custom algorithms
+        self._leak_checker: Leaks | None = None  # only for custom algorithms
         self._is_inside_private_sum = False
         # The round and the description (charge) of each release that has privacy budget, but has not been made yet.
         self._reserved_charges: set[tuple[int, Charge]] = set()
         # The round, name, step and worker of all releases of this process.
         self._released: set[tuple[int, str, int, int | None]] = set()
-        self._sample_requests: list[Subsample] = []  # the latest round's requests for random samples, in order
+        self._sample_requests_of_round: list[Subsample] = []
 
     def _new_ledger(self, privacy: Privacy) -> Ledger:
         """Return an empty ledger of the privacy costs, which knows each worker's exposure.
@@ -122,14 +122,14 @@ class Guard(Feature):
     def join(self, run: Run) -> None:
         self._network: LocalNetwork = run.network
         if self.privacy is not None and not comes_with_fedsim(run.algorithm):
-            self._leaks = Leaks(run)
+            self._leak_checker = Leaks(run)
 
     def answer(self, requests: list[Any], pass_on: PassOn) -> list[Any]:
         """Return each block's answer to its private request. Other requests are passed on."""
         first = requests[0]
         if not isinstance(first, PrivateRequest):
-            if self._leaks and not self._is_inside_private_sum:
-                self._leaks.see_plain_request(requests)
+            if self._leak_checker and not self._is_inside_private_sum:
+                self._leak_checker.see_plain_request(requests)
             return pass_on(requests)
         if isinstance(first, Spend):
             self._reserve_budget(first)
@@ -146,7 +146,7 @@ class Guard(Feature):
         if self.ledger is None:
             return
         started = time.perf_counter()
-        entries = self.ledger.planned(self._entry(request.round, charge) for charge in request.charges)
+        entries = self.ledger.planned(self._ledger_entry(request.round, charge) for charge in request.charges)
         if self.budget is not None and not self.ledger.fits(entries, self.budget):
             names = ", ".join(sorted({charge.name for charge in request.charges}))
             self.refusal = f"epsilon: round {request.round} ({names}) would exceed the budget of {self.budget:g}"
@@ -155,7 +155,7 @@ class Guard(Feature):
         self._reserved_charges = {(request.round, charge) for charge in request.charges}
         self.seconds += time.perf_counter() - started
 
-    def _entry(self, round_number: int, charge: Charge) -> Entry:
+    def _ledger_entry(self, round_number: int, charge: Charge) -> Entry:
         """Return the ledger's entry for one noisy result (release), which `charge` describes."""
         if charge.name not in self.multipliers:
             raise RunError(f"Spend: the release {charge.name!r} is not planned. Add a Planned of this name to plan()")
@@ -185,12 +185,12 @@ class Guard(Feature):
         self._reserved_charges.discard(reservation)
         # Seeded noise would be the same in a repeated release, even if that had a reservation of its own.
         if self.privacy is not None and not self.privacy.secure_noise:
-            self._refuse_repetition(request.round, request.charge)
+            self._register_unique_release(request.round, request.charge)
 
-    def _refuse_repetition(self, round_number: int, charge: Charge) -> None:
-        """Raise RunError if an earlier release had the same round, name, step and worker.
+    def _register_unique_release(self, round_number: int, charge: Charge) -> None:
+        """Record a release. Raise RunError if an earlier one had the same round, name, step and worker.
 
-        `charge` describes the release. A repeated release would get the same noise, and would not be counted.
+        A repeated release would get the same noise, and would not be counted.
         """
         release_id = round_number, charge.name, charge.step, charge.worker
         if release_id in self._released:
@@ -210,10 +210,12 @@ class Guard(Feature):
         if self.privacy is None or charge.rate == 1:
             return
         sample_requests = [
-            earlier for earlier in self._sample_requests if (earlier.round, earlier.charge) == (request.round, charge)
+            earlier
+            for earlier in self._sample_requests_of_round
+            if (earlier.round, earlier.charge) == (request.round, charge)
         ]
-        if self._leaks and not sample_requests:
-            self._leaks.see_missing_sample(charge)
+        if self._leak_checker and not sample_requests:
+            self._leak_checker.see_missing_sample(charge)
         has_sampled_workers = any(earlier.of == "workers" for earlier in sample_requests)
         server_sees_who_sends = self.privacy.trust == "local"
         if has_sampled_workers and server_sees_who_sends:
@@ -276,16 +278,16 @@ class Guard(Feature):
         `release`, stands for all. With "central" trust, the server adds the noise. With "local" trust or with secure
         aggregation ("secagg"), each worker adds its own.
         """
-        self._use_reserved_charge(release)  # The algorithm must have reserved privacy budget for this sum.
+        self._use_reserved_charge(release)
         self._check_sampling(release)
-        if self._leaks:
-            self._leaks.see_release(requests)
+        if self._leak_checker:
+            self._leak_checker.see_release(requests)
         messages = [request.v for request in requests]
         trust = None if self.privacy is None else self.privacy.trust
         workers_add_noise = trust in ("secagg", "local")
         if workers_add_noise:
             self._refuse_missing_workers(release)
-            messages = self._with_own_noise(release, messages)
+            messages = self._with_worker_noise(release, messages)
         total = self._weighted_sum(messages, senders=release.rows)
         if trust == "central":
             total = self._with_server_noise(release, total)
@@ -312,15 +314,14 @@ class Guard(Feature):
 
     def _with_server_noise(self, request: Release, total: torch.Tensor) -> torch.Tensor:
         """Return a sum with the noise that a trusted server adds."""
-        drawn = self.noise.common_normal(request.charge.name, self._noise_counter(request), total.shape[1])
+        standard_normal = self.noise.common_normal(request.charge.name, self._noise_counter(request), total.shape[1])
         deviation = self.deviation(request.charge, request.radius)
-        return total + (deviation * torch.from_numpy(drawn)).to(total.dtype)
+        return total + (deviation * torch.from_numpy(standard_normal)).to(total.dtype)
 
-    def _with_own_noise(self, request: Release, values: list[torch.Tensor]) -> list[torch.Tensor]:
+    def _with_worker_noise(self, request: Release, values: list[torch.Tensor]) -> list[torch.Tensor]:
         """Add Gaussian noise to each worker's message. `values` and the result have a tensor for each block."""
         dim = values[0].shape[1]
-        counter = self._noise_counter(request)  # a unique number for the request's round and step
-        standard_normal = self.noise.normal(request.charge.name, counter, dim, self._network.nodes)
+        standard_normal = self.noise.normal(request.charge.name, self._noise_counter(request), dim, self._network.nodes)
         deviations = self.message_deviations(request.charge, request.radius)
         noise = torch.from_numpy(deviations[:, None] * standard_normal)
         noise_by_block = noise.to(values[0].dtype).split([len(v) for v in values])
@@ -347,14 +348,14 @@ class Guard(Feature):
 
         `requests` has a request for each block. They only differ in rows `v` and radii, so `first` stands for all.
         """
-        self._use_reserved_charge(first)  # The algorithm must have reserved privacy budget for this request.
+        self._use_reserved_charge(first)
         self._check_sampling(first)
         values = [request.v for request in requests]
         if self.privacy is None:
             return values
         _require_local_trust(first.charge, self.privacy)
-        if self._leaks:
-            self._leaks.see_noise(first.charge)
+        if self._leak_checker:
+            self._leak_checker.see_noise(first.charge)
 
         clipping_radii = torch.cat([request.radius for request in requests])
         joint_request = Perturb(first.round, torch.cat(values), first.charge, clipping_radii)
@@ -364,10 +365,10 @@ class Guard(Feature):
 
     def _noisy_rows(self, request: Perturb) -> torch.Tensor:
         """Return the values of a request that has all rows of this rank, with each worker's noise added."""
-        drawn = self.noise.normal(
+        standard_normal = self.noise.normal(
             request.charge.name, self._noise_counter(request), request.v.shape[1], self._network.nodes
         )
-        noise = self.row_deviations(request.charge, request.radius)[:, None] * drawn
+        noise = self.row_deviations(request.charge, request.radius)[:, None] * standard_normal
         return request.v + torch.from_numpy(noise).to(request.v.dtype)
 
     def row_deviations(self, charge: Charge, radius: torch.Tensor) -> NDArray[np.float64]:
@@ -404,8 +405,10 @@ class Guard(Feature):
 
     def _remember_sample_request(self, request: Subsample) -> None:
         """Record a request for a random sample, for later checks. Forget the requests of earlier rounds."""
-        self._sample_requests = [earlier for earlier in self._sample_requests if earlier.round == request.round]
-        self._sample_requests.append(request)
+        self._sample_requests_of_round = [
+            earlier for earlier in self._sample_requests_of_round if earlier.round == request.round
+        ]
+        self._sample_requests_of_round.append(request)
 
     def _sample_records(self, request: Subsample) -> NDArray[np.float64]:
         """Sample each record independently, and return its weight in its worker's mean, or 0 if it is not sampled.
@@ -428,8 +431,7 @@ class Guard(Feature):
         The round alone identifies the first sample, which uses the stream "workers". Each further one needs a stream
         with its own name, and a counter that encodes both its round and its step.
         """
-        requests_of_round = self._sample_requests  # Each asks for a sample `of` workers or of records.
-        first_of_round = next(sample for sample in requests_of_round if sample.of == "workers")
+        first_of_round = next(sample for sample in self._sample_requests_of_round if sample.of == "workers")
         if request.charge == first_of_round.charge:
             return self.noise.common_uniform("workers", request.round, self._layout.n)
         return self.noise.common_uniform(f"workers {request.charge.name}", self._noise_counter(request), self._layout.n)
@@ -449,7 +451,7 @@ class Guard(Feature):
         return request.round + (request.charge.step << 24)
 
     @property
-    def _rounds(self) -> int:
+    def _n_rounds_reached(self) -> int:
         """The number of rounds up to the last release that the run has reached, and at least 1."""
         assert self.ledger is not None
         reached = self.ledger.reached
@@ -475,12 +477,12 @@ class Guard(Feature):
 
         They are not rounded beyond the numbers that the run will have in its `last_round`, if they grow evenly.
         """
-        largest_rounding_factor = max(1.0, last_round / self._rounds)
+        largest_rounding_factor = max(1.0, last_round / self._n_rounds_reached)
         return ledger.rough_epsilon(largest_rounding_factor)
 
     def notes(self) -> Sequence[str]:
         """Warn of ways in which a custom algorithm may leak more than its epsilon says."""
-        return self._leaks.notes() if self._leaks else ()
+        return self._leak_checker.notes() if self._leak_checker else ()
 
     def open(self, folder: Path, again: bool, saved: Mapping[str, NDArray], observed: Callable[[str], float]) -> None:
         """Open the ledger, the file that lists all noisy results (releases), in the run's folder.
@@ -563,14 +565,14 @@ class Guard(Feature):
         seal = np.frombuffer(self.ledger.seal, np.uint8)
         reached = np.array(self.ledger.reached)
         saved = {"ledger.entries": np.array(len(self.ledger.entries)), "ledger.reached": reached, "ledger.seal": seal}
-        if self._leaks:
-            saved |= self._leaks.save()
+        if self._leak_checker:
+            saved |= self._leak_checker.save()
         return saved
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
         """Restore the notes. The ledger continues in `open`."""
-        if self._leaks:
-            self._leaks.load(saved)
+        if self._leak_checker:
+            self._leak_checker.load(saved)
 
     def close(self) -> None:
         """Close the ledger."""
@@ -581,23 +583,23 @@ class Guard(Feature):
         """Return the privacy guarantee, and what the run has used of its budget."""
         if self.ledger is None or self.privacy is None:
             return {}
-        return {"privacy": self._facts(self.ledger, self.privacy)}
+        return {"privacy": self._privacy_report(self.ledger, self.privacy)}
 
-    def _facts(self, ledger: Ledger, p: Privacy) -> dict[str, Any]:
+    def _privacy_report(self, ledger: Ledger, privacy: Privacy) -> dict[str, Any]:
         """Return the privacy report. A trusted server sees messages without noise, so its epsilon is infinite."""
         epsilons = ledger.by_worker()
-        if p.trust == "central":
+        if privacy.trust == "central":
             server_epsilons = [math.inf] * len(epsilons)
         else:
             server_epsilons = epsilons
         # A secure sum relies on the noise of the honest workers. By default, these are all workers.
-        default_n_honest = len(epsilons) if p.trust == "secagg" else None
+        default_n_honest = len(epsilons) if privacy.trust == "secagg" else None
         return {
-            "unit": p.unit,
-            "relation": p.relation,
-            "trust": p.trust,
-            "honest": p.honest or default_n_honest,
-            "delta": p.delta,
+            "unit": privacy.unit,
+            "relation": privacy.relation,
+            "trust": privacy.trust,
+            "honest": privacy.honest or default_n_honest,
+            "delta": privacy.delta,
             "epsilon": max(epsilons),
             "epsilon_server": max(server_epsilons),
             "epsilon_by_worker": {"broadcasts": epsilons, "server": server_epsilons},
@@ -605,8 +607,8 @@ class Guard(Feature):
             "multipliers": self.multipliers,
             "releases": len(ledger.entries),
             "accountant": "privacy loss distributions (dp-accounting)" if ledger.sampled else "exact Gaussian",
-            "calibration": p.calibration if p.epsilon is not None else "multipliers given",
-            "noise": SECURE_NOISE_TEXT if p.secure_noise else SEEDED_NOISE_TEXT,
+            "calibration": privacy.calibration if privacy.epsilon is not None else "multipliers given",
+            "noise": SECURE_NOISE_TEXT if privacy.secure_noise else SEEDED_NOISE_TEXT,
             "refused": self.refusal,
             "accounting_seconds": self.seconds,
         }

@@ -31,14 +31,14 @@ from fedsim.engine.network.request_rows import dense
 from fedsim.errors import RunError, Unsupported
 
 
-class _Piece(NamedTuple):
-    """Some columns of a part, of which the first `sent` are sent."""
+class _ColumnRange(NamedTuple):
+    """Consecutive columns of a tensor in a message. The first `n_sent` are sent, and the others are local layers."""
 
     width: int
-    sent: int
+    n_sent: int
 
 
-Pieces = Sequence[_Piece]  # empty for a part that is sent as it is
+ColumnRanges = Sequence[_ColumnRange]  # empty for a tensor that is sent as it is
 
 
 class _Concatenations(TorchFunctionMode):
@@ -68,16 +68,15 @@ class _ServerWithoutLayers:
     A part of its result is treated like the uploaded part of the same shape, preferably at the same place.
 
     Attributes:
-        pieces: the pieces of each uploaded part.
+        column_ranges: the ranges of each uploaded part.
         matching_uploads: for each part of the result, the place of this uploaded part, or None if there is none.
     """
 
-    def __init__(self, request: Any, pieces: Sequence[Pieces]) -> None:
+    def __init__(self, request: Any, column_ranges: Sequence[ColumnRanges]) -> None:
         self._request = request
         uploaded_tensors = _parts(request.v)
         self._upload_shapes = [dense(tensor).shape[1:] for tensor in uploaded_tensors]
-        # For each uploaded tensor, its ranges of columns, which say how many columns are sent.
-        self.pieces = pieces
+        self.column_ranges = column_ranges
         # For each tensor of the server's result, `compute` appends the index of an upload of the same shape, or None.
         self.matching_uploads: list[int | None] = []
 
@@ -89,8 +88,8 @@ class _ServerWithoutLayers:
         """
         server_function = self._request.of
         padded = [
-            _with_gaps_filled(upload, column_ranges, own=None)  # Without `own` rows to copy from, the gaps get zeros.
-            for upload, column_ranges in zip(_parts(uploads), self.pieces, strict=True)
+            _with_gaps_filled(upload, ranges, own=None)  # Without `own` rows to copy from, the gaps get zeros.
+            for upload, ranges in zip(_parts(uploads), self.column_ranges, strict=True)
         ]
         result = server_function(_packed_like(uploads, padded), *client_ids)
         if isinstance(self._request, Collect):  # The result is one vector for all clients, or a tuple of such vectors.
@@ -118,8 +117,7 @@ class _ServerWithoutLayers:
         self.matching_uploads.append(upload_index)  # The clients later put their own layers back into these columns.
         if upload_index is None:
             return tensor
-        column_ranges = self.pieces[upload_index]
-        return _without_local_layers(tensor, column_ranges)
+        return _without_local_layers(tensor, self.column_ranges[upload_index])
 
     def _matching_upload(self, tensor: Any, preferred_index: int) -> int | None:
         """Return the index of an uploaded tensor whose rows have the same shape, or None if there is none."""
@@ -140,7 +138,7 @@ class LocalLayers(Feature):
         A custom algorithm may send several tensors side by side. Its calls of `torch.cat` show where each model begins.
         """
         self._run = run
-        self._model_piece = _Piece(width=run.problem.dim, sent=run.problem.dim - run.problem.local_dim)
+        self._model_range = _ColumnRange(width=run.problem.dim, n_sent=run.problem.dim - run.problem.local_dim)
         self._concatenations = _Concatenations()  # records which tensors a custom algorithm passes to `torch.cat`
         self._has_guessed_parts = False  # whether a long message was assumed to consist of whole models
         # The network must not concatenate the tensors of a message, because the local layers are cut from each first.
@@ -182,7 +180,7 @@ class LocalLayers(Feature):
         pairs = zip(_pass_on_joined(shortened, pass_on), requests, strict=True)
         return [self._with_local_layers(answer, request, column_ranges) for answer, request in pairs]
 
-    def _with_local_layers(self, answer: Any, request: Any, column_ranges: Sequence[Pieces]) -> Any:
+    def _with_local_layers(self, answer: Any, request: Any, column_ranges: Sequence[ColumnRanges]) -> Any:
         """Put the local layers, which were cut from a block's request before sending, back into its answer."""
         if isinstance(request, Gather | Route):
             # A node receives several models, and adds its own local layers to each of them.
@@ -206,40 +204,40 @@ class LocalLayers(Feature):
                 " decentralized_sgd, gradient_tracking or another algorithm that mixes whole models"
             )
 
-    def _column_ranges(self, request: Any) -> list[Pieces]:
+    def _column_ranges(self, request: Any) -> list[ColumnRanges]:
         """Find the models in a request's message. Return a list of column ranges for each of its tensors.
 
-        A model of 100 columns, whose last 10 are local layers, is the range `(width=100, sent=90)`. A tensor with two
+        A model of 100 columns, whose last 10 are local layers, is the range `(width=100, n_sent=90)`. A tensor with two
         such models side by side has two ranges. A tensor without any model has none.
         """
         message = request.v
-        dim = self._model_piece.width
+        dim = self._model_range.width
         has_model_shape = [dense(tensor).shape[1:] == (dim,) for tensor in _parts(message)]
 
         is_declared_model = request.models  # a flag for each tensor, if the algorithm gives any
         if is_declared_model is not None:
             if any(declared and not fits for declared, fits in zip(is_declared_model, has_model_shape, strict=True)):
                 raise RunError(f"{type(request).__name__}: models names a part that does not have {dim} columns")
-            return self._one_piece_where(is_declared_model)
+            return self._model_range_where(is_declared_model)
 
         is_one_long_tensor = not isinstance(message, tuple) and dense(message).shape[1:].numel() > dim
         if is_one_long_tensor:
-            return [self._pieces_of_long_tensor(request)]
-        return self._one_piece_where(has_model_shape)
+            return [self._ranges_of_long_tensor(request)]
+        return self._model_range_where(has_model_shape)
 
-    def _one_piece_where(self, are_models: Sequence[bool]) -> list[Pieces]:
-        return [[self._model_piece] if is_model else [] for is_model in are_models]
+    def _model_range_where(self, are_models: Sequence[bool]) -> list[ColumnRanges]:
+        return [[self._model_range] if is_model else [] for is_model in are_models]
 
-    def _pieces_of_long_tensor(self, request: Any) -> Pieces:
-        """Divide a message that is longer than a model into ranges of columns (pieces).
+    def _ranges_of_long_tensor(self, request: Any) -> ColumnRanges:
+        """Divide a message that is longer than a model into ranges of columns.
 
         A range that is a model is sent without its local layers. Any other range is sent completely.
         """
-        dim = self._model_piece.width
+        dim = self._model_range.width
         # If the tensor is a result of `torch.cat`, the recorded widths of its parts show which of them are models.
         widths = self._concatenations.widths.get(dense(request.v)) or []
         if dim in widths:
-            return [self._model_piece if width == dim else _Piece(width=width, sent=width) for width in widths]
+            return [self._model_range if width == dim else _ColumnRange(width=width, n_sent=width) for width in widths]
         # Otherwise, fedsim guesses that the tensor consists of whole models.
         n_models, leftover = divmod(dense(request.v).shape[1], dim)
         if leftover or not n_models:
@@ -249,22 +247,26 @@ class LocalLayers(Feature):
                 f" which of them are models of {dim} parameters. Send a tuple of parts, as in `await {what}((x, u))`"
             )
         self._has_guessed_parts = True
-        return [self._model_piece] * n_models
+        return [self._model_range] * n_models
 
-    def _shortened(self, request: Any, pieces: Sequence[Pieces]) -> Any:
+    def _shortened(self, request: Any, column_ranges: Sequence[ColumnRanges]) -> Any:
         """Return the request without the local numbers."""
-        copies = {} if request.copies is None else {"copies": _without_local_layers(request.copies, pieces[0])}
-        parts = [_without_local_layers(part, own) for part, own in zip(_parts(request.v), pieces, strict=True)]
+        copies = {} if request.copies is None else {"copies": _without_local_layers(request.copies, column_ranges[0])}
+        parts = [
+            _without_local_layers(part, ranges) for part, ranges in zip(_parts(request.v), column_ranges, strict=True)
+        ]
         return replace(request, v=_packed_like(request.v, parts), **copies)
 
-    def _with_own_layers(self, answer: Any, pieces: Sequence[Pieces], own: Sequence[torch.Tensor | None]) -> Any:
+    def _with_own_layers(
+        self, answer: Any, column_ranges: Sequence[ColumnRanges], own: Sequence[torch.Tensor | None]
+    ) -> Any:
         """Return the answer with the local numbers of the parts `own` in their places."""
-        return _with_layers_from(own, answer, pieces)
+        return _with_layers_from(own, answer, column_ranges)
 
-    def _with_layers_of_receivers(self, answer: Any, request: Any, sent_columns: Sequence[Pieces]) -> Any:
+    def _with_layers_of_receivers(self, answer: Any, request: Any, column_ranges: Sequence[ColumnRanges]) -> Any:
         """Return the answer to `Gather` or `Route`, with the receiver's own local layers added to each received model.
 
-        The answer and `sent_columns` have an entry for each tensor of the message.
+        The answer and `column_ranges` have an entry for each tensor of the message.
         """
         completed = []
         # Receiver r has got the messages from `offsets[r]` up to `offsets[r + 1]`. All tensors share these offsets.
@@ -272,22 +274,22 @@ class LocalLayers(Feature):
         n_messages_by_receiver = np.diff(offsets)
         receiver_of_message = np.repeat(np.arange(len(n_messages_by_receiver)), n_messages_by_receiver)
         own_rows_by_tensor = _rows_of_receivers(request, receiver_of_message)
-        for received, columns, own_rows in zip(_parts(answer), sent_columns, own_rows_by_tensor, strict=True):
+        for received, columns, own_rows in zip(_parts(answer), column_ranges, own_rows_by_tensor, strict=True):
             completed.append(replace(received, values=_with_gaps_filled(received.values, columns, own_rows)))
         return _packed_like(answer, completed)
 
     def _through_server(
-        self, requests: list[Any], shortened: list[Any], pieces: Sequence[Pieces], pass_on: PassOn
+        self, requests: list[Any], shortened: list[Any], column_ranges: Sequence[ColumnRanges], pass_on: PassOn
     ) -> list[Any]:
         """Answer `Serve` or `Collect`. The server sees zeros in place of the local layers, and does not send them.
 
         Args:
             requests: the original request of each block.
             shortened: the same requests without the local layers, which nodes never send.
-            pieces: for each tensor of the message, which of its columns are sent.
+            column_ranges: for each tensor of the message, which of its columns are sent.
             pass_on: answers the requests: a `Collect` with a reply, and a `Serve` with `(reply, server's memory)`.
         """
-        server = _ServerWithoutLayers(requests[0], pieces)
+        server = _ServerWithoutLayers(requests[0], column_ranges)
         # The field `of` is the server's function. Its wrapper pads the uploads, and cuts the result.
         forwarded_requests = [replace(request, of=server.compute) for request in shortened]
         answers = _pass_on_joined(forwarded_requests, pass_on)
@@ -303,14 +305,14 @@ class LocalLayers(Feature):
         """
         if reply is None:
             return None
-        column_ranges: list[Pieces] = []
+        column_ranges: list[ColumnRanges] = []
         own_rows: list[torch.Tensor | None] = []
         for upload_index in server.matching_uploads:
             if upload_index is None:  # No upload has this shape, so nothing was cut from the tensor.
                 column_ranges.append(())
                 own_rows.append(None)
             else:
-                column_ranges.append(server.pieces[upload_index])
+                column_ranges.append(server.column_ranges[upload_index])
                 own_rows.append(_rows_with_local_layers(request)[upload_index])
         return self._with_own_layers(reply, column_ranges, own_rows)
 
@@ -323,11 +325,15 @@ class ServerLayers(LocalLayers):
     def _refuse_unsupported(self, request: Any) -> None:
         """Accept every request that clients can make."""
 
-    def _with_own_layers(self, answer: Any, pieces: Sequence[Pieces], own: Sequence[torch.Tensor | None]) -> Any:
-        return super()._with_own_layers(answer, pieces, [None] * len(own))
+    def _with_own_layers(
+        self, answer: Any, column_ranges: Sequence[ColumnRanges], own: Sequence[torch.Tensor | None]
+    ) -> Any:
+        return super()._with_own_layers(answer, column_ranges, [None] * len(own))
 
 
-def _with_layers_from(own_rows: Sequence[torch.Tensor | None], answer: Any, column_ranges: Sequence[Pieces]) -> Any:
+def _with_layers_from(
+    own_rows: Sequence[torch.Tensor | None], answer: Any, column_ranges: Sequence[ColumnRanges]
+) -> Any:
     """Widen each tensor of an answer by the columns that were not sent, copied from its `own_rows` (None: zeros)."""
     triples = zip(_parts(answer), column_ranges, own_rows, strict=True)
     return _packed_like(answer, [_with_gaps_filled(tensor, ranges, rows) for tensor, ranges, rows in triples])
@@ -380,22 +386,18 @@ def _first_message_sent_by(rows: np.ndarray, sender_of_message: np.ndarray) -> n
     return first_message_by_sender[senders.searchsorted(rows)]
 
 
-def _without_local_layers(message: Any, column_ranges: Pieces) -> Any:
-    """Return a tensor or a compressed packet without the columns of the local layers, which are never sent.
-
-    The consecutive `column_ranges` have `width` columns each, of which the first `sent` are kept. Without ranges,
-    nothing is cut.
-    """
+def _without_local_layers(message: Any, column_ranges: ColumnRanges) -> Any:
+    """Return a tensor or a compressed packet without the columns of the local layers, which are never sent."""
     if not column_ranges:
         return message
     if not isinstance(message, torch.Tensor):
         return _packet_without_local_layers(message, column_ranges)
     segments = message.split([columns.width for columns in column_ranges], dim=1)
-    kept = [segment[:, : columns.sent] for segment, columns in zip(segments, column_ranges, strict=True)]
+    kept = [segment[:, : columns.n_sent] for segment, columns in zip(segments, column_ranges, strict=True)]
     return torch.cat(kept, dim=1)
 
 
-def _packet_without_local_layers(wrapped: Any, column_ranges: Pieces) -> Any:
+def _packet_without_local_layers(wrapped: Any, column_ranges: ColumnRanges) -> Any:
     """Return a compressed message without the local layers.
 
     `wrapped.dense` has whole models, while `wrapped.packet` must encode only the columns that are sent. On the CPU, the
@@ -404,7 +406,7 @@ def _packet_without_local_layers(wrapped: Any, column_ranges: Pieces) -> Any:
     Raises:
         Unsupported: the packet encodes the local layers.
     """
-    n_sent = sum(columns.sent for columns in column_ranges)
+    n_sent = sum(columns.n_sent for columns in column_ranges)
     if not isinstance(wrapped, WrappedPacket) or wrapped.packet.dense.shape[1] != n_sent:
         raise Unsupported(
             "problem.local: this algorithm encodes whole models, which would send the local layers. Remove them, or"
@@ -416,17 +418,14 @@ def _packet_without_local_layers(wrapped: Any, column_ranges: Pieces) -> Any:
     return WrappedPacket(_without_local_layers(wrapped.dense, column_ranges), wrapped.packet)
 
 
-def _with_gaps_filled(answer: torch.Tensor, pieces: Pieces, own: torch.Tensor | None) -> torch.Tensor:
-    """Widen an answer by the columns that were not sent. These are copied from `own`, or are zeros if it is None.
-
-    `pieces` are consecutive ranges of `width` columns in `own`. The answer has only the first `sent` columns of each.
-    """
-    if not pieces:
+def _with_gaps_filled(answer: torch.Tensor, column_ranges: ColumnRanges, own: torch.Tensor | None) -> torch.Tensor:
+    """Widen an answer by the columns that were not sent. These are copied from `own`, or are zeros if it is None."""
+    if not column_ranges:
         return answer
-    widths = [piece.width for piece in pieces]
+    widths = [column_range.width for column_range in column_ranges]
     if own is None:
         own = answer.new_zeros(len(answer), sum(widths))
-    received = answer.expand(len(own), -1).split([piece.sent for piece in pieces], dim=1)
+    received = answer.expand(len(own), -1).split([column_range.n_sent for column_range in column_ranges], dim=1)
     columns = []
     for received_columns, own_columns in zip(received, own.split(widths, dim=1), strict=True):
         columns += [received_columns, own_columns[:, received_columns.shape[1] :]]

@@ -142,20 +142,21 @@ class Features:
     def __init__(self, run: Run, chosen: Iterable[Feature] = ()) -> None:
         """Set up the `chosen` features and any others that the run needs, and attach them to the run.
 
-        The run's network and oracles get `hooks`, through which they call the features. Some features are only created
-        at the first call of the hook that their entry names in `waits_for`. Until then they are kept in `_waiting`.
+        The run's network and oracles get `hooks`, through which they call the features.
         """
         self._run = run
         self._active: dict[str, Feature] = {feature.name: feature for feature in chosen}
-        _refuse_unlisted(self._active)  # Every feature needs an entry in `FEATURES`.
+        _refuse_unlisted(self._active)
         self.hooks = FeatureCalls()
         run.features = self
         run.network.hooks = self.hooks
         for oracle in run.oracles:
             oracle.hooks = self.hooks
         self._add_needed_features()
-        self._waiting = {entry.name: entry for entry in FEATURES if entry.waits_for and entry.name not in self._active}
-        self._connect()
+        self._waiting_for_first_call = {
+            entry.name: entry for entry in FEATURES if entry.waits_for and entry.name not in self._active
+        }
+        self._rebuild_hooks()
         for feature in self._active.values():
             feature.join(run)
 
@@ -174,7 +175,7 @@ class Features:
         """The names of the features that the run uses."""
         return self._active.keys()
 
-    def _connect(self) -> None:
+    def _rebuild_hooks(self) -> None:
         """Sort the active features into the order of `FEATURES`, and fill `hooks` with their methods.
 
         A feature that is only created on its first use gets a hook that creates it. The features' `answer` methods are
@@ -189,7 +190,7 @@ class Features:
 
     def _set_triggers_of_waiting_features(self) -> None:
         """Make each feature that does not exist yet join the run at the first call of the hook that it waits for."""
-        for entry in self._waiting.values():
+        for entry in self._waiting_for_first_call.values():
             hook_name = entry.waits_for
             assert hook_name is not None
             create_and_call = partial(self._join_late, entry)
@@ -197,7 +198,7 @@ class Features:
 
     def _implementations(self, hook: str) -> Called:
         """Return the methods of the active features that override a hook."""
-        return tuple(getattr(feature, hook) for feature in self._active.values() if _defines(feature, hook))
+        return tuple(getattr(feature, hook) for feature in self._active.values() if _overrides(feature, hook))
 
     def _chain_answers(self) -> None:
         """Have each feature that answers requests pass them on to the next one, and the last one to the network."""
@@ -212,22 +213,22 @@ class Features:
 
     def _join_late(self, entry: Entry, *arguments: Any) -> Any:
         """Add a feature at the first call of the hook that it waits for, and answer this call."""
-        feature = self._wake(entry)
+        feature = self._create_and_join(entry)
         return getattr(feature, str(entry.waits_for))(*arguments)
 
-    def _wake(self, entry: Entry) -> Feature:
+    def _create_and_join(self, entry: Entry) -> Feature:
         """Create a feature that has been waiting for its first call, and let it join the run."""
         feature = import_feature_class(entry)()
         self._active[entry.name] = feature
-        del self._waiting[entry.name]
-        self._connect()
+        del self._waiting_for_first_call[entry.name]
+        self._rebuild_hooks()
         feature.join(self._run)
         return feature
 
     @property
     def row_names(self) -> frozenset[str]:
         """Names of saved arrays that have one row for each node, also of features that may still join."""
-        classes = [*map(type, self._active.values()), *map(import_feature_class, self._waiting.values())]
+        classes = [*map(type, self._active.values()), *map(import_feature_class, self._waiting_for_first_call.values())]
         return frozenset().union(*(cls.row_names for cls in classes))
 
     def save(self) -> dict[str, Any]:
@@ -239,13 +240,13 @@ class Features:
 
         Waiting features, which a run only creates at their first use, are created now if the checkpoint has their data.
         """
-        for entry in list(self._waiting.values()):
+        for entry in list(self._waiting_for_first_call.values()):
             feature_class = import_feature_class(entry)
             prefix = feature_class.saved_as
             # Zeros do not count, because every checkpoint has them for some unused features.
             has_data = any(name.startswith(prefix) and value.any() for name, value in saved.items())
             if has_data:
-                self._wake(entry)
+                self._create_and_join(entry)
         for restore in self.hooks.load:
             restore(saved)
 
@@ -278,7 +279,7 @@ class Features:
 
     def present(self) -> NDArray[np.bool_] | None:
         """Return the nodes that participate in the next round, `[n]`: those that no feature leaves out."""
-        masks = [mask for find in self.hooks.present if (mask := find()) is not None]
+        masks = [mask for present_nodes in self.hooks.present if (mask := present_nodes()) is not None]
         return np.logical_and.reduce(masks) if masks else None
 
     def complete(self, x: torch.Tensor) -> Models:
@@ -291,8 +292,8 @@ class Features:
     def reached_bound(self) -> Bound | None:
         """Return a bound that the run has exceeded, or else one that it has just reached."""
         reached = None
-        for find in self.hooks.check_bounds:
-            bound = find()
+        for check_bounds in self.hooks.check_bounds:
+            bound = check_bounds()
             if bound and bound.exceeded:
                 return bound
             reached = reached or bound
@@ -305,7 +306,9 @@ class Features:
 
 def _standalone_values(*arguments: Any) -> torch.Tensor:
     """Return function values outside of a run."""
-    return import_feature_class(next(entry for entry in FEATURES if entry.waits_for == "query"))().query(*arguments)
+    entry = next(entry for entry in FEATURES if entry.waits_for == "query")
+    function_values = import_feature_class(entry)()
+    return function_values.query(*arguments)
 
 
 STANDALONE = FeatureCalls()
@@ -321,5 +324,5 @@ def _refuse_unlisted(names: Collection[str]) -> None:
         raise ValueError(f"{listing}: no such feature in fedsim/engine/features/order.py; add a line")
 
 
-def _defines(feature: Feature, hook: str) -> bool:
+def _overrides(feature: Feature, hook: str) -> bool:
     return getattr(type(feature), hook) is not getattr(Feature, hook)

@@ -65,7 +65,7 @@ class PacketStatistics(Feature):
 
         All ranks call this hook together whenever metrics are recorded, so they can add up their bytes here.
         """
-        total = self._total()
+        total = self._stats_of_all_ranks()
         self._recorded_stats = total
         has_long_packets = total.excess > 0  # Some packets were longer than their uncompressed values.
         if has_long_packets and not self._has_warned_of_long_packets and self._layout.rank == 0:
@@ -87,12 +87,12 @@ class PacketStatistics(Feature):
             return {}
         return {"compression_ratio": compressed_bytes / uncompressed_bytes}
 
-    def _total(self) -> CompressionStats:
+    def _stats_of_all_ranks(self) -> CompressionStats:
         """Return the statistics of all ranks, which all call this."""
         return CompressionStats(**reduce_counts(asdict(self.stats), self._layout))
 
     def save(self) -> Mapping[str, NDArray]:
-        return {f"{self.saved_as}{name}": np.array(value) for name, value in asdict(self._total()).items()}
+        return {f"{self.saved_as}{name}": np.array(value) for name, value in asdict(self._stats_of_all_ranks()).items()}
 
     def load(self, saved: Mapping[str, NDArray]) -> None:
         self.stats = CompressionStats()

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from copy import copy
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -28,7 +28,14 @@ MAX_LOGGED_DIM = 100
 LOG_COLUMNS = ("round", "value", "x")
 
 Ints = NDArray[np.int64]
-Logged = tuple[int, NDArray[np.float64], NDArray[np.float64] | None]  # round, values, and the points if they are short
+
+
+class LoggedCall(NamedTuple):
+    """The function values that one node has received together, and their points if these are short enough to keep."""
+
+    round: int
+    values: NDArray[np.float64]
+    points: NDArray[np.float64] | None
 
 
 class Queries:
@@ -45,7 +52,7 @@ class Queries:
 
     def __init__(self, n: int, limit: int | None = None) -> None:
         self.asked: Ints = np.zeros(n, dtype=np.int64)
-        self.log: dict[int, list[Logged]] = {}
+        self.log: dict[int, list[LoggedCall]] = {}
         self._limit = limit
 
     def copy(self) -> Queries:
@@ -80,19 +87,12 @@ class Queries:
 
     def _columns_of(self, node: int, dim: int) -> dict[str, NDArray]:
         """Return the log of one node as a table with a row for each value. `number` is the value's index."""
-        round_by_call = []
-        values_by_call = []
-        points_by_call = []
-        for round_number, values_of_call, points_of_call in self.log.get(node, []):
-            round_by_call.append(round_number)
-            values_by_call.append(values_of_call)
-            if points_of_call is not None:
-                points_by_call.append(points_of_call)
-
-        values = np.concatenate(values_by_call) if values_by_call else np.empty(0)
-        rounds = np.repeat(round_by_call, [len(of_call) for of_call in values_by_call]).astype(np.int64)
+        calls = self.log.get(node, [])
+        values = np.concatenate([call.values for call in calls]) if calls else np.empty(0)
+        rounds = np.repeat([call.round for call in calls], [len(call.values) for call in calls]).astype(np.int64)
         table = {"node": np.full(len(values), node), "number": np.arange(len(values)), "round": rounds, "value": values}
         if dim <= MAX_LOGGED_DIM:
+            points_by_call = [call.points for call in calls if call.points is not None]
             table["x"] = np.concatenate(points_by_call) if points_by_call else np.empty((0, dim))
         return table
 
@@ -144,22 +144,22 @@ class FunctionValues(Feature):
         Raises:
             Spent: the budget ended within this call. The values that it allowed are counted and logged.
         """
-        history = self.of(oracle)  # the counts and the log of earlier queries
+        queries = self.of(oracle)  # the counts and the log of earlier queries
         count = points.shape[1]
         device = points.device
         points = points.cpu()  # Values and their log are on the CPU.
         is_asking = _participating(rows, oracle)
-        allowed_by_node = history.allowed(is_asking, count)
-        values = self._values_within_budget(oracle, history, points, allowed_by_node[oracle.nodes], batch)
+        allowed_by_node = queries.allowed(is_asking, count)
+        values = self._values_within_budget(oracle, queries, points, allowed_by_node[oracle.nodes], batch)
 
-        history.asked += allowed_by_node
+        queries.asked += allowed_by_node
         n_asking = oracle.n if is_asking is None else int(np.count_nonzero(is_asking))
         if int(allowed_by_node.sum()) < count * n_asking:
             raise Spent("queries", str(self._limit))
         return values.to(device)
 
     def _values_within_budget(
-        self, oracle: BlockOracle, history: Queries, points: torch.Tensor, allowed_by_row: Ints, batch: Minibatch | None
+        self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, allowed_by_row: Ints, batch: Minibatch | None
     ) -> torch.Tensor:
         """Evaluate the first `allowed_by_row[i]` of the `points [rows, count, dim]` of each row i. The rest get 0."""
         values = torch.zeros(points.shape[:2], dtype=torch.float64)
@@ -167,10 +167,12 @@ class FunctionValues(Feature):
         for n_allowed in np.unique(allowed_by_row):
             group = np.flatnonzero(allowed_by_row == n_allowed)
             if n_allowed and len(group):
-                values[group, :n_allowed] = self._values(oracle, history, points[group, :n_allowed], group, batch)
+                values[group, :n_allowed] = self._evaluate_and_record(
+                    oracle, queries, points[group, :n_allowed], group, batch
+                )
         return values
 
-    def _values(
+    def _evaluate_and_record(
         self, oracle: BlockOracle, queries: Queries, points: torch.Tensor, block_rows: Ints, batch: Minibatch | None
     ) -> torch.Tensor:
         """Evaluate `points [len(block_rows), count, dim]` with the problem's noise. Log and count the values.
@@ -202,7 +204,7 @@ class FunctionValues(Feature):
         for index, node in enumerate(nodes.tolist()):
             logged_points = points[index].numpy().astype(np.float64) if are_points_logged else None
             logged_values = values[index].numpy().copy()
-            queries.log.setdefault(node, []).append((round_number, logged_values, logged_points))
+            queries.log.setdefault(node, []).append(LoggedCall(round_number, logged_values, logged_points))
 
     @property
     def asked(self) -> Ints:
@@ -270,7 +272,7 @@ class FunctionValues(Feature):
             queries = self.of(oracle)
             queries.asked = count_by_node.copy()
             for node in oracle.nodes.tolist():
-                queries.log[node] = _restored(saved, saved_row, int(count_by_node[node]))
+                queries.log[node] = _restored_log(saved, saved_row, int(count_by_node[node]))
                 saved_row += 1
 
 
@@ -290,14 +292,14 @@ def _dealt_out(n_points: int, takes_part: NDArray[np.bool_]) -> Ints:
     return shares
 
 
-def _drop_last_values(log: list[Logged], count: int) -> None:
+def _drop_last_values(log: list[LoggedCall], count: int) -> None:
     """Remove the last `count` values from a node's log. An entry holds those of one call, and may remain in part."""
     while count:
         round_number, values, points = log.pop()
         n_kept = max(len(values) - count, 0)
         count -= len(values) - n_kept
         if n_kept:
-            log.append((round_number, values[:n_kept], None if points is None else points[:n_kept]))
+            log.append(LoggedCall(round_number, values[:n_kept], None if points is None else points[:n_kept]))
 
 
 def _seed_user_functions(oracle: BlockOracle, nodes: Ints, asked_before: Ints, count: int) -> None:
@@ -327,8 +329,8 @@ def _padded_by_node(column: NDArray, node_of_entry: Ints, nodes: Ints, length: i
     return padded
 
 
-def _restored(saved: Mapping[str, NDArray], row: int, count: int) -> list[Logged]:
-    """Rebuild one node's log from a checkpoint, as a tuple (round, values, points or None) for each round.
+def _restored_log(saved: Mapping[str, NDArray], row: int, count: int) -> list[LoggedCall]:
+    """Rebuild one node's log from a checkpoint, with one entry for each round.
 
     The node's `count` queries are at the start of its `row` in the saved arrays. The rest of the row is padding.
     """
@@ -339,8 +341,8 @@ def _restored(saved: Mapping[str, NDArray], row: int, count: int) -> list[Logged
     points = saved["query.x"][row, :count] if "query.x" in saved else None
 
     later_round_starts = np.flatnonzero(np.diff(rounds)) + 1
-    log: list[Logged] = []
+    log: list[LoggedCall] = []
     for start, stop in pairwise([0, *later_round_starts, len(rounds)]):
         points_of_round = None if points is None else points[start:stop]
-        log.append((int(rounds[start]), values[start:stop], points_of_round))
+        log.append(LoggedCall(int(rounds[start]), values[start:stop], points_of_round))
     return log

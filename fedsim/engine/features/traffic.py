@@ -46,8 +46,8 @@ class Traffic(Feature):
         topology = run.layout.topology
         self._n = topology.n
         self._bytes_by_edge = np.zeros(topology.m)
-        # A key is one integer for a pair of nodes. A binary search in the sorted keys finds the edge of a pair.
-        keys = self._keys(*topology.edges.T)
+        # A binary search in the sorted keys finds the edge of a pair of nodes.
+        keys = self._pair_keys(*topology.edges.T)
         self._edge_of_sorted_key = np.argsort(keys, kind="stable")
         self._sorted_keys = keys[self._edge_of_sorted_key]
         # An exchange is `(ends, sizes)`: the senders and receivers of its messages, and their bytes.
@@ -105,11 +105,12 @@ class Traffic(Feature):
     def _edges_of(self, ends: Ends) -> Ints:
         """Return the edge between each sender and receiver. Pairs without an edge get the index after the last edge."""
         no_edge_index = len(self._bytes_by_edge)
-        pair_keys = self._keys(*ends)  # one integer for each pair of nodes
+        pair_keys = self._pair_keys(*ends)
         # Search for each pair among the sorted keys of the edges. A key beyond the last one must still give an index.
         candidates = np.minimum(np.searchsorted(self._sorted_keys, pair_keys), len(self._sorted_keys) - 1)
         is_edge = self._sorted_keys[candidates] == pair_keys
         return np.where(is_edge, self._edge_of_sorted_key[candidates], no_edge_index)
 
-    def _keys(self, first: Ints, second: Ints) -> Ints:
+    def _pair_keys(self, first: Ints, second: Ints) -> Ints:
+        """Return one integer for each pair of nodes, which does not depend on their order."""
         return np.minimum(first, second).astype(np.int64) * self._n + np.maximum(first, second)

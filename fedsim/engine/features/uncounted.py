@@ -31,11 +31,12 @@ class UncountedWork(Feature):
 
     def join(self, run: Run) -> None:
         self._run = run
-        # Whether each costly method was called past the oracle, and lastly whether the algorithm has counted work.
-        self._call_flags = self._call_flag_totals = np.zeros(len(COSTLY_METHODS) + 1, np.int64)
+        # These sets have the costly methods that were called past the oracle, and "charge" if `f.charge` was called.
+        self._calls_on_this_rank = set[str]()
+        self._calls_on_any_rank = self._calls_on_this_rank
 
     def charged(self) -> None:
-        self._call_flags[-1] = 1
+        self._calls_on_this_rank.add("charge")
 
     @contextmanager
     def advancing(self) -> Iterator[None]:
@@ -62,7 +63,7 @@ class UncountedWork(Feature):
         """
         attributes = vars(problem)
         watched = [name for name in COSTLY_METHODS if name not in attributes]
-        wrappers = {name: self._watcher(COSTLY_METHODS.index(name), getattr(problem, name)) for name in watched}
+        wrappers = {name: self._watcher(name, getattr(problem, name)) for name in watched}
         attributes.update(wrappers)
         try:
             yield
@@ -70,32 +71,29 @@ class UncountedWork(Feature):
             for name in watched:
                 del attributes[name]
 
-    def _watcher(self, method_index: int, method: Callable[..., Any]) -> Callable[..., Any]:
-        """Return a wrapper of a problem's `method` that sets a flag if the algorithm calls it directly.
-
-        `method_index` is its index in `COSTLY_METHODS`. The flags are integers, so that those of all ranks can be
-        summed.
-        """
+    def _watcher(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a wrapper of a problem's method that notes its name if the algorithm calls it directly."""
 
         def call(*arguments: Any, **named: Any) -> Any:
             if _bypasses_oracle(sys._getframe(1)):
-                self._call_flags[method_index] = 1
+                self._calls_on_this_rank.add(name)
             return method(*arguments, **named)
 
         return call
 
     def columns(self) -> Mapping[str, float]:
         """Record nothing, but combine the observations of all ranks, which `notes` must not do."""
-        self._call_flag_totals = self._run.total(self._call_flags)
+        if self._run.layout.size > 1:
+            names = (*COSTLY_METHODS, "charge")
+            n_ranks = self._run.total(np.array([name in self._calls_on_this_rank for name in names], np.int64))
+            self._calls_on_any_rank = {name for name, count in zip(names, n_ranks, strict=True) if count}
         return {}
 
     def notes(self) -> Sequence[str]:
         """Return a warning if the algorithm has called the problem directly, instead of the oracle that counts work."""
-        # These are flags, summed over all ranks: one for each costly method, and a last one for the oracle's `charge`.
-        *direct_calls_by_method, has_charged = self._call_flag_totals
-        names = [f"problem.{name}" for name, count in zip(COSTLY_METHODS, direct_calls_by_method, strict=True) if count]
+        names = [f"problem.{name}" for name in COSTLY_METHODS if name in self._calls_on_any_rank]
         # An algorithm that calls `charge` reports the costs of such work itself.
-        if has_charged or not names:
+        if "charge" in self._calls_on_any_rank or not names:
             return []
         text = f"the algorithm calls {', '.join(names)} past the oracle, so this work is neither counted nor timed"
         return [f"{text}. {ADVICE}"]

@@ -26,7 +26,7 @@ from fedsim.engine.network.answers import LocalNetwork
 from fedsim.engine.network.device_sums import Fused, Passes, can_fuse
 from fedsim.engine.network.exchange_plans import Plan
 from fedsim.engine.network.halo import Ints
-from fedsim.engine.network.request_rows import visible
+from fedsim.engine.network.request_rows import rows_for_receivers
 from fedsim.engine.network.routes import Routes, merged, rows_at
 from fedsim.engine.sums import finish, intervals
 
@@ -42,12 +42,12 @@ class _OnDevice(NamedTuple):
 
     Attributes:
         inner, outer: weighted sums of the rows that need no ghost, and of the others.
-        sent: the rows of this process that every peer needs.
+        rows_for_peer: the rows of this process that every peer needs.
     """
 
     inner: Passes | Fused
     outer: Passes | Fused
-    sent: dict[int, torch.Tensor]
+    rows_for_peer: dict[int, torch.Tensor]
 
 
 class DeviceNetwork(LocalNetwork):
@@ -85,31 +85,32 @@ class DeviceNetwork(LocalNetwork):
             inner_rows = rows[plan.inner]
             outer_rows = np.concatenate([rows[: plan.inner.start], rows[plan.inner.stop :]])
             kernel = Fused if can_fuse(self._device) else Passes
-            rows_for_peer = plan.ghosts.sent
-            sent = {peer: torch.from_numpy(indices).to(self._device) for peer, indices in rows_for_peer.items()}
+            rows_for_peer = {
+                peer: torch.from_numpy(rows).to(self._device) for peer, rows in plan.ghosts.rows_for_peer.items()
+            }
             plan.on_device = _OnDevice(
                 inner=kernel.of(plan.csr, inner_rows, self._device),
                 outer=kernel.of(plan.csr, outer_rows, self._device),
-                sent=sent,
+                rows_for_peer=rows_for_peer,
             )
         return plan.on_device
 
     def _mix(self, requests: list[Any], plan: Plan) -> list[torch.Tensor]:
         """Mix the inner rows, which need no ghosts, while the ghosts are on their way, and then the outer ones."""
         parts = self._plan_on_device(plan)
-        everything, wait = self._rows_and_ghosts(requests, plan)
-        out = torch.empty_like(everything[: self._layout.rows])
-        parts.inner.write(out, everything)
+        rows_and_ghosts, wait = self._rows_and_ghosts(requests, plan)
+        out = torch.empty_like(rows_and_ghosts[: self._layout.rows])
+        parts.inner.write(out, rows_and_ghosts)
         wait()
-        parts.outer.write(out, everything)
+        parts.outer.write(out, rows_and_ghosts)
         if len(self._blocks) == 1:
             return [out]
         return [out[rows] for rows in self._blocks]
 
     def _gather(self, requests: list[Any], plan: Plan) -> list[Gathered]:
-        everything, wait = self._rows_and_ghosts(requests, plan)
+        rows_and_ghosts, wait = self._rows_and_ghosts(requests, plan)
         wait()
-        return self._neighbours(plan, lambda chosen: everything[torch.from_numpy(chosen).to(self._device)])
+        return self._neighbours(plan, lambda chosen: rows_and_ghosts[torch.from_numpy(chosen).to(self._device)])
 
     def _rows_and_ghosts(self, requests: list[Any], plan: Plan) -> tuple[torch.Tensor, Callable[[], None]]:
         """Start to exchange rows with other ranks, and count the messages along the edges.
@@ -117,7 +118,7 @@ class DeviceNetwork(LocalNetwork):
         Return this rank's rows followed by its ghosts (the neighbours' rows from other ranks), and a function that
         waits for the ghosts to arrive.
         """
-        values = [visible(request).detach() for request in requests]  # the rows as their receivers will use them
+        values = [rows_for_receivers(request).detach() for request in requests]
         self._charge_edges(requests, values, plan)
         local = torch.cat(values) if len(values) > 1 else values[0].contiguous()
         if self._layout.size == 1:
@@ -130,8 +131,8 @@ class DeviceNetwork(LocalNetwork):
     def _decoded_ghosts(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> torch.Tensor:
         """Exchange compressed rows through the CPU. Return those of other ranks (ghosts), decoded and on the device."""
         on_cpu = [value.cpu() for value in values]
-        base_address, own_row_offsets = self._addresses(on_cpu)  # where this rank's rows are in memory
-        transfer = self._send(requests, on_cpu, base_address, own_row_offsets, plan)
+        base_address, own_row_offsets = self._base_and_row_offsets(on_cpu)
+        transfer = self._start_exchange(requests, on_cpu, base_address, own_row_offsets, plan)
         assert transfer is not None
         transfer.finish()  # This waits for the packets, and decodes them.
         received_row_addresses = transfer.addresses
@@ -140,8 +141,7 @@ class DeviceNetwork(LocalNetwork):
     def _start_device_exchange(self, local: torch.Tensor, plan: Plan) -> tuple[torch.Tensor, Callable[[], None]]:
         """Start to send rows between devices. Return `local` with room for the ghosts, and a function that waits.
 
-        Ghosts are the rows of other ranks that this rank needs. `ghosts.came` has the range of them that each peer
-        sends.
+        Ghosts are the rows of other ranks that this rank needs.
         """
         ghosts = plan.ghosts
         row_bytes = local[:1].nbytes
@@ -149,8 +149,8 @@ class DeviceNetwork(LocalNetwork):
         all_rows = local.new_empty(len(local) + len(ghosts.positions), local.shape[1])
         all_rows[: len(local)] = local
         ghost_rows = all_rows[len(local) :]
-        sends = {peer: local[rows] for peer, rows in self._plan_on_device(plan).sent.items()}
-        receives = {peer: ghost_rows[place] for peer, place in ghosts.came.items()}
+        sends = {peer: local[rows] for peer, rows in self._plan_on_device(plan).rows_for_peer.items()}
+        receives = {peer: ghost_rows[place] for peer, place in ghosts.ghost_range_by_peer.items()}
         return all_rows, self._links.start(sends, receives)
 
     def total(self, terms: torch.Tensor) -> torch.Tensor:
@@ -204,6 +204,7 @@ class DeviceNetwork(LocalNetwork):
 
 
 def _rows_of_tile(tile: tuple[int, int], layout: Layout) -> slice:
+    """Return this rank's rows that a subtree of the tree of sums covers."""
     height, index = tile
     return slice((index << height) - layout.lo, min((index + 1) << height, layout.n) - layout.lo)
 
@@ -227,14 +228,14 @@ class DeviceRoutes(Routes):
         return values[torch.from_numpy(order).to(values.device)]
 
     def _exchange_across_ranks(
-        self, values: torch.Tensor, order: Ints | None, table: Ints
+        self, values: torch.Tensor, order: Ints | None, outgoing_counts: Ints
     ) -> tuple[torch.Tensor, Ints, Ints]:
         """Exchange the items as the base class does, but directly between the devices."""
-        sources = np.concatenate(self._sources)
+        sources = np.concatenate(self._sorted_nodes_by_rank)
         bytes_per_item = values.shape[1:].numel() * values.element_size()
-        incoming_counts_by_rank = self._exchange_counts(table, bytes_per_item)
+        incoming_counts_by_rank = self._exchange_counts(outgoing_counts, bytes_per_item)
         arrival_order, counts = merged(incoming_counts_by_rank, np.argsort(sources))
-        n_sent = [int(table[lo:hi].sum()) for lo, hi in pairwise(self._layout.ranges)]
+        n_sent = [int(outgoing_counts[lo:hi].sum()) for lo, hi in pairwise(self._layout.ranges)]
         n_received = [int(incoming.sum()) for incoming in incoming_counts_by_rank]
         outgoing = values if order is None else self._in_order(values, order)
         arrived = self._links.all_to_all(outgoing, n_sent, n_received)

@@ -32,8 +32,8 @@ from fedsim.engine.network.request_rows import (
     lengths_of,
     refuse_disagreement,
     refuse_misfit,
+    rows_for_receivers,
     served,
-    visible,
 )
 from fedsim.engine.network.routes import Routes, refuse_missing_edges, rows_at
 from fedsim.engine.sums import sum_columns, weighted
@@ -61,7 +61,7 @@ def _summable(values: torch.Tensor) -> torch.Tensor:
     return values if values.is_floating_point() or values.is_complex() else values.long()
 
 
-def _senders(weight: torch.Tensor | None, mask: NDArray[np.bool_] | None) -> NDArray[np.bool_] | None:
+def _contributing_rows(weight: torch.Tensor | None, mask: NDArray[np.bool_] | None) -> NDArray[np.bool_] | None:
     """Return a mask of the rows that enter a sum: those in `mask` with a nonzero weight. None means all rows.
 
     Rows of weight 0 must be left out, because their values may be NaN.
@@ -100,14 +100,14 @@ def _bytes_of_result(result: torch.Tensor, request: Any) -> int:
     return result.numel() * dense(request.v).element_size()
 
 
-def _divided(total: torch.Tensor, mass: float, request: Mean) -> torch.Tensor:
+def _divided(total: torch.Tensor, total_weight: float, request: Mean) -> torch.Tensor:
     """Return the mean, given the sum and the total weight. A sum of real numbers is divided in place."""
-    if mass == 0.0:
+    if total_weight == 0.0:
         raise RunError(
             f"{describe(request)}: no node takes part with a positive weight. Check problem.weights, or"
             " the numbers of samples that algorithm.client returns"
         )
-    return total.div_(mass) if total.is_floating_point() else total.double() / mass
+    return total.div_(total_weight) if total.is_floating_point() else total.double() / total_weight
 
 
 class LocalNetwork:
@@ -258,7 +258,7 @@ class LocalNetwork:
         """Return the communication plan for the request's matrix and its participating nodes."""
         sends_differences = request.copies is not None  # Receivers add them to their copies of the senders' models.
         may_miss_nodes = request.rows is not None
-        if sends_differences and (self._plans.change or may_miss_nodes):
+        if sends_differences and (self._plans.has_changing_matrix or may_miss_nodes):
             raise Unsupported(
                 "compressed differences need the same neighbours in every round, because a node that misses a round has"
                 " outdated copies of its neighbours. Use a fixed mixing matrix, and let all nodes participate"
@@ -267,8 +267,7 @@ class LocalNetwork:
 
     def _mix(self, requests: list[Any], plan: Plan) -> list[torch.Tensor]:
         """Return each block's weighted sums over its nodes' neighbours, and count the messages."""
-        # Neighbours use the rows that are sent or, if packets only update their copies of a model, these copies.
-        values = [visible(request).contiguous() for request in requests]
+        values = [rows_for_receivers(request).contiguous() for request in requests]
         self._charge_edges(requests, values, plan)
         mixed = torch.from_numpy(self._exchange_and_mix(requests, values, plan))
         if len(self._blocks) == 1:
@@ -280,9 +279,9 @@ class LocalNetwork:
 
         To avoid copies, the kernel reads each row where it is, at the memory address `base` plus the row's offset.
         """
-        base, own_offsets = self._addresses(values)
+        base, own_offsets = self._base_and_row_offsets(values)
         mixed = empty_array((self._layout.rows, *values[0].shape[1:]), NUMPY_DTYPES[values[0].dtype])
-        incoming = self._send(requests, values, base, own_offsets, plan)
+        incoming = self._start_exchange(requests, values, base, own_offsets, plan)
         if incoming is None:  # There are no other ranks.
             first_row = 0
             mix_rows(first_row, *plan.csr, base, own_offsets, mixed)
@@ -301,7 +300,7 @@ class LocalNetwork:
         mix_range(plan.inner.stop, len(mixed))
         return mixed
 
-    def _send(
+    def _start_exchange(
         self, requests: list[Any], values: list[torch.Tensor], base: int, row_offsets: NDArray[np.int64], plan: Plan
     ) -> Underway | None:
         """Start to exchange rows with other ranks. Return a handle to wait for theirs, or None for a single process.
@@ -324,11 +323,11 @@ class LocalNetwork:
         first_row = first_block[0].detach().numpy()
         return exchange.send_copies(requests[0].name, base + row_offsets, first_row, packets, self._blocks)
 
-    def forget(self) -> None:
+    def forget_remote_copies(self) -> None:
         """Remove the copies of other ranks' rows after the state was replaced. The next exchange sends new ones."""
-        self._plans.forget()
+        self._plans.forget_remote_copies()
 
-    def _addresses(self, values: list[torch.Tensor]) -> tuple[int, NDArray[np.int64]]:
+    def _base_and_row_offsets(self, values: list[torch.Tensor]) -> tuple[int, NDArray[np.int64]]:
         """Return the address of every row, as a base and offsets. `values` are contiguous and stay in memory."""
         stride = values[0].stride(0) * values[0].element_size()
         # Only the offsets of the latest row length are cached, because most requests repeat it.
@@ -347,8 +346,8 @@ class LocalNetwork:
         """
         messages = [dense(request.v).detach().contiguous() for request in requests]
         self._charge_edges(requests, messages, plan)
-        base, row_offsets = self._addresses(messages)
-        incoming = self._send(requests, messages, base, row_offsets, plan)
+        base, row_offsets = self._base_and_row_offsets(messages)
+        incoming = self._start_exchange(requests, messages, base, row_offsets, plan)
         if incoming is not None:
             incoming.finish()
             incoming_offsets = incoming.addresses - base
@@ -417,7 +416,9 @@ class LocalNetwork:
 
         The sum takes a few columns at a time, so that the weighted copies stay small.
         """
-        contributes = _senders(weight, mask)  # This also leaves out rows of weight 0, whose values may be NaN.
+        contributes = _contributing_rows(
+            weight, mask
+        )  # This also leaves out rows of weight 0, whose values may be NaN.
 
         def sum_chunk(chunk_by_block: Sequence[torch.Tensor]) -> torch.Tensor:
             return self.total(weighted(chunk_by_block, weight, contributes))
@@ -438,7 +439,7 @@ class LocalNetwork:
         The messages and bytes are counted like those of a sum.
         """
         values = torch.cat([dense(request.v) for request in requests])
-        uploads_of_all_ranks, _ = self.everyone(values)
+        uploads_of_all_ranks, _ = self.gather_rows_by_node(values)
         answer = server_function(uploads_of_all_ranks)[None].to(values.device)
         is_present = None if self.here is None else self.here[self.nodes]
         self._charge_sum(requests, weight=None, mask=is_present, result_bytes=answer.nbytes)
@@ -452,7 +453,7 @@ class LocalNetwork:
         has_uploads = first.v is not None
         # Without uploads, placeholder rows are gathered, because the server still needs to know who takes part.
         sent = torch.cat([dense(r.v) for r in requests]) if has_uploads else torch.zeros(len(self.nodes), 1)
-        rows_of_all_ranks, clients = self.everyone(sent)
+        rows_of_all_ranks, clients = self.gather_rows_by_node(sent)
         if has_uploads:
             replies, memory = served(first, uploads=rows_of_all_ranks.to(sent.device), clients=clients)
             bytes_up = lengths(requests)
@@ -497,7 +498,7 @@ class LocalNetwork:
         if self._layout.rank == 0:
             self._counts.charge(exchanges=sum(sizes is not None for sizes in (up, down)))
 
-    def everyone(
+    def gather_rows_by_node(
         self, values: torch.Tensor, nodes: NDArray[np.int64] | None = None
     ) -> tuple[torch.Tensor, NDArray[np.int64]]:
         """Gather the rows of all ranks on the CPU, sorted by node. Return them with their node numbers.
@@ -526,9 +527,8 @@ class LocalNetwork:
     def _route(self, requests: list[Any]) -> list[Any]:
         """Deliver the items of `Route`. If they may only travel along edges, check first that these edges exist."""
         if not self.routes_anywhere:
-            has_changing_matrix = self._plans.change
             may_have_absent_nodes = self.here is not None
-            if has_changing_matrix or may_have_absent_nodes:
+            if self._plans.has_changing_matrix or may_have_absent_nodes:
                 raise Unsupported("Route needs a fixed graph. Remove failures and time-varying mixing, or use Gather")
             refuse_missing_edges(requests, self._blocks, self._layout)
         return self._routes.answer(requests, self.hooks.exchanged)
@@ -572,7 +572,7 @@ class LocalNetwork:
     def _charge_edges(self, requests: list[Any], values: list[torch.Tensor], plan: Plan) -> None:
         """Count one message for every pair of neighbours and direction, and report the messages to the features."""
         row_bytes = values[0].nbytes // values[0].shape[0]
-        uncompressed_bytes = plan.messages * row_bytes
+        uncompressed_bytes = plan.n_messages * row_bytes
         is_compressed = not isinstance(requests[0].v, torch.Tensor)
         if is_compressed:
             sizes = lengths(requests)  # one for each row
@@ -583,7 +583,7 @@ class LocalNetwork:
             sizes = same_size(row_bytes)  # a single one for all rows
             sent_bytes = uncompressed_bytes
         self._report_exchange(plan, sizes)
-        self._counts.charge(messages=plan.messages, bytes=sent_bytes)
+        self._counts.charge(messages=plan.n_messages, bytes=sent_bytes)
         # Counts are added up over ranks, so only one rank counts what all of them do together.
         if self._layout.rank == 0:
             self._counts.charge(communications=plan.n_pairs, exchanges=1)
@@ -610,7 +610,7 @@ class LocalNetwork:
         bytes_up = int(sizes_up.sum())
         n_charged_downloads = self._n_receivers_of_sum(takes_part)
         # With `forward`, the server passes on the uploaded packets if they are together shorter than their sum.
-        size_down = self._shorter_reply(bytes_up, result_bytes) if requests[0].forward else result_bytes
+        size_down = self._bytes_of_shorter_reply(bytes_up, result_bytes) if requests[0].forward else result_bytes
         self._counts.charge_sum(len(sizes_up), n_charged_downloads, bytes_up, n_charged_downloads * size_down)
         for listener in self.hooks.summed:
             # Clients that miss a deadline are charged for a later download. Listeners, such as the simulated clock,
@@ -630,7 +630,7 @@ class LocalNetwork:
         may_have_late_clients = self._cohort is not None and self.here is not None
         return len(takes_part) if may_have_late_clients else int(takes_part.sum())
 
-    def _shorter_reply(self, bytes_up: int, result_bytes: int) -> int:
+    def _bytes_of_shorter_reply(self, bytes_up: int, result_bytes: int) -> int:
         """Return the bytes of the reply of a server that passes on all ranks' packets if their sum would be longer."""
         all_packets = reduce_counts({"up": bytes_up}, self._layout)["up"]
         return int(min(all_packets, result_bytes))

@@ -18,11 +18,11 @@ class Passes:
 
     Attributes:
         rows: numbers of the rows, most neighbours first.
-        each: for each pass, columns and weights of its rows, which are the first ones.
+        passes: for each pass, columns and weights of its rows, which are the first ones.
     """
 
     rows: torch.Tensor
-    each: list[tuple[torch.Tensor, torch.Tensor]]
+    passes: list[tuple[torch.Tensor, torch.Tensor]]
 
     @staticmethod
     def of(csr: Csr, rows: Ints, device: torch.device) -> Passes:
@@ -49,8 +49,7 @@ class Passes:
         one.
         """
         total = values.new_zeros(len(self.rows), values.shape[1])
-        passes = self.each
-        for columns, weights in passes:
+        for columns, weights in self.passes:
             total[: len(columns)] += weights.to(values.dtype)[:, None] * values[columns]
         out[self.rows] = total
 

@@ -68,10 +68,11 @@ class Plan:
     @cached_property
     def n_receivers(self) -> Ints:
         """int64 `[rows]`, number of other nodes that receive each row of this rank."""
-        return np.bincount(self._message_ends[1], minlength=self._layout.n)[self._layout.lo : self._layout.hi]
+        _, senders = self._message_ends
+        return np.bincount(senders, minlength=self._layout.n)[self._layout.lo : self._layout.hi]
 
     @cached_property
-    def messages(self) -> int:
+    def n_messages(self) -> int:
         """Number of rows that this rank's nodes send, each counted once per receiver."""
         return int(self.n_receivers.sum())
 
@@ -128,10 +129,10 @@ class Plans:
             self._plans_of_round.clear()
         self._round = k
 
-    def of(self, name: str, awake: NDArray[np.bool_] | None = None) -> Plan:
+    def of(self, name: str, participants: NDArray[np.bool_] | None = None) -> Plan:
         """Return the cached plan of a matrix in this round: which rows this rank sends, receives and mixes.
 
-        `awake` is a mask `[n]` of the participating nodes (None: all).
+        `participants` is a mask `[n]` of the participating nodes (None: all).
 
         Raises:
             Unsupported: the scenario has no such matrix.
@@ -139,14 +140,14 @@ class Plans:
         period = self._matrices_by_name["W"].period if self._is_mixing_matrix(name) else 1
         # The matrix repeats every `period` rounds: 1 means that it is fixed, and None that it has no period.
         # Only the plans of repeating matrices among all nodes are kept beyond this round.
-        if awake is None and period is not None:
+        if participants is None and period is not None:
             cache = self._plans_of_run
             key = (name, self._round % period)
         else:
             cache = self._plans_of_round
-            key = (name, b"" if awake is None else awake.tobytes())
+            key = (name, b"" if participants is None else participants.tobytes())
         if key not in cache:
-            cache[key] = Plan(self._layout, by_position(self._matrix(name, awake), self._layout.topology))
+            cache[key] = Plan(self._layout, by_position(self._matrix(name, participants), self._layout.topology))
         return cache[key]
 
     def _is_mixing_matrix(self, name: str) -> bool:
@@ -154,38 +155,38 @@ class Plans:
         return name in NAMES and "W" in self._matrices_by_name
 
     @property
-    def change(self) -> bool:
+    def has_changing_matrix(self) -> bool:
         """Whether the mixing matrix changes between rounds."""
         return "W" in self._matrices_by_name and self._matrices_by_name["W"].changes
 
-    def forget(self) -> None:
+    def forget_remote_copies(self) -> None:
         """Remove all plans, together with their copies of other ranks' rows."""
         self._plans_of_run.clear()
         self._plans_of_round.clear()
 
-    def _matrix(self, name: str, awake: NDArray[np.bool_] | None) -> Any:
-        """Return this round's matrix of a name, without the edges of nodes outside the mask `awake`."""
+    def _matrix(self, name: str, participants: NDArray[np.bool_] | None) -> Any:
+        """Return this round's matrix of a name, without the edges of nodes outside the mask `participants`."""
         if self._is_mixing_matrix(name):
-            return self._mixing_matrix(name, awake)
+            return self._mixing_matrix(name, participants)
         if name not in self._matrices_by_name:
             available = ", ".join(self._matrices_by_name) or "none: without edges there are Sum, Mean and Collect"
             raise Unsupported(f"this scenario has no matrix {name!r} for Mix or Gather (it has {available})")
-        if awake is None:
+        if participants is None:
             return self._matrices_by_name[name]
         # `without` drops all other edges, and moves the weight of each to the diagonal entry of its receiver.
-        is_edge_kept = _both_ends_awake(awake)
+        is_edge_kept = _both_ends_participate(participants)
         return without(self._matrices_by_name[name], is_edge_kept, side=_RECEIVER)
 
-    def _mixing_matrix(self, normalisation: str, awake: NDArray[np.bool_] | None) -> Any:
-        """Return this round's mixing matrix, without the edges of nodes outside the mask `awake`.
+    def _mixing_matrix(self, normalisation: str, participants: NDArray[np.bool_] | None) -> Any:
+        """Return this round's mixing matrix, without the edges of nodes outside the mask `participants`.
 
         `normalisation` says what must sum to 1: each row ("row"), each column ("column"), or both ("W").
         """
         # The scenario's weights are stored under the key "W". They provide all three normalisations, where these exist.
         weight_sequence = self._matrices_by_name["W"]
         weights = weight_sequence.at(self._round)
-        if awake is not None:
-            weights = weights.only(_both_ends_awake(awake))
+        if participants is not None:
+            weights = weights.only(_both_ends_participate(participants))
         matrix = weights.named(normalisation)
         if matrix is None:
             is_doubly_stochastic = normalisation == "W"
@@ -198,6 +199,6 @@ class Plans:
         return matrix
 
 
-def _both_ends_awake(awake: NDArray[np.bool_]) -> Callable[[Ints, Ints], NDArray[np.bool_]]:
+def _both_ends_participate(participants: NDArray[np.bool_]) -> Callable[[Ints, Ints], NDArray[np.bool_]]:
     """Return a function that tests for edges whether both their ends participate."""
-    return lambda receivers, senders: awake[receivers] & awake[senders]
+    return lambda receivers, senders: participants[receivers] & participants[senders]

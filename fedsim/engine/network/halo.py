@@ -64,7 +64,8 @@ class Messages:
     """Buffers for rows of one width. They are reused, because most requests have the same width as the one before.
 
     Attributes:
-        sends, receives: one message for each rank. addresses: int64 `[ghosts]`, of each ghost's row in `receives`.
+        sends, receives: one message for each rank.
+        addresses: int64 `[ghosts]`, of each ghost's row in `receives`.
     """
 
     sends: dict[int, Bytes]
@@ -79,7 +80,8 @@ class Ghosts:
         csr: the whole matrix, over positions.
 
     Attributes:
-        positions: int64 `[ghosts]`. nodes: their node numbers.
+        positions: int64 `[ghosts]`.
+        nodes: their node numbers.
         copies: public copies of the ghosts' models `[ghosts, dim]`, by the name that the algorithm gives them.
     """
 
@@ -142,28 +144,28 @@ class Ghosts:
         return slice(int(borders[longest]) + 1, int(borders[longest + 1]))
 
     @property
-    def sent(self) -> dict[int, Ints]:
+    def rows_for_peer(self) -> dict[int, Ints]:
         """The rows of this rank that every peer needs."""
         return self._rows_for_peer
 
     @property
-    def came(self) -> dict[int, slice]:
+    def ghost_range_by_peer(self) -> dict[int, slice]:
         """Places of each peer's rows among the ghosts."""
         return {peer: slice(int(place[0]), int(place[-1]) + 1) for peer, place in self._ghosts_from_peer.items()}
 
-    def check_headers(self, width: int) -> None:
+    def check_headers(self, row_bytes: int) -> None:
         """Exchange headers with the neighbouring ranks, to check that all make the same request.
 
-        Use this method when the rows, of `width` bytes each, travel without a header, as between devices.
+        Use this method when the rows travel without a header, as between devices.
 
         Raises:
             RunError: another rank makes a different request.
         """
-        head = header(self._layout.transport, width)
-        theirs = {peer: np.empty(HEADER_BYTES, np.uint8) for peer in self._ghosts_from_peer}
-        self._layout.transport.exchange(dict.fromkeys(self._rows_for_peer, head), theirs)
-        for peer, message in theirs.items():
-            refuse_other_request(self._layout.transport, peer, message, head)
+        own_header = header(self._layout.transport, row_bytes)
+        peer_headers = {peer: np.empty(HEADER_BYTES, np.uint8) for peer in self._ghosts_from_peer}
+        self._layout.transport.exchange(dict.fromkeys(self._rows_for_peer, own_header), peer_headers)
+        for peer, message in peer_headers.items():
+            refuse_other_request(self._layout.transport, peer, message, own_header)
 
     def send(self, row_addresses: Ints, like: NDArray) -> Underway | None:
         """Start to exchange rows with other ranks. Return a handle to wait for theirs, or None for a single rank.
@@ -197,7 +199,7 @@ class Ghosts:
         """
         messages = self._messages_by_row_bytes.get(row_bytes)
         if messages is None:
-            messages = self._buffers(row_bytes)
+            messages = self._allocate_messages(row_bytes)
             self._messages_by_row_bytes = {row_bytes: messages}
         for peer, message in messages.sends.items():
             message[:HEADER_BYTES] = own_header
@@ -225,18 +227,18 @@ class Ghosts:
             self._messages_by_row_bytes = {row_bytes: buffers}
         return buffers
 
-    def _buffers(self, width: int) -> Messages:
-        """Allocate messages for rows of `width` bytes, and find the address of each ghost (received row) in them."""
+    def _allocate_messages(self, row_bytes: int) -> Messages:
+        """Allocate messages for rows of this size, and find the address of each ghost (received row) in them."""
         sends = {
-            peer: np.empty(HEADER_BYTES + len(rows) * width, np.uint8) for peer, rows in self._rows_for_peer.items()
+            peer: np.empty(HEADER_BYTES + len(rows) * row_bytes, np.uint8) for peer, rows in self._rows_for_peer.items()
         }
         receives = {}
         addresses = np.empty(len(self.positions), np.int64)
         for peer, ghost_indices in self._ghosts_from_peer.items():
             n_rows = len(ghost_indices)
-            receives[peer] = np.empty(HEADER_BYTES + n_rows * width, np.uint8)
+            receives[peer] = np.empty(HEADER_BYTES + n_rows * row_bytes, np.uint8)
             first_row_address = receives[peer].ctypes.data + HEADER_BYTES
-            addresses[ghost_indices] = first_row_address + np.arange(n_rows) * width
+            addresses[ghost_indices] = first_row_address + np.arange(n_rows) * row_bytes
         return Messages(sends, receives, addresses)
 
     def send_packed(
@@ -352,10 +354,10 @@ class Ghosts:
         return Underway(addresses_of(remote_models), finish)
 
 
-def header(transport: Transport, width: int) -> Bytes:
+def header(transport: Transport, row_bytes: int) -> Bytes:
     """Return the first bytes `[8 * N_HEADER_WORDS]` of all messages of the current request, which ranks compare."""
-    number, words = transport.request
-    return as_bytes(np.array([number, zlib.crc32(words.encode()), width], np.int64))
+    number, description = transport.request
+    return as_bytes(np.array([number, zlib.crc32(description.encode()), row_bytes], np.int64))
 
 
 def refuse_other_request(transport: Transport, peer: int, theirs: Bytes, mine: Bytes) -> None:

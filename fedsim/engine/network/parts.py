@@ -34,14 +34,14 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
         answer: answers requests with a single tensor or packet.
     """
     first = requests[0]
-    shapes_and_types = _forms(first.v)
+    shapes_and_types = _forms_of_parts(first.v)
     if shapes_and_types is not None:  # The message is a tuple.
         # `request.models` marks which tensors of the tuple are models, so it does not apply to the joined message.
         requests = [replace(request, v=_joined(request.v, type(first).__name__), models=None) for request in requests]
     if isinstance(first, Serve):
-        return _served(requests, shapes_and_types, answer)
+        return _answer_serve(requests, shapes_and_types, answer)
     if isinstance(first, Collect):
-        return _collected(requests, shapes_and_types, answer)
+        return _answer_collect(requests, shapes_and_types, answer)
     assert shapes_and_types is not None
     return _split_answers(requests, shapes_and_types, answer)
 
@@ -74,7 +74,7 @@ def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable
 
 def _declare_reply_bytes(requests: list[Any], forms: Sequence[_Form]) -> None:
     """Make the network count the server's reply in these shapes and types. It only asks the first request."""
-    requests[0] = replace(requests[0], length=_length(requests[0].length, forms))
+    requests[0] = replace(requests[0], length=_reply_bytes_function(requests[0].length, forms))
 
 
 def _split_received(received: Any, forms: Sequence[_Form]) -> tuple[Any, ...]:
@@ -86,14 +86,18 @@ def _with_integers_as(dtype: torch.dtype, forms: Sequence[_Form]) -> list[_Form]
     return [form if form.dtype.is_floating_point else _Form(form.shape, dtype) for form in forms]
 
 
-def _length(declared: Callable[[Any], int] | None, forms: Sequence[_Form]) -> Callable[[torch.Tensor], int]:
+def _reply_bytes_function(
+    declared: Callable[[Any], int] | None, forms: Sequence[_Form]
+) -> Callable[[torch.Tensor], int]:
     """Return the function for the bytes of the server's message, in which every part has its own type."""
     if declared is None:
         return lambda _: sum(form.shape.numel() * form.dtype.itemsize for form in forms)
     return lambda result: declared(_split(result, forms))
 
 
-def _served(requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
+def _answer_serve(
+    requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
+) -> list[Any]:
     """Answer `Serve` requests whose uploads or replies may be tuples of tensors. `answer` only handles single tensors.
 
     `forms` has the shape and type of each uploaded tensor, or is None if the upload is no tuple.
@@ -126,14 +130,16 @@ class _TupleServer:
         replies, memory = result
         if not isinstance(replies, tuple):
             return result  # There is nothing to join.
-        self.reply_forms = _forms(replies)  # With these shapes and types, the joined replies are split again later.
+        self.reply_forms = _forms_of_parts(
+            replies
+        )  # With these shapes and types, the joined replies are split again later.
         # Each tensor has a row for every client, or one row for all. To be joined, they need equally many rows.
         n_rows = max(len(dense(part)) for part in replies)
         broadcast_replies = [_repeated_for_clients(part, n_rows) for part in replies]
         return _joined(broadcast_replies, request_name="Serve"), memory
 
 
-def _collected(
+def _answer_collect(
     requests: list[Any], forms: Sequence[_Form] | None, answer: Callable[[list[Any]], list[Any]]
 ) -> list[Any]:
     """Answer `Collect` requests whose uploads or result may be tuples, by packing each tuple into one tensor.
@@ -154,7 +160,7 @@ def _collected(
             return result
         # `_joined` works on rows, so each vector becomes a single row, and the joined row becomes a vector again.
         parts = tuple(part[None] for part in result)
-        result_forms = _forms(parts)
+        result_forms = _forms_of_parts(parts)
         return dense(_joined(parts, "Collect"))[0]
 
     # The network only calls the server function (`of`) of the first request, so only that one is wrapped.
@@ -174,7 +180,8 @@ def _repeated_for_clients(part: Part, rows: int) -> Part:
     return repeated_rows if isinstance(part, torch.Tensor) else Decoded(repeated_rows, part.lengths().repeat(rows))
 
 
-def _forms(v: Any) -> list[_Form] | None:
+def _forms_of_parts(v: Any) -> list[_Form] | None:
+    """Return the shape of a row and the type of each tensor in a tuple, or None if the message is no tuple."""
     if not isinstance(v, tuple):
         return None
     return [_Form(dense(part).shape[1:], dense(part).dtype) for part in v]

@@ -21,8 +21,8 @@ def dense(v: torch.Tensor | Packet) -> torch.Tensor:
     return v if isinstance(v, torch.Tensor) else v.dense
 
 
-def refuse_misfit(request: Any, rows: int, n: int) -> None:
-    """Check the shapes and types of a request from a block of `rows` nodes, in a run of `n` nodes.
+def refuse_misfit(request: Any, n_block_rows: int, n: int) -> None:
+    """Check the shapes and types of a request from a block of `n_block_rows` nodes, in a run of `n` nodes.
 
     Compiled code does not check them. It would read beyond the end of an array, or compute something else silently.
     `request.models` says for each tensor of the message whether it is a model.
@@ -30,21 +30,21 @@ def refuse_misfit(request: Any, rows: int, n: int) -> None:
     Raises:
         RunError: the request does not fit. The message contains the actual and the expected shape or type.
     """
-    what = type(request).__name__
+    name = type(request).__name__
     if not isinstance(request, WithValues):
         return  # There is no message to check. An object that is no valid request is rejected later.
     is_tuple = isinstance(request.v, tuple)
     parts: Any = request.v if is_tuple else (request.v,)
     has_wrong_number_of_flags = request.models is not None and len(request.models) != len(parts)
     if not parts or has_wrong_number_of_flags:
-        raise RunError(f"{what} got {len(parts)} parts, and models={request.models}. Give one truth value for each")
+        raise RunError(f"{name} got {len(parts)} parts, and models={request.models}. Give one truth value for each")
     for part in parts:
         values = part if isinstance(part, torch.Tensor) else getattr(part, "dense", None)
         if values is None:
-            raise RunError(f"{what} got {type(part).__name__}. Give it a torch tensor, a packet, or a tuple of them")
+            raise RunError(f"{name} got {type(part).__name__}. Give it a torch tensor, a packet, or a tuple of them")
         # `Route` sends any number of items, instead of one row for each node.
         if not isinstance(request, Route):
-            _refuse_misfit_rows(request, values, is_tuple, rows, n)
+            _refuse_misfit_rows(request, values, is_tuple, n_block_rows, n)
 
 
 def _refuse_misfit_rows(request: Any, values: torch.Tensor, is_in_tuple: bool, n_block_rows: int, n: int) -> None:
@@ -123,7 +123,7 @@ def served(
     return result
 
 
-def visible(request: Any) -> torch.Tensor:
+def rows_for_receivers(request: Any) -> torch.Tensor:
     """Return the rows that neighbours receive: those of the request, or the public copies that its packet updates."""
     if request.copies is not None:
         return request.copies

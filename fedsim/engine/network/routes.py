@@ -37,9 +37,8 @@ class Routes:
         self._layout = layout
         self._blocks = blocks
         self._counts = counts
-        # A source is a node that sends items. Each rank lists its sources by ascending node number.
         nodes_by_rank = [layout.topology.order[begin:end] for begin, end in pairwise(layout.ranges)]
-        self._sources = [np.sort(nodes) for nodes in nodes_by_rank]
+        self._sorted_nodes_by_rank = [np.sort(nodes) for nodes in nodes_by_rank]
         # The inverse of the sorting permutation gives the index of each row in this rank's list.
         row_of_source = np.argsort(layout.nodes)
         self._source_index_of_row = np.argsort(row_of_source)
@@ -57,10 +56,10 @@ class Routes:
         else:
             values = torch.cat([dense(r.v) for r in requests])
         values = values.detach().contiguous()
-        to, source = self._addresses(requests, len(values))
+        to, source = self._destinations_and_sources(requests, len(values))
         # `order` is None if the items are sorted already. `item_counts` is `[destinations, sources]`.
         order, item_counts = sorted_items(to, source, self._layout.n, self._layout.rows)
-        self._charge(_bytes_by_pair(requests, to, source, item_counts, _width(values)), listeners)
+        self._charge(_bytes_by_pair(requests, to, source, item_counts, _item_bytes(values)), listeners)
         if self._layout.size > 1:
             received_items, received_counts, source_nodes = self._exchange_across_ranks(values, order, item_counts)
             return self._split_by_block(received_items, received_counts, source_nodes)
@@ -71,7 +70,7 @@ class Routes:
     def _in_order(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
         return taken(values, order)
 
-    def _addresses(self, requests: list[Any], n_items: int) -> tuple[Ints, Ints]:
+    def _destinations_and_sources(self, requests: list[Any], n_items: int) -> tuple[Ints, Ints]:
         """Check the `Route` requests, and return an index for each item's destination and one for its source.
 
         A destination is indexed in the stored order of all nodes. A source is indexed in the ascending list of this
@@ -98,34 +97,35 @@ class Routes:
             )
 
     def _exchange_across_ranks(
-        self, values: torch.Tensor, order: Ints | None, table: Ints
+        self, values: torch.Tensor, order: Ints | None, outgoing_counts: Ints
     ) -> tuple[torch.Tensor, Ints, Ints]:
         """Send items to the ranks of their destinations, and receive the items for this rank's nodes.
 
         Args:
             values: the items to send, one in each row.
             order: the indices that sort the items by destination and source; None if they are sorted.
-            table: the number of items to send, `[destinations, own sources]`.
+            outgoing_counts: the number of items to send, `[destinations, own sources]`.
 
         Returns:
             The received items, sorted by destination and source; their counts `[own rows, sources]`; and the node
             numbers of the sources, which are all n nodes.
         """
-        outgoing_counts = table
-        incoming_counts_by_rank = self._exchange_counts(outgoing_counts, _width(values))
+        incoming_counts_by_rank = self._exchange_counts(outgoing_counts, _item_bytes(values))
         # Each rank holds one range of the destinations. So rank r gets the sorted items `bounds[r]:bounds[r + 1]`.
         bounds = [int(outgoing_counts[:first_destination].sum()) for first_destination in self._layout.ranges]
         if order is None:
             items, counts = self._exchange_sorted(values, bounds, incoming_counts_by_rank)
         else:
             items, counts = self._sort_and_exchange(values, order, bounds, incoming_counts_by_rank)
-        all_node_numbers = np.sort(np.concatenate(self._sources))  # `_sources` has the node numbers of each rank.
+        all_node_numbers = np.sort(np.concatenate(self._sorted_nodes_by_rank))
         return items, counts, all_node_numbers
 
-    def _exchange_sorted(self, items: torch.Tensor, bounds: list[int], tables: list[Ints]) -> tuple[torch.Tensor, Ints]:
+    def _exchange_sorted(
+        self, items: torch.Tensor, bounds: list[int], incoming_counts_by_rank: list[Ints]
+    ) -> tuple[torch.Tensor, Ints]:
         """Send each rank its range of the items, as they are. Return the received ones in order, with their counts."""
-        item_order, counts = merged(tables, np.argsort(np.concatenate(self._sources)))
-        arrived = self._all_to_all(items, np.diff(bounds), [table.sum() for table in tables])
+        item_order, counts = merged(incoming_counts_by_rank, np.argsort(np.concatenate(self._sorted_nodes_by_rank)))
+        arrived = self._all_to_all(items, np.diff(bounds), [incoming.sum() for incoming in incoming_counts_by_rank])
         return (arrived if item_order is None else taken(arrived, item_order)), counts
 
     def _sort_and_exchange(
@@ -164,12 +164,12 @@ class Routes:
         """
         own_rank = self._layout.rank
         ranks = [peer for peer in range(self._layout.size) if peer != own_rank] + [own_rank]
-        source_nodes = np.concatenate([self._sources[rank] for rank in ranks])
+        source_nodes = np.concatenate([self._sorted_nodes_by_rank[rank] for rank in ranks])
         return merged([incoming_counts_by_rank[rank] for rank in ranks], np.argsort(source_nodes))
 
     def _all_to_all(self, items: torch.Tensor, n_sent: Iterable[Any], n_received: Iterable[Any]) -> torch.Tensor:
         """Send the given numbers of consecutive items to the ranks, and return those that arrive, rank by rank."""
-        width = _width(items)
+        width = _item_bytes(items)
         sent_bytes = [width * int(count) for count in n_sent]
         received_bytes = [width * int(count) for count in n_received]
         received = self._layout.transport.all_to_all(as_bytes(items.numpy()), sent_bytes, received_bytes)
@@ -194,7 +194,7 @@ class Routes:
         ]
         # A message is the header and the counts, all as int64. The transport counts in bytes, 8 for each.
         send_sizes = [message.nbytes for message in messages]
-        receive_sizes = [own_header.nbytes + 8 * layout.rows * len(sources) for sources in self._sources]
+        receive_sizes = [own_header.nbytes + 8 * layout.rows * len(sources) for sources in self._sorted_nodes_by_rank]
         received = layout.transport.all_to_all(as_bytes(np.concatenate(messages)), send_sizes, receive_sizes)
         received_messages = np.split(received, np.cumsum(receive_sizes)[:-1])
         return [self._unpack_counts(message, rank, own_header) for rank, message in enumerate(received_messages)]
@@ -204,20 +204,22 @@ class Routes:
         refuse_other_request(self._layout.transport, sender, message[: own_header.nbytes], own_header)
         return message[own_header.nbytes :].view(np.int64).reshape(self._layout.rows, -1)
 
-    def _split_by_block(self, values: torch.Tensor, table: Ints, nodes: Ints) -> list[Routed]:
+    def _split_by_block(self, values: torch.Tensor, item_counts: Ints, source_nodes: Ints) -> list[Routed]:
         """Split the received items, which are sorted by receiving row and then by source, into one answer per block.
 
-        `table [rows, sources]` counts the items of each such pair. `nodes [sources]` has the sources' node numbers.
+        `item_counts [rows, sources]` has the number of items of each such pair.
         """
-        per_row = table.sum(axis=1)
-        offsets = np.concatenate([[0], np.cumsum(per_row)])
-        source_of_pair = np.tile(nodes, len(table))
-        source = np.repeat(source_of_pair, table.ravel())  # of each item
+        n_items_by_row = item_counts.sum(axis=1)
+        offsets = np.concatenate([[0], np.cumsum(n_items_by_row)])
+        source_of_pair = np.tile(source_nodes, len(item_counts))
+        source_of_item = np.repeat(source_of_pair, item_counts.ravel())
         answers = []
         for rows in self._blocks:
             begin = offsets[rows.start]
             end = offsets[rows.stop]
-            answers.append(Routed(values[begin:end], offsets[rows.start : rows.stop + 1] - begin, source[begin:end]))
+            answers.append(
+                Routed(values[begin:end], offsets[rows.start : rows.stop + 1] - begin, source_of_item[begin:end])
+            )
         return answers
 
     def _charge(self, sizes: Ints, listeners: Called) -> None:
@@ -289,24 +291,24 @@ def taken(values: torch.Tensor, order: Ints) -> torch.Tensor:
     return rows_at(addresses_of(values.numpy())[order], values)
 
 
-def rows_at(places: Ints, like: torch.Tensor) -> torch.Tensor:
+def rows_at(addresses: Ints, like: torch.Tensor) -> torch.Tensor:
     """Return the rows at these addresses, with the shape of the rows of `like`."""
     # Memory of NumPy is faster here than that of torch, because NumPy requests huge pages.
-    made = np.empty((len(places), *like.shape[1:]), like.numpy().dtype)
-    copy_rows(places, _width(like), made.ctypes.data)
-    return torch.from_numpy(made)
+    rows = np.empty((len(addresses), *like.shape[1:]), like.numpy().dtype)
+    copy_rows(addresses, _item_bytes(like), rows.ctypes.data)
+    return torch.from_numpy(rows)
 
 
-def sorted_items(to: Ints, source: Ints, destinations: int, sources: int) -> tuple[Ints | None, Ints]:
+def sorted_items(to: Ints, source: Ints, n_destinations: int, n_sources: int) -> tuple[Ints | None, Ints]:
     """Return the indices that sort items by destination and source, and the number of items of each such pair.
 
-    Item i travels from `source[i]` to `to[i]`. `destinations` and `sources` are the numbers of possible ends, and so
-    the shape of the counts. The sort is stable. The indices are None if the items are already sorted.
+    Item i travels from `source[i]` to `to[i]`. The sort is stable. The indices are None if the items are already
+    sorted.
     """
-    table = np.zeros((destinations, sources), np.int64)
+    counts = np.zeros((n_destinations, n_sources), np.int64)
     order = np.empty(len(to), np.int64)
-    moved = _counting_sort(to, source, table, order)
-    return (order if moved else None), table
+    moved = _counting_sort(to, source, counts, order)
+    return (order if moved else None), counts
 
 
 @njit(cache=True)
@@ -376,7 +378,7 @@ def _group_starts(tables: list[Ints]) -> tuple[list[Ints], int]:
     return starts_by_table, n_items
 
 
-def _width(values: torch.Tensor) -> int:
+def _item_bytes(values: torch.Tensor) -> int:
     return values.shape[1:].numel() * values.element_size()
 
 

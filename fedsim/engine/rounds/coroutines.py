@@ -40,21 +40,21 @@ class Player:
         self._streams = streams
         self._draws_by_block: Sequence[RoundDraws] = ()
 
-    def play(self, step: int, begin: Begin, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
+    def play(self, step: int, start_or_round: Begin, inputs: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
         """Run the start or one round on all blocks, and return the new state of each block.
 
         Args:
             step: the number of the round, or `START`. It selects the random numbers.
-            begin: the algorithm's start or round. It gets a block's input, its oracle and its random draws.
-            given: each block's input: its state or initial models. The list is emptied, to free the old states.
+            start_or_round: the algorithm's start or round. It gets a block's input, its oracle and its random draws.
+            inputs: each block's input: its state or initial models. The list is emptied, to free the old states.
         """
-        self._draws_by_block = [self._draws(f.nodes, step) for f in oracles]
-        for f, draws in zip(oracles, self._draws_by_block, strict=True):
-            f.rng = draws
-            f.trained = ()  # Forget the models that local training has returned in the previous round.
-        blocks = list(map(begin, given, oracles, self._draws_by_block))
-        given.clear()
-        return drive(blocks, self)
+        self._draws_by_block = [self._draws(oracle.nodes, step) for oracle in oracles]
+        for oracle, draws in zip(oracles, self._draws_by_block, strict=True):
+            oracle.rng = draws
+            oracle.trained = ()  # Forget the models that local training has returned in the previous round.
+        coroutines = list(map(start_or_round, inputs, oracles, self._draws_by_block))
+        inputs.clear()
+        return drive(coroutines, self)
 
     def answer(self, requests: list[Any]) -> list[Any]:
         """Return the answer of the network to each block."""
@@ -80,7 +80,7 @@ class Player:
     def refuse_ignored_options(self) -> None:
         """Check at the end of a run that its rounds have applied all options. All ranks call this."""
 
-    def compare_processes(self, state: Any) -> None:
+    def share_findings(self) -> None:
         """Combine the findings of all ranks, which all call this."""
 
     def notes(self) -> list[str]:

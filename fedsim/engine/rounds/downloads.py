@@ -85,7 +85,7 @@ class Downloads:
         yield
         self._fields_read = read_before_request
 
-    def receive(self, answer: Any) -> None:
+    def count_received(self, answer: Any) -> None:
         """Count the numbers that one client receives in an answer: one row of each tensor `[clients, ...]`.
 
         Anything but a tensor or a tuple of them, such as None for no reply, counts as 0.
@@ -94,9 +94,9 @@ class Downloads:
             self._n_numbers_received += answer.shape[1:].numel()
         elif isinstance(answer, tuple):
             for part in answer:
-                self.receive(part)
+                self.count_received(part)
 
-    def unsent(self, state: Any) -> list[str]:
+    def unsent_fields(self, state: Any) -> list[str]:
         """Return the names of shared fields that clients have used in this round, but may not have received.
 
         A client must download each field that it uses and that the round changes. It is unknown which field a download

@@ -54,7 +54,7 @@ class PooledRounds(Runner):
     ) -> None:
         """Prepare the rounds of one node that has all records. Every process runs them on its own."""
         single_process_layout = Layout(SINGLE_NODE)
-        self._rows = layout.rows
+        self._n_rows = layout.rows
         self._transport = layout.transport
         self._is_first_rank = layout.rank == 0
         if x0.device.type == "cpu":
@@ -112,7 +112,7 @@ class PooledRounds(Runner):
         self._rounds.advance(until)
 
     def outputs(self) -> torch.Tensor:
-        return repeated(self._rounds.outputs(), self._rows)
+        return repeated(self._rounds.outputs(), self._n_rows)
 
     def state_metrics(self) -> Mapping[str, float | None]:
         return self._rounds.state_metrics()

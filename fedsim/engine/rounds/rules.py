@@ -99,35 +99,35 @@ class CheckedPlayer(Player):
     def kept_safe(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.clone()
 
-    def play(self, step: int, begin: Begin, given: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
+    def play(self, step: int, start_or_round: Begin, inputs: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
         """Run the start or a round as `Player` does, and check that the custom algorithm follows the rules.
 
         Args:
             step: the number of the round, or `START`.
-            begin: the algorithm's start or round, which returns the coroutine of a block of nodes.
-            given: each block's state or initial models. The algorithm must not change them in place.
+            start_or_round: the algorithm's start or round, which returns the coroutine of a block of nodes.
+            inputs: each block's state or initial models. The algorithm must not change them in place.
         """
-        self._begin_watching(step, given, oracles)
+        self._begin_watching(step, inputs, oracles)
         try:
             with self._recording_read_fields():
-                states = super().play(step, begin, given, oracles)
+                states = super().play(step, start_or_round, inputs, oracles)
         except RuntimeError as error:
             self._raise_if_field_type_is_cause(error)
             raise
         else:
-            self._look_for_changes()  # Report tensors that the algorithm has changed in place.
+            self._report_changes_in_place()
         finally:
             self._watched = []
 
         self._check_new_states(states, oracles, is_start=step == START)
         self._has_played_round = step != START
         # Watch the new states until the next round, because observations could change them in place.
-        self._watch_given(states)
+        self._watch_inputs(states)
         return states
 
     def watch_replaced(self, states: Sequence[Any]) -> None:
         self._watched = []
-        self._watch_given(states)
+        self._watch_inputs(states)
 
     def _recording_read_fields(self) -> AbstractContextManager[Any]:
         """Return a context that records which shared fields the clients read, if their downloads are checked."""
@@ -139,19 +139,19 @@ class CheckedPlayer(Player):
         self._check_downloads(states[0])
         self._compare_shared_fields(states[0])
 
-    def _begin_watching(self, step: int, given: list[Any], oracles: Sequence[BlockOracle]) -> None:
+    def _begin_watching(self, step: int, inputs: list[Any], oracles: Sequence[BlockOracle]) -> None:
         """Start to watch a step's inputs for changes in place, and to track what its clients download.
 
-        `given` has each block's state or initial models. First, report whether observations have changed the states
+        `inputs` has each block's state or initial models. First, report whether observations have changed the states
         since the last step.
         """
         self._note_changes_by_observations()
         self._when = "at the start" if step == START else f"in round {step}"
-        self._watch_given(given)
+        self._watch_inputs(inputs)
         for oracle in oracles:
-            oracle.remark = self._note  # Through this callback, code that has the oracle can report a violation.
+            oracle.remark = self._note_once  # Through this callback, code that has the oracle can report a violation.
         self._watch_weights(oracles)
-        self._download_checker = self._make_download_checker(given[0], oracles[0])
+        self._download_checker = self._make_download_checker(inputs[0], oracles[0])
 
     def _raise_if_field_type_is_cause(self, error: RuntimeError) -> None:
         """If a field has had the wrong type, raise a RunError that names it as the likely cause of an error."""
@@ -166,7 +166,7 @@ class CheckedPlayer(Player):
         """
         changed = [watched.name for watched in self._watched if watched.was_changed_in_place]
         for name in dict.fromkeys(changed):
-            self._note(
+            self._note_once(
                 f"observed {name}",
                 f"{name} was changed in place by an observation such as local_model, after it was computed"
                 f" {self._when}, so the result depends on record.every. {NEW_TENSORS}",
@@ -180,10 +180,10 @@ class CheckedPlayer(Player):
         calls_server = isinstance(first, Serve | Collect)
         # Looking before and after the server's function shows which changes in place it has made itself.
         if calls_server:
-            self._look_for_changes()
+            self._report_changes_in_place()
         answers = self._answer_with_downloads(requests)
         if calls_server:
-            self._look_for_changes(by_server=True)
+            self._report_changes_in_place(by_server=True)
         self._check_message(request_name, _sent_values(first))
         # The answer to `Attacked` consists of the algorithm's own tensors, so the algorithm may change them in place.
         returns_own_message = isinstance(first, Attacked)
@@ -191,12 +191,12 @@ class CheckedPlayer(Player):
             self._watch(f"the answer to {request_name}", [list(_tensors(answer)) for answer in answers])
         return answers
 
-    def _make_download_checker(self, state: Any, f: BlockOracle) -> Downloads | None:
+    def _make_download_checker(self, state: Any, oracle: BlockOracle) -> Downloads | None:
         """Return a checker that finds shared fields which sampled clients read without downloading them.
 
         Return None if no clients are sampled, or if such a field has already been reported.
         """
-        all_clients_take_part = f.cohort is None
+        all_clients_take_part = oracle.cohort is None
         is_already_reported = "unsent fields" in self.violations
         if all_clients_take_part or is_already_reported:
             return None
@@ -218,14 +218,14 @@ class CheckedPlayer(Player):
         downloaded = answers[0]  # All blocks make the same request, so the first block stands for all.
         if isinstance(first, Serve):
             downloaded, _server_memory = downloaded
-        self._download_checker.receive(downloaded)
+        self._download_checker.count_received(downloaded)
         return answers
 
     def _check_downloads(self, state: Any) -> None:
         """Warn of shared fields of the state that clients have read, although no counted download contains them."""
-        if self._download_checker is not None and (names := self._download_checker.unsent(state)):
+        if self._download_checker is not None and (names := self._download_checker.unsent_fields(state)):
             fields = " and ".join(f"{type(state).__name__}.{name}" for name in names)
-            self._note(
+            self._note_once(
                 "unsent fields",
                 f"sampled clients read {fields} {self._when}, which is more than they receive. If they need all of it,"
                 f" bytes_down is too small: send a field by `await Serve(None, lambda _, nodes: (s.{names[0]}, None))`",
@@ -236,18 +236,18 @@ class CheckedPlayer(Player):
         draws.on_repeat = self._note_repeated_name
         return draws
 
-    def _note(self, key: str, text: str) -> None:
+    def _note_once(self, key: str, text: str) -> None:
         self.violations.setdefault(key, text)
 
     def _note_repeated_name(self, stream_name: str) -> None:
         """Warn that the algorithm has drawn twice from the same named random stream in one round."""
-        self._note(
-            key=f"name {stream_name}",  # Each key gets only one note.
+        self._note_once(
+            key=f"name {stream_name}",
             text=f"rng got the name {stream_name!r} twice {self._when}, and returned the same random numbers. For new"
             " numbers, leave out the name, as in rng.normal(count)",
         )
 
-    def _watch_given(self, inputs_by_block: Sequence[Any]) -> None:
+    def _watch_inputs(self, inputs_by_block: Sequence[Any]) -> None:
         """Watch the inputs of a step for changes in place: each block's initial models, or each block's state."""
         first = inputs_by_block[0]
         # `_watch` takes a list of tensors for each block. Here, each list has a single tensor.
@@ -279,7 +279,7 @@ class CheckedPlayer(Player):
                     watched = _Watched(name, handle, last_seen_version=handle._version, is_common=is_common)
                     self._watched.append(watched)
 
-    def _look_for_changes(self, by_server: bool = False) -> None:
+    def _report_changes_in_place(self, by_server: bool = False) -> None:
         """Report watched tensors that were changed in place since the last look.
 
         Changing a tensor that several blocks share (`is_common`) is an error, because each block applies the change
@@ -298,7 +298,7 @@ class CheckedPlayer(Player):
                 f" that the change is applied several times. {NEW_TENSORS}"
             )
         for name in names:
-            self._note(
+            self._note_once(
                 f"in place {name}",
                 f"{name} was changed in place {self._when}, so every other name of this tensor has lost its old value,"
                 f" too. {NEW_TENSORS}",
@@ -324,18 +324,18 @@ class CheckedPlayer(Player):
             if self._is_model_in_other_float_type(part) and part.dtype.itemsize > self._run.problem.dtype.itemsize:
                 mismatch = self._describe_type_mismatch(part)
                 advice = "These bytes are counted. Convert the message with .to(s.x)"
-                self._note(f"type of {request_name}", f"{request_name} has sent {mismatch}. {advice}")
+                self._note_once(f"type of {request_name}", f"{request_name} has sent {mismatch}. {advice}")
 
     def _check_fields(self, states: Sequence[Any], oracles: Sequence[BlockOracle], is_start: bool) -> None:
         """Note fields of another type than the model, and shared fields that depend on the nodes."""
-        for name, value, is_rows in parts_of(states[0]):
+        for name, value, is_per_node in parts_of(states[0]):
             if self._is_model_in_other_float_type(value):
                 field = f"{type(states[0]).__name__}.{name}"
-                self._note(
+                self._note_once(
                     f"type of field {name}",
                     f"{field} has {self._describe_type_mismatch(value)}. Convert it with .to(x0)",
                 )
-            if not is_rows:
+            if not is_per_node:
                 self._check_same_in_all_blocks(states, name, is_start)
                 self._note_rows_in_shared_field(states, name, oracles[0])
 
@@ -350,21 +350,21 @@ class CheckedPlayer(Player):
                 f"algorithm: {field} differs between blocks of nodes {self._when}. {self._advice_on_shared_field}"
             )
         # `x0[:1]` is the usual way to start all nodes from the point of the first one.
-        self._note(f"start of {name}", f"{field} differs between nodes at the start, and all use the first one")
+        self._note_once(f"start of {name}", f"{field} differs between nodes at the start, and all use the first one")
 
     def _note_rows_in_shared_field(self, states: Sequence[Any], name: str, first_oracle: BlockOracle) -> None:
         """Note a field that is declared as shared by all nodes, but seems to hold one row for each node.
 
         `states` has one state for each block, which is a group of nodes that are computed together.
         """
-        n_rows = _rows_in(getattr(states[0], name))
+        n_rows = _n_rows_unless_repeated(getattr(states[0], name))
         if n_rows <= 1:
             return
         is_model = name == "x"  # A shared model must be a single row.
         if is_model or _looks_like_rows_of_block(n_rows, first_oracle, n_blocks=len(states)):
             field = f"{type(states[0]).__name__}.{name}"
             text = f"{field} has {n_rows} rows {self._when}, which only works with a single block of nodes"
-            self._note(f"rows of {name}", f"{text}. {self._advice_on_shared_field}")
+            self._note_once(f"rows of {name}", f"{text}. {self._advice_on_shared_field}")
 
     @property
     def _advice_on_shared_field(self) -> str:
@@ -381,18 +381,18 @@ class CheckedPlayer(Player):
     def _compare_shared_fields(self, state: Any) -> None:
         """Raise an error if a shared field differs between ranks. Only fields with different bits are sent."""
         transport = self._run.layout.transport
-        shared = {name: value for name, value, is_rows in parts_of(state) if not is_rows}
+        shared = {name: value for name, value, is_per_node in parts_of(state) if not is_per_node}
         if self._run.layout.size == 1 or not shared:
             return
-        of_rank = np.array([_checksum(value) for value in shared.values()], np.int64)
-        checksums = np.array([part.view(np.int64) for part in transport.all_gather(as_bytes(of_rank))])
+        own_checksums = np.array([_checksum(value) for value in shared.values()], np.int64)
+        checksums = np.array([part.view(np.int64) for part in transport.all_gather(as_bytes(own_checksums))])
         for (name, value), by_rank in zip(shared.items(), checksums.T, strict=True):
             if (by_rank != by_rank[0]).any():
                 self._check_same_on_all_ranks(f"{type(state).__name__}.{name}", value)
 
     def _check_same_on_all_ranks(self, field: str, value: Any) -> None:
         """Raise BrokenRule on all ranks if their values of a shared field differ by more than rounding."""
-        first, *others = self._run.layout.transport.gather_objects(_one_row(value))
+        first, *others = self._run.layout.transport.gather_objects(_without_repeated_rows(value))
         if not all(_equal_up_to_rounding(first, other) for other in others):
             error = BrokenRule(
                 f"algorithm: {field} differs between processes {self._when}. {self._advice_on_shared_field}"
@@ -400,18 +400,15 @@ class CheckedPlayer(Player):
             error.on_all_ranks = True
             raise error
 
-    def compare_processes(self, state: Any) -> None:
-        """Let the ranks share their findings. `state` is unused, and belongs to the signature of the `Player` hook."""
-        if self._run.layout.size > 1:
-            self._merge_violations_of_all_ranks()
-
-    def _merge_violations_of_all_ranks(self) -> None:
+    def share_findings(self) -> None:
         """Give each rank the violations of the rules that any rank has found. All ranks must call this together."""
+        if self._run.layout.size == 1:
+            return
         by_rank = self._run.layout.transport.gather_objects(self.violations)
         self.violations = {}
         for violations in by_rank:
             for key, text in violations.items():
-                self._note(key, text)
+                self._note_once(key, text)
 
     def notes(self) -> list[str]:
         return list(self.violations.values())
@@ -498,12 +495,12 @@ def _are_close(first: torch.Tensor, other: torch.Tensor) -> bool:
     return torch.allclose(first, other.to(first), rtol=0, atol=tolerance, equal_nan=True)
 
 
-def _rows_in(value: Any) -> int:
+def _n_rows_unless_repeated(value: Any) -> int:
     """Return the length of the first axis of a matrix, or 1 if it repeats one row."""
     return len(value) if isinstance(value, torch.Tensor) and value.dim() > 1 and not alike(value) else 1
 
 
-def _one_row(value: Any) -> Any:
+def _without_repeated_rows(value: Any) -> Any:
     """Return a shared value on the CPU, without repetitions of its row."""
     if not isinstance(value, torch.Tensor):
         return value
@@ -512,7 +509,7 @@ def _one_row(value: Any) -> Any:
 
 def _checksum(value: Any) -> int:
     """Return a checksum of a shared value, by which ranks compare it without sending it."""
-    value = _one_row(value)
+    value = _without_repeated_rows(value)
     if isinstance(value, torch.Tensor):
         return zlib.crc32(value.reshape(-1).view(torch.uint8).numpy().data)
     return zlib.crc32(repr(value).encode())

@@ -52,17 +52,21 @@ if TYPE_CHECKING:
     from fedsim.parallel.transport import Links
 
 # Features that need nothing of a round but its counts and exchanges, which a stack keeps.
-WITH_STACKS = {"traffic", "budget"}
+STACKABLE_FEATURES = {"traffic", "budget"}
 
 
 class Rounds(Runner):
     """Runs a `SyncAlgorithm`.
 
     Args:
-        algorithm: the resolved algorithm. problem: the objectives of the nodes. layout: the rows of this process.
+        algorithm: the resolved algorithm.
+        problem: the objectives of the nodes.
+        layout: the rows of this process.
         matrices: sparse `[n, n]` over node numbers: "W" (or a `WeightSequence`), "laplacian".
-        x0: `[rows, dim]`, initial models in position order. seed: of minibatches and all other random numbers.
-        block: rows per block, or "auto". stop: the scenario's conditions, with the bounds of all nodes together.
+        x0: `[rows, dim]`, initial models in position order.
+        seed: of minibatches and all other random numbers.
+        block: rows per block, or "auto".
+        stop: the scenario's conditions, with the bounds of all nodes together.
         links: connections between the devices of all processes; None: the rows are on the CPU.
         features: features that the scenario asks for. Features that the problem or `stop` needs join by themselves.
         siblings: other cells of a sweep, with which this run may share its rounds (see `stack.py`).
@@ -98,7 +102,6 @@ class Rounds(Runner):
         self._streams = Streams(seed)
         if algorithm.declared_batch is not None:
             check(algorithm.declared_batch, problem)
-        by_cohort = algorithm.plays_in_cohorts
         self._blocks = self._make_blocks(problem, block)
         self._network = self._make_network(matrices, links, problem.dtype)
         nodes_by_block = [layout.nodes[rows] for rows in self._blocks]
@@ -109,20 +112,23 @@ class Rounds(Runner):
         # The player runs the algorithm on all blocks. For a custom algorithm, it also checks the rules.
         player_class = Player if comes_with_fedsim(algorithm) else CheckedPlayer
         self.player = player_class(self._run, self._streams)
-        self._clients = Clients(self._run, self.player, self._streams, block) if by_cohort else None
+        self._clients = Clients(self._run, self.player, self._streams, block) if algorithm.plays_in_cohorts else None
         self._features = Features(self._run, features)
         self._hooks = self._features.hooks
         self._outputs = Outputs(self._run, self._features, self._streams)
         self._states: list[Any] = []
         self._round = 0
         self._open_contexts: ExitStack | None = None  # the features' contexts, between `open` and `close`
-        # Small runs of a sweep (siblings) may be computed together, as further rows of one larger run (the stack).
+        self._init_without_stack()
+        if self._is_stackable(problem, block, links) and siblings:
+            self._join_stack(siblings, problem, matrices, seed)
+
+    def _init_without_stack(self) -> None:
+        """Set the state of a run that computes its rounds alone, and not together with other runs of a sweep."""
         self._siblings: Siblings | None = None
         self._n_runs_in_stack = 0
         self._has_adopted_a_round = False
         self._is_known_finite = False
-        if self._is_stackable(problem, block, links) and siblings:
-            self._join_stack(siblings, problem, matrices, seed)
 
     def _is_stackable(self, problem: Problem, block: int | Literal["auto"], links: Links | None) -> bool:
         """Return whether this run is small and plain enough to be computed together with other runs of a sweep.
@@ -136,7 +142,7 @@ class Rounds(Runner):
         if not has_default_blocks or self._x0.numel() > SMALL:
             return False
         has_compiled_built_in_problem = comes_with_fedsim(problem) and problem.is_compiled
-        has_only_supported_features = WITH_STACKS.issuperset(self._features.names)
+        has_only_supported_features = STACKABLE_FEATURES.issuperset(self._features.names)
         return has_compiled_built_in_problem and has_only_supported_features and is_built_in(self._algorithm)
 
     def _join_stack(self, siblings: Siblings, problem: Problem, matrices: dict[str, Any], seed: int) -> None:
@@ -204,8 +210,7 @@ class Rounds(Runner):
             with self._features.advancing(), self._features.playing(START):
                 self._states = self._start_states()
         except Spent as interruption:
-            bound_name, bound_value = interruption.bound, interruption.limit
-            raise exceeded_at_start(bound_name, bound_value) from None
+            raise exceeded_at_start(interruption.bound, interruption.limit) from None
         self._costs.commit(self.counts)
         self._free_initial_models()
         states.share(self._states)
@@ -284,7 +289,7 @@ class Rounds(Runner):
             self._costs.commit(self.counts)
         if not is_within_limits:
             return
-        states.share(self._states)  # All blocks now refer to one copy of each shared field.
+        states.share(self._states)
         self._round += 1
         for accept in hooks.end_round:
             accept()
@@ -337,7 +342,7 @@ class Rounds(Runner):
         assert stack is not None
         run_index = siblings.cell
         begun = time.perf_counter()
-        result = stack.after(k)  # This computes round k, unless another run has needed it before.
+        result = stack.after(k)
         if result is None or not self._can_trust_stack(stack, run_index, k):
             self._siblings = None
             self._is_known_finite = False  # From now on, this run must check its own values.
@@ -408,11 +413,11 @@ class Rounds(Runner):
         else:
             old_states = []
             inputs = self._release_states()
-        self._let_take_part(present)
+        self._set_present_nodes(present)
         self._states = self.player.play(k, lambda s, f, rng: algorithm.round(s, k, f, rng), inputs, self._oracles)
         for finish in self._hooks.end_blocks:
             finish(self._oracles, None)  # There is no cohort of clients.
-        self._let_take_part(None)
+        self._set_present_nodes(None)
         if present is not None:
             self._restore_absent_nodes(old_states, present)
 
@@ -430,13 +435,15 @@ class Rounds(Runner):
     def _restore_absent_nodes(self, old_states: list[Any], present: NDArray[np.bool_]) -> None:
         """Give the nodes outside the mask `present [n]` their rows of `old_states` back."""
         blocks = zip(self._states, old_states, self._oracles, strict=True)
-        self._states = [states.stay(new, old, present[oracle.nodes]) for new, old, oracle in blocks]
+        self._states = [
+            states.with_absent_nodes_unchanged(new, old, present[oracle.nodes]) for new, old, oracle in blocks
+        ]
         self.player.watch_replaced(self._states)
 
-    def _let_take_part(self, here: NDArray[np.bool_] | None) -> None:
+    def _set_present_nodes(self, is_present: NDArray[np.bool_] | None) -> None:
         """Let only some nodes compute and communicate, bool `[n]`; None: all of them."""
         for part in (self._network, *self._oracles):
-            part.here = here
+            part.here = is_present
 
     def _undo_if_exceeded(self, old_states: list[Any]) -> bool:
         """Restore `old_states` if the round has exceeded a limit of the run. Return whether the round was undone.
@@ -452,7 +459,7 @@ class Rounds(Runner):
         self._features.call("discard_steps")
         self._states = old_states
         self._features.call("undo_round")
-        self._network.forget()  # Its copies of other ranks' rows are outdated.
+        self._network.forget_remote_copies()
         # Function values stay counted, because they have been evaluated.
         self._costs.cancel(kept=["queries"])
         return True
@@ -477,16 +484,15 @@ class Rounds(Runner):
 
     def state_metrics(self) -> dict[str, float | None]:
         """Return the columns of features, and the means over all nodes of the algorithm's own metrics."""
-        self.player.compare_processes(self._states[0])
+        self.player.share_findings()
         return self._features.merged("columns") | self._outputs.metrics(self._states, self._latest_round)
 
     def traffic(self) -> NDArray[np.float64]:
         return self.feature("traffic").total()
 
     def facts(self) -> dict[str, Any]:
-        return self._features.merged("facts") | (
-            {"stacked_cells": self._n_runs_in_stack} if self._n_runs_in_stack else {}
-        )
+        of_stack = {"stacked_cells": self._n_runs_in_stack} if self._n_runs_in_stack else {}
+        return self._features.merged("facts") | of_stack
 
     local_facts = facts
 
@@ -556,7 +562,7 @@ class Rounds(Runner):
 
     def load(self, saved: dict[str, NDArray]) -> None:
         """Continue from the arrays of a checkpoint."""
-        self._network.forget()  # Its copies of other ranks' rows belong to the old state.
+        self._network.forget_remote_copies()
         round_and_minibatches = saved["round"]  # Both counts share one entry.
         self._round, n_minibatches = (int(number) for number in round_and_minibatches)
         # Counts are added up over ranks, so rank 0 continues with those of all.

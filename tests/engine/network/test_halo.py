@@ -89,7 +89,7 @@ def copied(topology, transport, device=False):
     found, took = [], []
     for k in range(4):
         if k == 2:
-            network.forget()
+            network.forget_remote_copies()
         packet = compressor.compress(0.3 * x, RoundDraws(streams, layout.nodes, k), "x", (64,))
         x, before = x + packet.dense, transport.bytes_sent if transport else 0
         found.append(network.answer([Mix(packet, copies=x, name="x")])[0])

@@ -256,6 +256,6 @@ def test_ranks_get_the_rows_and_the_sum_of_all_nodes(size):
         network = LocalNetwork(layout, [slice(0, layout.rows)], {}, Counts())
         rows = x[layout.nodes]
         (total,) = network.answer([Sum(rows)])
-        return total.tolist(), network.everyone(rows)[0].tolist()
+        return total.tolist(), network.gather_rows_by_node(rows)[0].tolist()
 
     assert in_ranks(size, play) == [([[111.0, 222.0]], x.tolist())] * size
