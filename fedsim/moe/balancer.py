@@ -207,24 +207,24 @@ class LoadBalancer(torch.nn.Module):
 
     def update(self) -> None:
         """Update the biases from the loads since the last update. All processes of a job must call it together."""
-        self._update(together=torch.distributed.is_available() and torch.distributed.is_initialized())
+        self._update(across_processes=torch.distributed.is_available() and torch.distributed.is_initialized())
 
     def after_step(self) -> None:
         """Update the biases from the loads of this process alone. `fedsim.Network` calls it after every gradient."""
-        self._update(together=False)
+        self._update(across_processes=False)
 
     @torch.no_grad()
-    def _update(self, together: bool) -> None:
-        """Turn the counts into loads, summed over all processes if `together`, and update the biases."""
+    def _update(self, across_processes: bool) -> None:
+        """Turn the counts into loads, optionally summed over all processes, and update the biases."""
         dist = torch.distributed
         self.loads.copy_(self.counts)
         self.counts.zero_()
-        if together:
+        if across_processes:
             dist.all_reduce(self.loads)
         self.steps += 1
         uses_quantile_balancing = self._scores is not None  # Only that rule stores scores. The others use the loads.
         if uses_quantile_balancing:
-            self._follow_quantiles(dist.get_world_size() if together else 1)
+            self._follow_quantiles(dist.get_world_size() if across_processes else 1)
         elif bool(self.loads.any()):  # without loads, the biases stay as they are
             bias, velocity = updated(self.rule, self.bias, self.velocity, self.loads, self.top_k, int(self.steps))
             self.bias.copy_(bias)

@@ -105,8 +105,7 @@ def _directed_weights(topology: Topology, kind: str) -> Weights:
     # The diagonal completes each row to 1 with `owners=receivers`, and each column with `owners=senders`.
     row_matrix = _stochastic_matrix(topology, 1 / (1 + in_degree[receivers]), owners=receivers)
     row_weights = Weights.of(row_matrix)
-    is_doubly_stochastic = row_weights.W is not None  # Only such weights have a single matrix `W`.
-    if is_doubly_stochastic:
+    if row_weights.is_doubly_stochastic:
         return row_weights
     column_matrix = _stochastic_matrix(topology, 1 / (1 + out_degree[senders]), owners=senders)
     return Weights(row=row_weights.row, column=column_matrix)

@@ -57,19 +57,17 @@ class Weights:
         is_row_stochastic = float(row_errors.max()) <= TOLERANCE
         is_column_stochastic = float(column_errors.max()) <= TOLERANCE
         if not (is_row_stochastic or is_column_stochastic):
-            worst = int(row_errors.argmax())
-            total = float(np.asarray(clean.sum(axis=1)).ravel()[worst])
-            if abs(clean - clean.T).max() <= TOLERANCE:
-                asymmetry = ""
-            else:
-                asymmetry = "not symmetric, and "
-            raise InputError(f"the matrix is {asymmetry}not doubly stochastic: row {worst} sums to {total:.9g}")
+            raise _not_stochastic_error(clean, worst_row=int(row_errors.argmax()))
         return cls(clean if is_row_stochastic else None, clean if is_column_stochastic else None)
 
     @property
     def W(self) -> csr_array | None:
         """The doubly stochastic mixing matrix, or None if there is none."""
         return self.row if self.row is self.column else None
+
+    @property
+    def is_doubly_stochastic(self) -> bool:
+        return self.W is not None
 
     def named(self, name: str) -> csr_array | None:
         """Return `W`, `row` or `column` by name. The result is None if this matrix is not available."""
@@ -85,13 +83,11 @@ class Weights:
             used: function that gets the receivers and senders of all edges, and returns which edges are used.
         """
         at_receiver, at_sender = 0, 1
-        was_doubly_stochastic = self.W is not None  # Only then does one matrix, `W`, serve for rows and columns.
         new_row_matrix = None if self.row is None else without(self.row, used, side=at_receiver)
-        if was_doubly_stochastic:
-            # `of` only sets `column` if the columns sum to 1. No second matrix is needed in that case.
+        if self.is_doubly_stochastic:
             single_matrix = Weights.of(new_row_matrix)
-            is_still_doubly_stochastic = single_matrix.column is not None
-            if is_still_doubly_stochastic:
+            columns_still_sum_to_one = single_matrix.column is not None
+            if columns_still_sum_to_one:
                 return single_matrix
         new_column_matrix = None if self.column is None else without(self.column, used, side=at_sender)
         return Weights(new_row_matrix, new_column_matrix)
@@ -100,14 +96,19 @@ class Weights:
         """Return the lazy weights: `(I + M) / 2` for the row-stochastic and for the column-stochastic matrix M."""
         from scipy.sparse import csr_array, eye_array
 
-        def half(matrix: Any) -> Any:
+        def mean_with_identity(matrix: Any) -> Any:
             if matrix is None:
                 return None
             return csr_array((matrix + eye_array(matrix.shape[0])) * 0.5)
 
-        row = half(self.row)
-        is_doubly_stochastic = self.W is not None  # Then both matrices are one object, and must stay so.
-        return Weights(row=row, column=row if is_doubly_stochastic else half(self.column))
+        row = mean_with_identity(self.row)
+        return Weights(row=row, column=row if self.is_doubly_stochastic else mean_with_identity(self.column))
+
+
+def _not_stochastic_error(matrix: Any, worst_row: int) -> InputError:
+    total = float(np.asarray(matrix.sum(axis=1)).ravel()[worst_row])
+    asymmetry = "" if abs(matrix - matrix.T).max() <= TOLERANCE else "not symmetric, and "
+    return InputError(f"the matrix is {asymmetry}not doubly stochastic: row {worst_row} sums to {total:.9g}")
 
 
 def without(matrix: Any, used: Callable[[Ints, Ints], Mask], side: int) -> csr_array:
@@ -205,7 +206,7 @@ class WeightSequence:
         For a period of p rounds, this is the p-th root of the spectral radius of the product of the matrices. It is
         estimated if the weights do not repeat or there are more than 500 nodes.
         """
-        n = _matrix(self.at(0)).shape[0]
+        n = _available_matrix(self.at(0)).shape[0]
         if self.period is not None and n <= MAX_DENSE_PRODUCT_NODES:
             return self._exact_contraction(n, self.period)
         return self._estimated_contraction(n, self.period or 1)
@@ -242,7 +243,7 @@ class WeightSequence:
         log_factor = 0.0
         x = x - x.mean(axis=0)
         for k in range(n_warm_up + n_counted):
-            x = _matrix(self.at(k)) @ x
+            x = _available_matrix(self.at(k)) @ x
             x = x - x.mean(axis=0)
             norm = float(np.linalg.norm(x))
             if norm < 1e-12:
@@ -260,7 +261,7 @@ class WeightSequence:
         the weights do not repeat, or if there are more than `MAX_DENSE_PRODUCT_NODES` nodes, which are too many for
         dense products.
         """
-        n = _matrix(self.at(0)).shape[0]
+        n = _available_matrix(self.at(0)).shape[0]
         if self.period is None or n > MAX_DENSE_PRODUCT_NODES:
             return None
         # `contraction` is the share of the disagreement that a round leaves in the long run. Exact averaging needs 0.
@@ -268,11 +269,11 @@ class WeightSequence:
             return None
         x = np.eye(n) - 1 / n
         for k in range(2 * self.period):
-            x = _matrix(self.at(k)) @ x
+            x = _available_matrix(self.at(k)) @ x
             if float(np.linalg.norm(x - x.mean(axis=0))) < 1e-12:
                 return k + 1
         return None
 
 
-def _matrix(weights: Weights) -> Any:
+def _available_matrix(weights: Weights) -> Any:
     return weights.column if weights.row is None else weights.row

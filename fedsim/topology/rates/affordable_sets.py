@@ -46,8 +46,8 @@ class RateSet:
 
     def largest_relative_load(self, rates: Vector) -> float:
         """Return the smallest `g` such that `rates` are in `g` times the set."""
-        arcs = self.split(rates)
-        return float(((self.arcs_to_loads @ arcs) / self.caps).max())
+        arc_rates = self.split(rates)
+        return float(((self.arcs_to_loads @ arc_rates) / self.caps).max())
 
     def split(self, rates: Vector) -> Vector:
         """Split each edge's rate between its two ends, so that the largest load of a node is as small as possible.
@@ -66,10 +66,7 @@ class RateSet:
     def _least_loaded_split(self, edge_rates: Vector) -> Vector:
         """Return the rates x of the two directions (arcs) of all edges, by a linear program over x >= 0 and g.
 
-            minimise g   subject to   cover x <= g caps   and   merge x = edge_rates
-
-        `arcs_to_loads x` is the load of each node, `caps` are its limits, and `arcs_to_edges x` sums the two directions
-        of each edge.
+        minimise g   subject to   arcs_to_loads x <= g caps   and   arcs_to_edges x = edge_rates
         """
         from scipy.optimize import linprog
         from scipy.sparse import csr_array, hstack
@@ -147,11 +144,11 @@ def rate_set(topology: Topology, kind: SetKind = "total", caps: float | Vector |
         costs = np.ones(topology.m)
     else:
         costs = topology.costs
-    arcs_to_loads, arcs_to_edges = _matrices(kind, topology, costs)
-    return RateSet(kind, costs, _caps(topology, arcs_to_loads.shape[0], caps), arcs_to_loads, arcs_to_edges)
+    arcs_to_loads, arcs_to_edges = _arcs_to_loads_and_edges(kind, topology, costs)
+    return RateSet(kind, costs, _checked_caps(topology, arcs_to_loads.shape[0], caps), arcs_to_loads, arcs_to_edges)
 
 
-def _caps(topology: Topology, count: int, given: float | Vector | None) -> Vector:
+def _checked_caps(topology: Topology, count: int, given: float | Vector | None) -> Vector:
     """Return `count` positive caps from one number or a list. By default, they are 1."""
     try:
         caps = np.asarray(1.0 if given is None else given, dtype=float)
@@ -164,7 +161,7 @@ def _caps(topology: Topology, count: int, given: float | Vector | None) -> Vecto
     return np.broadcast_to(caps, (count,)).astype(float)
 
 
-def _matrices(kind: SetKind, topology: Topology, costs: Vector) -> tuple[Sparse, Sparse]:
+def _arcs_to_loads_and_edges(kind: SetKind, topology: Topology, costs: Vector) -> tuple[Sparse, Sparse]:
     """Return two matrices that map the rate variables of a constraint set to its loads, and to the edges' rates."""
     from scipy.sparse import coo_array, csr_array, eye_array, hstack
 

@@ -139,7 +139,7 @@ def _rates_of_file(file: str, topology: Topology, base: Path | None, given_chi: 
     """Return the rates in a file. They are not normalised to any constraint set."""
     rates = read_rates(file, topology, base)
     costs = np.ones(topology.m) if topology.costs is None else topology.costs
-    constants = _constants(topology, rates, given_chi)
+    constants = _given_or_computed_chi(topology, rates, given_chi)
     return Rates(kind="file", set="none", rates=rates, chi=constants, costs=costs, solver=file)
 
 
@@ -179,27 +179,27 @@ def gossip_rates(
         if rule is None:
             raise InputError(f"rates: unknown kind {kind!r}{did_you_mean(kind, KINDS)}; known are {', '.join(KINDS)}")
         rates = constraint_set.normalise(rule(topology))
-        return Rates(kind, set, rates, _constants(topology, rates, chi_given), constraint_set.costs)
-    return _solved(topology, constraint_set, solver, prune)
+        return Rates(kind, set, rates, _given_or_computed_chi(topology, rates, chi_given), constraint_set.costs)
+    return _optimal_rates(topology, constraint_set, solver, prune)
 
 
-def _solved(topology: Topology, affordable: RateSet, solver: Solver, prune: bool) -> Rates:
+def _optimal_rates(topology: Topology, constraints: RateSet, solver: Solver, prune: bool) -> Rates:
     """Return the optimal rates, from the cache if they were computed before."""
     check_solver(topology, solver)
-    cache_key = (topology.n, topology.edges, affordable.costs, affordable.caps, affordable.kind, solver, prune)
+    cache_key = (topology.n, topology.edges, constraints.costs, constraints.caps, constraints.kind, solver, prune)
     solution = cache.load("rates", cache_key)
     was_cached = solution is not None
     if solution is None:
-        solution = _timed_solution(topology, affordable, solver, prune)
+        solution = _timed_solution(topology, constraints, solver, prune)
         was_interrupted = INTERRUPTED_SOLVER in str(solution["solver"])
         if not was_interrupted:
             cache.save("rates", cache_key, solution)
     return Rates(
         kind="sdp_pruned" if prune else "sdp",
-        set=affordable.kind,
+        set=constraints.kind,
         rates=solution["rates"],
         chi=chi(topology, solution["rates"]),
-        costs=affordable.costs,
+        costs=constraints.costs,
         bound=float(solution["bound"]),
         solver=str(solution["solver"]),
         seconds=float(solution["seconds"]),
@@ -207,10 +207,10 @@ def _solved(topology: Topology, affordable: RateSet, solver: Solver, prune: bool
     )
 
 
-def _timed_solution(topology: Topology, affordable: RateSet, solver: Solver, prune: bool) -> dict[str, np.ndarray]:
+def _timed_solution(topology: Topology, constraints: RateSet, solver: Solver, prune: bool) -> dict[str, np.ndarray]:
     """Optimise the rates, and return the answer and its computing time as arrays, which the cache can store."""
     began = time.perf_counter()
-    answer = optimise(topology, affordable, solver, prune)
+    answer = optimise(topology, constraints, solver, prune)
     seconds = time.perf_counter() - began
     return {
         "rates": answer.rates,
@@ -220,7 +220,7 @@ def _timed_solution(topology: Topology, affordable: RateSet, solver: Solver, pru
     }
 
 
-def _constants(topology: Topology, rates: Vector, given: Chi | None) -> Chi:
+def _given_or_computed_chi(topology: Topology, rates: Vector, given: Chi | None) -> Chi:
     """Return chi1 and chi2 of the edge rates: the `given` ones after a plausibility check, or else computed ones.
 
     chi1 is `1 / lambda_2` of the Laplacian that is weighted by the rates. chi2 is half the largest effective resistance

@@ -21,13 +21,9 @@ from fedsim.files import cache_folder
 VERSION = 3  # increase this number if the results of a solver change
 
 
-def load(what: str, content: tuple[Any, ...]) -> dict[str, np.ndarray] | None:
-    """Return the cached arrays of a solver's result, or None if there are none.
-
-    `what` names the kind of result, and `content` has the inputs that determine it. A damaged file is reported and
-    ignored.
-    """
-    path = _place(what, content)
+def load(kind_of_result: str, inputs: tuple[Any, ...]) -> dict[str, np.ndarray] | None:
+    """Return the cached result for these inputs, or None if there is none. A damaged file is reported and ignored."""
+    path = _file_of(kind_of_result, inputs)
     try:
         with path.open("rb") as file, np.load(file, allow_pickle=False) as saved:
             arrays = dict(saved)
@@ -43,9 +39,9 @@ def load(what: str, content: tuple[Any, ...]) -> dict[str, np.ndarray] | None:
     return None
 
 
-def save(what: str, content: tuple[Any, ...], arrays: dict[str, np.ndarray]) -> None:
+def save(kind_of_result: str, inputs: tuple[Any, ...], arrays: dict[str, np.ndarray]) -> None:
     """Save the arrays for this input. If the cache is not writable, nothing happens."""
-    path = _place(what, content)
+    path = _file_of(kind_of_result, inputs)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         descriptor, temporary_name = tempfile.mkstemp(dir=path.parent, suffix=".tmp")
@@ -66,12 +62,12 @@ def _hash(arrays: dict[str, np.ndarray]) -> str:
     return digest.hexdigest()
 
 
-def _place(what: str, content: tuple[Any, ...]) -> Path:
+def _file_of(kind_of_result: str, inputs: tuple[Any, ...]) -> Path:
     """Return the file of a result, whose name is a hash of everything that it depends on."""
-    digest = hashlib.sha256(f"{what} {VERSION}".encode())
-    for item in content:
+    digest = hashlib.sha256(f"{kind_of_result} {VERSION}".encode())
+    for item in inputs:
         array = np.asarray(item)
         digest.update(f"{array.dtype.kind} {array.shape} ".encode())
         is_text = array.dtype.kind in "US"
         digest.update(str(item).encode() if is_text else np.ascontiguousarray(array).tobytes())
-    return cache_folder() / what / f"{digest.hexdigest()[:32]}.npz"
+    return cache_folder() / kind_of_result / f"{digest.hexdigest()[:32]}.npz"

@@ -40,7 +40,7 @@ def weighted_laplacian(weights: Vector, topology: Topology) -> Matrix:
     return matrix
 
 
-def lower_bound(topology: Topology, rates: RateSet, q: Matrix, p: Vector, inverse: Matrix) -> float:
+def lower_bound(topology: Topology, constraints: RateSet, q: Matrix, p: Vector, inverse: Matrix) -> float:
     """Return a lower bound of `sqrt(2 chi1 chi2)`, the communication that any rates in a constraint set need.
 
     chi1 is `1 / lambda_2`, and chi2 is half the largest effective resistance. The bound follows from a candidate `q`,
@@ -48,7 +48,7 @@ def lower_bound(topology: Topology, rates: RateSet, q: Matrix, p: Vector, invers
 
     Args:
         topology: the graph.
-        rates: the constraint set for the rates.
+        constraints: the constraint set for the rates.
         q: positive semidefinite matrix `[n, n]`. It is projected on vectors with sum 0, and normalised.
         p: nonnegative weights of the edges `[m]`. They are normalised.
         inverse: pseudo-inverse of any Laplacian `[n, n]`.
@@ -60,7 +60,7 @@ def lower_bound(topology: Topology, rates: RateSet, q: Matrix, p: Vector, invers
 
     def denominator(balance: float) -> float:
         # `support(v)` is the largest `v . w` over the rates w in the set.
-        return rates.support(balance * connectivity_slopes + resistance_slopes / balance)
+        return constraints.support(balance * connectivity_slopes + resistance_slopes / balance)
 
     # Add the two inequalities with the weights `balance` and `1 / balance`, and choose the best scale of w. This gives
     # `sqrt(largest resistance / lambda_2) >= 2 mean_resistance / denominator(balance)` for every balance > 0.
@@ -81,16 +81,16 @@ def _connectivity_slopes(topology: Topology, matrix: Matrix) -> Vector:
     return edge_quadratic_forms(centred, topology) / np.trace(centred)
 
 
-def _mean_resistance_and_slopes(topology: Topology, edge_weights: Vector, inverse: Matrix) -> tuple[float, Vector]:
-    """Return the weighted mean of the edges' effective resistances, and how fast it falls with each edge's rate.
-
-    `inverse` is the pseudo-inverse of the Laplacian. `edge_quadratic_forms(M)` is `M_uu + M_vv - 2 M_uv` for each edge
-    (u, v).
-    """
+def _mean_resistance_and_slopes(
+    topology: Topology, edge_weights: Vector, laplacian_inverse: Matrix
+) -> tuple[float, Vector]:
+    """Return the weighted mean of the edges' effective resistances, and how fast it falls with each edge's rate."""
     weights = np.maximum(edge_weights, 0)
     weights = weights / weights.sum()
-    slopes = edge_quadratic_forms(inverse @ weighted_laplacian(weights, topology) @ inverse, topology)
-    return float(weights @ edge_quadratic_forms(inverse, topology)), slopes
+    slopes = edge_quadratic_forms(
+        laplacian_inverse @ weighted_laplacian(weights, topology) @ laplacian_inverse, topology
+    )
+    return float(weights @ edge_quadratic_forms(laplacian_inverse, topology)), slopes
 
 
 def _centre(matrix: Matrix) -> Matrix:

@@ -53,7 +53,7 @@ def _rates_of_table(path: Path, topology: Topology) -> Vector:
             raise InputError(f"{path.name}:{line}: {topology.name!r} has no edge ({first}, {second})")
         if not np.isnan(rates[edge_number]):
             raise InputError(f"{path.name}:{line}: edge ({first}, {second}) is given twice")
-        rates[edge_number] = _number(path, line, rate_text)
+        rates[edge_number] = _checked_rate(path, line, rate_text)
     return rates
 
 
@@ -70,7 +70,7 @@ def _rows_of_rates(path: Path) -> Iterator[tuple[int, str, str, str | None]]:
         yield line, str(listed.ids[u]), str(listed.ids[v]), text
 
 
-def write_rates(place: Path, topology: Topology, rates: Vector) -> None:
+def write_rates(path: Path, topology: Topology, rates: Vector) -> None:
     """Write a table `u,v,rate`. `rates: {file: ...}` reads exactly the same rates from it.
 
     Raises:
@@ -81,33 +81,33 @@ def write_rates(place: Path, topology: Topology, rates: Vector) -> None:
         u, v = (files.quoted(no_formula(topology.label(int(node)))) for node in edge)
         lines.append(f"{u},{v},{rate!r}")
     try:
-        place.write_text("\n".join(["u,v,rate", *lines]) + "\n", encoding="utf-8")
+        path.write_text("\n".join(["u,v,rate", *lines]) + "\n", encoding="utf-8")
     except OSError as error:
-        raise InputError(f"rates: cannot write {str(place)!r}: {error.strerror}") from None
+        raise InputError(f"rates: cannot write {str(path)!r}: {error.strerror}") from None
 
 
-def _listed_rates(place: Path, topology: Topology) -> Vector:
+def _listed_rates(path: Path, topology: Topology) -> Vector:
     """Return the list `rates` of a YAML file, in the order of the topology's edges."""
-    content = files.load_yaml(place)
+    content = files.load_yaml(path)
     listed = content.get("rates")
     if isinstance(listed, list):
-        labels, pairs = files.listed_edges(place, content)
+        labels, pairs = files.listed_edges(path, content)
     else:
         labels, pairs = [], []
     if not isinstance(listed, list) or len(listed) != len(pairs):
-        raise InputError(f"{place.name}: 'rates' must list one number per entry of 'edges'")
+        raise InputError(f"{path.name}: 'rates' must list one number per entry of 'edges'")
     ends = np.sort(np.array(pairs).reshape(-1, 2), axis=1)
     edge_order = np.lexsort((ends[:, 1], ends[:, 0]))
     has_same_nodes = labels == [topology.label(i) for i in range(topology.n)]
     if not has_same_nodes or not np.array_equal(ends[edge_order], topology.edges):
-        raise InputError(f"{place.name}: its edges are not those of {topology.name!r}")
-    rates = np.array([_number(place, None, str(rate)) for rate in listed])[edge_order]
+        raise InputError(f"{path.name}: its edges are not those of {topology.name!r}")
+    rates = np.array([_checked_rate(path, None, str(rate)) for rate in listed])[edge_order]
     check_rates(topology, rates)
     return rates
 
 
-def _number(place: Path, line: int | None, text: str | None) -> float:
-    where = place.name if line is None else f"{place.name}:{line}"
+def _checked_rate(path: Path, line: int | None, text: str | None) -> float:
+    where = path.name if line is None else f"{path.name}:{line}"
     rate = as_number(text)
     if not (np.isfinite(rate) and rate >= 0):
         raise InputError(f"{where}: a rate must be a number >= 0, got {text!r}")

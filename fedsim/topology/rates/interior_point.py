@@ -42,8 +42,8 @@ INTERRUPTED_SOLVER = "interior_point, stopped before its end"  # after Ctrl-C, t
 LOG = logging.getLogger(__name__)
 
 
-def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
-    """Return the edge rates that need the least communication, among those that the constraints `rates` allow.
+def solve(topology: Topology, constraints: RateSet, tolerance: float) -> Answer:
+    """Return the edge rates that need the least communication, among those that the constraints allow.
 
     The communication is `sqrt(largest effective resistance / lambda_2)`, for the Laplacian that is weighted by the edge
     rates. The solver stops if the certified relative gap is below `tolerance`, the steps no longer make progress, a
@@ -53,22 +53,21 @@ def solve(topology: Topology, rates: RateSet, tolerance: float) -> Answer:
     began = time.perf_counter()
     LOG.info("%d nodes, %d edges: looking for a start", topology.n, topology.m)
     try:
-        point = _start(topology, constraints=rates)
+        point = _feasible_start(topology, constraints)
     except KeyboardInterrupt:
-        return _equal_rates_answer(topology, constraints=rates)
+        return _equal_rates_answer(topology, constraints)
     best = _BestSoFar(point.edge_rates())
     solver_label = "interior_point"
     try:
         _follow_central_path(point, best, tolerance, began)
     except KeyboardInterrupt:
         solver_label = INTERRUPTED_SOLVER  # The label tells the user and the cache that the result is unfinished.
-    return Answer(rates.normalise(best.edge_rates), max(best.bound, point.bound()), solver_label)
+    return Answer(constraints.normalise(best.edge_rates), max(best.bound, point.bound()), solver_label)
 
 
 def _equal_rates_answer(topology: Topology, constraints: RateSet) -> Answer:
     """Return equal rates, with a lower bound that shows their accuracy, for a solver that was stopped at its start."""
     equal_arc_rates = np.ones(constraints.arcs)
-    # `arcs_to_edges` sums the rates of the one or two arcs of each edge.
     edge_rates = constraints.normalise(constraints.arcs_to_edges @ equal_arc_rates)
     moderate_power = 16.0  # The bound approximates maxima by p-norms with this p. A large p gives a poor bound here.
     bound = certified_lower_bound(topology, constraints, equal_arc_rates, power=moderate_power)
@@ -100,9 +99,9 @@ def _follow_central_path(point: _Point, best: _BestSoFar, tolerance: float, bega
         cost = communication_cost(edge_rates)
         if cost < lowest_cost:
             lowest_cost, best.edge_rates = cost, edge_rates
-        LOG.info("step %d, %.0f s: within about %.2g %%", step, time.perf_counter() - began, 100 * point.gap)
-        # A proven lower bound is expensive. It is only computed when the estimate `point.gap` is small, or at a stall.
-        if point.gap < 3 * tolerance or n_stalled_steps > 0:
+        LOG.info("step %d, %.0f s: within about %.2g %%", step, time.perf_counter() - began, 100 * point.estimated_gap)
+        # A proven lower bound is expensive. It is only computed when the estimated gap is small, or at a stall.
+        if point.estimated_gap < 3 * tolerance or n_stalled_steps > 0:
             best.bound = max(best.bound, point.bound())
             if lowest_cost - best.bound < tolerance * lowest_cost:
                 return
@@ -110,33 +109,26 @@ def _follow_central_path(point: _Point, best: _BestSoFar, tolerance: float, bega
             return
 
 
-def required_communication(topology: Topology, rates: RateSet, edges: Vector) -> float:
+def required_communication(topology: Topology, constraints: RateSet, edge_rates: Vector) -> float:
     """Return the communication `sqrt(2 chi1 chi2)` that some edge rates require, once scaled to fit a constraint set.
 
     `chi1` is `1 / lambda_2` of the Laplacian. `chi2` is half the largest effective resistance, here over all edges of
     the graph, including those with rate 0.
-
-    Args:
-        topology: the graph.
-        rates: the constraint set.
-        edges: the rate of each edge.
     """
-    laplacian = weighted_laplacian(edges, topology)
+    laplacian = weighted_laplacian(edge_rates, topology)
     lambda_2 = np.linalg.eigvalsh(laplacian)[1]
     if lambda_2 <= 0:
         return np.inf
     resistances = edge_quadratic_forms(pseudo_inverse(laplacian), topology)
     # The rates must be divided by this factor to fit the set exactly, which multiplies chi1 and chi2 by it.
-    overload_factor = rates.largest_relative_load(edges)
+    overload_factor = constraints.largest_relative_load(edge_rates)
     return float(np.sqrt(resistances.max() / lambda_2)) * overload_factor
 
 
-def _start(topology: Topology, constraints: RateSet) -> _Point:
+def _feasible_start(topology: Topology, constraints: RateSet) -> _Point:
     """Return a strictly feasible start: a rough minimum of a smoothed objective, mixed with equal rates.
 
-    Strictly feasible means `resistances < threshold < lambda_2` and `loads < cap_multiple * caps`. The variables are
-    the rates of arcs, of which an edge has one or two. `arcs_to_edges` sums them for each edge, and `arcs_to_loads`
-    gives the loads.
+    Strictly feasible means `resistances < threshold < lambda_2` and `loads < cap_multiple * caps`.
     """
     arc_rates, _ = minimise(topology, constraints, powers=WARM_START_POWERS, steps=30, certify=False)
     arc_rates = 0.9 * arc_rates + 0.1 * arc_rates.mean()  # This keeps every rate away from 0.
@@ -214,7 +206,7 @@ class _Point:
         )
 
     @property
-    def gap(self) -> float:
+    def estimated_gap(self) -> float:
         """Relative duality gap, not certified."""
         return self.complementarity / self.cap_multiple
 
@@ -335,13 +327,10 @@ class _Direction:
         threshold would solve
 
             newton_matrix @ edge_rates = right_side + threshold * threshold_column.
-
-        `edge_quadratic_forms(M)` is `M_uu + M_vv - 2 M_uv` for each edge (u, v), and `_gram(M)` extends this to pairs
-        of edges.
         """
         self.point = point
         self.mu = mu
-        transfer_resistances = _gram(point.laplacian_inverse, point)
+        transfer_resistances = _edge_pair_forms(point.laplacian_inverse, point)
         self.resistance_slopes = transfer_resistances**2  # how fast each resistance falls with each edge's rate
         # A "ratio" is a dual variable divided by its slack, and a "pull" is the barrier's term on the right side.
         # Each term below has one part from the constraint on lambda_2, and one from those on the resistances.
@@ -352,16 +341,14 @@ class _Direction:
         self.threshold_column = spectral_column - self.resistance_slopes @ resistance_ratios
         spectral_pull = edge_quadratic_forms(point.inverse_slack, point.topology)
         self.right_side = mu * (spectral_pull + self.resistance_slopes @ (1 / point.resistance_slack))
-        self._solve(self._newton_matrix(transfer_resistances))
-        self._recover_eliminated()
+        self._solve_for_primal_changes(self._newton_matrix(transfer_resistances))
+        self._set_slack_and_dual_changes()
 
     def _newton_matrix(self, transfer_resistances: Matrix) -> Matrix:
         """Return the matrix `[edges, edges]` of Newton's system. The argument is overwritten.
 
-        Two of its three terms come from the constraints `resistances <= threshold`, and one from `lambda_2 >=
-        threshold`. `_gram(M)` is `B^T M B` for the incidence matrix B, and `transfer_resistances` is
-        `_gram(laplacian_inverse)`. The sum is built in place, so that at most three matrices over pairs of edges are in
-        memory.
+        Two of its three terms come from the constraints `resistances <= threshold`, and one from
+        `lambda_2 >= threshold`. The sum is built in place to save memory.
         """
         from scipy.linalg import get_blas_funcs
 
@@ -374,17 +361,17 @@ class _Direction:
         # The second term has the second derivatives of the resistances, weighted by their dual variables.
         inverse = point.laplacian_inverse
         curvature_term = transfer_resistances
-        curvature_term *= 2 * _gram(
+        curvature_term *= 2 * _edge_pair_forms(
             inverse @ weighted_laplacian(point.resistance_dual, point.topology) @ inverse, point
         )
         matrix += curvature_term
         # The third term belongs to the constraint on lambda_2.
-        spectral_term = _gram(point.inverse_slack, point)
-        spectral_term *= _gram(point.spectral_dual, point)
+        spectral_term = _edge_pair_forms(point.inverse_slack, point)
+        spectral_term *= _edge_pair_forms(point.spectral_dual, point)
         matrix += spectral_term
         return matrix
 
-    def _solve(self, newton_matrix: Matrix) -> None:
+    def _solve_for_primal_changes(self, newton_matrix: Matrix) -> None:
         """Solve Newton's system for the changes of the primal variables and of the caps' dual variables.
 
         The arc rates are eliminated first, and then the edge rates. This leaves a small system, from whose solution
@@ -393,10 +380,8 @@ class _Direction:
         point = self.point
         arcs = _eliminate_arcs(point, self.mu)
         edges = self._eliminate_edges(newton_matrix, arcs)
-        solution = self._solve_reduced_system(arcs, edges)
         # The attributes of `self` are changes of the variables with the same names in `point`.
-        new_cap_dual = solution[:-2]
-        self.threshold, self.cap_multiple = solution[-2:].tolist()
+        new_cap_dual, self.threshold, self.cap_multiple = self._solve_reduced_system(arcs, edges)
         self.edge_rates = edges.constant - edges.per_cap_dual @ new_cap_dual + self.threshold * edges.per_threshold
         self.arc_rates = self._change_of_arc_rates(arcs, new_cap_dual)
         self.cap_dual = new_cap_dual - point.cap_dual
@@ -430,7 +415,7 @@ class _Direction:
         solved = cho_solve(factor, np.column_stack(right_sides), check_finite=False)
         return _EdgeChange(constant=solved[:, 0], per_threshold=solved[:, 1], per_cap_dual=solved[:, 2:])
 
-    def _solve_reduced_system(self, arcs: _EliminatedArcs, edges: _EdgeChange) -> Vector:
+    def _solve_reduced_system(self, arcs: _EliminatedArcs, edges: _EdgeChange) -> tuple[Vector, float, float]:
         """Solve the part of Newton's system that remains after the rates are eliminated (see `_reduced_matrix`).
 
         Return the new dual variables of the limits on the loads (caps), followed by the changes of `threshold` and
@@ -448,7 +433,10 @@ class _Direction:
         side_of_threshold = threshold_pull - self.threshold_column @ edges.constant
         side_of_cap_multiple = 1.0  # At the optimum, `caps . cap_dual = 1`.
         right_side = np.concatenate([side_of_caps, [side_of_threshold, side_of_cap_multiple]])
-        return np.asarray(np.linalg.solve(matrix, right_side), np.float64)
+        solution = np.asarray(np.linalg.solve(matrix, right_side), np.float64)
+        new_cap_dual = solution[:-2]
+        threshold_change, cap_multiple_change = solution[-2:].tolist()
+        return new_cap_dual, threshold_change, cap_multiple_change
 
     def _reduced_matrix(self, block: Matrix, border: Vector, corner: float) -> Matrix:
         """Assemble the symmetric matrix of Newton's system that remains after the rates are eliminated.
@@ -469,7 +457,7 @@ class _Direction:
         matrix[:n_caps, multiple_index] = matrix[multiple_index, :n_caps] = self.point.constraints.caps
         return matrix
 
-    def _recover_eliminated(self) -> None:
+    def _set_slack_and_dual_changes(self) -> None:
         """Compute the changes of the slacks and dual variables from the changes of the primal variables.
 
         `now.x` is the current value of a variable x, and `self.x` is its change. Each dual variable follows from the
@@ -498,11 +486,10 @@ def _dual_change(dual: Vector, slack: Vector, slack_change: Vector, mu: float) -
     return mu / slack - dual - (dual / slack) * slack_change
 
 
-def _gram(matrix: Matrix, point: _Point) -> Matrix:
-    """Return `B^T matrix B` over pairs of edges `[m, m]`."""
-    half = matrix[point.u] - matrix[point.v]
-    across = half.T
-    return across[point.u] - across[point.v]
+def _edge_pair_forms(matrix: Matrix, point: _Point) -> Matrix:
+    """Return `b_e' matrix b_f` for all pairs of edges `[m, m]`. `b_e` is +1 and -1 at the ends of the edge e."""
+    nodes_by_edges = (matrix[point.u] - matrix[point.v]).T
+    return nodes_by_edges[point.u] - nodes_by_edges[point.v]
 
 
 def _longest_step(x: Vector, dx: Vector) -> float:

@@ -26,9 +26,8 @@ MAX_QUICK_EDGES = 600  # number of edges up to which the interior-point method n
 MAX_EDGES_IN_MEMORY = 4000  # number of edges up to which the matrices of the interior-point method fit into memory
 DENSE_EDGES_PER_NODE = 8  # number of edges per node above which the surrogate is faster
 ACCEPTED_GAP = 3e-4  # certified gap below which the result of cvxpy is accepted
-SURROGATE_WORK_LIMIT = (
-    2e11  # limit of surrogate steps times n^3: about 15 minutes on one core, instead of hours for 300 steps
-)
+# This limit of the surrogate's steps times n^3 is about 15 minutes on one core, instead of hours for 300 steps.
+SURROGATE_WORK_LIMIT = 2e11
 NODES = 2000  # largest number of nodes for the SDP
 
 
@@ -53,12 +52,12 @@ def check_solver(topology: Topology, solver: str) -> None:
         )
 
 
-def optimise(topology: Topology, affordable: RateSet, solver: Solver = "auto", prune: bool = False) -> Answer:
+def optimise(topology: Topology, constraints: RateSet, solver: Solver = "auto", prune: bool = False) -> Answer:
     """Return the rates in a constraint set that minimise `sqrt(2 chi1 chi2)`, with their certificate.
 
-    `chi1` is `1 / lambda_2` of the Laplacian, and `chi2` is half the largest effective resistance. `affordable` is the
-    constraint set. `prune` removes edges with small rates as long as this helps. The certificate is a proven lower
-    bound, and the certified gap is the relative distance from it. The surrogate minimises a smoothed objective.
+    `chi1` is `1 / lambda_2` of the Laplacian, and `chi2` is half the largest effective resistance. The certificate
+    is a proven lower bound, and the certified gap is the relative distance from it. `prune` removes edges with small
+    rates as long as this helps.
 
     With `auto`, the solver depends on the graph:
 
@@ -73,13 +72,13 @@ def optimise(topology: Topology, affordable: RateSet, solver: Solver = "auto", p
     check_solver(topology, solver)
     # With one thread, the result does not depend on the number of cores.
     with threadpool_limits(limits=1, user_api="blas"):
-        answer = _best(topology, affordable, solver)
+        answer = _solve_and_compare_with_rules(topology, constraints, solver)
         if not prune:
             return answer
-        return prune_and_resolve(topology, affordable, solver, answer)
+        return prune_and_resolve(topology, constraints, solver, answer)
 
 
-def _best(topology: Topology, constraints: RateSet, solver: str) -> Answer:
+def _solve_and_compare_with_rules(topology: Topology, constraints: RateSet, solver: str) -> Answer:
     """Return the solver's rates, unless a simple rule needs no more communication (as on edge-transitive graphs)."""
     if solver == "auto":
         answer = _solve_by_graph_size(topology, constraints)
@@ -95,48 +94,48 @@ def _best(topology: Topology, constraints: RateSet, solver: str) -> Answer:
     return Answer(rates_by_rule[best_rule], answer.bound, f"{answer.solver}, equal to {best_rule}")
 
 
-def _solve_by_graph_size(topology: Topology, affordable: RateSet) -> Answer:
-    """Return the best rates in the constraint set `affordable`, from the solvers that suit the graph's size.
+def _solve_by_graph_size(topology: Topology, constraints: RateSet) -> Answer:
+    """Return the best rates within the constraints, from the solvers that suit the graph's size.
 
     Graphs with few nodes use cvxpy. Sparse graphs use the interior-point method, if its matrices fit into memory. All
     others use the faster, approximate surrogate. If its result may be 0.5 % or more from the optimum, and memory
     allows, the interior-point method runs as well.
     """
     if topology.n <= CVXPY_NODES:
-        return _solve_small_graph(topology, affordable)
+        return _solve_small_graph(topology, constraints)
     is_dense = topology.m > max(MAX_QUICK_EDGES, DENSE_EDGES_PER_NODE * topology.n)
     interior_point_fits = topology.m <= MAX_EDGES_IN_MEMORY
     if interior_point_fits and not is_dense:
-        return _solve_with("interior_point", topology, affordable)
-    answer = _solve_with("surrogate", topology, affordable)
-    if not interior_point_fits or _gap(topology, affordable, answer) < 5e-3:
+        return _solve_with("interior_point", topology, constraints)
+    answer = _solve_with("surrogate", topology, constraints)
+    if not interior_point_fits or _certified_gap(topology, constraints, answer) < 5e-3:
         return answer
-    return _improved_by_interior_point(topology, affordable, answer)
+    return _improved_by_interior_point(topology, constraints, answer)
 
 
-def _solve_small_graph(topology: Topology, affordable: RateSet) -> Answer:
-    """Return the best rates within the constraints `affordable`, as cvxpy finds them.
+def _solve_small_graph(topology: Topology, constraints: RateSet) -> Answer:
+    """Return the best rates within the constraints, as cvxpy finds them.
 
     The interior-point method takes over if cvxpy fails, or if the gap between its result and its proven lower bound is
     too large.
     """
     try:
-        answer = _solve_with("cvxpy", topology, affordable)
+        answer = _solve_with("cvxpy", topology, constraints)
     except InputError:  # This is how a failure of cvxpy's solver, Clarabel, is reported.
-        return _solve_with("interior_point", topology, affordable)
-    if _gap(topology, affordable, answer) < ACCEPTED_GAP:
+        return _solve_with("interior_point", topology, constraints)
+    if _certified_gap(topology, constraints, answer) < ACCEPTED_GAP:
         return answer
-    return _improved_by_interior_point(topology, affordable, answer)
+    return _improved_by_interior_point(topology, constraints, answer)
 
 
-def _gap(topology: Topology, affordable: RateSet, answer: Answer) -> float:
-    return 1 - answer.bound / required_communication(topology, affordable, answer.rates)
+def _certified_gap(topology: Topology, constraints: RateSet, answer: Answer) -> float:
+    return 1 - answer.bound / required_communication(topology, constraints, answer.rates)
 
 
-def _improved_by_interior_point(topology: Topology, affordable: RateSet, first: Answer) -> Answer:
+def _improved_by_interior_point(topology: Topology, constraints: RateSet, first: Answer) -> Answer:
     """Run the interior-point method after the first solver, and return the better rates and the better bound."""
-    second = _solve_with("interior_point", topology, affordable)
-    better = min((first, second), key=lambda a: required_communication(topology, affordable, a.rates))
+    second = _solve_with("interior_point", topology, constraints)
+    better = min((first, second), key=lambda a: required_communication(topology, constraints, a.rates))
     return better._replace(bound=max(first.bound, second.bound), solver=f"{first.solver}, then interior_point")
 
 
@@ -149,7 +148,7 @@ def _solve_with(solver: str, topology: Topology, constraints: RateSet) -> Answer
     # The surrogate minimises a smoothed objective. A step costs about n^3, and `SURROGATE_WORK_LIMIT` limits the total.
     steps = max(20, min(300, int(SURROGATE_WORK_LIMIT / topology.n**3)))
     arc_rates, lower_bound_of_optimum = surrogate.minimise(topology, constraints, steps=steps)
-    edge_rates = constraints.arcs_to_edges @ arc_rates  # An edge's rate is the sum of those of its one or two arcs.
+    edge_rates = constraints.arcs_to_edges @ arc_rates
     return Answer(constraints.normalise(edge_rates), lower_bound_of_optimum, solver)
 
 
@@ -160,7 +159,7 @@ def _tolerance(topology: Topology) -> float:
     return 1e-3 if topology.m <= 1500 else 4e-3
 
 
-def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, answer: Answer) -> Answer:
+def prune_and_resolve(topology: Topology, constraints: RateSet, solver: Solver, answer: Answer) -> Answer:
     """Remove the edges with the smallest rates and solve again, as long as the result improves.
 
     Fewer edges can need fewer exchanges. The SDP is a relaxation: its `chi2` is the maximum over all edges of the
@@ -174,15 +173,15 @@ def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, a
     kept_edges = np.arange(topology.m)
     rates = answer.rates
     share_to_remove = 0.15
-    communication = required_communication(topology, affordable, rates)
+    communication = required_communication(topology, constraints, rates)
     while share_to_remove * len(kept_edges) >= 1:
         fewer_edges = _without_smallest_rates(topology, kept_edges, rates[kept_edges], share_to_remove)
         if len(fewer_edges) == len(kept_edges):
             share_to_remove /= 2
             continue
-        subgraph = _restrict(topology, fewer_edges)
-        subgraph_constraints = rate_set(subgraph, affordable.kind, affordable.caps)
-        new_answer = _best(subgraph, subgraph_constraints, solver)
+        subgraph = _subgraph(topology, fewer_edges)
+        subgraph_constraints = rate_set(subgraph, constraints.kind, constraints.caps)
+        new_answer = _solve_and_compare_with_rules(subgraph, subgraph_constraints, solver)
         new_communication = required_communication(subgraph, subgraph_constraints, new_answer.rates)
         if new_communication >= communication * (1 - 1e-6):
             share_to_remove /= 2
@@ -195,7 +194,7 @@ def prune_and_resolve(topology: Topology, affordable: RateSet, solver: Solver, a
     return answer
 
 
-def _restrict(topology: Topology, kept: NDArray[np.int64]) -> Topology:
+def _subgraph(topology: Topology, kept: NDArray[np.int64]) -> Topology:
     costs = None if topology.costs is None else topology.costs[kept]
     name = f"{topology.name} ({len(kept)} edges)"
     return Topology(name, topology.n, topology.edges[kept], topology.order, costs=costs)

@@ -16,8 +16,8 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.topology.rates.affordable_sets import RateSet
-from fedsim.topology.rates.certificate import lower_bound, weighted_laplacian
+from fedsim.topology.constraints.affordable_sets import RateSet
+from fedsim.topology.constraints.certificate import lower_bound, weighted_laplacian
 from fedsim.topology.spectral import edge_quadratic_forms
 from fedsim.topology.topology import Topology
 
@@ -29,7 +29,7 @@ FULL = (4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0)
 
 
 def minimise(
-    topology: Topology, rates: RateSet, powers: tuple[float, ...] = FULL, steps: int = 300, certify: bool = True
+    topology: Topology, constraints: RateSet, powers: tuple[float, ...] = FULL, steps: int = 300, certify: bool = True
 ) -> tuple[Vector, float]:
     """Minimise a smooth approximation of the communication `sqrt(2 chi1 chi2)`, in which p-norms replace maxima.
 
@@ -39,21 +39,21 @@ def minimise(
 
     Args:
         topology: a connected graph.
-        rates: the constraint set for the rates.
+        constraints: the constraint set for the rates.
         powers: the value of p in each stage. A larger p approximates the maxima better.
         steps: maximum number of L-BFGS iterations per stage.
         certify: whether to compute the lower bound. Otherwise, it is 0.
     """
     from scipy.optimize import minimize
 
-    n_arcs = rates.arcs
+    n_arcs = constraints.arcs
     arc_rates = np.ones(n_arcs)
     bound = 0.0
     for power in powers:
         solution = minimize(
             _value_and_slope,
             arc_rates,
-            args=(topology, rates, power),
+            args=(topology, constraints, power),
             jac=True,
             method="L-BFGS-B",
             bounds=[(FLOOR, None)] * n_arcs,
@@ -61,9 +61,9 @@ def minimise(
         )
         arc_rates = np.maximum(solution.x / solution.x.mean(), FLOOR)
         if certify:
-            bound = max(bound, certified_lower_bound(topology, rates, arc_rates, power))
-    loads = rates.arcs_to_loads @ arc_rates  # one for each constraint
-    largest_load = (loads / rates.caps).max()
+            bound = max(bound, certified_lower_bound(topology, constraints, arc_rates, power))
+    loads = constraints.arcs_to_loads @ arc_rates  # one for each constraint
+    largest_load = (loads / constraints.caps).max()
     return arc_rates / largest_load, bound
 
 
@@ -83,7 +83,7 @@ def _value_and_slope(arc_rates: Vector, topology: Topology, constraints: RateSet
 
 def _smooth_log_chi1(topology: Topology, eigenvalues: Vector, vectors: Matrix, power: float) -> tuple[float, Vector]:
     """Return a smooth form of `log(1 / lambda_2)` of the Laplacian, and its gradient by the edge rates."""
-    value, weights = _soft_max(-np.log(eigenvalues), power)
+    value, weights = _smooth_maximum(-np.log(eigenvalues), power)
     # The derivative of an eigenvalue by an edge's rate is `(b . eigenvector)^2`. b is +1 and -1 at the edge's ends.
     return value, -edge_quadratic_forms((vectors * (weights / eigenvalues)) @ vectors.T, topology)
 
@@ -91,7 +91,7 @@ def _smooth_log_chi1(topology: Topology, eigenvalues: Vector, vectors: Matrix, p
 def _smooth_log_resistance(topology: Topology, laplacian_inverse: Matrix, power: float) -> tuple[float, Vector]:
     """Return a smooth form of `log(largest effective resistance)`, and its gradient by the edge rates."""
     resistances = edge_quadratic_forms(laplacian_inverse, topology)
-    value, weights = _soft_max(np.log(resistances), power)
+    value, weights = _smooth_maximum(np.log(resistances), power)
     # The derivative of the resistance of edge f by the rate of edge e is `-(b_e' laplacian_inverse b_f)^2`, where b is
     # +1 and -1 at an edge's ends.
     laplacian = weighted_laplacian(weights / resistances, topology)
@@ -101,7 +101,7 @@ def _smooth_log_resistance(topology: Topology, laplacian_inverse: Matrix, power:
 def _smooth_log_load(constraints: RateSet, arc_rates: Vector, power: float) -> tuple[float, Vector]:
     """Return a smooth form of `log(largest load / its limit)`, and its gradient by the arc rates."""
     relative_loads = (constraints.arcs_to_loads @ arc_rates) / constraints.caps
-    value, weights = _soft_max(np.log(relative_loads), power)
+    value, weights = _smooth_maximum(np.log(relative_loads), power)
     return value, constraints.arcs_to_loads.T @ (weights / relative_loads / constraints.caps)
 
 
@@ -115,7 +115,7 @@ def decompose(topology: Topology, weights: Vector) -> tuple[Vector, NDArray[np.f
     return values, vectors, (vectors / values) @ vectors.T
 
 
-def _soft_max(logs: Vector, power: float) -> tuple[float, Vector]:
+def _smooth_maximum(logs: Vector, power: float) -> tuple[float, Vector]:
     """Return a smooth maximum of `logs`, `log(sum(exp(power * logs))) / power`, and its gradient by `logs`.
 
     The gradient consists of weights that sum to 1, and the largest entries get the most weight.
@@ -126,17 +126,17 @@ def _soft_max(logs: Vector, power: float) -> tuple[float, Vector]:
     return float(top + np.log(total) / power), weights / total
 
 
-def certified_lower_bound(topology: Topology, rates: RateSet, arcs: Vector, power: float) -> float:
-    """Return a proven lower bound of the communication that any rates in the constraint set `rates` need.
+def certified_lower_bound(topology: Topology, constraints: RateSet, arc_rates: Vector, power: float) -> float:
+    """Return a proven lower bound of the communication that any rates within the constraints need.
 
-    The communication is `sqrt(largest effective resistance / lambda_2)`. `arcs` has trial rates, one for each arc. At
-    these, smooth maxima with this `power` give most weight to the smallest eigenvalues and the largest resistances.
-    These weights serve as the dual candidate of `lower_bound`.
+    The communication is `sqrt(largest effective resistance / lambda_2)`. At the trial `arc_rates`, smooth maxima with
+    this `power` give most weight to the smallest eigenvalues and the largest resistances. These weights serve as the
+    dual candidate of `lower_bound`.
     """
-    edge_rates = rates.arcs_to_edges @ arcs  # An edge's rate is the sum of those of its one or two arcs.
+    edge_rates = constraints.arcs_to_edges @ arc_rates
     eigenvalues, eigenvectors, laplacian_inverse = decompose(topology, edge_rates)
-    _, eigenvalue_weights = _soft_max(-np.log(eigenvalues), power)
+    _, eigenvalue_weights = _smooth_maximum(-np.log(eigenvalues), power)
     resistances = edge_quadratic_forms(laplacian_inverse, topology)
-    _, resistance_weights = _soft_max(np.log(resistances), power)
+    _, resistance_weights = _smooth_maximum(np.log(resistances), power)
     dual_matrix = (eigenvectors * eigenvalue_weights) @ eigenvectors.T  # the weighted sum of the eigenprojectors
-    return lower_bound(topology, rates, q=dual_matrix, p=resistance_weights, inverse=laplacian_inverse)
+    return lower_bound(topology, constraints, q=dual_matrix, p=resistance_weights, inverse=laplacian_inverse)

@@ -99,9 +99,9 @@ class RatesTable:
 
     def saved(self, against: str, scheme: str | None = None) -> float:
         """Return the share, from 0 to 1, that a scheme (default: the best one) saves compared with `against`."""
-        needed = self.schemes[scheme or self.best]
-        wanted = self.schemes[against]
-        return 1 - needed.chi.communications / wanted.chi.communications
+        candidate = self.schemes[scheme or self.best]
+        baseline = self.schemes[against]
+        return 1 - candidate.chi.communications / baseline.chi.communications
 
     def summary(self) -> str:
         """Return a sentence on how much the best scheme saves against uniform rates and the best non-SDP scheme.
@@ -123,7 +123,9 @@ class RatesTable:
     def notes(self) -> list[str]:
         """Return remarks on the numbers: solver, certificate, inexact values and removed edges."""
         notes = list(self.topology.notes)
-        notes += [self._solved(name, rates) for name, rates in self.schemes.items() if rates.bound is not None]
+        notes += [
+            self._note_on_solution(name, rates) for name, rates in self.schemes.items() if rates.bound is not None
+        ]
         if "sdp" not in self.schemes:
             notes.append(f"no SDP: it needs dense {self.topology.n} x {self.topology.n} matrices; the limit is {NODES}")
         for name, rates in self.schemes.items():
@@ -133,7 +135,7 @@ class RatesTable:
             notes.append("chi1 and chi2 are certified upper bounds, not exact: the graph has more than 2,000 nodes")
         return notes
 
-    def _solved(self, name: str, rates: Rates) -> str:
+    def _note_on_solution(self, name: str, rates: Rates) -> str:
         """Return a note on the value, the certificate and the solver of optimised rates."""
         how = f"{rates.solver} in {rates.seconds:.1f} s" + (" (from the cache)" if rates.cached else "")
         if self.solver == "auto" and self.topology.n > CVXPY_NODES:

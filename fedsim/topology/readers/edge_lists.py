@@ -17,29 +17,50 @@ from numpy.typing import NDArray
 from fedsim.errors import InputError
 from fedsim.formats.text import ERRORS, Row, decoded, refuse_surplus, rows, whole_names
 from fedsim.topology.readers import matrices
-from fedsim.topology.readers.listed import ListedGraph, graph_of_named_edges, refuse_count
-from fedsim.topology.readers.whole_numbers import NumberTable, distinct, places, read, with_others
+from fedsim.topology.readers.listed import ListedGraph, check_stated_node_count, graph_of_named_edges
+from fedsim.topology.readers.whole_numbers import (
+    NumberTable,
+    distinct_numbers,
+    edges_as_indices,
+    read,
+    with_isolated_nodes,
+)
 from fedsim.topology.topology import as_number, largest_part
 
 BIPARTITE = re.compile(r"^%\s*bip\b")  # bipartite graphs of KONECT, in which both sides are numbered from 1
 # Files of CAIDA have | as their separator. In other files, names may contain this character.
 PIPES = re.compile(r"(?:#.*\n|\s*\n)*[^\s|,;]+\|[^\s|,;]+(\||\n|$)")
 
-PAIRS = (
+SOURCE_TARGET_NAMES = (
     "source target", "src dst", "src dest", "from to", "tail head", "start end", "begin end", "origin destination",
     "sender receiver", "parent child", "follower followee", "citing cited", "left right", "subject object",
     "init term", "von nach", "de a", "u v",
 )  # fmt: skip
 """Names of the two columns with the nodes of an edge. Names that differ only in 1 and 2, or a and b, also count."""
 
-SOURCES, TARGETS = ({pair.split()[side] for pair in PAIRS} for side in (0, 1))
-TWINS = ("12", "01", "ab", "ij", "uv", "xy")  # characters in which the names of the two columns may differ
+SOURCES, TARGETS = ({pair.split()[side] for pair in SOURCE_TARGET_NAMES} for side in (0, 1))
+COUNTER_PAIRS = ("12", "01", "ab", "ij", "uv", "xy")  # characters in which the names of the two columns may differ
 NODE_WORDS = re.compile(r"nodes?|vert(ex|ices)|ids?|names?|labels?|stations?|[^a-z0-9]+")  # ignored, as in `source_id`
 NODE_TABLE = ("label", "name", "title", "x", "lat", "latitude", "lon", "longitude")  # second column of a node table
 
 # Cells that cannot be node names: empty cells, arrows, or parts of tuples.
 NO_NODE = re.compile(rf"\W*|NaN|nan|n/a|N/A|[\[(][^\])]*|{'|'.join(map(re.escape, ERRORS))}")
-INDEX = ("", "unnamed: 0", "id", "index", "no", "no.", "nr", "nr.", "#", "edge", "edge_id", "edgeid", "fid", "key")
+ID_COLUMN_NAMES = (
+    "",
+    "unnamed: 0",
+    "id",
+    "index",
+    "no",
+    "no.",
+    "nr",
+    "nr.",
+    "#",
+    "edge",
+    "edge_id",
+    "edgeid",
+    "fid",
+    "key",
+)
 
 
 @dataclass(frozen=True)
@@ -61,7 +82,7 @@ def of_bytes(file: str, data: bytes, header: bool | None = None, matrix: bool | 
     may_be_numbers = not matrix and not BIPARTITE.match(data[:20].decode("latin-1"))
     table = read(data) if may_be_numbers else None  # None unless the file is a large table of whole numbers
     if table:
-        graph = _of_numbers(file, table, header, konect=data.startswith(b"%"))
+        graph = _of_numbers(file, table, header, is_konect_file=data.startswith(b"%"))
         if graph:
             return graph
     return edge_list(file, decoded(data, file), header, matrix)
@@ -85,67 +106,73 @@ def edge_list(file: str, text: str, header: bool | None = None, matrix: bool | N
     """
     piped = bool(PIPES.match(text))
     table = rows(file, text, "|" if piped else "", keep_empty=True)
-    return of_table(file, table, header, matrix, text.startswith("%"), bool(BIPARTITE.match(text)))
+    return of_table(
+        file, table, header, matrix, is_konect_file=text.startswith("%"), bipartite=bool(BIPARTITE.match(text))
+    )
 
 
 def of_table(
     file: str,
-    full: Sequence[Row],
+    all_rows: Sequence[Row],
     header: bool | None = None,
     matrix: bool | None = None,
-    konect: bool = False,
+    is_konect_file: bool = False,
     bipartite: bool = False,
 ) -> ListedGraph:
     """Return the graph in the rows of a table: an adjacency matrix, lists of neighbours, or a list of edges.
 
     Args:
         file: name of the file in messages.
-        full: all rows with their line numbers, including empty rows and cells.
+        all_rows: all rows with their line numbers, including empty rows and cells.
         header: whether the first line is a header (None: detect it).
         matrix: whether the table is an adjacency matrix (None: detect it).
-        konect: whether the file is from the KONECT collection, whose further columns are no costs.
+        is_konect_file: whether the file is from the KONECT collection, whose further columns are no costs.
         bipartite: whether the two columns number two separate sets of nodes.
     """
-    rows = without_empty_ends(full)
+    rows = without_empty_ends(all_rows)
     if not rows:
         raise InputError(f"topology {file!r}: at least 2 nodes are needed, and the file is empty")
     may_be_matrix = matrix is not False
     if may_be_matrix:
-        adjacency = _matrix(file, [cells for _, cells in full], rows, header_setting=header, matrix_setting=matrix)
+        adjacency = _detect_matrix(
+            file, [cells for _, cells in all_rows], rows, header_setting=header, matrix_setting=matrix
+        )
         if adjacency:
             return matrices.of_text(file, adjacency)
-    return _of_list(file, rows, header_setting=header, konect=konect, bipartite=bipartite)
+    return _of_list(file, rows, header_setting=header, is_konect_file=is_konect_file, bipartite=bipartite)
 
 
-def _of_list(file: str, rows: list[Row], header_setting: bool | None, *, konect: bool, bipartite: bool) -> ListedGraph:
+def _of_list(
+    file: str, rows: list[Row], header_setting: bool | None, *, is_konect_file: bool, bipartite: bool
+) -> ListedGraph:
     """Return the graph of a table that is no matrix: lists of neighbours if they fit, or else a list of edges.
 
-    `header_setting` is the user's answer to whether there is a header, or None to detect it. `konect` marks a file of
-    the KONECT collection.
+    `header_setting` is the user's answer to whether there is a header, or None to detect it.
     """
     rows = _with_name_above_row_labels(rows)
-    found_header = _header(file, rows, header_setting)
+    found_header = _detect_header(file, rows, header_setting)
     header_cells = [fields for _, fields in rows[: found_header.n_rows]]
     # Unless the user has announced a header, a note reports any rows that were read as one.
     notes = () if header_setting else _header_note(file, header_cells)
     data_rows = rows[found_header.n_rows :]
     has_column_names = bool(found_header.columns)  # Lists of neighbours have none.
-    graph = None if has_column_names else _neighbours(file, data_rows)
+    graph = None if has_column_names else _try_as_neighbour_lists(file, data_rows)
     if graph is None:
-        graph = _of_edge_rows(file, data_rows, found_header, header_setting, konect=konect, bipartite=bipartite)
+        graph = _of_edge_rows(
+            file, data_rows, found_header, header_setting, is_konect_file=is_konect_file, bipartite=bipartite
+        )
     return replace(graph, notes=notes)
 
 
 def _of_edge_rows(
-    file: str, body: list[Row], header: _Header, header_setting: bool | None, *, konect: bool, bipartite: bool
+    file: str, body: list[Row], header: _Header, header_setting: bool | None, *, is_konect_file: bool, bipartite: bool
 ) -> ListedGraph:
     """Return the graph of the rows below a header, each of which is one edge.
 
-    `header` is what the file has, and `header_setting` is the user's option of that name. `konect` marks a file of the
-    KONECT collection.
+    `header` is what the file has, and `header_setting` is the user's option of that name.
     """
     columns = header.columns
-    _refuse_other_tables(file, body, header, konect)
+    _refuse_other_tables(file, body, header, is_konect_file)
     source_column, target_column = _node_columns(file, [name.lower() for name in columns], body, header_setting)
     if columns:
         _refuse_uneven_rows(file, body, columns, last_node_column=max(source_column, target_column))
@@ -154,9 +181,9 @@ def _of_edge_rows(
         # Both sides are numbered from 1, so the nodes of one side need other names.
         node_pairs = [(left, f"right {right}") for left, right in node_pairs]
     attributes = _attributes(file, body, columns, (source_column, target_column))
-    default_cost_attribute = _default_cost_attribute(body, columns, attributes, konect)
+    default_cost_attribute = _default_cost_attribute(body, columns, attributes, is_konect_file)
     lines = [number for number, _ in body]
-    format_description = _form(columns, source_column, target_column)
+    format_description = _describe_format(columns, source_column, target_column)
     return graph_of_named_edges(
         file,
         node_pairs,
@@ -168,13 +195,15 @@ def _of_edge_rows(
     )
 
 
-def _default_cost_attribute(body: list[Row], columns: Sequence[str], attributes: Container[str], konect: bool) -> str:
+def _default_cost_attribute(
+    body: list[Row], columns: Sequence[str], attributes: Container[str], is_konect_file: bool
+) -> str:
     """Return the name of the edge attribute that is the cost by default. It is usually "cost".
 
     In a list with at most three unnamed columns, the third can only be meant as the cost, and is called "weight". The
     exception is a file of the KONECT collection, whose further columns are no costs.
     """
-    third_column_is_cost = not columns and not konect and all(len(fields) <= 3 for _, fields in body)
+    third_column_is_cost = not columns and not is_konect_file and all(len(fields) <= 3 for _, fields in body)
     return "weight" if third_column_is_cost and "cost" not in attributes else "cost"
 
 
@@ -206,9 +235,9 @@ def _named_ends(file: str, table: Sequence[Row], source: int, target: int) -> li
 
 def without_empty_ends(table: Iterable[Row]) -> list[Row]:
     """Return the table without empty rows and without empty last columns, which spreadsheets add."""
-    filled = [row for row in table if any(row[1])]
-    used = max((place + 1 for _, cells in filled for place, cell in enumerate(cells) if cell), default=0)
-    return [(number, cells[:used]) for number, cells in filled]
+    filled_rows = [row for row in table if any(row[1])]
+    n_used_columns = max((place + 1 for _, cells in filled_rows for place, cell in enumerate(cells) if cell), default=0)
+    return [(number, cells[:n_used_columns]) for number, cells in filled_rows]
 
 
 def _with_name_above_row_labels(table: list[Row]) -> list[Row]:
@@ -223,7 +252,7 @@ def _with_name_above_row_labels(table: list[Row]) -> list[Row]:
     return table
 
 
-def _matrix(
+def _detect_matrix(
     file: str,
     all_cells: matrices.Cells,
     trimmed_rows: list[Row],
@@ -243,7 +272,7 @@ def _matrix(
     candidate = matrices.find(file, all_cells, header_setting, accepts_2x2=False)
     if candidate is None:
         return None
-    if candidate.certain:  # Its rows and columns have the same names.
+    if candidate.has_names_on_both_sides:
         return candidate
     # A list of edges may be square by chance. The column names decide, and then the numbers.
     if _has_columns_of_edges(candidate, trimmed_rows):
@@ -278,7 +307,10 @@ def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool
     _, headings = table[0]
     # If the numbers look like a matrix, only usual headings such as `source` and `target` count. Otherwise, a pair of
     # similar ones such as `a` and `b` is enough.
-    return _known_ends([name.lower() for name in headings], accepts_similar_names=not looks_like_matrix) is not None
+    return (
+        _node_columns_by_name([name.lower() for name in headings], accepts_similar_names=not looks_like_matrix)
+        is not None
+    )
 
 
 def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], header: bool | None) -> bool:
@@ -323,7 +355,7 @@ def _first_columns_may_be_edges(square: matrices.TextMatrix, table: list[Row]) -
     _, first_cells = table[0]
     has_row_labels = has_row_above_numbers and len(first_cells) > n
     first_column = 1 if has_row_labels else 0
-    return _may_be_list([fields for _, fields in body], (first_column, first_column + 1))
+    return _form_simple_connected_graph([fields for _, fields in body], (first_column, first_column + 1))
 
 
 def _has_fractions_only_after_two_columns(values: NDArray[np.float64]) -> bool:
@@ -332,7 +364,7 @@ def _has_fractions_only_after_two_columns(values: NDArray[np.float64]) -> bool:
     return bool(not fractional_parts[:, :2].any() and (fractional_parts > 0).any())
 
 
-def _may_be_list(table: Sequence[Sequence[str]], ends: tuple[int, int] = (0, 1)) -> bool:
+def _form_simple_connected_graph(table: Sequence[Sequence[str]], ends: tuple[int, int] = (0, 1)) -> bool:
     """Return whether two columns can contain the nodes of edges, because these form a simple, connected graph."""
     if any(len(fields) <= max(ends) for fields in table):
         return False
@@ -353,7 +385,7 @@ def _are_fractional(names: Iterable[str]) -> bool:
     return not any(map(isnan, numbers)) and not all(number.is_integer() for number in numbers)
 
 
-def _neighbours(file: str, table: Sequence[Row]) -> ListedGraph | None:
+def _try_as_neighbour_lists(file: str, table: Sequence[Row]) -> ListedGraph | None:
     """Return the graph of rows that contain a node and its neighbours, or None if the rows mean something else.
 
     A row is `a b c` or `a: b c`. Every node must have its own row.
@@ -415,18 +447,23 @@ def _neighbours_by_node(lists: Sequence[Sequence[str]]) -> dict[str, set[str]] |
     return neighbours
 
 
-def _row_lengths_suggest_edges(lengths: set[int], mutual: bool) -> bool:
-    """Return whether rows of these lengths are rather edges, given whether their nodes would list each other."""
-    uneven = len(lengths) > 1 and (min(lengths) == 1 or max(lengths) > 3)
-    return not uneven and not (mutual and max(lengths) > 2)
+def _row_lengths_suggest_edges(lengths: set[int], is_mutual: bool) -> bool:
+    """Return whether rows of these lengths are rather edges than lists of neighbours.
+
+    `is_mutual` says whether, read as lists of neighbours, the rows would list each edge at both its ends.
+    """
+    # An edge has two cells, or three with a weight.
+    too_uneven_for_edges = len(lengths) > 1 and (min(lengths) == 1 or max(lengths) > 3)
+    has_several_mutual_neighbours = is_mutual and max(lengths) > 2
+    return not (too_uneven_for_edges or has_several_mutual_neighbours)
 
 
-def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect: bool) -> None:
+def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, is_konect_file: bool) -> None:
     """Raise an error if the rows are not a list of edges.
 
     Rows of any width are accepted if the columns have names, or if a row ends in a dictionary `{...}` of attributes, as
     networkx writes it. With more than three unnamed columns, the first two must look like nodes, unless the file is
-    from the KONECT collection (`konect`), where such columns are usual.
+    from the KONECT collection, where such columns are usual.
 
     Raises:
         InputError: the message explains what the table may contain, and how to correct it.
@@ -445,7 +482,7 @@ def _refuse_other_tables(file: str, table: Sequence[Row], head: _Header, konect:
         return
     _, first_fields = table[0]
     width = len(first_fields)
-    is_unusually_wide = width > 3 and not konect
+    is_unusually_wide = width > 3 and not is_konect_file
     if any(len(fields) != width for _, fields in table):
         _refuse_several_widths(file, table)
     elif is_unusually_wide and not _may_be_ends([fields[:2] for _, fields in table]):
@@ -479,7 +516,7 @@ def _has_optional_weights(rows: Sequence[Sequence[str]]) -> bool:
 def _advice_on_uneven_rows(rows: Sequence[Sequence[str]]) -> str:
     """Return advice for rows of different lengths, depending on whether they make a graph as lists of neighbours."""
     edges_to_neighbours = [(node, other) for node, *others in rows for other in set(others) if other]
-    if _may_be_list(edges_to_neighbours):
+    if _form_simple_connected_graph(edges_to_neighbours):
         return "If each line lists a node and its neighbours, rename the file to end in .adjlist"
     return "Write two nodes on each line, and put double quotes around names with blanks"
 
@@ -490,14 +527,14 @@ def _may_be_ends(pairs: Sequence[Sequence[str]]) -> bool:
     return not _are_fractional(first) and not _are_fractional(second) and _are_numbers(first) == _are_numbers(second)
 
 
-def _known_ends(columns: Sequence[str], accepts_similar_names: bool = True) -> tuple[int, int] | None:
+def _node_columns_by_name(columns: Sequence[str], accepts_similar_names: bool = True) -> tuple[int, int] | None:
     """Return the indices of the two columns with the nodes of edges, according to the column names.
 
     With `accepts_similar_names`, two adjacent names such as `city1` and `city2` count, too, if they are among the first
     three. A row with a number is probably data, so this rule does not apply to it.
     """
     stems = [NODE_WORDS.sub("", name) for name in columns]  # For example, `source_id` becomes `source`.
-    ends = _usual_ends(columns) or _usual_ends(stems)
+    ends = _columns_with_usual_names(columns) or _columns_with_usual_names(stems)
     if ends:
         return ends
     # A table of a tree lists each node with its parent.
@@ -506,29 +543,27 @@ def _known_ends(columns: Sequence[str], accepts_similar_names: bool = True) -> t
     if not accepts_similar_names or any(map(_is_number, columns)):
         return None
     for place, (name, next_name) in enumerate(pairwise(columns[:3])):
-        if _are_twins(name, next_name):
+        if _differ_only_in_counter(name, next_name):
             return place, place + 1
     return None
 
 
-def _are_twins(name: str, other: str) -> bool:
+def _differ_only_in_counter(name: str, other: str) -> bool:
     """Return whether two column names differ only in a character that counts them, like `city1` and `city2`."""
     are_coordinates = (name, other) == ("x", "y")
     if are_coordinates or len(name) != len(other):
         return False
     differences = [a + b for a, b in zip(name, other, strict=True) if a != b]
-    # `TWINS` lists the accepted pairs of characters, such as "12" and "ab".
-    return len(differences) == 1 and differences[0] in TWINS
+    return len(differences) == 1 and differences[0] in COUNTER_PAIRS
 
 
-def _usual_ends(names: Sequence[str]) -> tuple[int, int] | None:
-    """Return the indices of the source and the target column, if they have usual names.
+def _columns_with_usual_names(names: Sequence[str]) -> tuple[int, int] | None:
+    """Return the indices of the source and the target column if they have usual names, and otherwise None.
 
-    `PAIRS` has texts such as "source target" and "from to". A complete pair is preferred. Otherwise, the name of a
-    source and the name of a target may come from different pairs.
+    A matching pair such as `from` and `to` is preferred to a mixed one such as `from` and `target`.
     """
     # Earlier pairs have priority: if a table also has `source` and `target`, its `from` and `to` can be dates.
-    for source, target in map(str.split, PAIRS):
+    for source, target in map(str.split, SOURCE_TARGET_NAMES):
         if source in names and target in names:
             return names.index(source), names.index(target)
     sources = [place for place, name in enumerate(names) if name in SOURCES]
@@ -541,7 +576,7 @@ def _usual_ends(names: Sequence[str]) -> tuple[int, int] | None:
 def _is_node_table(columns: Sequence[str]) -> bool:
     """Return whether column names belong to a table of nodes, with their labels or coordinates."""
     first = columns[0] if columns else ""
-    return len(columns) > 1 and columns[1] in NODE_TABLE and (first in INDEX or not NODE_WORDS.sub("", first))
+    return len(columns) > 1 and columns[1] in NODE_TABLE and (first in ID_COLUMN_NAMES or not NODE_WORDS.sub("", first))
 
 
 def _node_columns(file: str, columns: Sequence[str], table: Sequence[Row], header: bool | None) -> tuple[int, int]:
@@ -553,7 +588,7 @@ def _node_columns(file: str, columns: Sequence[str], table: Sequence[Row], heade
     Raises:
         InputError: the first two columns cannot contain nodes, or the choice is ambiguous.
     """
-    known = _known_ends(columns)
+    known = _node_columns_by_name(columns)
     if known is not None:
         return known
     if _is_node_table(columns):
@@ -578,7 +613,7 @@ def _node_columns(file: str, columns: Sequence[str], table: Sequence[Row], heade
 
 def _has_edge_id_column(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
     """Return whether the first column has a name such as `id`, and a different whole number in each row."""
-    if len(columns) <= 2 or columns[0] not in INDEX:
+    if len(columns) <= 2 or columns[0] not in ID_COLUMN_NAMES:
         return False
     labels = [fields[0] for fields in rows]
     return len(set(labels)) == len(labels) and all(map(str.isdecimal, labels))
@@ -599,18 +634,18 @@ def _refuse_doubtful_ends(file: str, pairs: Sequence[Sequence[str]], has_unknown
         )
 
 
-def _has_relations_in_middle(lists: Sequence[Sequence[str]]) -> bool:
+def _has_relations_in_middle(rows: Sequence[Sequence[str]]) -> bool:
     """Return whether the rows are like `Ann knows Bob`: a node, the type of the edge, and the other node."""
-    first, second, third = ({fields[place] for fields in lists} for place in range(3))
+    first, second, third = ({fields[place] for fields in rows} for place in range(3))
     # A third column of numbers, or of dictionaries from networkx, has attributes of the edges.
-    if all(fields[2].startswith("{") for fields in lists) or _are_numbers(third):
+    if all(fields[2].startswith("{") for fields in rows) or _are_numbers(third):
         return False
     if second & first:
         return False
 
     # Nodes usually occur at both ends of edges, and there are fewer types of edges than nodes and than rows.
     outer_columns_share_names = bool(third & first)
-    middle_has_few_values = len(second) < len(third) and len(second) < len(lists)
+    middle_has_few_values = len(second) < len(third) and len(second) < len(rows)
     return outer_columns_share_names or middle_has_few_values
 
 
@@ -621,7 +656,7 @@ def _attributes(file: str, table: list[Row], columns: Sequence[str], ends: tuple
     """
     has_dictionaries = any(fields[-1].startswith("{") for _, fields in table)
     if has_dictionaries:
-        dictionaries = [_dictionary(f"{file}:{number}", fields[2:]) for number, fields in table]
+        dictionaries = [_parse_attributes(f"{file}:{number}", fields[2:]) for number, fields in table]
         names = dict.fromkeys(chain.from_iterable(dictionaries))
         return {name: [dictionary.get(name) for dictionary in dictionaries] for name in names}
     width = max((len(fields) for _, fields in table), default=0)
@@ -637,7 +672,7 @@ def _attribute_name(columns: Sequence[str], place: int) -> str:
     return "weight" if place == 2 else f"column {place + 1}"
 
 
-def _dictionary(where: str, fields: list[str]) -> dict[str, Any]:
+def _parse_attributes(where: str, fields: list[str]) -> dict[str, Any]:
     """Return the attributes of an edge from the dictionary that networkx writes behind its nodes."""
     try:
         attributes = ast.literal_eval(fields[0]) if fields else {}
@@ -648,12 +683,12 @@ def _dictionary(where: str, fields: list[str]) -> dict[str, Any]:
     return {str(name): value for name, value in attributes.items()}
 
 
-def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
+def _detect_header(file: str, table: list[Row], header_setting: bool | None) -> _Header:
     """Return the header, which is empty if the first rows are edges.
 
-    `wanted` is the user's setting `header`: True if there is one, False if there is none, and None to detect it.
+    The user's `header_setting` is True if there is one, False if there is none, and None to detect it.
     """
-    if wanted is False or not table:
+    if header_setting is False or not table:
         return _Header()
 
     # The first line may be the number of nodes, and the next one the number of edges.
@@ -664,10 +699,10 @@ def _header(file: str, table: list[Row], wanted: bool | None) -> _Header:
 
     n_title_rows = len(list(takewhile(_may_be_title, lines)))
     if n_title_rows == 0:
-        return _one_line_header(file, lines, wanted)
+        return _one_line_header(file, lines, header_setting)
 
     # These rows only count as a title if column names follow them.
-    below_title = _header(file, table[n_title_rows:], wanted)
+    below_title = _detect_header(file, table[n_title_rows:], header_setting)
     if not below_title.columns:
         return _Header()
     return replace(below_title, n_rows=n_title_rows + below_title.n_rows)
@@ -683,18 +718,17 @@ def _may_be_title(cells: Sequence[str]) -> bool:
     return sum(map(bool, cells)) == 1
 
 
-def _one_line_header(file: str, lines: list[list[str]], wanted: bool | None) -> _Header:
+def _one_line_header(file: str, lines: list[list[str]], header_setting: bool | None) -> _Header:
     """Read the first line as the counts of nodes and edges, or as column names. For an edge, the header is empty.
 
-    `wanted` is True if the user says that the line is a header. Whole numbers in it are then counts. With None or
-    False, the other lines decide.
+    The other lines decide which it is, unless the user's `header_setting` rules out an edge.
     """
     first_row, *other_rows = lines
     has_only_numbers = len(first_row) > 1 and all(field.isdecimal() for field in first_row)
     if has_only_numbers:
-        is_counts = wanted or (len(first_row) == 2 and _is_row_of_counts(file, first_row, other_rows))
+        is_counts = header_setting or (len(first_row) == 2 and _is_row_of_counts(file, first_row, other_rows))
         return _Header(n_rows=1, n_nodes=int(first_row[0])) if is_counts else _Header()
-    if wanted or _is_header_row(first_row, other_rows):
+    if header_setting or _is_header_row(first_row, other_rows):
         return _Header(n_rows=1, columns=first_row)
     return _Header()
 
@@ -705,7 +739,7 @@ def _is_header_row(first: list[str], rest: list[list[str]]) -> bool:
     first_ends = first[:2]
     # The row has known names such as `source` and `target`, which do not occur as nodes below.
     names = [name.lower() for name in first]
-    has_known_names = _is_node_table(names) or _known_ends(names) is not None
+    has_known_names = _is_node_table(names) or _node_columns_by_name(names) is not None
     if has_known_names and nodes_below.isdisjoint(first_ends):
         return True
     if _names_a_numeric_attribute(first, rest):
@@ -799,11 +833,10 @@ def _decide_whether_counts(
     return False
 
 
-def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool) -> ListedGraph | None:
+def _of_numbers(file: str, table: NumberTable, header: bool | None, is_konect_file: bool) -> ListedGraph | None:
     """Return the graph of a large list of whole numbers, with the same result as `of_table`.
 
-    The result is None in unclear cases, which `of_table` must decide. `header` is the user's setting. `konect` marks a
-    file of the KONECT collection, whose further columns are no costs.
+    The result is None in unclear cases, which `of_table` must decide. `header` is the user's setting.
     """
     found_header = _header_of_numbers(table, header)
     if found_header is None or _may_start_with_row_numbers(table, found_header.columns):
@@ -815,14 +848,14 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
         n_nodes = int(table.columns[0][0])
         table = _with_first_row_as_header(table)
     columns = table.columns
-    source, target = _known_ends([name.lower() for name in column_names]) or (0, 1)
+    source, target = _node_columns_by_name([name.lower() for name in column_names]) or (0, 1)
     ids, edges = _ids_and_edges(file, (columns[source], columns[target]), n_nodes)
     attributes = {}
     for place, values in enumerate(columns):
         if place not in (source, target):
             name = column_names[place] if column_names else "weight"
             attributes[name] = values
-    unnamed_weight_is_cost = not column_names and not konect
+    unnamed_weight_is_cost = not column_names and not is_konect_file
     return ListedGraph(
         file,
         ids,
@@ -831,7 +864,7 @@ def _of_numbers(file: str, table: NumberTable, header: bool | None, konect: bool
         usual_cost="weight" if unnamed_weight_is_cost else "cost",
         lines=range(table.line, table.line + len(edges)),
         notes=() if header else _header_note(file, table.above),
-        form=_form(column_names, source, target),
+        form=_describe_format(column_names, source, target),
     )
 
 
@@ -850,7 +883,7 @@ def _may_start_with_row_numbers(table: NumberTable, names: Sequence[str]) -> boo
     if len(table.columns) <= 2:
         return False
 
-    has_unknown_names = bool(names) and _known_ends([name.lower() for name in names]) is None
+    has_unknown_names = bool(names) and _node_columns_by_name([name.lower() for name in names]) is None
     first_column = table.columns[0]
     never_repeats = len(np.unique(first_column)) == len(first_column)
     return has_unknown_names or never_repeats
@@ -864,14 +897,14 @@ def _ids_and_edges(
     `ends` are the two columns of node numbers. `n_nodes` is the header's count, if it has one. A count that contradicts
     the edges raises an error.
     """
-    node_numbers = distinct(ends)
-    refuse_count(file, n_nodes, len(node_numbers))
+    node_numbers = distinct_numbers(ends)
+    check_stated_node_count(file, n_nodes, len(node_numbers))
     if n_nodes is not None:
-        node_numbers = with_others(node_numbers, n_nodes)  # Nodes without an edge get unused numbers.
+        node_numbers = with_isolated_nodes(node_numbers, n_nodes)
     # Names are texts, unless each equals its index. A range then saves one string per node.
     numbers_are_indices = node_numbers[0] == 0 and node_numbers[-1] == len(node_numbers) - 1
     names = range(len(node_numbers)) if numbers_are_indices else list(map(str, node_numbers.tolist()))
-    edges_by_index = places(node_numbers, ends)
+    edges_by_index = edges_as_indices(node_numbers, ends)
     return names, edges_by_index
 
 
@@ -891,7 +924,7 @@ def _header_of_numbers(table: NumberTable, header: bool | None) -> _Header | Non
     names = lines[0]
     if len(lines) > 1 or len(names) != len(table.columns):
         return None
-    may_begin_with_edge_ids = names[0].lower() in INDEX  # a name such as "id"
+    may_begin_with_edge_ids = names[0].lower() in ID_COLUMN_NAMES
     if may_begin_with_edge_ids or any(map(_is_number, names)):
         return None
     return _Header(n_rows=1, columns=names)
@@ -919,7 +952,7 @@ def _is_pair_of_counts(file: str, first: tuple[int, int], rest: Sequence[NDArray
     """Return whether the first row has the numbers of nodes and edges, given the two columns of the other rows."""
     a, b = first
     sources, targets = rest
-    nodes_below = distinct(rest)  # in ascending order
+    nodes_below = distinct_numbers(rest)  # in ascending order
     is_same = (sources == a) & (targets == b)
     is_reversed = (sources == b) & (targets == a)
 
@@ -946,7 +979,7 @@ def _header_note(file: str, rows: Sequence[Sequence[str]]) -> tuple[str, ...]:
     return (f"{file}: its first line ({text}) is read as a header. If it is an edge, set header: false",)
 
 
-def _form(columns: Sequence[str], source: int, target: int) -> str:
+def _describe_format(columns: Sequence[str], source: int, target: int) -> str:
     """Return the description of a list of edges, for messages."""
     if columns:
         between = f" between the columns {columns[source]!r} and {columns[target]!r}"

@@ -66,35 +66,35 @@ def read(options: GraphFile, base: Path) -> Topology:
     if path.suffix.lower() in (".yaml", ".yml"):
         if options != GraphFile(options.file, options.name, options.order):
             raise InputError(f"topology {path.name!r}: graph files in YAML only support the keys file, name and order")
-        return _yaml(path, options.name or path.stem, options.order)
-    file, data = _content(path)
+        return _topology_of_yaml(path, options.name or path.stem, options.order)
+    file, data = _name_and_content(path)
     return as_topology(_read(file, data, options), options.name or PurePath(file).stem, options)
 
 
-def listed(place: Path) -> ListedGraph:
-    """Return the nodes and edges as the graph file at the path `place` lists them, with directions and attributes."""
-    if place.suffix.lower() in (".yaml", ".yml"):
-        graph = _yaml(place, name=place.stem, order="given")  # The nodes are not reordered.
-        return ListedGraph(place.name, graph.names, graph.edges, directed=False)
-    file_name, decompressed = _content(place)
-    default_options = GraphFile(place.name)
+def listed(path: Path) -> ListedGraph:
+    """Return the nodes and edges as a graph file lists them, with directions and attributes."""
+    if path.suffix.lower() in (".yaml", ".yml"):
+        graph = _topology_of_yaml(path, name=path.stem, order="given")  # The nodes are not reordered.
+        return ListedGraph(path.name, graph.names, graph.edges, directed=False)
+    file_name, decompressed = _name_and_content(path)
+    default_options = GraphFile(path.name)
     return _read(file_name, decompressed, default_options)
 
 
-def _content(place: Path) -> tuple[str, bytes]:
+def _name_and_content(path: Path) -> tuple[str, bytes]:
     """Return the name and the content of a file, after decompression."""
-    if place.suffix.lower() in UNREAD:
+    if path.suffix.lower() in ADVICE_ON_UNSUPPORTED:
         raise InputError(
-            f"topology {place.name!r}: fedsim cannot read this format. {_conversion_advice(place.suffix.lower())}"
+            f"topology {path.name!r}: fedsim cannot read this format. {_conversion_advice(path.suffix.lower())}"
         )
-    return decompressed(place.name, place.read_bytes(), f"topology {place.name!r}")
+    return decompressed(path.name, path.read_bytes(), f"topology {path.name!r}")
 
 
 def _read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
     """Read a file with the reader for its first bytes or its ending. Every failure becomes an InputError."""
     ending = PurePath(file).suffix.lower()
     start = _start_as_utf8(data)
-    detected_reader = next((reader for sign, reader in SIGNS if sign.match(start)), None)
+    detected_reader = next((reader for sign, reader in READER_BY_SIGNATURE if sign.match(start)), None)
     reader = detected_reader or READERS.get(ending, _table)
     if reader in TABLES and b"\0" in start:
         raise InputError(f"topology {file!r}: the file contains bytes that are no text. {_conversion_advice(ending)}")
@@ -132,16 +132,18 @@ def _missing_package(error: ImportError) -> str:
 
 def _conversion_advice(ending: str) -> str:
     """Return advice on how to convert a file that fedsim cannot read."""
-    return UNREAD.get(ending) or INSTEAD.get(ending, "Save the graph as GraphML or as a list of edges")
+    return ADVICE_ON_UNSUPPORTED.get(ending) or ADVICE_WITHOUT_PACKAGE.get(
+        ending, "Save the graph as GraphML or as a list of edges"
+    )
 
 
-def load_yaml(place: Path) -> dict[str, Any]:
+def load_yaml(path: Path) -> dict[str, Any]:
     """Read a YAML file that contains one mapping."""
-    content, lines = read_yaml(place)
+    content, lines = read_yaml(path)
     duplicate_keys = lines.repeated_keys
     if duplicate_keys:
         nested_keys, line = duplicate_keys[0]
-        raise InputError(f"{place}:{line}: {'.'.join(nested_keys)}: is given twice; keep one")
+        raise InputError(f"{path}:{line}: {'.'.join(nested_keys)}: is given twice; keep one")
     return content
 
 
@@ -160,17 +162,17 @@ def _hint_on_similar_files(file: str, base: Path) -> str:
     return did_you_mean(file, names)
 
 
-def _yaml(place: Path, name: str, order: Order) -> Topology:
+def _topology_of_yaml(path: Path, name: str, order: Order) -> Topology:
     """Return the graph in a YAML file, which either names a generator or lists the edges."""
-    content = load_yaml(place)
+    content = load_yaml(path)
     title = str(content.get("name", name))
     if "kind" in content:
         section = {k: v for k, v in content.items() if k not in ("description", "source", "kind")}
         return generate(str(content["kind"]), {"order": order, **section, "name": title})
     for key in content:
         if key not in YAML_KEYS:
-            raise InputError(f"{place}: unknown key {key!r}{did_you_mean(str(key), YAML_KEYS)}")
-    labels, pairs = listed_edges(place, content)
+            raise InputError(f"{path}: unknown key {key!r}{did_you_mean(str(key), YAML_KEYS)}")
+    labels, pairs = listed_edges(path, content)
     return Topology.from_edges(
         title,
         len(labels),
@@ -178,18 +180,18 @@ def _yaml(place: Path, name: str, order: Order) -> Topology:
         order=content.get("order", order),
         labels=tuple(labels) if "nodes" in content else None,
         costs=content.get("costs"),
-        layout=_layout(place, content, len(labels)),
+        layout=_layout(path, content, len(labels)),
     )
 
 
-def listed_edges(place: Path, content: dict[str, Any]) -> tuple[list[Hashable], list[tuple[int, int]]]:
+def listed_edges(path: Path, content: dict[str, Any]) -> tuple[list[Hashable], list[tuple[int, int]]]:
     """Return the nodes of a YAML file, and its edges as pairs of indices in the list of nodes."""
     nodes = content.get("nodes")
     edges = content.get("edges")
     if nodes is None and isinstance(content.get("n"), int):
         nodes = list(range(content["n"]))
     if not isinstance(nodes, list) or not isinstance(edges, list):
-        raise InputError(f"{place}: give 'kind', or a list 'edges' with 'nodes' (a list of names) or 'n' (a number)")
+        raise InputError(f"{path}: give 'kind', or a list 'edges' with 'nodes' (a list of names) or 'n' (a number)")
     labels = [formats.hashable(node) for node in nodes]
     number = {label: i for i, label in enumerate(labels)}
     pairs = []
@@ -199,12 +201,12 @@ def listed_edges(place: Path, content: dict[str, Any]) -> tuple[list[Hashable], 
         else:
             ends = []
         if len(ends) != 2 or None in ends:
-            raise InputError(f"{place}: edge {edge!r} must be a pair of known nodes")
+            raise InputError(f"{path}: edge {edge!r} must be a pair of known nodes")
         pairs.append((ends[0], ends[1]))
     return labels, pairs
 
 
-def _layout(place: Path, content: dict[str, Any], n: int) -> np.ndarray | None:
+def _layout(path: Path, content: dict[str, Any], n: int) -> np.ndarray | None:
     """Return the `positions` of a YAML file as `[n, 2]`, or None if it has none."""
     if "positions" not in content:
         return None
@@ -213,7 +215,7 @@ def _layout(place: Path, content: dict[str, Any], n: int) -> np.ndarray | None:
     except (TypeError, ValueError):
         layout = np.empty(0)
     if layout.shape != (n, 2):
-        raise InputError(f"{place}: positions must be {n} pairs of numbers")
+        raise InputError(f"{path}: positions must be {n} pairs of numbers")
     return layout
 
 
@@ -233,7 +235,7 @@ def _text_or_table(reader: Callable[[str, str], ListedGraph | None]) -> Reader:
     return read
 
 
-def _text(reader: Callable[[str, str], ListedGraph]) -> Reader:
+def _reader_of_text(reader: Callable[[str, str], ListedGraph]) -> Reader:
     return _reader_without_options(lambda file, data: reader(file, decoded(data, file)))
 
 
@@ -256,7 +258,7 @@ def _reader_without_options(reader: Callable[[str, bytes], ListedGraph], as_utf8
     return read
 
 
-def _cells(reader: Callable[[str, bytes], list[Row]]) -> Reader:
+def _reader_of_cells(reader: Callable[[str, bytes], list[Row]]) -> Reader:
     """Return a reader for a format that consists of rows of cells, which are interpreted like a text table."""
 
     def read(file: str, data: bytes, options: GraphFile) -> ListedGraph:
@@ -267,10 +269,12 @@ def _cells(reader: Callable[[str, bytes], list[Row]]) -> Reader:
 
 _xml = _reader_without_options(markup.xml, as_utf8=False)  # XML files specify their encoding
 _matrix = _reader_without_options(formats.matrix, as_utf8=False)
-_pajek = _text(text_formats.pajek)
+_pajek = _reader_of_text(text_formats.pajek)
 _gml = _reader_without_options(formats.gml)
 _json = _reader_without_options(formats.json_graph)
-_dimacs, _gdf, _vna, _dl = map(_text, (text_formats.dimacs, text_formats.gdf, text_formats.vna, text_formats.dl))
+_dimacs, _gdf, _vna, _dl = map(
+    _reader_of_text, (text_formats.dimacs, text_formats.gdf, text_formats.vna, text_formats.dl)
+)
 TABLES = (_table, _metis := _text_or_table(text_formats.metis), _sif := _text_or_table(text_formats.sif))
 READERS: dict[str, Reader] = {
     **dict.fromkeys((".txt", ".edges", ".edgelist", ".csv", ".tsv", ".col", ".gr"), _table),
@@ -285,14 +289,14 @@ READERS: dict[str, Reader] = {
     ".gdf": _gdf,
     ".vna": _vna,
     ".dl": _dl,
-    ".tgf": _text(text_formats.tgf),
-    ".lgl": _text(text_formats.lgl),
-    ".xlsx": _cells(formats.spreadsheet),
-    ".parquet": _cells(formats.parquet),
+    ".tgf": _reader_of_text(text_formats.tgf),
+    ".lgl": _reader_of_text(text_formats.lgl),
+    ".xlsx": _reader_of_cells(formats.spreadsheet),
+    ".parquet": _reader_of_cells(formats.parquet),
     **{ending: _reader_without_options(formats.by_networkx(reader)) for ending, reader in formats.NETWORKX.items()},
 }
 
-SIGNS: list[tuple[re.Pattern[bytes], Reader]] = [
+READER_BY_SIGNATURE: list[tuple[re.Pattern[bytes], Reader]] = [
     (re.compile(sign, re.IGNORECASE), reader)
     for sign, reader in (
         (rb"%%MatrixMarket|\x93NUMPY|MATLAB 5", _matrix),
@@ -304,13 +308,13 @@ SIGNS: list[tuple[re.Pattern[bytes], Reader]] = [
         (rb"\*(node data|node properties|tie data)", _vna),
         (rb"dl\s+n\s*=|dl\s*\n", _dl),
         (rb"(?:c\b[^\n]*\n|\s*\n)*p\s+\S+\s+\d+\s+\d+", _dimacs),
-        (rb"\?SNDlib native format", _text(text_formats.sndlib)),
-        (rb"<NUMBER OF (ZONES|NODES|LINKS)>", _text(text_formats.tntp)),
+        (rb"\?SNDlib native format", _reader_of_text(text_formats.sndlib)),
+        (rb"<NUMBER OF (ZONES|NODES|LINKS)>", _reader_of_text(text_formats.tntp)),
     )
 ]
 """Patterns for the beginning of files in some formats. They have priority over the file extension."""
 
-UNREAD = {
+ADVICE_ON_UNSUPPORTED = {
     ".xls": "Save the sheet as CSV UTF-8 in Excel",
     ".ods": "Save the sheet as CSV in LibreOffice",
     **dict.fromkeys(
@@ -323,7 +327,7 @@ UNREAD = {
 }
 """Formats that fedsim cannot read, and how to convert them."""
 
-INSTEAD = {
+ADVICE_WITHOUT_PACKAGE = {
     ".xlsx": "Or save the sheet as CSV UTF-8",
     ".parquet": "Or save the table as CSV",
     **dict.fromkeys((".dot", ".gv"), "Or convert it with Graphviz: gv2gml graph.dot > graph.gml"),

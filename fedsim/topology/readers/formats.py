@@ -118,7 +118,6 @@ def by_networkx(reader: str) -> Callable[[str, bytes], ListedGraph]:
     def read(file: str, data: bytes) -> ListedGraph:
         import networkx as nx
 
-        # `reader` is the dotted name of a function in networkx, such as `nx_pydot.read_dot`.
         needs_text = reader.startswith("nx_pydot")
         stream = io.StringIO(data.decode()) if needs_text else io.BytesIO(data)
         read_graph = attrgetter(reader)(nx)
@@ -206,7 +205,7 @@ def _of_links(file: str, content: Any, directed: bool) -> ListedGraph:
 def _edge_of(file: str, link: Any) -> _Edge:
     """Return the source, the target and the attributes of a link, which is a dictionary or a list of two nodes."""
     attributes = link if isinstance(link, dict) else {}
-    return _end(file, link, "source", "from"), _end(file, link, "target", "to"), attributes
+    return _end_of_link(file, link, "source", "from"), _end_of_link(file, link, "target", "to"), attributes
 
 
 def _matched_to_ends(nodes_by_id: _Nodes, edges: list[_Edge]) -> tuple[_Nodes, list[_Edge]]:
@@ -235,10 +234,10 @@ def _by_id(nodes: list[dict[str, Any]]) -> dict[Hashable, dict[str, Any]]:
 
 def _of_rows(file: str, content: list[list[Any]]) -> ListedGraph:
     """Return the graph of a list of lists, which is read like a text table."""
-    return of_table(file, [(place + 1, [_cell(cell) for cell in row]) for place, row in enumerate(content)])
+    return of_table(file, [(place + 1, [_cell_text(cell) for cell in row]) for place, row in enumerate(content)])
 
 
-def _cell(value: Any) -> str:
+def _cell_text(value: Any) -> str:
     return "" if value is None else str(value)
 
 
@@ -262,7 +261,7 @@ def _edges_from(file: str, node: str, neighbours: list[Any] | dict[str, Any]) ->
             raise InputError(f"topology {file!r}: {neighbour!r} is no name of a neighbour of {node!r}. {JSON_HELP}")
         value = neighbours[neighbour] if isinstance(neighbours, dict) else {}
         attributes = value if isinstance(value, dict) else {"weight": value}
-        edges.append((node, _cell(neighbour), attributes))
+        edges.append((node, _cell_text(neighbour), attributes))
     return edges
 
 
@@ -274,18 +273,18 @@ def _nodes_and_links(file: str, content: Any) -> tuple[list[dict[str, Any]], lis
     if isinstance(content, dict):
         content = content.get("elements", content)
     if isinstance(content, dict):
-        nodes, links = _two_lists(file, content)
+        nodes, links = _node_and_link_lists(file, content)
     elif isinstance(content, list) and all(isinstance(item, dict) for item in content):
         nodes = [item for item in content if not _is_link(item)]
         links = [item for item in content if _is_link(item)]
     else:
         raise InputError(f"topology {file!r}: not a JSON node-link graph. {JSON_HELP}")
-    nodes = [_flat(node) if isinstance(node, dict) else {"id": node} for node in nodes]
-    links = [_flat(link) if isinstance(link, dict) else link for link in links]
+    nodes = [_with_nested_attributes(node) if isinstance(node, dict) else {"id": node} for node in nodes]
+    links = [_with_nested_attributes(link) if isinstance(link, dict) else link for link in links]
     return nodes, links
 
 
-def _two_lists(file: str, content: dict[str, Any]) -> tuple[list[Any], list[Any]]:
+def _node_and_link_lists(file: str, content: dict[str, Any]) -> tuple[list[Any], list[Any]]:
     """Return the nodes and the links of a JSON object. The nodes may be a mapping from their identifiers."""
     links = content.get("links", content.get("edges"))
     nodes = content.get("nodes", [])
@@ -301,7 +300,7 @@ def _is_link(item: dict[str, Any]) -> bool:
     return "source" in data or "from" in data
 
 
-def _flat(item: dict[str, Any]) -> dict[str, Any]:
+def _with_nested_attributes(item: dict[str, Any]) -> dict[str, Any]:
     """Return a node or a link with the attributes that some programs nest in it."""
     flat = dict(item)
     for name in ("data", "position", "attributes", "metadata"):
@@ -310,7 +309,7 @@ def _flat(item: dict[str, Any]) -> dict[str, Any]:
     return flat
 
 
-def _end(file: str, link: Any, key: str, other_key: str) -> Any:
+def _end_of_link(file: str, link: Any, key: str, other_key: str) -> Any:
     """Return the node at one end of a link. `key` is "source" or "target", and `other_key` is its synonym.
 
     A link is a list `[source, target, ...]`, or a dictionary with one of these keys.
@@ -428,7 +427,9 @@ def spreadsheet(file: str, data: bytes) -> list[Row]:
         ImportError: pandas needs another package to read the file.
     """
     frame = first_sheet(data, f"topology {file!r}", dtype=str)
-    return [(place + 1, [_cell(cell).strip() for cell in row]) for place, row in enumerate(frame.to_numpy().tolist())]
+    return [
+        (place + 1, [_cell_text(cell).strip() for cell in row]) for place, row in enumerate(frame.to_numpy().tolist())
+    ]
 
 
 def parquet(file: str, data: bytes) -> list[Row]:
@@ -439,5 +440,5 @@ def parquet(file: str, data: bytes) -> list[Row]:
     rows = [[str(name) for name in frame.columns]]
     for values in frame.to_numpy(dtype=object).tolist():
         # Only NaN differs from itself.
-        rows.append([_cell(None if value != value else value) for value in values])
+        rows.append([_cell_text(None if value != value else value) for value in values])
     return list(enumerate(rows, start=1))

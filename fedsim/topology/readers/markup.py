@@ -47,13 +47,16 @@ def _graphml(file: str, root: Element) -> ListedGraph:
     names = {key.get("id"): key.get("attr.name") or key.get("id") or "" for key in root.iter("key")}
     node_defaults = _graphml_defaults(root, names, "node")
     edge_defaults = _graphml_defaults(root, names, "edge")
-    nodes = {_required_attribute(file, node, "id"): node_defaults | _data(node, names) for node in root.iter("node")}
+    nodes = {
+        _required_attribute(file, node, "id"): node_defaults | _graphml_attributes(node, names)
+        for node in root.iter("node")
+    }
     edges = list[Edge]()
     two_way = list[bool]()
     for graph in root.iter("graph"):
         for edge in graph.findall("edge"):
             ends = (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"))
-            edges.append((*ends, edge_defaults | _data(edge, names)))
+            edges.append((*ends, edge_defaults | _graphml_attributes(edge, names)))
             two_way.append(_is_undirected(edge, graph))
     # A group is a node that contains a nested graph.
     groups = {node.get("id") for node in root.iter("node") if node.find("graph") is not None}
@@ -88,7 +91,7 @@ def _graphml_defaults(root: Element, names: dict[str | None, str], kind: str) ->
     return defaults
 
 
-def _data(element: Element, names: dict[str | None, str]) -> dict[str, Any]:
+def _graphml_attributes(element: Element, names: dict[str | None, str]) -> dict[str, Any]:
     """Return the attributes of a node or an edge by name. From drawings of yEd, they include label and coordinates."""
     attributes = dict[str, Any]()
     for data in element.findall("data"):
@@ -125,7 +128,7 @@ def _gexf(file: str, root: Element) -> ListedGraph:
     two_way = list[bool]()
     for edge in graph.iter("edge"):
         ends = (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"))
-        values = defaults.get("edge", {}) | _values(edge, "edge", names)
+        values = defaults.get("edge", {}) | _gexf_attributes(edge, "edge", names)
         if edge.get("weight"):
             values["weight"] = edge.get("weight")
         edges.append((*ends, values))
@@ -159,13 +162,13 @@ def _gexf_node(node: Element, names: dict[str | None, str], defaults: dict[str, 
     position = node.find("position")
     if position is not None:
         values |= {"x": position.get("x"), "y": position.get("y")}
-    values |= _values(node, "node", names)
+    values |= _gexf_attributes(node, "node", names)
     if node.get("label"):
         values["label"] = node.get("label")
     return values
 
 
-def _values(element: Element, kind: str, names: dict[str | None, str]) -> dict[str, Any]:
+def _gexf_attributes(element: Element, kind: str, names: dict[str | None, str]) -> dict[str, Any]:
     """Return the attributes of a node or an edge of GEXF by name.
 
     `kind` is "node" or "edge". `names` maps the kind followed by an attribute's id, such as "node0", to its name.
@@ -206,12 +209,12 @@ def _xgmml(file: str, root: Element) -> ListedGraph:
         is_reference = node.get("id") is None  # A group lists its members as elements `<node>` without an id.
         if is_reference:
             continue
-        nodes[str(node.get("id"))] = {**_attributes(node), "label": node.get("label") or node.get("name")}
+        nodes[str(node.get("id"))] = {**_xgmml_attributes(node), "label": node.get("label") or node.get("name")}
         is_group = node.find("att/graph") is not None  # A group is a node that contains a graph.
         if is_group:
             groups.add(node.get("id"))
     edges: list[Edge] = [
-        (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"), _attributes(edge))
+        (_required_attribute(file, edge, "source"), _required_attribute(file, edge, "target"), _xgmml_attributes(edge))
         for edge in root.iter("edge")
         if edge.get("source") is not None
     ]
@@ -219,7 +222,7 @@ def _xgmml(file: str, root: Element) -> ListedGraph:
     return _without_groups(file, nodes, edges, [not directed] * len(edges), groups, "XGMML")
 
 
-def _attributes(element: Element) -> dict[str, Any]:
+def _xgmml_attributes(element: Element) -> dict[str, Any]:
     values = {one.get("name") or "": one.get("value") for one in element.findall("att") if one.get("value")}
     return {name: value for name, value in values.items() if name not in ("", "source", "target")}
 
@@ -228,7 +231,9 @@ def _sndlib(file: str, root: Element) -> ListedGraph:
     """Read a graph of SNDlib: `<node id>` with coordinates, and `<link>` with `<source>` and `<target>`."""
     nodes: dict[str, Node] = {_required_attribute(file, node, "id"): _x_and_y(node) for node in root.iter("node")}
     # An edge is (source, target, attributes), and no attributes are read.
-    edges: list[Edge] = [(_link(file, link, "source"), _link(file, link, "target"), {}) for link in root.iter("link")]
+    edges: list[Edge] = [
+        (_end_of_link(file, link, "source"), _end_of_link(file, link, "target"), {}) for link in root.iter("link")
+    ]
     return listed_graph(file, nodes, edges, two_way=[False] * len(edges), form="SNDlib")
 
 
@@ -237,7 +242,7 @@ def _x_and_y(node: Element) -> Node:
     return {tag: _text(element) for tag in ("x", "y") for element in node.iter(tag)}
 
 
-def _link(file: str, link: Element, end: str) -> str:
+def _end_of_link(file: str, link: Element, end: str) -> str:
     """Return the node at one end of a link of SNDlib. `end` is `source` or `target`."""
     element = link.find(end)
     if element is None:

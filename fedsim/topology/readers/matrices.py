@@ -34,12 +34,12 @@ class TextMatrix:
     Attributes:
         values: float64 `[n, n]`, NaN for cells without a number.
         names: names of the nodes, if the table contains them.
-        certain: whether the table is certainly a matrix, because its rows and columns have the same names.
+        has_names_on_both_sides: whether rows and columns have the same names, so that it is no list of edges.
     """
 
     values: NDArray[np.float64]
     names: tuple[str, ...] | None = None
-    certain: bool = False
+    has_names_on_both_sides: bool = False
 
 
 def find(file: str, cells: Cells, header: bool | None = None, accepts_2x2: bool = False) -> TextMatrix | None:
@@ -59,7 +59,7 @@ def find(file: str, cells: Cells, header: bool | None = None, accepts_2x2: bool 
     first_rows = (0, n_title_rows) if n_title_rows else (0,)
     for first_row in first_rows:
         table = _trimmed(cells[first_row:])
-        matrix = _of_shape(file, table, header, accepts_2x2) if len(table) > 1 else None
+        matrix = _matrix_with_or_without_names(file, table, header, accepts_2x2) if len(table) > 1 else None
         if matrix is not None:
             return matrix
     return None
@@ -90,7 +90,7 @@ def _may_be_title(row: Sequence[str]) -> bool:
     return n_filled_cells < 2
 
 
-def _of_shape(file: str, cells: Cells, header: bool | None, accepts_2x2: bool) -> TextMatrix | None:
+def _matrix_with_or_without_names(file: str, cells: Cells, header: bool | None, accepts_2x2: bool) -> TextMatrix | None:
     """Return the matrix in a table, or None. Try names on both sides, then no names, and then names on one side.
 
     The table has no empty rows or columns at its end. `header` says whether its first row has names (None: unknown).
@@ -109,7 +109,7 @@ def _of_shape(file: str, cells: Cells, header: bool | None, accepts_2x2: bool) -
         if named is not None:
             return named
     may_have_no_names = len(cells) == width and header is not True
-    values = _values(cells) if may_have_no_names else None
+    values = _as_numbers(cells) if may_have_no_names else None
     if values is None:
         return _named_on_one_side(cells, header)
     if not accepts_2x2 and _may_be_two_edges(values):
@@ -151,7 +151,7 @@ def _named_on_one_side(cells: Cells, header: bool | None) -> TextMatrix | None:
 
 
 def _with_names(body: Cells, names: Sequence[str]) -> TextMatrix | None:
-    values = _values(body)
+    values = _as_numbers(body)
     return None if values is None else TextMatrix(values, tuple(names))
 
 
@@ -173,8 +173,8 @@ def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMa
         return None
     row_names, column_names = names
     body = [row[1:] for row in cells[1:]]
-    values = _values(body)
-    non_numeric_cells = _texts(body) if values is None else []
+    values = _as_numbers(body)
+    non_numeric_cells = _unknown_words(body) if values is None else []
     if not _is_meant_as_matrix(row_names, column_names, n_text_cells=len(non_numeric_cells)):
         return None
     _refuse_other_names(file, row_names, column_names)
@@ -184,7 +184,7 @@ def _named_on_both_sides(file: str, cells: Cells, header: bool | None) -> TextMa
     if header is None and column_names == row_names:
         _refuse_names_like_weights(file, corner=cells[0][0], names=column_names, values=values)
     column_order = [column_names.index(name) for name in row_names]
-    matrix = TextMatrix(values[:, column_order], tuple(row_names), certain=True)  # It cannot be a list of edges.
+    matrix = TextMatrix(values[:, column_order], tuple(row_names), has_names_on_both_sides=True)
     _refuse_totals(file, matrix)
     return matrix
 
@@ -201,7 +201,7 @@ def _is_meant_as_matrix(row_names: list[str], column_names: list[str], n_text_ce
 def _refuse_names_like_weights(file: str, corner: str, names: list[str], values: NDArray[np.float64]) -> None:
     """Raise an error if the first row and column of a matrix could be weights just as well as names.
 
-    This needs a top-left cell (`corner`) such as 0, which may be the first diagonal entry instead of a heading.
+    This needs a top-left cell (`corner`) that is empty or means "no link", and so may be the first diagonal entry.
     """
     if corner.lower() in NO_LINK and _may_be_weights(names, values):
         raise InputError(
@@ -253,7 +253,7 @@ def _lack_one_name(cells: list[str]) -> bool:
     return len(cells) > 2 and len(filled) == len(cells) - 1 and not _are_numbers(filled)
 
 
-def _texts(body: Cells) -> list[str]:
+def _unknown_words(body: Cells) -> list[str]:
     """Return the cells that stand neither for a number nor for a missing link."""
     return [cell for row in body for cell in row if cell.lower() not in WORDS and _number(cell) is None]
 
@@ -310,7 +310,7 @@ def _number(cell: str) -> float | None:
         return None
 
 
-def _values(cells: Cells) -> NDArray[np.float64] | None:
+def _as_numbers(cells: Cells) -> NDArray[np.float64] | None:
     """Return the cells as numbers, with NaN for "no link", or None if the table is no matrix.
 
     It is no matrix if a cell has unknown text, or if all cells are placeholders for "no link", such as "-".
@@ -351,7 +351,7 @@ def is_typical(values: NDArray[np.float64]) -> bool:
 
 
 def is_adjacency(values: NDArray[np.float64]) -> bool:
-    """Return whether numbers below column names are no edges: without a diagonal, or symmetric with five rows."""
+    """Return whether numbers look like an adjacency matrix: the diagonal is 0, or at least five rows are symmetric."""
     entries = np.where(np.isfinite(values), values, 0.0)
     return not entries.diagonal().any() or (len(entries) > 4 and np.allclose(entries, entries.T))
 

@@ -52,8 +52,8 @@ SPEED = Quantity("speed", SPEEDS)
 LATENCY = Quantity("latency", LATENCIES)
 
 
-def read(keys: NetworkFiles, base: Path, at: str) -> Network:
-    """Read a network. `at` is the key of its section, for messages.
+def read(section: NetworkFiles, base: Path, section_key: str) -> Network:
+    """Read a network. Messages name `section_key`.
 
     The speed or latency of a link comes from the first source that has it: a column of `file`, a matrix, or the default
     that the section gives as a number. In each source, a direction without a value copies the opposite one. Sites are
@@ -62,22 +62,24 @@ def read(keys: NetworkFiles, base: Path, at: str) -> Network:
     Raises:
         InputError: a file is wrong, a link has no speed or no latency, or the sites are not connected.
     """
-    sources = _Sources(keys, base, at)
+    sources = _Sources(section, base, section_key)
     names = sources.sites()
     number_of = {name: number for number, name in enumerate(names)}
     pairs = sorted(sources.pairs(), key=lambda pair: (number_of[pair[0]], number_of[pair[1]]))
     if not pairs:
-        raise InputError(f"{at}: got no links. Give a table of pairs as file, or a matrix as mbit or rtt_ms")
+        raise InputError(f"{section_key}: got no links. Give a table of pairs as file, or a matrix as mbit or rtt_ms")
     links = np.array([(number_of[sender], number_of[receiver]) for sender, receiver in pairs], np.int64)
     is_connected = largest_part(len(names), links, directed=False)
     if not is_connected.all():
         outside = names[is_connected.argmin()]
         inside = names[is_connected.argmax()]
-        raise InputError(f"{at}: there is no route from {outside} to {inside}. Add a link, or correct the names")
+        raise InputError(
+            f"{section_key}: there is no route from {outside} to {inside}. Add a link, or correct the names"
+        )
     # The sources give bits per second, and a network has bytes per second.
     speed = np.array(sources.values(SPEED, pairs)) / 8
     latency = np.array(sources.values(LATENCY, pairs))
-    notes = [f"{at}: {note}" for note in (*sources.notes, *similar_names(names))]
+    notes = [f"{section_key}: {note}" for note in (*sources.notes, *similar_names(names))]
     return Network(tuple(names), links, speed, latency, tuple(notes))
 
 
@@ -113,8 +115,8 @@ class _Sources:
 
     def _read_graph(self, file: str, base: Path) -> None:
         """Read the file that lists the links, and store the names of the two sites of each."""
-        with _reading(f"{self._section_key}.file"):
-            self._graph = files.listed(_existing(file, base))
+        with _errors_naming(f"{self._section_key}.file"):
+            self._graph = files.listed(_find_or_refuse(file, base))
         names = self.sites()
         self._file_links = [(names[first], names[second]) for first, second in self._graph.edges]
         self._note_unknown_columns(self._graph)
@@ -124,8 +126,8 @@ class _Sources:
         for setting in ("mbit", *LATENCIES):
             value = field_values(self._section)[setting]
             if isinstance(value, str):
-                with _reading(f"{self._section_key}.{setting}"):
-                    self._matrices[setting] = _matrix(_existing(value, base))
+                with _errors_naming(f"{self._section_key}.{setting}"):
+                    self._matrices[setting] = _read_named_matrix(_find_or_refuse(value, base))
             elif value is not None:
                 self._default_by_setting[setting] = value
 
@@ -141,7 +143,7 @@ class _Sources:
         if has_graph_file:
             listed = self._file_links
         else:
-            listed = [pair for matrix in self._matrices.values() for pair, _ in _entries(matrix)]
+            listed = [pair for matrix in self._matrices.values() for pair, _ in _measured_pairs(matrix)]
         links = {(sender, receiver) for sender, receiver in listed if sender != receiver}
         return links | {(receiver, sender) for sender, receiver in links}
 
@@ -150,7 +152,7 @@ class _Sources:
 
         Columns of the file have priority over matrices, and these over the section's default.
         """
-        tables = [*self._columns(quantity), *self._values_from_matrices(quantity)]
+        tables = [*self._values_from_columns(quantity), *self._values_from_matrices(quantity)]
         values = []
         needs_default = False
         for pair in pairs:
@@ -174,7 +176,7 @@ class _Sources:
 
         A matrix has no effect if the columns of the graph file already have a value for every link in `pairs`.
         """
-        covered_links = {link for value_by_link in self._columns(quantity) for link in value_by_link}
+        covered_links = {link for value_by_link in self._values_from_columns(quantity) for link in value_by_link}
         covered_links |= {(receiver, sender) for sender, receiver in covered_links}
         if not covered_links.issuperset(pairs):
             return []
@@ -190,16 +192,18 @@ class _Sources:
             keys.append("ms_per_km")
         return keys
 
-    def _columns(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
+    def _values_from_columns(self, quantity: Quantity) -> Iterator[dict[Pair, float]]:
         """Yield the values of each column of the file that contains this quantity."""
         if self._graph is None:
             return
         for name, unit in quantity.factor_by_key.items():
             column = column_name(self._graph, name)
             if column is not None:
-                yield {pair: value * unit for pair, value in self._column(self._graph, column, quantity).items()}
+                yield {
+                    pair: value * unit for pair, value in self._values_of_column(self._graph, column, quantity).items()
+                }
 
-    def _column(self, graph: ListedGraph, column: str, quantity: Quantity) -> dict[Pair, float]:
+    def _values_of_column(self, graph: ListedGraph, column: str, quantity: Quantity) -> dict[Pair, float]:
         """Return one value of a column for each pair of sites.
 
         Repeated undirected edges are parallel links: their speeds add up, and their latency is the median. Other
@@ -232,17 +236,13 @@ class _Sources:
             if unknown:
                 self.notes.append(f"the matrix of {key} has sites that the file does not have: {few(unknown)}")
             values = {}
-            for pair, cell in _entries(matrix):
+            for pair, cell in _measured_pairs(matrix):
                 where = f"{self._section_key}.{key}: the value from {pair[0]} to {pair[1]}"
                 values[pair] = quantity.checked(cell, where) * quantity.factor_by_key[key]
             yield values
 
     def _default(self, quantity: Quantity, pair: Pair) -> float:
-        """Return the speed or latency of a link that has no value in a file, in bit/s or seconds.
-
-        `quantity.factor_by_key` maps each setting for the quantity, such as `rtt_ms`, to the factor that converts its
-        unit.
-        """
+        """Return the speed or latency of a link that has no value in a file, in bit/s or seconds."""
         for key, number in self._default_by_setting.items():
             if key in quantity.factor_by_key:
                 return number * quantity.factor_by_key[key]
@@ -285,7 +285,7 @@ class _Sources:
 
 
 @contextmanager
-def _reading(key: str) -> Iterator[None]:
+def _errors_naming(key: str) -> Iterator[None]:
     """Let errors in reading a graph file name the setting `key`, instead of the section `topology`.
 
     For example, "topology 'a.gml': ..." becomes "KEY: 'a.gml': ...".
@@ -307,17 +307,17 @@ def _aggregated(values_by_pair: dict[Pair, list[float]], aggregate: Callable[[li
     return {pair: float(aggregate(values)) for pair, values in values_by_pair.items()}
 
 
-def _existing(name: str, base: Path) -> Path:
+def _find_or_refuse(name: str, base: Path) -> Path:
     place = find(name, base)
     if place is None:
         raise InputError(f"the file {name!r} does not exist. Give a path from the scenario's folder")
     return place
 
 
-def _matrix(place: Path) -> matrices.TextMatrix:
+def _read_named_matrix(path: Path) -> matrices.TextMatrix:
     """Read a table with the senders in the first column and the receivers in the first row."""
-    name_in_errors = place.name
-    file, data = decompressed(place.name, place.read_bytes(), name_in_errors)
+    name_in_errors = path.name
+    file, data = decompressed(path.name, path.read_bytes(), name_in_errors)
     if file.lower().endswith(".xlsx"):
         table = formats.spreadsheet(file, data)
     else:
@@ -340,7 +340,7 @@ def _matrix(place: Path) -> matrices.TextMatrix:
     return matrix
 
 
-def _entries(matrix: matrices.TextMatrix) -> Iterator[tuple[Pair, float]]:
+def _measured_pairs(matrix: matrices.TextMatrix) -> Iterator[tuple[Pair, float]]:
     """Yield the pairs of different sites that have a number."""
     names = list(matrix.names or ())
     for row, column in np.argwhere(np.isfinite(matrix.values)):

@@ -38,7 +38,7 @@ def dimacs(file: str, text: str) -> ListedGraph:
             ends.append((fields[0], fields[1]))
             weights.append(fields[2] if len(fields) > 2 else None)
             lines.append(line_number)
-    return graph_of_named_edges(file, ends, n_nodes, attributes=_weighted(weights), lines=lines, form="DIMACS")
+    return graph_of_named_edges(file, ends, n_nodes, attributes=_weight_attribute(weights), lines=lines, form="DIMACS")
 
 
 class _MetisHeader(NamedTuple):
@@ -86,7 +86,9 @@ def _metis_graph(file: str, n_nodes: int, pairs: list[tuple[int, int]], weights:
     """Return the undirected graph of pairs that list each edge in both directions."""
     ends = [(str(u), str(v)) for u, v in pairs if u <= v]
     edge_weights = [weight for (u, v), weight in zip(pairs, weights, strict=True) if u <= v]
-    return graph_of_named_edges(file, ends, n_nodes, attributes=_weighted(edge_weights), directed=False, form="METIS")
+    return graph_of_named_edges(
+        file, ends, n_nodes, attributes=_weight_attribute(edge_weights), directed=False, form="METIS"
+    )
 
 
 def _metis_lines(text: str) -> list[list[str]]:
@@ -115,7 +117,7 @@ def _metis_header(lines: Sequence[Sequence[str]]) -> _MetisHeader | None:
 
 
 def _metis_neighbours(
-    lines: Sequence[Sequence[str]], nodes: int, flags: int, vertex_weights: int
+    lines: Sequence[Sequence[str]], n_nodes: int, flags: int, n_vertex_weights: int
 ) -> tuple[list[tuple[int, int]], list[str | None]] | None:
     """Return the pairs of a node and its neighbour, and their weights; None if the lines do not fit the header."""
     # `flags` has three digits, each 0 or 1: whether there are vertex sizes, vertex weights and edge weights.
@@ -124,8 +126,8 @@ def _metis_neighbours(
     n_vertex_sizes = flags // 100 % 10
     has_vertex_weights = bool(flags // 10 % 10)
     has_edge_weights = bool(flags % 10)
-    # Each line starts with the vertex's size and with as many weights as `vertex_weights` says.
-    first_neighbour_place = n_vertex_sizes + (vertex_weights if has_vertex_weights else 0)
+    # Each line starts with the vertex's size and with as many weights as `n_vertex_weights` says.
+    first_neighbour_place = n_vertex_sizes + (n_vertex_weights if has_vertex_weights else 0)
     fields_per_neighbour = 2 if has_edge_weights else 1
     pairs = list[tuple[int, int]]()
     weights = list[str | None]()
@@ -133,14 +135,14 @@ def _metis_neighbours(
         if fields and (len(fields) - first_neighbour_place) % fields_per_neighbour:
             return None
         for place in range(first_neighbour_place, len(fields), fields_per_neighbour):
-            if not (fields[place].isdecimal() and 1 <= int(fields[place]) <= nodes):
+            if not (fields[place].isdecimal() and 1 <= int(fields[place]) <= n_nodes):
                 return None
             pairs.append((node, int(fields[place])))
             weights.append(fields[place + 1] if has_edge_weights else None)
     return pairs, weights
 
 
-def _weighted(weights: list[str | None]) -> dict[str, list[str | None]]:
+def _weight_attribute(weights: list[str | None]) -> dict[str, list[str | None]]:
     """Return the attributes of edges with these weights. A file without any weight has no attribute."""
     return {"weight": weights} if any(weights) else {}
 
@@ -225,10 +227,9 @@ class _Pajek:
             reversed_edges = {(v, u) for u, v in self.edges}
             if reversed_edges == set(self.edges):
                 return None
-        is_undirected = self.is_two_way  # one flag for each edge
-        if all(is_undirected):
+        if all(self.is_two_way):
             return False
-        return None if any(is_undirected) else True
+        return None if any(self.is_two_way) else True
 
 
 def pajek(file: str, text: str) -> ListedGraph:
@@ -245,7 +246,9 @@ def pajek(file: str, text: str) -> ListedGraph:
     if network.n_networks == 0 and not edges:
         raise InputError(f"{file}: no line *Vertices, so this is no network of Pajek")
     stated_n_nodes = network.n_nodes or None  # None if the file states no count
-    listed = graph_of_named_edges(file, edges, stated_n_nodes, attributes=_weighted(network.weights), form="Pajek")
+    listed = graph_of_named_edges(
+        file, edges, stated_n_nodes, attributes=_weight_attribute(network.weights), form="Pajek"
+    )
     node_labels = [network.title_by_node.get(str(name), name) for name in listed.ids]
     return replace(
         listed, titles=node_labels, directed=network.directed(), two_way=np.array(network.is_two_way, dtype=bool)
@@ -275,9 +278,9 @@ def _read_pajek_lines(file: str, text: str) -> _Pajek:
 def tgf(file: str, text: str) -> ListedGraph:
     """Read the Trivial Graph Format of yEd: nodes with labels, a line `#`, and edges with labels."""
     # The line `#` may be the first one.
-    above, _, below = f"\n{text}".partition("\n#")
-    nodes = [line.split(maxsplit=1) for line in above.split("\n") if line.strip()]
-    edges = [line.split(maxsplit=2) for line in below.split("\n")[1:] if line.strip()]
+    node_section, _, edge_section = f"\n{text}".partition("\n#")
+    nodes = [line.split(maxsplit=1) for line in node_section.split("\n") if line.strip()]
+    edges = [line.split(maxsplit=2) for line in edge_section.split("\n")[1:] if line.strip()]
     if not edges or any(len(edge) < 2 for edge in edges):
         raise InputError(f"{file}: two nodes are needed on each line below the line '#'")
     titles = {node[0]: " ".join(node[1:]) or node[0] for node in nodes}
@@ -301,9 +304,9 @@ def sif(file: str, text: str) -> ListedGraph | None:
     if any(len(cells) == 2 for cells in lines):
         return None
     ends = [(cells[0], other) for cells in lines for other in cells[2:] if other]
-    kinds = [cells[1] for cells in lines for other in cells[2:] if other]
+    relations = [cells[1] for cells in lines for other in cells[2:] if other]
     isolated_nodes = {cells[0]: cells[0] for cells in lines if len(cells) == 1}
-    return graph_of_named_edges(file, ends, titles=isolated_nodes, attributes={"interaction": kinds}, form="SIF")
+    return graph_of_named_edges(file, ends, titles=isolated_nodes, attributes={"interaction": relations}, form="SIF")
 
 
 def gdf(file: str, text: str) -> ListedGraph:
@@ -431,7 +434,7 @@ def _dl_list(file: str, lines: list[list[str]], n: int, labels: list[str], is_ed
     label_by_node = _labels_by_reference(labels, edges) if labels else None
     stated_n_nodes = n or None
     return graph_of_named_edges(
-        file, edges, stated_n_nodes, titles=label_by_node, attributes=_weighted(weights), form="UCINET DL"
+        file, edges, stated_n_nodes, titles=label_by_node, attributes=_weight_attribute(weights), form="UCINET DL"
     )
 
 
@@ -456,7 +459,7 @@ def lgl(file: str, text: str) -> ListedGraph:
             weights.append(fields[1] if len(fields) > 1 else None)
         elif fields:
             raise InputError(f"{file}:{number}: a line '# node', or a neighbour and its weight, is needed: {line!r}")
-    return graph_of_named_edges(file, ends, attributes=_weighted(weights), form="LGL")
+    return graph_of_named_edges(file, ends, attributes=_weight_attribute(weights), form="LGL")
 
 
 def tntp(file: str, text: str) -> ListedGraph:

@@ -56,8 +56,7 @@ def read(data: bytes) -> NumberTable | None:
     if columns is None:
         return None
     first_line = data.count(b"\n", 0, first_byte) + 1
-    lines_of_text = preamble.above
-    return NumberTable(lines_of_text, line=first_line, columns=columns)
+    return NumberTable(preamble.above, line=first_line, columns=columns)
 
 
 class _Head(NamedTuple):
@@ -111,7 +110,7 @@ def _columns(body: bytes, separator: str, width: int) -> list[NDArray[np.int64]]
             convert_options=csv.ConvertOptions(column_types=column_types, null_values=[], check_utf8=False),
         )
     except pa.ArrowInvalid:
-        return _between_blanks(body, width) if separator in " \t" else None
+        return _columns_between_blanks(body, width) if separator in " \t" else None
     columns = [_int64_array(column) for column in table.columns]
     return columns if _is_written_plainly(body, columns) else None
 
@@ -133,11 +132,11 @@ def _is_written_plainly(body: bytes, columns: list[NDArray[np.int64]]) -> bool:
     n_rows = len(columns[0])
     line_end_length = 2 if b"\r\n" in body[:1000] else 1
     n_separators = len(columns) - 1
-    expected_length = sum(map(_digits, columns)) + n_rows * (n_separators + line_end_length)
+    expected_length = sum(map(_count_digits, columns)) + n_rows * (n_separators + line_end_length)
     return all(column.min() >= 0 for column in columns) and expected_length == len(body)
 
 
-def _between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] | None:
+def _columns_between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] | None:
     """Return the `width` columns of a table of whole numbers that are separated by any number of blanks.
 
     Return None if the table has anything else, and so needs the general reader.
@@ -158,17 +157,17 @@ def _between_blanks(body: bytes, width: int) -> list[NDArray[np.int64]] | None:
     if not is_complete:
         return None
     n_written_digits = len(body) - len(non_digits)
-    has_leading_zeros = sum(map(_digits, columns)) != n_written_digits
+    has_leading_zeros = sum(map(_count_digits, columns)) != n_written_digits
     return None if has_leading_zeros else columns
 
 
-def _digits(column: NDArray[np.int64]) -> int:
+def _count_digits(column: NDArray[np.int64]) -> int:
     """Return the total number of digits in a column."""
     longest = len(str(column.max()))
     return len(column) + sum(int(np.count_nonzero(column >= 10**power)) for power in range(1, longest))
 
 
-def distinct(ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
+def distinct_numbers(ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
     """Return the distinct numbers in some columns, in ascending order."""
     highest = int(max(end.max() for end in ends))
     # A table over all numbers is faster than sorting, unless the numbers are sparse.
@@ -180,13 +179,13 @@ def distinct(ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
     return np.flatnonzero(used)
 
 
-def with_others(ids: NDArray[np.int64], nodes: int) -> NDArray[np.int64]:
-    """Return `nodes` node numbers: those in `ids`, and the lowest unused numbers for nodes without an edge."""
+def with_isolated_nodes(ids: NDArray[np.int64], n_nodes: int) -> NDArray[np.int64]:
+    """Return `n_nodes` node numbers: those in `ids`, and the lowest unused numbers for nodes without an edge."""
     first = 0 if ids[0] == 0 else 1
-    return np.union1d(ids, np.setdiff1d(np.arange(first, first + nodes), ids)[: nodes - len(ids)])
+    return np.union1d(ids, np.setdiff1d(np.arange(first, first + n_nodes), ids)[: n_nodes - len(ids)])
 
 
-def places(ids: NDArray[np.int64], ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
+def edges_as_indices(ids: NDArray[np.int64], ends: Sequence[NDArray[np.int64]]) -> NDArray[np.int64]:
     """Return the edges `[m, 2]` as indices into `ids`. The columns of the result are contiguous in memory.
 
     `ids` are the distinct node numbers in ascending order. `ends` are the two columns with the numbers of each edge.
