@@ -50,21 +50,20 @@ class Answer:
 
         `file` is the file with the problem and the network on which the method is slowest.
         """
-        where = self._where(file)
+        where = self._instance_phrase(file)
         proved_speed = self.speed
         worst_growth = self.worst_growth  # factor by which a round changes the distance on that problem
-        certified_alternatives = self.advice
         if proved_speed is None and worst_growth is not None and worst_growth > 1:
             for_some_problem = self.scope_text("some")
-            lines = [f"Diverges {for_some_problem}: grows by {_short(worst_growth)} a round{where}"]
+            lines = [f"Diverges {for_some_problem}: grows by {_format_factor(worst_growth)} a round{where}"]
         else:
             lines = [self._verdict_on_proof()]
             if worst_growth is not None:
-                lines.append(f"Worst case found: {_short(worst_growth)}{where}")
-        lines += [f"Certified: {alternative}" for alternative in certified_alternatives]
+                lines.append(f"Worst case found: {_format_factor(worst_growth)}{where}")
+        lines += [f"Certified: {alternative}" for alternative in self.advice]
         return "\n".join(lines)
 
-    def _where(self, file: Path | None) -> str:
+    def _instance_phrase(self, file: Path | None) -> str:
         """Return the end of a sentence that names the size of the slowest instance and its file, if there are any."""
         if self.worst_scenario is None:
             return ""
@@ -104,7 +103,6 @@ class Answer:
         """
         case = self.case
         proof_in_words = None if self.speed is None else case.contraction(self.speed)
-        worst_observed_factor = self.worst_growth  # by which a round changes the distance, on the slowest problem found
         n_nodes_of_slowest_problem = None if self.worst_scenario is None else self.worst_scenario["topology"]["n"]
         return {
             "problems": case.problems,
@@ -112,7 +110,7 @@ class Answer:
             "proved": proof_in_words,
             "exact": case.minimiser_is_fixed_point,
             "speed": self.speed,
-            "found": worst_observed_factor,
+            "found": self.worst_growth,
             "advice": self.advice,
             "nodes": n_nodes_of_slowest_problem,
             "file": file,
@@ -140,10 +138,10 @@ def _slowest_instance(case: Case) -> tuple[float | None, dict[str, Any] | None]:
     """
     if not (isinstance(case, RoundCase) and case.supports_worst_search):
         return None, None
-    allowed_instances = case.assumptions
-    disagreement = case.disagreement  # the recursion of the nodes' deviations from their mean
-    growth, slowest = worst(allowed_instances, case.mean, disagreement)
-    return growth, _scenario(case, growth, slowest.curvature[0], slowest.mixing[0])  # a batch with one instance
+    growth, slowest = worst(case.assumptions, case.mean, case.disagreement)
+    return growth, _scenario_of_instance(
+        case, growth, slowest.curvature[0], slowest.mixing[0]
+    )  # a batch with one instance
 
 
 def try_quick_proof(p: Prepared) -> Answer | None:
@@ -222,24 +220,24 @@ def write(answer: Answer, file: Path) -> Path | None:
     return file
 
 
-def _short(rate: float) -> str:
+def _format_factor(rate: float) -> str:
     """Return a rate as text, with four significant digits of its distance from 1."""
     digits = 3 - math.floor(math.log10(max(abs(1 - rate), 1e-9)))
     return f"{rate:.{max(digits, 3)}f}".rstrip("0").rstrip(".")
 
 
-def _scenario(case: RoundCase, rate: float, curvatures: Any, mixing: Any) -> dict[str, Any]:
-    """Return a scenario with this quadratic problem and mixing matrix, and enough rounds to show `rate`.
+def _scenario_of_instance(case: RoundCase, growth: float, curvatures: Any, mixing: Any) -> dict[str, Any]:
+    """Return a scenario with this quadratic problem and mixing matrix, and enough rounds to show `growth`.
 
-    `rate` is the factor by which a round changes the distance to the minimiser.
+    `growth` is the factor by which a round changes the distance to the minimiser.
     """
     uses_mixing = "W" in case.assumptions.spectrum
     sections = quadratics(case.method, curvatures, mixing if uses_mixing else None)
     # The bounds keep the horizon finite for rates near 0 and near 1.
-    change_per_round = max(abs(math.log(max(rate, 1e-9))), 1e-3)
+    change_per_round = max(abs(math.log(max(growth, 1e-9))), 1e-3)
     rounds = math.ceil(TARGET_LOG_CHANGE / change_per_round)
-    verb = "grows" if rate > 1 else "contracts"
-    claim = f"{case.name} {verb} by {_short(rate)} a round here"
+    verb = "grows" if growth > 1 else "contracts"
+    claim = f"{case.name} {verb} by {_format_factor(growth)} a round here"
     return {"name": "worst", "claim": claim, **sections, "schedule": {"horizon": rounds}}
 
 

@@ -27,9 +27,7 @@ from fedsim.topology.spectral import laplacian
 
 # The function `V` of a proof can include past rounds, but the inequalities grow with the square of the inputs.
 MAX_INPUTS_CHEAP_PAST = 6  # inputs per round above which a proof without past rounds is tried first
-MAX_INPUTS_WITH_PAST = (
-    8  # inputs per round above which past rounds are never included, because a proof would take five seconds
-)
+MAX_INPUTS_WITH_PAST = 8  # inputs per round above which past rounds are left out, as a proof would take five seconds
 
 
 @dataclass(frozen=True, eq=False)
@@ -159,7 +157,7 @@ class RoundCase(Case):
                 f"certify: {p.algorithm.called} does not converge to the minimiser, so the error of a "
                 "compressor is unbounded. Use compress: identity"
             )
-        L, mu = _curvature(p)
+        L, mu = _exact_L_and_mu(p)
         assumptions = Assumptions(
             L, mu, spectrum=eigenvalue_ranges, changing=changing, minimiser_is_fixed_point=stays_at_optimum
         )
@@ -167,9 +165,9 @@ class RoundCase(Case):
 
     def proof_inequalities(self) -> RoundInequalities:
         """Return the inequalities of the fastest proof."""
-        return self._with_memory(self.history_lengths[0])
+        return self._inequalities_with_past(self.history_lengths[0])
 
-    def _with_memory(self, rounds: int) -> RoundInequalities:
+    def _inequalities_with_past(self, rounds: int) -> RoundInequalities:
         return RoundInequalities.of(self.assumptions, self.mean, self.disagreement, rounds)
 
     @property
@@ -188,8 +186,12 @@ class RoundCase(Case):
         return (0,)
 
     def speed(self, above: Fraction = SLOWEST, digits: int = DIGITS) -> Fraction | None:
-        found = (fastest(self._with_memory(rounds), above, digits) for rounds in self.history_lengths)
-        return next((speed for speed in found if speed is not None), None)
+        """Return the proved speed for the first of the `history_lengths` that gives a proof, or None."""
+        for n_past_rounds in self.history_lengths:
+            speed = fastest(self._inequalities_with_past(n_past_rounds), above, digits)
+            if speed is not None:
+                return speed
+        return None
 
     def contraction(self, speed: float) -> str:
         """Return a speed in words. A round multiplies the distance to the fixed point by `1 - speed`."""
@@ -206,9 +208,8 @@ class RoundCase(Case):
     @property
     def supports_worst_search(self) -> bool:
         """Whether the search for the slowest instance supports the method: it has no Laplacian and no compressor."""
-        return "laplacian" not in self.assumptions.spectrum and not any(
-            o.kind == "error" for o in self.disagreement.operators
-        )
+        compresses = any(operator.kind == "error" for operator in self.disagreement.operators)
+        return "laplacian" not in self.assumptions.spectrum and not compresses
 
     @property
     def problems(self) -> str:
@@ -216,9 +217,8 @@ class RoundCase(Case):
 
         A compressor "keeps delta" if its squared error is at most `1 - delta` times the squared message.
         """
-        mean_recursion = self.mean
-        compression_errors = [operator for operator in mean_recursion.operators if operator.kind == "error"]
-        problem = _problem(self.assumptions.L, self.assumptions.mu)
+        compression_errors = [operator for operator in self.mean.operators if operator.kind == "error"]
+        problem = _describe_problem(self.assumptions.L, self.assumptions.mu)
         if not compression_errors:
             return problem
         worst_delta = min(error.delta for error in compression_errors)
@@ -271,7 +271,7 @@ class EventCase(Case):
         where = f"certify: {p.algorithm.called}"
         if p.algorithm.declared_batch is not None:
             raise Unsupported(f"{where}: certificates need full gradients. Remove batch")
-        L, mu = _curvature(p)
+        L, mu = _exact_L_and_mu(p)
         try:
             mean, disagreement = events.split(p.algorithm.dynamics(p.setting), p.setting.common_start)
         except Unsupported as error:
@@ -282,7 +282,7 @@ class EventCase(Case):
 
     @property
     def problems(self) -> str:
-        return _problem(self.inequalities.network.L, self.inequalities.network.mu)
+        return _describe_problem(self.inequalities.network.L, self.inequalities.network.mu)
 
     @property
     def networks(self) -> str:
@@ -348,8 +348,10 @@ def _recursions_and_intervals(p: Prepared) -> tuple[Recursion, Recursion, dict[s
     first_rounds, later_round = extract(p.algorithm, p.problem, representatives.tolist(), p.setting.common_start)
     if any(operator.kind == "laplacian" for operator in later_round.operators):
         eigenvalue_ranges["laplacian"] = p.setting.laplacian_eigenvalues
-    # `_bound` rounds outwards to fractions, so that the intervals contain the computed eigenvalues.
-    intervals = {kind: (_bound(low, side=-1), _bound(high, side=1)) for kind, (low, high) in eigenvalue_ranges.items()}
+    intervals = {
+        kind: (_rounded_outwards(low, side=-1), _rounded_outwards(high, side=1))
+        for kind, (low, high) in eigenvalue_ranges.items()
+    }
     return first_rounds, later_round, intervals
 
 
@@ -371,7 +373,7 @@ def _event_network(p: Prepared, L: Fraction, mu: Fraction) -> events.Network:
 
 def _rounded_up(value: float) -> Fraction:
     """Return an upper bound of a computed value, as a fraction."""
-    return _bound(value, side=1)
+    return _rounded_outwards(value, side=1)
 
 
 def _degrees(p: Prepared) -> NDArray[np.int64]:
@@ -379,18 +381,18 @@ def _degrees(p: Prepared) -> NDArray[np.int64]:
     return np.bincount(p.setting.edges.ravel(), minlength=p.setting.n)
 
 
-def _curvature(p: Prepared) -> tuple[Fraction, Fraction]:
+def _exact_L_and_mu(p: Prepared) -> tuple[Fraction, Fraction]:
     """Return L and mu of a run as fractions."""
     assert p.setting.L is not None
     assert p.setting.mu is not None
     return intended_fraction(p.setting.L), intended_fraction(p.setting.mu)
 
 
-def _problem(L: Fraction, mu: Fraction) -> str:
+def _describe_problem(L: Fraction, mu: Fraction) -> str:
     return f"problem with L = {float(L):.6g} and mu = {float(mu):.6g}"
 
 
-def _bound(eigenvalue: float, side: int) -> Fraction:
+def _rounded_outwards(eigenvalue: float, side: int) -> Fraction:
     """Return a lower (`side=-1`) or an upper (`side=1`) bound of an eigenvalue, as a fraction.
 
     Simple fractions such as 1/3 are exact. Other values are moved outwards by 1e-9, to include rounding errors.

@@ -135,11 +135,20 @@ def _cone_constraints(cone: str, basis: NDArray[np.float64]) -> list[NDArray[np.
     return []
 
 
+def _is_in_cone(value: NDArray, multiplier: Multiplier) -> bool:
+    """Return whether a multiplier's value is positive definite, or has no negative entry, if its cone demands that."""
+    if multiplier.cone == "definite":
+        return positive_definite(value)
+    if multiplier.cone == "positive":
+        can_be_nonzero = (multiplier.basis != 0).any(axis=0)
+        return bool((value[can_be_nonzero] >= 0).all())
+    return True
+
+
 def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float64]) -> bool:
     """Check in exact arithmetic that the solver's solution `theta` proves this speed of convergence.
 
-    Each multiplier must be in its cone: positive definite ("definite"), or without negative entries ("positive"). Its
-    `forms` give its terms in the matrices of the inequalities, which must all be positive definite.
+    Each multiplier adds a term to the matrices of some inequalities. All these matrices must be positive definite.
     """
     inequality_matrices = [zeros(size, size) for size in inequalities.sizes]
     for multiplier in inequalities.multipliers(speed):
@@ -147,13 +156,8 @@ def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float6
         coefficients = exactly(theta[: len(multiplier.basis)])
         theta = theta[len(multiplier.basis) :]
         matrix = np.tensordot(coefficients, multiplier.basis, axes=1)
-        for place, form in multiplier.forms.items():
-            inequality_matrices[place] = inequality_matrices[place] + form(matrix)
-        if multiplier.cone == "definite" and not positive_definite(matrix):
+        for inequality, form in multiplier.forms.items():
+            inequality_matrices[inequality] = inequality_matrices[inequality] + form(matrix)
+        if not _is_in_cone(matrix, multiplier):
             return False
-        if multiplier.cone == "positive":
-            can_be_nonzero = (multiplier.basis != 0).any(axis=0)
-            entries = matrix[can_be_nonzero]
-            if not (entries >= 0).all():
-                return False
     return all(map(positive_definite, inequality_matrices))

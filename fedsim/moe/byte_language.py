@@ -119,13 +119,12 @@ class ByteLanguage(Problem):
         begins, ends = self.parts.T
         self.records = ends - begins - p.sequence  # for each host, the number of places at which a sequence can begin
 
-        # The number of weights that all hosts share, and the number of weights in one host's experts.
-        self.common = model.count(self.shape.common_sizes())
-        self.per_host = model.count(self.shape.expert_sizes()) * self.shape.layers * p.moe_num_experts // n
-        self.dim = self.common + n * self.per_host
+        self.n_common_weights = model.count(self.shape.common_sizes())
+        self.n_weights_per_host = model.count(self.shape.expert_sizes()) * self.shape.layers * p.moe_num_experts // n
+        self.dim = self.n_common_weights + n * self.n_weights_per_host
         self.initial = self._initial_model(seed)
         # The cache of `evaluate`: its last arguments as bytes, and its last result.
-        self._evaluated: tuple[bytes, dict[str, Any]] | None = None
+        self._last_evaluation: tuple[bytes, dict[str, Any]] | None = None
 
     def _ranges_of_hosts(self, training_bytes: int) -> NDArray[np.int64]:
         """Return the begin and the end of each host's part of the text, `[n, 2]`."""
@@ -160,9 +159,9 @@ class ByteLanguage(Problem):
         return self.initial.expand(len(nodes), -1).clone()
 
     def host_experts(self, flat: torch.Tensor) -> list[list[torch.Tensor]]:
-        """Return the experts `[per_host]` of one host as flat views, by layer and index."""
-        each = flat.view(self.shape.layers, self.shape.experts // self.n, -1)
-        return [list(layer) for layer in each]
+        """Return the experts of one host as flat views, by layer and index."""
+        by_layer_and_expert = flat.view(self.shape.layers, self.shape.experts // self.n, -1)
+        return [list(layer) for layer in by_layer_and_expert]
 
     def sequences(self, node: int, places: torch.Tensor) -> torch.Tensor:
         """Return a host's sequences `[count, sequence + 1]`, which start at `places` in its part of the text."""
@@ -172,21 +171,21 @@ class ByteLanguage(Problem):
     def evaluate(self, weights: torch.Tensor, bias: NDArray[np.float64], rule: str) -> dict[str, Any]:
         """Return `loss` (nats per byte) and `loads [layers, E]` on the validation text, with constant biases."""
         key = weights.numpy().tobytes() + bias.tobytes() + rule.encode()
-        if self._evaluated is not None:
-            last_key, last_result = self._evaluated
+        if self._last_evaluation is not None:
+            last_key, last_result = self._last_evaluation
             if key == last_key:
                 return last_result
-        common, experts = self.taken_apart(weights.to(self.text.device, self.dtype))
+        common, experts = self.split_weights(weights.to(self.text.device, self.dtype))
         with torch.no_grad():
             loss, loads = model.dense_loss(self.shape, common, experts, bias, self.held_out, rule)
         result = {"loss": float(loss), "loads": loads}
-        self._evaluated = key, result
+        self._last_evaluation = key, result
         return result
 
-    def taken_apart(self, whole: torch.Tensor) -> tuple[Weights, list[list[Weights]]]:
+    def split_weights(self, whole: torch.Tensor) -> tuple[Weights, list[list[Weights]]]:
         """Split a model `[dim]` into the common weights by name, and the experts of every layer in order."""
-        common_weights = model.named(whole[: self.common], self.shape.common_sizes())
-        experts_by_host = [self.host_experts(part) for part in whole[self.common :].view(self.n, -1)]
+        common_weights = model.named(whole[: self.n_common_weights], self.shape.common_sizes())
+        experts_by_host = [self.host_experts(part) for part in whole[self.n_common_weights :].view(self.n, -1)]
         expert_sizes = self.shape.expert_sizes()
         by_layer = []
         for layer in range(self.shape.layers):
@@ -205,8 +204,8 @@ class ByteLanguage(Problem):
 
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the loss on the validation text without biases, which is the same for every node."""
-        zero = np.zeros((self.shape.layers, self.shape.experts))
-        losses = [self.evaluate(row[: self.dim], zero, "")["loss"] for row in x]
+        zero_bias = np.zeros((self.shape.layers, self.shape.experts))
+        losses = [self.evaluate(row[: self.dim], zero_bias, rule="")["loss"] for row in x]
         return torch.tensor(losses, dtype=torch.float64).expand(len(nodes))
 
     def facts(self) -> dict[str, Any]:

@@ -23,11 +23,20 @@ class Cut(NamedTuple):
     """Cut of one layer on the tokens' host: outputs of the piece before it, and leaves of the piece after it."""
 
     sent: torch.Tensor
-    x: torch.Tensor
+    residual: torch.Tensor
     gating: Gating
-    x_leaf: torch.Tensor
+    residual_leaf: torch.Tensor
     gates_leaf: torch.Tensor
-    returned: torch.Tensor
+    results_leaf: torch.Tensor
+
+
+class _Dispatched(NamedTuple):
+    """The tensors of a layer whose tokens are at their experts. `slots` has `token * top_k + choice` for each row."""
+
+    residual: torch.Tensor
+    sent_rows: torch.Tensor
+    gating: Gating
+    slots: torch.Tensor
 
 
 class ExpertPass(NamedTuple):
@@ -80,12 +89,12 @@ class Host:
         self._expert_passes = []  # for each layer, the inputs and results of this host's experts
         self.micro_loads = np.zeros_like(self.loads)  # selections of each expert in this micro-batch
         # In block 0, `before_experts` is the whole block. Its second result, the input of experts, is not needed.
-        self._x, _ = model.before_experts(self.shape, self.weights, 0, model.embed(self.weights, text[:, :-1]))
+        self._residual, _ = model.before_experts(self.shape, self.weights, 0, model.embed(self.weights, text[:, :-1]))
 
     def dispatch(self, layer: int) -> tuple[torch.Tensor, NDArray[np.int64]]:
         """Return the rows to send, ordered by expert, and the number of rows for each expert, int64 `[E]`."""
         block = layer + 1  # block 0 is dense
-        residual, expert_inputs = model.before_experts(self.shape, self.weights, block, self._x)
+        residual, expert_inputs = model.before_experts(self.shape, self.weights, block, self._residual)
         gating = model.gate(self.shape, self.weights, block, expert_inputs, self.bias[layer], self.rule)
         self.micro_loads[layer] = gating.loads
         self.loads[layer] += gating.loads
@@ -93,7 +102,7 @@ class Host:
         slots, counts = self._slots_to_send(gating)  # a slot is `token * top_k + choice`
         self.sent[layer] += counts
         rows = expert_inputs[slots // self.shape.top_k]
-        self._dispatched = residual, rows, gating, slots  # `combine` continues from these values
+        self._dispatched = _Dispatched(residual, rows, gating, slots)
         return rows.detach(), counts
 
     def combine(self, expert_results: torch.Tensor) -> None:
@@ -102,42 +111,42 @@ class Host:
         Autograd cannot follow tensors to other hosts, so the computation continues from detached copies (leaves). A
         `Cut` stores the originals and the leaves for the backward pass.
         """
-        residual, sent_rows, gating, choice_index_by_row = self._dispatched
+        residual, sent_rows, gating, slots = self._dispatched
         residual_leaf = residual.detach().requires_grad_()
         gates_leaf = gating.gates.detach().requires_grad_()
         results_leaf = expert_results.detach().requires_grad_()
         cut = Cut(
             sent=sent_rows,
-            x=residual,
+            residual=residual,
             gating=gating,
-            x_leaf=residual_leaf,
+            residual_leaf=residual_leaf,
             gates_leaf=gates_leaf,
-            returned=results_leaf,
+            results_leaf=results_leaf,
         )
         self._cuts.append(cut)
-        self._x = model.combined(residual_leaf, gates_leaf, choice_index_by_row, results_leaf)
+        self._residual = model.combined(residual_leaf, gates_leaf, slots, results_leaf)
 
-    def loss(self, share: float) -> float:
+    def backpropagate_loss(self, share: float) -> float:
         """Run the backward pass of the last piece, and return the loss in nats.
 
         Args:
             share: weight of this micro-batch.
         """
-        value = model.cross_entropy(self.weights, self._x, self._targets)
+        value = model.cross_entropy(self.weights, self._residual, self._targets)
         (value * share).backward()
         return float(value.detach())
 
     def returned_gradient(self, layer: int) -> torch.Tensor:
         """Return the gradient of the experts' results, which is sent to their hosts."""
-        return _gradient(self._cuts[layer].returned)
+        return _gradient_or_zeros(self._cuts[layer].results_leaf)
 
-    def back(
+    def backward_router(
         self, layer: int, sent_gradient: torch.Tensor, mean_score_gradient: torch.Tensor, losses: Losses, share: float
     ) -> None:
         """Run the backward pass of a layer's attention and router, which precede the sending of its tokens.
 
-        The forward pass continued from detached copies of the residual and the gates: `x_leaf` and `gates_leaf`. Their
-        gradients are known by now, and are passed to the originals.
+        The forward pass continued from detached copies (leaves) of the residual and the gates. Their gradients are
+        known by now, and are passed to the originals.
 
         Args:
             sent_gradient: gradient of the tokens that were sent to the experts.
@@ -145,27 +154,27 @@ class Host:
             losses: balancing losses of this host's tokens.
             share: weight of this micro-batch in the balancing losses. The other gradients already include it.
         """
-        forward = self._cuts[layer]  # the tensors that the forward pass has kept
+        cut = self._cuts[layer]  # the tensors that the forward pass has kept
         outputs_with_gradients = [
-            (forward.sent, sent_gradient),
-            (forward.x, _gradient(forward.x_leaf)),
-            (forward.gating.gates, _gradient(forward.gates_leaf)),
+            (cut.sent, sent_gradient),
+            (cut.residual, _gradient_or_zeros(cut.residual_leaf)),
+            (cut.gating.gates, _gradient_or_zeros(cut.gates_leaf)),
         ]
         if bool(mean_score_gradient.any()):
-            mean_scores = forward.gating.mean
+            mean_scores = cut.gating.mean
             outputs_with_gradients.append((mean_scores, mean_score_gradient.to(mean_scores)))
         block = layer + 1  # `layer` counts only the blocks with experts, and block 0 has none.
         router = self.weights[f"{block}.router"]
-        balancing_loss = losses.of(self.shape, forward.gating, router, sequences=len(self._targets))
+        balancing_loss = losses.of(self.shape, cut.gating, router, sequences=len(self._targets))
         if balancing_loss is not None:
             outputs_with_gradients.append((balancing_loss, torch.full_like(balancing_loss, share)))
         outputs, gradients = zip(*outputs_with_gradients, strict=True)
         torch.autograd.backward(outputs, gradients)
 
-    def play_experts(self, layer: int, received: torch.Tensor, counts: NDArray[np.int64]) -> torch.Tensor:
+    def forward_experts(self, layer: int, received: torch.Tensor, counts: NDArray[np.int64]) -> torch.Tensor:
         """Run this host's experts on the received rows, and return the results in the same order.
 
-        The inputs and results are also kept in `_expert_passes`, for the backward pass in `back_experts`.
+        The inputs and results are also kept in `_expert_passes`, for the backward pass in `backward_experts`.
 
         Args:
             received: `[items, d]`, ordered by source host, then by expert.
@@ -183,10 +192,10 @@ class Host:
         self._expert_passes.append(ExpertPass(detached_inputs, results))
         return results.detach()
 
-    def back_experts(self, layer: int, gradient: torch.Tensor) -> torch.Tensor:
+    def backward_experts(self, layer: int, gradient: torch.Tensor) -> torch.Tensor:
         """Run the backward pass of this host's experts, and return the gradient of the received rows."""
         torch.autograd.backward([self._expert_passes[layer].results], [gradient])
-        return _gradient(self._expert_passes[layer].received)
+        return _gradient_or_zeros(self._expert_passes[layer].received)
 
     def _slots_to_send(self, gating: Gating) -> tuple[torch.Tensor, NDArray[np.int64]]:
         """Return the slots to send, ordered by expert, and their number for each expert.
@@ -203,12 +212,11 @@ class Host:
         kept_slots = np.flatnonzero(kept(chosen_experts, dense_gates, self._capacity, self._drop_policy))
         expert_of_slot = chosen_experts.ravel()[kept_slots]
         sorted_slots = kept_slots[np.argsort(expert_of_slot, kind="stable")]
-        return torch.from_numpy(sorted_slots).to(gating.experts.device), np.bincount(
-            expert_of_slot, minlength=n_experts
-        )
+        counts = np.bincount(expert_of_slot, minlength=n_experts)
+        return torch.from_numpy(sorted_slots).to(gating.experts.device), counts
 
 
-def _gradient(leaf: torch.Tensor) -> torch.Tensor:
+def _gradient_or_zeros(leaf: torch.Tensor) -> torch.Tensor:
     if leaf.grad is not None:
         return leaf.grad
     return torch.zeros_like(leaf)

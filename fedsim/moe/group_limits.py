@@ -33,12 +33,12 @@ class Choices(NamedTuple):
     """Best choices of the tokens for each selection of groups, `[T, S]`.
 
     Attributes:
-        value: sum of the K best biased scores.
-        least: smallest of these scores.
+        total: sum of the K best biased scores.
+        kth_score: smallest of these scores.
     """
 
-    value: Floats
-    least: Floats
+    total: Floats
+    kth_score: Floats
 
 
 def limited_assignment(scores: NDArray, top_k: int, groups: int, limited: int) -> Assignment:
@@ -56,7 +56,7 @@ def limited_assignment(scores: NDArray, top_k: int, groups: int, limited: int) -
     group_sets = _group_sets(groups, limited)
     scores64 = np.ascontiguousarray(scores, dtype=np.float64)
     # These biases nearly balance the loads, and give an upper bound of the total score.
-    biases, upper_bound = _prices(scores64, top_k, groups, group_sets)
+    biases, upper_bound = _subgradient_biases(scores64, top_k, groups, group_sets)
     is_chosen = _search_with_growing_slack(scores64, biases, upper_bound, top_k, groups, group_sets)
     return Assignment(float(scores64[is_chosen].sum()), upper_bound, biases, is_chosen, loads=is_chosen.sum(axis=0))
 
@@ -71,10 +71,10 @@ def _search_with_growing_slack(
     part of a better one. Each row of `group_sets` lists groups of experts that a token may use together.
     """
     groups_per_token = group_sets.shape[1]
-    best_by_set = _choices(scores + biases, group_sets, n_groups, top_k)
+    best_by_set = _best_choices(scores + biases, group_sets, n_groups, top_k)
     slack = FIRST_RELATIVE_SLACK * float(scores.std())
     while True:
-        is_candidate = _allowed(scores + biases, best_by_set, group_sets, n_groups, slack)
+        is_candidate = _candidate_experts(scores + biases, best_by_set, group_sets, n_groups, slack)
         is_chosen = _solve_integer_program(scores, top_k, n_groups, groups_per_token, is_candidate)
         total = -np.inf if is_chosen is None else float(scores[is_chosen].sum())
         gap = upper_bound - total
@@ -96,7 +96,9 @@ def _group_sets(groups: int, limited: int) -> NDArray[np.int64]:
     return np.array(list(combinations(range(groups), limited)))
 
 
-def _prices(scores: Floats, top_k: int, n_groups: int, group_sets: NDArray[np.int64]) -> tuple[Floats, float]:
+def _subgradient_biases(
+    scores: Floats, top_k: int, n_groups: int, group_sets: NDArray[np.int64]
+) -> tuple[Floats, float]:
     """Return biases `[E]` that nearly balance the loads, and the upper bound of the total score that they prove.
 
     A subgradient method lowers this dual bound, and its best point is returned. Step n has the size `0.5 std(scores) /
@@ -109,9 +111,9 @@ def _prices(scores: Floats, top_k: int, n_groups: int, group_sets: NDArray[np.in
     lowest_bound = np.inf
     for n in range(1, N_SUBGRADIENT_STEPS + 1):
         biased = scores + biases
-        choices = _choices(biased, group_sets, n_groups, top_k)
+        choices = _best_choices(biased, group_sets, n_groups, top_k)
         # Each token takes the set of groups in which its top K biased scores have the largest sum.
-        biased_total = float(choices.value.max(axis=1).sum())
+        biased_total = float(choices.total.max(axis=1).sum())
         dual_bound = dual_value(biased_total, biases, tokens, top_k)
         if dual_bound < lowest_bound:
             best_biases = biases
@@ -124,22 +126,18 @@ def _prices(scores: Floats, top_k: int, n_groups: int, group_sets: NDArray[np.in
 def _loads_of_best_choices(
     biased: Floats, choices: Choices, group_sets: NDArray[np.int64], groups: int
 ) -> NDArray[np.int64]:
-    """Return the loads `[E]` if every token takes its best experts within its best set of groups.
-
-    For each token and each set in `group_sets`, `choices.value` is the sum of the K best biased scores, and
-    `choices.least` is the smallest of them.
-    """
+    """Return the loads `[E]` if every token takes its best experts within its best set of groups."""
     experts = biased.shape[1]
     group_of_expert = np.arange(experts) * groups // experts
-    best_set = choices.value.argmax(axis=1)
+    best_set = choices.total.argmax(axis=1)
     open_groups = group_sets[best_set]  # [T, limited]
     is_in_group = open_groups[:, :, None] == group_of_expert  # [T, limited, E]
     is_open = is_in_group.any(axis=1)  # [T, E]
-    kth_best_score = np.take_along_axis(choices.least, best_set[:, None], axis=1)
+    kth_best_score = np.take_along_axis(choices.kth_score, best_set[:, None], axis=1)
     return (is_open & (biased >= kth_best_score)).sum(axis=0)
 
 
-def _allowed(
+def _candidate_experts(
     biased_scores: Floats, best_by_set: Choices, group_sets: NDArray[np.int64], n_groups: int, slack: float
 ) -> NDArray[np.bool_]:
     """Return which experts `[T, E]` a token can use while its total stays within `slack` of its best total.
@@ -147,12 +145,12 @@ def _allowed(
     A total is the sum of the biased scores of a token's K experts. Each row of `group_sets` lists groups of experts
     that a token may use together. `best_by_set` describes each token's best K experts within each such set.
     """
-    best_total = best_by_set.value.max(axis=1, keepdims=True)
+    best_total = best_by_set.total.max(axis=1, keepdims=True)
     is_allowed = np.zeros(biased_scores.shape, np.bool_)
     group_size = biased_scores.shape[1] // n_groups
     for set_index, group_set in enumerate(group_sets):
-        best_total_in_set = best_by_set.value[:, set_index, None]
-        kth_score = best_by_set.least[:, set_index, None]
+        best_total_in_set = best_by_set.total[:, set_index, None]
+        kth_score = best_by_set.kth_score[:, set_index, None]
         for group in group_set:
             experts = slice(group * group_size, (group + 1) * group_size)
             # To use an expert outside its top K, a token gives up the K-th best one.
@@ -211,35 +209,35 @@ class _Variables:
 
 
 def _solve_integer_program(
-    gamma: Floats, top_k: int, groups: int, limited: int, allowed: NDArray[np.bool_]
+    scores: Floats, top_k: int, n_groups: int, groups_per_token: int, allowed: NDArray[np.bool_]
 ) -> NDArray[np.bool_] | None:
     """Return the best balanced assignment `[T, E]` among the allowed choices, or None if there is none.
 
-    `gamma [T, E]` has the scores, and a token may use `limited` groups. The first `n_uses` variables say whether a
-    token uses an expert. The other `n_pairs` say whether it uses a group, and cost nothing.
+    The first `n_uses` variables say whether a token uses an expert. The other `n_pairs` say whether it uses a group,
+    and cost nothing.
     """
     from scipy.optimize import Bounds, LinearConstraint, milp
 
-    tokens, experts = gamma.shape
+    tokens, experts = scores.shape
     least_load, remainder = divmod(tokens * top_k, experts)
-    variables = _Variables(allowed, groups)
+    variables = _Variables(allowed, n_groups)
     constraints = [
         LinearConstraint(variables.experts_per_token(), top_k, top_k),
         LinearConstraint(variables.tokens_per_expert(), least_load, least_load + (remainder > 0)),
         # A token may only use an expert if it uses its group.
         LinearConstraint(variables.expert_minus_its_group(), -np.inf, 0),
-        LinearConstraint(variables.groups_per_token(), -np.inf, limited),
+        LinearConstraint(variables.groups_per_token(), -np.inf, groups_per_token),
     ]
-    costs = np.r_[-gamma[variables.token, variables.expert], np.zeros(variables.n_pairs)]
+    costs = np.r_[-scores[variables.token, variables.expert], np.zeros(variables.n_pairs)]
     answer = milp(costs, constraints=constraints, bounds=Bounds(0, 1), integrality=1, options={"mip_rel_gap": 0})
     if answer.x is None:
         return None
-    chosen = np.zeros(gamma.shape, np.bool_)
+    chosen = np.zeros(scores.shape, np.bool_)
     chosen[variables.token, variables.expert] = answer.x[: variables.n_uses] > 0.5
     return chosen
 
 
-def _choices(biased_scores: Floats, group_sets: NDArray[np.int64], n_groups: int, top_k: int) -> Choices:
+def _best_choices(biased_scores: Floats, group_sets: NDArray[np.int64], n_groups: int, top_k: int) -> Choices:
     """For each token and each set of groups, find the k best scores. Return their sum and their minimum.
 
     `biased_scores` is `[tokens, experts]`, and the experts form groups of equal size. Each row of `group_sets` lists
@@ -247,15 +245,15 @@ def _choices(biased_scores: Floats, group_sets: NDArray[np.int64], n_groups: int
     """
     sums = np.empty((len(biased_scores), len(group_sets)))
     smallest = np.empty((len(biased_scores), len(group_sets)))
-    # `_merge` merges the groups' descending scores. A final -inf keeps it from running past the end of a group.
+    # A final -inf keeps the merge from running past the end of a group.
     ordered = -np.sort(-biased_scores.reshape(len(biased_scores), n_groups, -1), axis=2)
     padded = np.pad(ordered, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf)
-    _merge(padded, group_sets, top_k, sums, smallest)  # fills the last two
-    return Choices(value=sums, least=smallest)
+    _write_best_by_merging(padded, group_sets, top_k, sums, smallest)
+    return Choices(total=sums, kth_score=smallest)
 
 
 @njit(cache=True)
-def _merge(ranked, group_sets, top_k, totals, kth_scores):  # pragma: no cover - compiled
+def _write_best_by_merging(ranked, group_sets, top_k, totals, kth_scores):  # pragma: no cover - compiled
     """Find each token's K best scores within each set of groups, by merging the groups' sorted scores.
 
     Args:

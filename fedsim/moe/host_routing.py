@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 SUM_NAMES = ("score", "biased", "benefit", "penalty", "kept", "dropped", "gate", "regret", "aux")
 
 
-class Part:
+class HostRouting:
     """Routing of one host's tokens in one layer."""
 
     def __init__(
@@ -90,12 +90,13 @@ class Part:
         # Tokens have different numbers of experts, which fit no array `[T, K]`.
         experts_unlisted = np.empty((len(self.scores), 0), np.int64)
         # This rule has no bias, so the biased total equals the plain one.
-        return Selected(experts=experts_unlisted, loads=is_taken.sum(axis=0), score=score, biased=score)
+        return Selected(experts=experts_unlisted, loads=is_taken.sum(axis=0), score=score, biased_score=score)
 
     def _selection_of(self, experts: NDArray[np.int64]) -> Selected:
-        chosen = np.take_along_axis(self.scores, experts, axis=1).sum()
+        """Return the loads and the total score of the chosen `experts [T, K]`, without any bias."""
+        total = float(np.take_along_axis(self.scores, experts, axis=1).sum())
         loads = np.bincount(experts.ravel(), minlength=self.problem.experts)
-        return Selected(experts, loads, float(chosen), float(chosen))
+        return Selected(experts, loads, score=total, biased_score=total)
 
     def _shifted_scores(self) -> NDArray[np.float64]:
         assert self.logits is not None
@@ -111,7 +112,7 @@ class Part:
         if self.rule.bias_rule == "qb":
             return rules.quantile_bias(self.scores, self.bias, problem.top_k, self.rule.rule_rounds)
         if self.rule.bias_rule == "aux_loss":
-            return _aux_slope(self._shifted_scores(), self.logits, self.bias, self.selected.loads, problem)
+            return _aux_loss_gradient(self._shifted_scores(), self.logits, self.bias, self.selected.loads, problem)
         return np.zeros(problem.experts)
 
     def sums(self, best_bias: NDArray[np.float64] | None) -> dict[str, float]:
@@ -124,7 +125,12 @@ class Part:
         - regret: against `best_bias [layers, E]`, the best fixed bias, unless that is None.
         """
         selected = self.selected
-        sums = {"score": selected.score, "biased": selected.biased, "kept": selected.score, "gate": self._gate_sum()}
+        sums = {
+            "score": selected.score,
+            "biased": selected.biased_score,
+            "kept": selected.score,
+            "gate": self._gate_sum(),
+        }
         if self.rule.capacity_factor is not None:
             sums["dropped"], sums["kept"] = self._dropped_count_and_kept_score(self.rule.capacity_factor)
         if self.rule.bias_rule == "aux_loss":
@@ -158,11 +164,10 @@ class Part:
     def _dual_value(self, selection: Selected, bias: NDArray[np.float64]) -> float:
         """Return the sum of a selection's biased scores, minus the target load times the sum of the biases."""
         target_load = len(self.scores) * self.problem.top_k / self.problem.experts
-        sum_of_biased_scores = selection.biased
-        return sum_of_biased_scores - target_load * bias.sum()
+        return selection.biased_score - target_load * bias.sum()
 
 
-def _aux_slope(
+def _aux_loss_gradient(
     scores: NDArray, logits: NDArray | None, bias: NDArray, loads: NDArray[np.int64], problem: RouterScores
 ) -> NDArray[np.float64]:
     """Return the gradient of the auxiliary loss with respect to the bias that shifts the logits, `[experts]`.

@@ -34,8 +34,7 @@ class Losses:
         """
         terms = []
         if z_weight := self.z:
-            z_loss = gating.z  # the mean squared log-sum-exp of the logits
-            terms.append(z_weight * z_loss)
+            terms.append(z_weight * gating.z_loss)
         if sequence_weight := self.sequence:
             terms.append(sequence_weight * sequence_loss(shape, gating.scores, sequences))
         if importance_weight := self.importance:

@@ -91,7 +91,7 @@ class Gating(NamedTuple):
         gates: `[T, K]`, differentiable.
         loads: number of selections of each expert before dropping, int64 `[E]`.
         mean: mean of the scores after normalisation over the experts, `[E]`.
-        z: mean squared log-sum-exp of the logits.
+        z_loss: mean squared log-sum-exp of the logits.
         scores: unbiased scores, `[T, E]`.
     """
 
@@ -99,7 +99,7 @@ class Gating(NamedTuple):
     gates: torch.Tensor
     loads: NDArray[np.int64]
     mean: torch.Tensor
-    z: torch.Tensor
+    z_loss: torch.Tensor
     scores: torch.Tensor
 
 
@@ -149,12 +149,12 @@ def embed(w: Weights, tokens: torch.Tensor) -> torch.Tensor:
 def attend(shape: Shape, w: Weights, block: int, x: torch.Tensor) -> torch.Tensor:
     """Return x plus causal attention on the normalised x."""
     batch, length, d = x.shape
-    h = normalised(x, w[f"{block}.norm1"]) @ w[f"{block}.qkv"]
+    qkv = normalised(x, w[f"{block}.norm1"]) @ w[f"{block}.qkv"]
     # Each of the three is [batch, heads, length, d / heads].
-    q, k, v = h.view(batch, length, 3, shape.heads, d // shape.heads).permute(2, 0, 3, 1, 4)
-    weights = q @ k.transpose(-1, -2) / math.sqrt(d // shape.heads)
-    mask = torch.ones(length, length, dtype=torch.bool, device=x.device).triu(1)
-    mixed = weights.masked_fill(mask, -torch.inf).softmax(dim=-1) @ v
+    q, k, v = qkv.view(batch, length, 3, shape.heads, d // shape.heads).permute(2, 0, 3, 1, 4)
+    attention_logits = q @ k.transpose(-1, -2) / math.sqrt(d // shape.heads)
+    is_future = torch.ones(length, length, dtype=torch.bool, device=x.device).triu(1)
+    mixed = attention_logits.masked_fill(is_future, -torch.inf).softmax(dim=-1) @ v
     return x + mixed.transpose(1, 2).reshape(batch, length, d) @ w[f"{block}.out"]
 
 
@@ -190,7 +190,7 @@ def gate(shape: Shape, w: Weights, block: int, h: torch.Tensor, bias: NDArray[np
     gates = gates_of(scores.gather(1, experts), shape.route_norm, shape.route_scale)
     mean_probability = (scores / scores.sum(dim=1, keepdim=True)).mean(dim=0)
     z_loss = logits.logsumexp(dim=1).square().mean()  # penalises large logits
-    return Gating(experts=experts, gates=gates, loads=loads, mean=mean_probability, z=z_loss, scores=scores)
+    return Gating(experts=experts, gates=gates, loads=loads, mean=mean_probability, z_loss=z_loss, scores=scores)
 
 
 def gates_of(scores: torch.Tensor, normalise: bool, scale: float) -> torch.Tensor:
@@ -215,17 +215,17 @@ def cross_entropy(w: Weights, x: torch.Tensor, targets: torch.Tensor) -> torch.T
     return (logits.logsumexp(dim=-1) - logits.gather(-1, targets[..., None])[..., 0]).mean()
 
 
-def combined(x: torch.Tensor, gates: torch.Tensor, order: torch.Tensor, returned: torch.Tensor) -> torch.Tensor:
+def combined(x: torch.Tensor, gates: torch.Tensor, slot_of_result: torch.Tensor, results: torch.Tensor) -> torch.Tensor:
     """Return x plus the experts' results, weighted by the gates. Dropped slots add nothing.
 
     Args:
         x: `[B, S, d]`.
         gates: `[T, K]`.
-        order: slot (token K + place) of each returned row, int64.
-        returned: results of the experts, `[items, d]`.
+        slot_of_result: `token * K + choice` for each result, int64.
+        results: results of the experts, `[items, d]`.
     """
-    slots = returned.new_zeros(gates.numel(), x.shape[-1]).index_copy(0, order, returned)
-    return x + (slots.view(*gates.shape, -1) * gates[..., None]).sum(dim=1).view(x.shape)
+    results_by_slot = results.new_zeros(gates.numel(), x.shape[-1]).index_copy(0, slot_of_result, results)
+    return x + (results_by_slot.view(*gates.shape, -1) * gates[..., None]).sum(dim=1).view(x.shape)
 
 
 def dense_loss(

@@ -40,13 +40,12 @@ def by_sorting(
         # A group scores the sum of its two best experts, and only the `limited` best groups stay open.
         grouped = biased.view(len(biased), groups, -1)
         group_scores = grouped.topk(min(2, grouped.shape[2]), dim=2).values.sum(dim=2)
-        is_excluded = torch.ones_like(group_scores, dtype=torch.bool).scatter_(
-            1, _largest(group_scores, limited), False
-        )
+        best_groups = _indices_of_largest(group_scores, limited)
+        is_excluded = torch.ones_like(group_scores, dtype=torch.bool).scatter_(1, best_groups, False)
         biased = grouped.masked_fill(is_excluded[..., None], -torch.inf).flatten(1)
-    return _largest(biased, top_k)
+    return _indices_of_largest(biased, top_k)
 
 
-def _largest(values: torch.Tensor, count: int) -> torch.Tensor:
+def _indices_of_largest(values: torch.Tensor, count: int) -> torch.Tensor:
     """Return the places of the largest values of each row. Unlike `topk`, this prefers the first of equal ones."""
     return values.argsort(dim=1, descending=True, stable=True)[:, :count].contiguous()

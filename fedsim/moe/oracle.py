@@ -41,13 +41,14 @@ class Assignment(NamedTuple):
     loads: Ints
 
 
-def dual_value(biased: float, bias: Floats, tokens: int, top_k: int) -> float:
-    """Return `D(p)`, computed from `sum_i (K largest of gamma + p)`. It is an upper bound of the optimum for every p.
+def dual_value(biased_total: float, bias: Floats, tokens: int, top_k: int) -> float:
+    """Return the upper bound that a bias proves for the total score of any balanced assignment.
 
-    If E does not divide K T, the loads are floor(L) or ceil(L), and the bound takes this into account.
+    `biased_total` is the sum of every token's `top_k` largest biased scores. The bound subtracts the least total bias
+    that balanced loads can have. If the mean load is no whole number, the smallest biases get an extra token for this.
     """
-    low, extra = divmod(tokens * top_k, len(bias))
-    return float(biased - low * bias.sum() - np.sort(bias)[:extra].sum())
+    base_load, n_extra = divmod(tokens * top_k, len(bias))
+    return float(biased_total - base_load * bias.sum() - np.sort(bias)[:n_extra].sum())
 
 
 def exact_assignment(scores: NDArray, top_k: int, rounds: int = 200) -> Assignment:
@@ -92,7 +93,7 @@ def _nearly_balanced_start(
 
 def _checked_upper_bound(scores: Floats, biases: Floats, top_k: int, value: float) -> float:
     """Return the bound that `biases` give for any balanced total score. Raise a RunError unless `value` reaches it."""
-    total_biased_score = select(scores, biases, top_k).biased
+    total_biased_score = select(scores, biases, top_k).biased_score
     bound = dual_value(total_biased_score, biases, len(scores), top_k)
     if not abs(bound - value) <= 1e-9 * max(1.0, abs(value)):
         raise RunError(f"exact assignment: value {value!r} and bound {bound!r} differ; this is a bug in fedsim")
@@ -117,7 +118,7 @@ def _subgradient_biases(scores: Floats, top_k: int, rounds: int) -> Floats:
     step = 0.5 * float(scores.std())
     for n in range(1, rounds + 1):
         selected = select(scores, bias, top_k)
-        value = selected.biased - target * bias.sum()
+        value = selected.biased_score - target * bias.sum()
         if value < lowest_value:
             best_bias = bias.copy()
             lowest_value = value
@@ -148,17 +149,17 @@ def _write_cheapest_moves(scores, chosen, expert, cost, cheapest_token):  # prag
 
 
 @njit(cache=True)
-def _add_moves_of_token(scores, chosen, i, k, cost, token):  # pragma: no cover - compiled
-    """Update the cheapest moves away from expert k, which now has token i.
+def _add_moves_of_token(scores, chosen, token, expert, cost, cheapest_token):  # pragma: no cover - compiled
+    """Update the cheapest moves away from an expert that now has this token.
 
-    Moving a token to another expert loses the difference of its `scores [T, E]`. `cost[k, other]` is the smallest
-    such loss, and `token[k, other]` is the token that has it. Both tables are changed in place.
+    A move loses the difference of the token's `scores [T, E]`. `cost[expert, other]` is the smallest such loss, and
+    `cheapest_token[expert, other]` is the token that has it. Both tables are changed in place.
     """
     for other in range(scores.shape[1]):
-        loss = scores[i, k] - scores[i, other]
-        if not chosen[i, other] and loss < cost[k, other]:
-            cost[k, other] = loss
-            token[k, other] = i
+        loss = scores[token, expert] - scores[token, other]
+        if not chosen[token, other] and loss < cost[expert, other]:
+            cost[expert, other] = loss
+            cheapest_token[expert, other] = token
 
 
 @njit(cache=True)
@@ -177,11 +178,10 @@ def _edge_cost(cost, has_permit, start, end):  # pragma: no cover - compiled
 
 
 @njit(cache=True)
-def _relax_edges(cost, has_permit, distance, before):  # pragma: no cover - compiled
-    """Make one sweep of Bellman-Ford over all edges of a graph. Return whether a distance has become shorter.
+def _relax_edges(cost, has_permit, distance, predecessor):  # pragma: no cover - compiled
+    """Make one sweep of Bellman-Ford over all edges. Return whether a distance has become shorter.
 
-    `distance` and `before`, the predecessor of each node, are updated in place. `cost` and `has_permit` describe the
-    graph, and are only passed to `_edge_cost`, which gives the length of each edge.
+    `distance` and `predecessor` are updated in place. `cost` and `has_permit` determine the lengths of the edges.
     """
     has_changed = False
     for start in range(len(distance)):
@@ -193,7 +193,7 @@ def _relax_edges(cost, has_permit, distance, before):  # pragma: no cover - comp
             through_start = distance[start] + _edge_cost(cost, has_permit, start, end)
             if through_start < distance[end] - 1e-15:
                 distance[end] = through_start
-                before[end] = start
+                predecessor[end] = start
                 has_changed = True
     return has_changed
 
@@ -228,15 +228,15 @@ def _nearest_underloaded(excess, distance):  # pragma: no cover - compiled
 
 
 @njit(cache=True)
-def _path_to(end, before):  # pragma: no cover - compiled
-    """Return the edges (from, to) of the shortest path to `end`, last edge first. `before` has the predecessors."""
-    path = np.empty((2 * len(before), 2), np.int64)
+def _path_to(end, predecessor):  # pragma: no cover - compiled
+    """Return the edges (from, to) of the shortest path to `end`, last edge first."""
+    path = np.empty((2 * len(predecessor), 2), np.int64)
     length = 0
     node = end
-    while before[node] >= 0:
-        path[length, 0] = before[node]
+    while predecessor[node] >= 0:
+        path[length, 0] = predecessor[node]
         path[length, 1] = node
-        node = before[node]
+        node = predecessor[node]
         length += 1
     return path[:length]
 

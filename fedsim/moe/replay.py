@@ -16,7 +16,7 @@ from fedsim.api.algorithm import Constant, Draws, Oracle, Setting, SyncAlgorithm
 from fedsim.api.requests import Mean, Rows, Shared, Sum
 from fedsim.errors import InputError
 from fedsim.moe import rules, theory
-from fedsim.moe.host_routing import SUM_NAMES, Part
+from fedsim.moe.host_routing import SUM_NAMES, HostRouting
 from fedsim.moe.replay_metrics import View
 from fedsim.moe.router_scores import Batch, RouterScores
 from fedsim.moe.rules import Balancing
@@ -122,10 +122,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
     _best: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> RouterReplay:
-        """Return a copy that knows the problem and, if the regret is recorded, the best fixed bias.
-
-        `derived` makes a copy with these private fields. Other problems and contradictory keys raise an InputError.
-        """
+        """Check the problem and the keys. Return a copy with the problem and, for the regret, the best fixed bias."""
         problem = setting.problem
         if not isinstance(problem, RouterScores):
             raise InputError(f"router_replay needs problem 'router_scores', got {problem.kind!r}")
@@ -150,7 +147,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
                 "algorithm.bias_rule: aux_loss shifts logits, but the recording contains scores. "
                 "Record logits, and set problem.file_holds: logits"
             )
-        has_limits = self.capacity_factor is not None or problem.limited_groups
+        has_limits = self.capacity_factor is not None or problem.has_group_limits
         if self.bias_rule == "expert_choice" and has_limits:
             raise InputError(
                 "algorithm.bias_rule: expert_choice fills every expert to its capacity. Remove "
@@ -236,7 +233,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
             return []
         problem = self._problem
         size = f"{problem.layers} x {problem.tokens} x {problem.experts} scores"
-        if problem.limited_groups:
+        if problem.has_group_limits:
             reason = f"{size} with group limits are a long integer program"
         else:
             reason = f"{size} are new in every step"
@@ -244,7 +241,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
     @property
     def _largest_curvature(self) -> float:
-        return max(bend.largest for _, bend in self._problem.bias_and_curvatures)
+        return max(curvature.largest for _, curvature in self._problem.bias_and_curvatures)
 
     @property
     def _stable_rate(self) -> float:
@@ -281,9 +278,10 @@ class RouterReplay(Balancing, SyncAlgorithm):
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ReplayState:
         """Route the first batch with the initial biases."""
-        p = self._problem
-        bias = x0.double().reshape(len(x0), p.layers, p.experts)
-        return await self._route(p.batch(0, rng.shared("router scores")), bias, torch.zeros_like(bias), None, f)
+        problem = self._problem
+        bias = x0.double().reshape(len(x0), problem.layers, problem.experts)
+        batch = problem.batch(0, rng.shared("router scores"))
+        return await self._route(batch, bias, velocity=torch.zeros_like(bias), last=None, f=f)
 
     async def round(self, s: ReplayState, k: int, f: Oracle, rng: Draws) -> ReplayState:
         """Update the biases from the last loads, then route batch k + 1."""
@@ -319,9 +317,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
     def _whether_metrics_apply(self) -> dict[str, bool]:
         """Map each metric other than the load metrics to whether it applies, in the order of the result's columns."""
         problem = self._problem
-        repeats_one_batch = problem.stationary
-        distribution_changes = problem.moving
-        has_new_batches_of_one_distribution = not repeats_one_batch and not distribution_changes
+        has_new_batches_of_one_distribution = not problem.repeats_one_batch and not problem.distribution_changes
         # The dual function only describes a selection by `scores + bias`, with the same bias on all hosts.
         dual_applies = self._selects_by_common_added_bias
         # These rules keep their bias between steps (`none` never changes it), so it can be tried on other tokens.
@@ -330,11 +326,11 @@ class RouterReplay(Balancing, SyncAlgorithm):
             "score_ratio": self._has_optimum,
             "gap": dual_applies and self._has_optimum,
             "lagrangian": dual_applies,
-            "benefit": dual_applies and repeats_one_batch,
-            "penalty": dual_applies and repeats_one_batch,
+            "benefit": dual_applies and problem.repeats_one_batch,
+            "penalty": dual_applies and problem.repeats_one_batch,
             "bias_spread": True,
             "bias_range": True,
-            "maxvio_floor": not repeats_one_batch,  # the imbalance that random sampling alone causes
+            "maxvio_floor": not problem.repeats_one_batch,  # the imbalance that random sampling alone causes
             "dropped": self.capacity_factor is not None,
             "gate": True,
             "aux": self.bias_rule == "aux_loss",
@@ -349,29 +345,31 @@ class RouterReplay(Balancing, SyncAlgorithm):
     def _selects_by_common_added_bias(self) -> bool:
         """Whether the selection is the best response to additive biases that are equal on all hosts."""
         additive = self.bias_rule in ("none", "sign", "prop", "tanh", "qb")
-        return additive and self.bias_sync == "global" and not self._problem.limited_groups
+        return additive and self.bias_sync == "global" and not self._problem.has_group_limits
 
     @property
     def _has_optimum(self) -> bool:
         """Whether the exact optimum is computed: always with `oracle: each`, and with `auto` if it is cheap."""
         problem = self._problem
         n_scores = problem.layers * problem.tokens * problem.experts
-        if problem.limited_groups:
+        if problem.has_group_limits:
             is_cheap = n_scores <= MAX_SCORES_WITH_GROUP_LIMITS
         else:
-            # A stationary problem repeats one batch, whose optimum is computed only once.
-            is_cheap = problem.stationary or n_scores <= MAX_SCORES_FOR_OPTIMUM
+            # The optimum of a repeated batch is computed only once.
+            is_cheap = problem.repeats_one_batch or n_scores <= MAX_SCORES_FOR_OPTIMUM
         return self.oracle == "each" or (self.oracle == "auto" and is_cheap)
 
     def _best_fixed_bias(self) -> NDArray[np.float64]:
         """Return the biases `[layers, E]` against which the regret is measured."""
-        s = self._problem
+        problem = self._problem
         if self.comparator is not None:
             biases = np.asarray(self.comparator, dtype=np.float64)
-            if biases.shape != (s.layers, s.experts):
-                raise InputError(f"algorithm.comparator: got the shape {biases.shape}. Use {(s.layers, s.experts)}")
+            if biases.shape != (problem.layers, problem.experts):
+                raise InputError(
+                    f"algorithm.comparator: got the shape {biases.shape}. Use {(problem.layers, problem.experts)}"
+                )
             return biases
-        return s.best_fixed
+        return problem.best_fixed
 
     async def _next_biases(self, s: ReplayState, step: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Return the biases and their momentum (velocity) after a step, according to the balancing rule.
@@ -400,11 +398,11 @@ class RouterReplay(Balancing, SyncAlgorithm):
             proposal = s.proposal
         return proposal.reshape(-1, *s.bias.shape[1:])
 
-    def _penalty(self, s: ReplayState, bias: torch.Tensor) -> torch.Tensor:
-        """Return each host's n-th part of `sum_k eps_k (A_k - L)^2 = -sum_k dp_k (A_k - L)` `[rows, layers]`."""
-        load = s.loads.double()
-        error = load - load.mean(dim=-1, keepdim=True)
-        return -((bias - s.bias) * error).sum(dim=-1) / self._problem.n
+    def _penalty(self, last: ReplayState, bias: torch.Tensor) -> torch.Tensor:
+        """Return each host's equal share of `sum_k (change of bias k) * (mean load - load k)`, `[rows, layers]`."""
+        load = last.loads.double()
+        overload = load - load.mean(dim=-1, keepdim=True)
+        return -((bias - last.bias) * overload).sum(dim=-1) / self._problem.n
 
     async def _route(
         self, batch: Batch, bias: torch.Tensor, velocity: torch.Tensor, last: ReplayState | None, f: Oracle
@@ -459,7 +457,7 @@ class RouterReplay(Balancing, SyncAlgorithm):
         proposal = torch.zeros_like(bias)
         totals = bias.new_zeros(len(bias), len(SUM_NAMES), problem.layers)
         for row, layer in np.ndindex(len(bias), problem.layers):
-            routing = Part(self, problem, batch, int(nodes[row]), layer, bias[row, layer].numpy())
+            routing = HostRouting(self, problem, batch, int(nodes[row]), layer, bias[row, layer].numpy())
             loads.numpy()[row, layer] = routing.selected.loads
             proposal.numpy()[row, layer] = routing.proposal()
             total_by_name = routing.sums(best_fixed_bias)

@@ -134,7 +134,7 @@ class RouterScores(Problem):
             raise InputError(
                 f"problem.tokens: got {self.tokens} tokens for {self.n} hosts. Use at least one for each host"
             )
-        counts = np.array([len(part) for part in self._shares()], dtype=np.int64)
+        counts = np.array([len(part) for part in self._consecutive_token_ranges()], dtype=np.int64)
         if not counts.all():
             raise InputError(
                 f"problem.shard: {self.p.shard} leaves host {int(counts.argmin())} of {self.n} without "
@@ -165,24 +165,24 @@ class RouterScores(Problem):
         return steps, layers, tokens, experts
 
     @property
-    def stationary(self) -> bool:
+    def repeats_one_batch(self) -> bool:
         """Whether every step has the same batch."""
         if self._recording is not None:
             return self.steps == 1
-        return not (self.moving or self.p.fresh)
+        return not (self.distribution_changes or self.p.fresh)
 
     @property
     def iid(self) -> bool:
         """Whether batches are sampled independently from one distribution."""
-        return self._recording is None and self.p.fresh and not self.moving
+        return self._recording is None and self.p.fresh and not self.distribution_changes
 
     @property
-    def limited_groups(self) -> bool:
+    def has_group_limits(self) -> bool:
         """Whether group limits restrict the selection. The dual bound of the biases is then not valid."""
         return self.groups > self.groups_per_token
 
     @property
-    def moving(self) -> bool:
+    def distribution_changes(self) -> bool:
         """Whether the distribution of the scores changes from step to step."""
         return self._recording is None and self.p.workload in MOVING_WORKLOADS
 
@@ -207,8 +207,7 @@ class RouterScores(Problem):
         if noise_rng is not None:
             # The Philox generator of each step has its own key, which determines all its numbers.
             return tuple(noise_rng.bit_generator.state["state"]["key"])
-        all_steps_have_one_batch = self.stationary
-        return 0 if all_steps_have_one_batch else step
+        return 0 if self.repeats_one_batch else step
 
     def select(self, scores: NDArray, bias: NDArray, multiply: bool = False) -> Selected:
         """Return the selection of tokens `[T, E]` under a bias `[E]`, within the group limits."""
@@ -239,7 +238,7 @@ class RouterScores(Problem):
         is_recording_of_several_steps = self.steps > 1
         if is_recording_of_several_steps:
             return self._sample_of_recording(tokens)
-        if self.stationary:
+        if self.repeats_one_batch:
             # All steps use one batch. It is the whole distribution, whatever number of tokens is asked for.
             return self.batch(0, generator(self._seed, "router scores")).scores
 
@@ -271,8 +270,7 @@ class RouterScores(Problem):
         """Return the number of random batches from which a sample of `n_wanted` tokens is taken."""
         batch_size = self.tokens
         n_needed = math.ceil(n_wanted / batch_size)
-        varies_periodically = self.moving
-        if not varies_periodically:
+        if not self.distribution_changes:
             return n_needed
         if self.p.fresh:
             # Every batch has new noise. Cover the period with at least 32 of its steps, or all if it has fewer.
@@ -295,7 +293,7 @@ class RouterScores(Problem):
             tokens = self.steps * self.tokens
         else:
             scores_per_token = self.dim
-            tokens = max(1, MAX_SAMPLED_SCORES // scores_per_token)  # `MAX_SAMPLED_SCORES` limits the number of scores
+            tokens = max(1, MAX_SAMPLED_SCORES // scores_per_token)
         return np.stack([best_bias_of_layer(part, self.top_k) for part in self.sample(tokens)])
 
     @cached_property
@@ -371,7 +369,7 @@ class RouterScores(Problem):
             noise = rng.uniform(-1, 1, shape)
         return noise + offsets(self.p.workload, self.p.skew, self.experts, self.n, step, self.p.period)
 
-    def _shares(self) -> list[NDArray[np.int64]]:
+    def _consecutive_token_ranges(self) -> list[NDArray[np.int64]]:
         """Return consecutive token numbers for each host. With `shard: ragged`, the sizes grow as 1, 2, ..., n."""
         if self.p.shard == "ragged":
             weights = np.arange(1, self.n + 1)
@@ -385,7 +383,7 @@ class RouterScores(Problem):
 
         With `shard: favourite`, the tokens are first sorted by their best expert in layer 0, so that the hosts differ.
         """
-        consecutive_indices = self._shares()
+        consecutive_indices = self._consecutive_token_ranges()
         if self.p.shard != "favourite":
             # Slices need no copies. An empty part has no first and last index, and stays an array.
             return [slice(int(part[0]), int(part[-1]) + 1) if len(part) else part for part in consecutive_indices]

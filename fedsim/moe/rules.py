@@ -159,18 +159,17 @@ def stable_rate(top_k: int, experts: int, largest: float, delay: int = 0) -> flo
 def quantile_bias(scores: NDArray, bias: NDArray, top_k: int, rounds: int) -> NDArray[np.float64]:
     """Return the biases of quantile balancing for one batch `[T, E]`, with zero mean, starting at `bias [E]`.
 
-    Two thresholds are computed in turn, so that each token keeps K experts, and each expert L = K T / E tokens. `a_i`
-    is the (K+1)-th largest of `s_ik - beta_k` over the experts, and `beta_k` is the (L+1)-th largest of `s_ik - a_i`
-    over the tokens. `beta` is subtracted from the scores, so the bias is `-beta` (Megatron-LM, `quantile_balancing`).
-    If K = E, every token uses all experts, and the bias only loses its mean.
+    Two thresholds are computed in turn, so that each token keeps K experts above its threshold, and each expert
+    K T / E tokens. The bias is minus the experts' threshold (Megatron-LM, `quantile_balancing`). If K = E, every token
+    uses all experts, and the bias only loses its mean.
     """
     if top_k == scores.shape[1]:
         return bias - bias.mean()
-    beta = -bias
+    expert_threshold = -bias
     for _ in range(rounds):
-        a = _value_at_rank(scores - beta, top_k, axis=1)
-        beta = _value_at_rank(scores - a[:, None], _target_load(scores, top_k), axis=0)
-    return beta.mean() - beta
+        token_threshold = _value_at_rank(scores - expert_threshold, top_k, axis=1)
+        expert_threshold = _value_at_rank(scores - token_threshold[:, None], _target_load(scores, top_k), axis=0)
+    return expert_threshold.mean() - expert_threshold
 
 
 def integer_programme_bias(scores: NDArray, top_k: int, rounds: int) -> NDArray[np.float64]:
@@ -242,18 +241,18 @@ def aux_loss(scores: NDArray, loads: NDArray[np.int64], top_k: int) -> tuple[flo
     The loss is 1 for uniform routing. There is no gradient through f (Switch, GShard; sigmoid scores are normalised
     first).
     """
-    mean = (scores / scores.sum(axis=1, keepdims=True)).mean(axis=0)
-    share = loads / (len(scores) * top_k)
-    return float(scores.shape[1] * (share * mean).sum()), mean
+    mean_scores = (scores / scores.sum(axis=1, keepdims=True)).mean(axis=0)
+    share_of_slots = loads / (len(scores) * top_k)
+    return float(scores.shape[1] * (share_of_slots * mean_scores).sum()), mean_scores
 
 
 def _target_load(scores: NDArray, top_k: int) -> int:
     return len(scores) * top_k // scores.shape[1]
 
 
-def _value_at_rank(values: NDArray, place: int, axis: int) -> NDArray[np.float64]:
-    """Return the (place + 1)-th largest value along an axis, or -inf if there are at most `place` values."""
+def _value_at_rank(values: NDArray, rank: int, axis: int) -> NDArray[np.float64]:
+    """Return the value of this rank along an axis, where the largest has rank 0. With too few values, it is -inf."""
     size = values.shape[axis]
-    if place >= size:
+    if rank >= size:
         return np.full(values.shape[1 - axis], -np.inf)
-    return np.take(np.partition(values, size - 1 - place, axis=axis), size - 1 - place, axis=axis)
+    return np.take(np.partition(values, size - 1 - rank, axis=axis), size - 1 - rank, axis=axis)

@@ -24,13 +24,13 @@ class Selected(NamedTuple):
         experts: int64 `[T, K]`, in descending order of the biased scores.
         loads: number of tokens for each expert, int64 `[E]`.
         score: sum of the selected unbiased scores.
-        biased: sum of the selected biased scores, `sum_i (sum of the K largest)`.
+        biased_score: sum of the selected biased scores, `sum_i (sum of the K largest)`.
     """
 
     experts: Ints
     loads: Ints
     score: float
-    biased: float
+    biased_score: float
 
 
 def select(

@@ -87,7 +87,7 @@ def first_experts_of_hosts(experts: int, hosts: int) -> list[int]:
 
 
 @cache
-def largest_normal(count: int) -> float:
+def expected_max_of_normals(count: int) -> float:
     """Return the expected maximum of `count` independent standard normals."""
     from scipy.integrate import quad
     from scipy.special import ndtr  # importing `scipy.stats` takes longer than many runs
@@ -109,8 +109,7 @@ def sampling_floor(tokens: int, experts: int, top_k: int) -> float:
     probability = top_k / experts
     relative_variance = (1 - probability) / (tokens * probability)
     corrected_variance = relative_variance * experts / (experts - 1)  # because the sum of the loads is fixed
-    deviations_of_largest_load = largest_normal(experts)  # the expected maximum of this many standard normals
-    return deviations_of_largest_load * math.sqrt(corrected_variance)
+    return expected_max_of_normals(experts) * math.sqrt(corrected_variance)
 
 
 class Curvature(NamedTuple):

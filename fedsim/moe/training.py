@@ -60,11 +60,11 @@ class _Addresses(NamedTuple):
     senders: Any
 
 
-class _Ways(NamedTuple):
-    """The addresses of a layer's tokens in both directions: their destination hosts, and their senders' rows."""
+class _RoundTrip(NamedTuple):
+    """The addresses of a layer's tokens on the way to their experts, and on the way back."""
 
-    to_experts: tuple[Any, Any]
-    to_owners: tuple[Any, Any]
+    to_experts: _Addresses
+    to_owners: _Addresses
 
 
 @dataclass(frozen=True)
@@ -197,15 +197,13 @@ class MoETraining(Step, SyncAlgorithm):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrainingState:
         """Start from the problem's initial weights, with biases of 0. The scenario's `start` is not used.
 
-        The first `problem.common` weights are common to all hosts, and the experts follow. Fields can share a tensor of
-        zeros, because rounds never change a state in place.
+        Fields can share a tensor of zeros, because rounds never change a state in place.
         """
         problem: ByteLanguage = self._problem
         shape = problem.shape
         rows = len(f.nodes)
-        n_common_weights = problem.common
-        weights = problem.initial[None, :n_common_weights].to(x0.device, copy=True)
-        expert_weights_by_host = problem.initial[n_common_weights:].view(problem.n, -1)
+        weights = problem.initial[None, : problem.n_common_weights].to(x0.device, copy=True)
+        expert_weights_by_host = problem.initial[problem.n_common_weights :].view(problem.n, -1)
         experts = expert_weights_by_host[f.nodes].to(x0.device)
         zero_moment = torch.zeros_like(weights)
         zero_expert_moment = torch.zeros_like(experts)
@@ -231,7 +229,7 @@ class MoETraining(Step, SyncAlgorithm):
     async def round(self, s: TrainingState, k: int, f: Oracle, rng: Draws) -> TrainingState:
         """Take one step of AdamW, and update the biases from the loads of `bias_delay` steps ago."""
         shape = self._problem.shape
-        hosts = [self._host(s, row) for row in range(len(f.nodes))]
+        hosts = [self._make_host(s, row) for row in range(len(f.nodes))]
         losses = await self._accumulate_gradients(hosts, f, rng)  # This stores gradients and loads in the hosts.
 
         # One clipped AdamW step for the common weights, and one for each host's experts. m and v are AdamW's moments.
@@ -271,14 +269,14 @@ class MoETraining(Step, SyncAlgorithm):
     async def _accumulate_gradients(self, hosts: list[Host], f: Oracle, rng: Draws) -> NDArray[np.float64]:
         """Run all micro-batches of a step, whose gradients add up in the hosts. Return each host's mean loss."""
         problem: ByteLanguage = self._problem
-        places = rng.integers("sequences", self.sequences * self.accumulation, problem.records[f.nodes])
+        sequence_starts = rng.integers("sequences", self.sequences * self.accumulation, problem.records[f.nodes])
         losses = np.zeros(len(hosts))
-        for micro in range(self.accumulation):
-            part = slice(micro * self.sequences, (micro + 1) * self.sequences)
-            for host, node, host_places in zip(hosts, f.nodes, places, strict=True):
-                host.begin(problem.sequences(int(node), host_places[part]))
-            losses += await self._micro_batch(hosts, f)
-        f.charge(gradients=len(hosts) * self.accumulation, samples=places.numel())
+        for micro_batch in range(self.accumulation):
+            part = slice(micro_batch * self.sequences, (micro_batch + 1) * self.sequences)
+            for host, node, host_starts in zip(hosts, f.nodes, sequence_starts, strict=True):
+                host.begin(problem.sequences(int(node), host_starts[part]))
+            losses += await self._run_micro_batch(hosts, f)
+        f.charge(gradients=len(hosts) * self.accumulation, samples=sequence_starts.numel())
         return losses
 
     async def _mean_gradients(self, hosts: list[Host]) -> tuple[torch.Tensor, torch.Tensor]:
@@ -288,11 +286,11 @@ class MoETraining(Step, SyncAlgorithm):
         by_host = [_flat_gradients([expert for layer in host.experts for expert in layer]) for host in hosts]
         return common, torch.stack(by_host) / self._problem.n
 
-    async def _with_newest_loads(self, known: torch.Tensor, host_loads: torch.Tensor) -> torch.Tensor:
+    async def _with_newest_loads(self, load_history: torch.Tensor, host_loads: torch.Tensor) -> torch.Tensor:
         """Return the history `[rows, steps, layers, E]` with this step's loads in front, and without the oldest."""
         total = await self._total_loads(host_loads)
         newest = host_loads if self.bias_sync == "local" else total.expand_as(host_loads)
-        return torch.cat([newest[:, None], known[:, :-1]], dim=1)
+        return torch.cat([newest[:, None], load_history[:, :-1]], dim=1)
 
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:
         """Return one vector for each host, such that their mean has the whole model and all data for the metrics.
@@ -328,7 +326,7 @@ class MoETraining(Step, SyncAlgorithm):
     def _metric(self, name: str, mean: torch.Tensor) -> float | None:
         return TrainingView(mean[0].numpy(), self._problem, self).metric(name)
 
-    def _host(self, s: TrainingState, row: int) -> Host:
+    def _make_host(self, s: TrainingState, row: int) -> Host:
         """Return a host with differentiable copies of the common weights and of its experts."""
         problem: ByteLanguage = self._problem
         shape = problem.shape
@@ -347,7 +345,7 @@ class MoETraining(Step, SyncAlgorithm):
             capacity = math.ceil(self.capacity_factor * shape.top_k * tokens / shape.experts)
         return Host(shape, common, experts, s.bias[row].numpy(), self.bias_rule, capacity, self.drop_policy)
 
-    async def _micro_batch(self, hosts: list[Host], f: Oracle) -> NDArray[np.float64]:
+    async def _run_micro_batch(self, hosts: list[Host], f: Oracle) -> NDArray[np.float64]:
         """Run the forward and backward pass, and return each host's weighted loss.
 
         The gradients add up in `.grad` of the hosts' weights.
@@ -356,27 +354,28 @@ class MoETraining(Step, SyncAlgorithm):
         layers = range(self._problem.shape.layers)
         # For each layer: between which hosts the tokens have travelled. Their gradients take the same routes.
         routes = [await self._forward(hosts, layer, f) for layer in layers]
-        # `loss` also starts the backward pass, with gradients that are weighted by `share`.
-        unweighted_losses = np.array([host.loss(share) for host in hosts])
+        unweighted_losses = np.array([host.backpropagate_loss(share) for host in hosts])
         aux_gradients = await self._aux_gradients(hosts)
         for layer in reversed(layers):
             await self._backward(hosts, layer, routes[layer], aux_gradients[:, layer])
         return unweighted_losses * share
 
-    async def _backward(self, hosts: list[Host], layer: int, ways: _Ways, aux_gradients: torch.Tensor) -> None:
+    async def _backward(
+        self, hosts: list[Host], layer: int, round_trip: _RoundTrip, aux_gradients: torch.Tensor
+    ) -> None:
         """Run the backward pass of a layer. The gradients take the same ways as the tokens in the forward pass."""
         # First hop: the gradients of the experts' results go to the experts' hosts.
         output_gradients = [host.returned_gradient(layer) for host in hosts]
-        at_experts = await Route(torch.cat(output_gradients), *ways.to_experts)
+        at_experts = await Route(torch.cat(output_gradients), *round_trip.to_experts)
         # Second hop: the gradients of the experts' inputs return to the tokens' hosts.
         input_gradients = [
-            host.back_experts(layer, rows) for host, rows in zip(hosts, at_experts.by_row(), strict=True)
+            host.backward_experts(layer, rows) for host, rows in zip(hosts, at_experts.by_row(), strict=True)
         ]
-        at_owners = await Route(torch.cat(input_gradients), *ways.to_owners)
+        at_owners = await Route(torch.cat(input_gradients), *round_trip.to_owners)
         for host, rows, aux_gradient in zip(hosts, at_owners.by_row(), aux_gradients, strict=True):
-            host.back(layer, rows, aux_gradient, self._loss_weights, share=1.0 / self.accumulation)
+            host.backward_router(layer, rows, aux_gradient, self._loss_weights, share=1.0 / self.accumulation)
 
-    async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> _Ways:
+    async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> _RoundTrip:
         """Send the tokens of a layer to their experts and back. Return the addresses of both directions.
 
         `hosts` are the hosts of this process, out of `f.n` in total. `Route(items, destinations, senders)` sends each
@@ -386,7 +385,7 @@ class MoETraining(Step, SyncAlgorithm):
         announced, to_experts = await self._announce_counts(counts, n_hosts=f.n)
         arrived = await Route(torch.cat(tokens), *to_experts)
         results = [
-            host.play_experts(layer, its_tokens, its_counts.numpy(force=True))
+            host.forward_experts(layer, its_tokens, its_counts.numpy(force=True))
             for host, its_tokens, its_counts in zip(hosts, arrived.by_row(), announced.by_row(), strict=True)
         ]
         # Each result goes back to the source of its token, from the host that received the token.
@@ -395,7 +394,7 @@ class MoETraining(Step, SyncAlgorithm):
         returned = await Route(torch.cat(results), *to_owners)
         for host, its_results in zip(hosts, returned.by_row(), strict=True):
             host.combine(its_results)
-        return _Ways(to_experts, to_owners)
+        return _RoundTrip(to_experts, to_owners)
 
     async def _announce_counts(self, counts: Sequence[NDArray[np.int64]], n_hosts: int) -> tuple[Routed, _Addresses]:
         """Tell every host how many tokens each of its experts will get from each local host.
@@ -412,10 +411,10 @@ class MoETraining(Step, SyncAlgorithm):
         tokens_per_pair = counts_by_pair.sum(axis=1)
         return announced, _Addresses(destinations.repeat(tokens_per_pair), senders.repeat(tokens_per_pair))
 
-    async def _total_loads(self, own: torch.Tensor) -> torch.Tensor:
+    async def _total_loads(self, host_loads: torch.Tensor) -> torch.Tensor:
         """Return the sum `[1, layers, E]` of the hosts' loads. Messages start on the device of the run."""
-        total = await Sum(own.flatten(1).to(self._problem.text.device))
-        return total.cpu().reshape(1, *own.shape[1:])
+        total = await Sum(host_loads.flatten(1).to(self._problem.text.device))
+        return total.cpu().reshape(1, *host_loads.shape[1:])
 
     async def _aux_gradients(self, hosts: list[Host]) -> torch.Tensor:
         """Return the gradient of the auxiliary loss with respect to the experts' mean scores, `[rows, layers, E]`.

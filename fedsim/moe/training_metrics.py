@@ -48,7 +48,7 @@ class Step(Balancing):
 class TrainingView:
     """The model, the biases and loads of all hosts, and sums over the hosts, extracted from the mean `[numbers]`."""
 
-    def __init__(self, mean: NDArray[np.float64], problem: ByteLanguage, rule: Step) -> None:
+    def __init__(self, mean: NDArray[np.float64], problem: ByteLanguage, settings: Step) -> None:
         """Unpack the mean of the vectors that the hosts report.
 
         A vector has the model, the biases, the loads before and after dropping tokens, and last the loss. Biases and
@@ -56,7 +56,7 @@ class TrainingView:
         has the values of every host. Counts are rounded, because taking the mean may have made them inexact.
         """
         self.problem = problem
-        self.rule = rule
+        self.settings = settings
         n = problem.n
         shape = problem.shape
         size = n * shape.layers * shape.experts
@@ -66,7 +66,7 @@ class TrainingView:
         self.bias = bias.reshape(n, shape.layers, shape.experts)
         self.mean_bias = self.bias.mean(axis=0)
         self.loads = np.round(host_loads.reshape(n, shape.layers, shape.experts)).sum(axis=0)
-        self.sent = np.round(sent.reshape(n, shape.layers, shape.experts))
+        self.loads_after_dropping = np.round(sent.reshape(n, shape.layers, shape.experts))
 
     def metric(self, name: str) -> float | None:
         """Return one metric by its name. Before the first training step, the metrics of a step are None.
@@ -80,22 +80,21 @@ class TrainingView:
         if name == "maxvio_global":
             return theory.load_metrics(self._validation()["loads"].astype(float), problem.n)["maxvio"]
         if name == "maxvio_floor":
-            return theory.sampling_floor(self.rule.tokens(problem), problem.shape.experts, problem.shape.top_k)
+            return theory.sampling_floor(self.settings.tokens(problem), problem.shape.experts, problem.shape.top_k)
         if name.startswith("bias"):
             return theory.balance_metric(name, self.loads, self.mean_bias, self.bias)
         has_trained = self.loads.any()
         return self._metric_of_last_step(name) if has_trained else None
 
     def _validation(self) -> dict[str, Any]:
-        return self.problem.evaluate(torch.from_numpy(self.model), self.mean_bias, self.rule.bias_rule)
+        return self.problem.evaluate(torch.from_numpy(self.model), self.mean_bias, self.settings.bias_rule)
 
     def _metric_of_last_step(self, name: str) -> float:
         """Return a metric of the last step's loss, traffic or loads."""
         if name == "train_loss":
             return self.train_loss
         if name == "dropped":
-            kept_loads = self.sent
-            return float(1 - kept_loads.sum() / self.loads.sum())
+            return float(1 - self.loads_after_dropping.sum() / self.loads.sum())
         if name == "bytes_per_route":
             return self._bytes_per_exchange()
         if name == "modelled_seconds":
@@ -105,7 +104,7 @@ class TrainingView:
     def _bytes_per_exchange(self) -> float:
         """Return the mean bytes that go to other hosts when the tokens of one layer and micro-batch are sent."""
         crossing_bytes = self._rows_to_other_hosts().sum() * self._bytes_per_row
-        n_micro_batches = self.rule.accumulation
+        n_micro_batches = self.settings.accumulation
         return float(crossing_bytes / self.problem.shape.layers / n_micro_batches)
 
     @property
@@ -116,7 +115,7 @@ class TrainingView:
         """Return the number of rows sent from host to host in the last step, `[layers, n, n]`, without dropped rows."""
         n = self.problem.n
         shape = self.problem.shape
-        return self.sent.reshape(n, shape.layers, n, -1).sum(axis=3).transpose(1, 0, 2)
+        return self.loads_after_dropping.reshape(n, shape.layers, n, -1).sum(axis=3).transpose(1, 0, 2)
 
     def _rows_to_other_hosts(self) -> NDArray[np.float64]:
         rows = self._rows_between_hosts()
@@ -131,22 +130,17 @@ class TrainingView:
 
     def _latency_seconds(self) -> float:
         """Return the latency of all messages that one host sends in a step."""
-        settings = self.rule
         exchanges_per_layer = TOKEN_EXCHANGES + 1  # One more announces the numbers of tokens.
-        n_messages = exchanges_per_layer * self.problem.shape.layers * settings.accumulation * (self.problem.n - 1)
-        return settings.latency * n_messages
+        n_messages = exchanges_per_layer * self.problem.shape.layers * self.settings.accumulation * (self.problem.n - 1)
+        return self.settings.latency * n_messages
 
     def _transfer_seconds(self) -> float:
-        """Return the time in which the busiest host of each layer sends or receives its tokens.
-
-        A layer has four exchanges (`TOKEN_EXCHANGES`): to the experts and back, in the forward and in the backward
-        pass.
-        """
+        """Return the time in which the busiest host of each layer sends or receives its tokens."""
         tokens_between_hosts = self._rows_to_other_hosts()  # `[layer, sender, receiver]`
         most_sent = tokens_between_hosts.sum(axis=2).max(axis=1)
         most_received = tokens_between_hosts.sum(axis=1).max(axis=1)
         n_tokens = np.maximum(most_sent, most_received).sum()
-        return TOKEN_EXCHANGES * n_tokens * self._bytes_per_row * self.rule.seconds_per_byte
+        return TOKEN_EXCHANGES * n_tokens * self._bytes_per_row * self.settings.seconds_per_byte
 
     def _computing_seconds(self) -> float:
         """Return the time in which the host that gets the most tokens in each layer runs its experts."""
@@ -155,4 +149,4 @@ class TrainingView:
         n_tokens = tokens_by_layer_and_host.max(axis=1).sum()
         expert_width = shape.expert
         weights_per_expert = MATRICES_PER_EXPERT * shape.d * expert_width
-        return FLOPS_PER_WEIGHT * weights_per_expert * n_tokens * self.rule.seconds_per_flop
+        return FLOPS_PER_WEIGHT * weights_per_expert * n_tokens * self.settings.seconds_per_flop

@@ -71,7 +71,7 @@ def test_selection_is_a_stable_sort(groups, limited, multiply):
         assert found.experts[i].tolist() == np.argsort(-open_row, kind="stable")[:3].tolist()
     assert found.loads.tolist() == np.bincount(found.experts.ravel(), minlength=8).tolist()
     assert found.score == pytest.approx(np.take_along_axis(scores, found.experts, 1).sum(), rel=1e-12)
-    assert found.biased == pytest.approx(np.take_along_axis(values, found.experts, 1).sum(), rel=1e-12)
+    assert found.biased_score == pytest.approx(np.take_along_axis(values, found.experts, 1).sum(), rel=1e-12)
 
 
 def test_groups_without_a_limit_restrict_nothing_and_limits_hold():
@@ -122,7 +122,7 @@ def test_golden_loads_and_gaps(rule, n, loads, gap, centred):
 
     *_, (_, bias, found) = play(replace(rule, center_bias=centred), SMALL, 2, n)
     assert " ".join(map(str, found.loads)) == loads
-    assert dual_value(found.biased, bias, 512, 2) - OPT_SMALL == pytest.approx(gap, abs=2e-6)
+    assert dual_value(found.biased_score, bias, 512, 2) - OPT_SMALL == pytest.approx(gap, abs=2e-6)
 
 
 def test_multiplicative_biases_are_not_centred():
@@ -145,7 +145,7 @@ def test_dual_bound_gap_identity_and_certificate():
     """D(p) >= OPT, D = score + sum p (A - L); all loads equal means the score is OPT."""
     for rule in (Balancing("sign", 1e-2), Balancing("prop", 0.1), Balancing("tanh", 0.05, kappa=2.0, momentum=0.5)):
         for _, bias, found in play(rule, SMALL, 2, 200):
-            value = dual_value(found.biased, bias, 512, 2)
+            value = dual_value(found.biased_score, bias, 512, 2)
             assert value >= OPT_SMALL - 1e-9
             assert value == pytest.approx(found.score + bias @ (found.loads - 128), abs=1e-9)
             if (found.loads == 128).all():
@@ -161,7 +161,7 @@ def test_change_of_the_lagrangian_and_the_preference_rule():
         if before is not None:
             x0, loads0, value0 = before
             benefits = ((SMALL + bias) * (x.astype(float) - x0)).sum(axis=1)
-            value = dual_value(found.biased, bias, 512, 2)
+            value = dual_value(found.biased_score, bias, 512, 2)
             drop = u * np.abs(loads0 - 128).sum()
             assert (benefits >= -1e-12).all()
             assert benefits.max() <= 2 * 2 * u + 1e-12
@@ -173,7 +173,7 @@ def test_change_of_the_lagrangian_and_the_preference_rule():
             for i in np.flatnonzero((x != x0).any(axis=1)):
                 leaving, entering = np.flatnonzero(x0[i] & ~x[i]), np.flatnonzero(x[i] & ~x0[i])
                 assert all(status[a] > status[b] for a in leaving for b in entering)
-        before = x, found.loads, dual_value(found.biased, bias, 512, 2)
+        before = x, found.loads, dual_value(found.biased_score, bias, 512, 2)
     assert held > 100
 
 
@@ -407,7 +407,7 @@ def test_stale_loads_destabilise_where_predicted():
 @pytest.mark.slow
 def test_floor_and_curvature():
     """Expected maxima of normals; MaxVio of fresh batches at the best fixed bias lies on the floor within 5 %."""
-    assert [theory.largest_normal(n) for n in (8, 16, 64)] == pytest.approx([1.4236, 1.766, 2.344], abs=5e-4)
+    assert [theory.expected_max_of_normals(n) for n in (8, 16, 64)] == pytest.approx([1.4236, 1.766, 2.344], abs=5e-4)
     rng = np.random.default_rng(1)
     prices = exact_assignment(instance(16384, 8, 3)[1], 2).prices
     seen = []
@@ -490,7 +490,7 @@ def divergence(rule, star, tokens, runs, steps):
         for run in range(runs):
             mine, best = select(scores[run], bias[run], 2), select(scores[run], star, 2)
             loads[run, 0] = mine.loads
-            gap = mine.biased - best.biased - target * (bias[run] - star).sum()
+            gap = mine.biased_score - best.biased_score - target * (bias[run] - star).sum()
             found[run, n - 1] = gap - (best.loads - target) @ (bias[run] - star)
         p, _ = updated(rule, p, p, torch.from_numpy(loads), 2, n)
     return found.cumsum(axis=1)

@@ -66,7 +66,7 @@ def gradients(problem, algorithm, block="auto"):
 def dense_gradient(problem, per_host):
     """Return the gradient of the mean over hosts of the loss, by ordinary autograd, experts in one place."""
     x = problem.initial.clone().requires_grad_()
-    common, experts = problem.taken_apart(x)
+    common, experts = problem.split_weights(x)
     bias = np.zeros((problem.shape.layers, problem.shape.experts))
     loss = sum(model.dense_loss(problem.shape, common, experts, bias, text)[0] for text in per_host) / problem.n
     loss.backward()
@@ -102,7 +102,7 @@ def test_gradients_through_requests_are_those_of_a_dense_model(keys):
 def test_the_layer_is_the_formula():
     """Shared residual plus the sum over the K chosen of normalised gate times expert, token by token."""
     problem = made(moe_layers=1)
-    common, experts = problem.taken_apart(problem.initial)
+    common, experts = problem.split_weights(problem.initial)
     text = problem.sequences(0, torch.arange(2) * 50)
     x = model.embed(common, text[:, :-1])
     x, _ = model.before_experts(problem.shape, common, 0, x)
@@ -126,7 +126,7 @@ def test_the_layer_is_the_formula():
 def test_gates_do_not_see_the_bias():
     """A constant added to all biases changes no bit; gates are the unbiased scores of the experts chosen."""
     problem = made(route_norm=False)
-    common, _ = problem.taken_apart(problem.initial)
+    common, _ = problem.split_weights(problem.initial)
     h = torch.from_numpy(np.random.default_rng(0).standard_normal((20, 12)))
     bias = np.linspace(-0.3, 0.3, 8)
     one, two = (model.gate(problem.shape, common, 1, h, b, "sign") for b in (bias, bias + 5.0))
@@ -148,7 +148,7 @@ def test_auxiliary_and_z_losses_reach_the_router(scope, accumulation):
     algorithm = replace(PLAIN, aux_loss_coeff=0.3, aux_loss_scope=scope, z_loss_coeff=0.01, **parts)
     g, _, play = gradients(problem, algorithm)
     x = problem.initial.clone().requires_grad_()
-    common, experts = problem.taken_apart(x)
+    common, experts = problem.split_weights(x)
     per_host, shape = texts(play, problem, algorithm), problem.shape
     zero, total, before = np.zeros((shape.layers, 8)), 0.0, 0
     for host, micro in [(h, m) for m in range(accumulation) for h in range(problem.n)]:
@@ -201,7 +201,7 @@ def test_losses_of_a_hosts_own_tokens_reach_the_router(name, accumulation):
     algorithm = replace(PLAIN, sequences=3 // accumulation, accumulation=accumulation, **how)
     g, _, play = gradients(problem, algorithm)
     x, shape = problem.initial.clone().requires_grad_(), problem.shape
-    common, experts = problem.taken_apart(x)
+    common, experts = problem.split_weights(x)
     bias, total = np.zeros((shape.layers, 8)), 0.0
     for text in texts(play, problem, algorithm):
         total = total + model.dense_loss(shape, common, experts, bias, text)[0]
@@ -308,8 +308,8 @@ def test_the_observed_model_is_the_model():
     play = player(problem, algorithm)
     play.advance(2)
     state, mean = play.final(), play.outputs().mean(dim=0)
-    assert mean[: problem.common].numpy() == pytest.approx(state["weights"][0], abs=1e-15)
-    assert mean[problem.common : problem.dim].numpy() == pytest.approx(state["experts"].ravel(), abs=1e-15)
+    assert mean[: problem.n_common_weights].numpy() == pytest.approx(state["weights"][0], abs=1e-15)
+    assert mean[problem.n_common_weights : problem.dim].numpy() == pytest.approx(state["experts"].ravel(), abs=1e-15)
 
 
 @pytest.mark.parametrize("policy", ["probs", "position"])
@@ -331,12 +331,12 @@ def test_empty_experts_and_one_expert_for_all():
     """Routers that send every token to one expert train on: the others get no rows and zero gradients."""
     problem = made(moe_top_k=1)
     sizes = problem.shape.common_sizes()
-    start = model.named(problem.initial[: problem.common], sizes)
+    start = model.named(problem.initial[: problem.n_common_weights], sizes)
     for layer in (1, 2):
         start[f"{layer}.router"].zero_()  # all scores equal: ties go to expert 0
     g, state, _ = gradients(problem, PLAIN)
     assert state["own"][:, :, 0].tolist() == [[36, 36]] * 4
-    experts = g[problem.common :].view(4, 2, 2, -1)
+    experts = g[problem.n_common_weights :].view(4, 2, 2, -1)
     assert bool((experts[0, :, 0] != 0).any())
     assert not bool(experts[1:].any())
     assert not bool(experts[0, :, 1].any())
@@ -352,7 +352,7 @@ def test_communications_are_counted():
     sums = 2 * 3 * 4  # Mean of gradients, Sum of squares, Sum of loads: four up, four down
     assert after["messages"] == 2 * 5 * 4 * 3 + sums
     rows = 4 * 3 * 36 * 2  # hosts, other hosts, tokens, experts of a host
-    up = 4 * (problem.common * 8 + 8 + 2 * 8 * 8)
+    up = 4 * (problem.n_common_weights * 8 + 8 + 2 * 8 * 8)
     assert after["bytes"] == 2 * (4 * rows * 12 * 8 + 4 * 3 * 2 * 8) + 2 * up
     assert after["gradients"] == 4
     assert after["samples"] == 12
@@ -369,7 +369,7 @@ def test_bytes_of_an_all_to_all_are_those_that_travel(capacity):
         RunSetting(problem, Topology.server(4))
     )
     rows = metrics["bytes_per_route"](play.outputs().mean(dim=0, keepdim=True))
-    sums = 2 * 4 * (problem.common * 8 + 8 + 2 * 8 * 8)  # gradients, squares, loads: up and down
+    sums = 2 * 4 * (problem.n_common_weights * 8 + 8 + 2 * 8 * 8)  # gradients, squares, loads: up and down
     tables = 2 * 3 * 4 * 3 * 2 * 8  # layers, micro-batches, pairs of hosts, two experts each
     assert play.counts.as_dict()["bytes"] - before == sums + tables + 4 * 2 * 3 * rows
 

@@ -168,7 +168,7 @@ def test_the_auxiliary_loss_descends_its_own_gradient():
     """The slope that shifts the logits is the derivative of E sum f_k P_k, f held fixed, for every score function."""
     from types import SimpleNamespace
 
-    from fedsim.moe.host_routing import _aux_slope
+    from fedsim.moe.host_routing import _aux_loss_gradient
     from fedsim.moe.streams import to_scores
 
     rng = np.random.default_rng(0)
@@ -181,7 +181,7 @@ def test_the_auxiliary_loss_descends_its_own_gradient():
             return 6 * (count / 100 * (scores / scores.sum(axis=1, keepdims=True)).mean(axis=0)).sum()
 
         s = SimpleNamespace(experts=6, top_k=2, p=SimpleNamespace(score_func=kind))
-        slope = _aux_slope(to_scores(logits + bias, kind), logits, bias, count, s)
+        slope = _aux_loss_gradient(to_scores(logits + bias, kind), logits, bias, count, s)
         step = 1e-6 * np.eye(6)
         wanted = [(value(bias + step[k]) - value(bias - step[k])) / 2e-6 for k in range(6)]
         assert slope == pytest.approx(wanted, abs=1e-8)
