@@ -67,7 +67,7 @@ def draw_partition(result: Result | StudyResult, out: Path, width: Width | None 
         axis = axes[0, 0]
         _draw_stacked_bars(axis, counts, node_names=facts.get("names") or ())
         if has_legend:
-            figure.legend(axis.containers, labels, loc="outside upper center", ncols=legend_columns, handlelength=1.0)
+            figure.legend(axis.collections, labels, loc="outside upper center", ncols=legend_columns, handlelength=1.0)
         return save(figure, out, FORMATS)
 
 
@@ -83,15 +83,20 @@ def _counts_by_class(partition: dict[str, Any]) -> tuple[NDArray[np.int64], list
 
 def _draw_stacked_bars(axis: Axes, counts: NDArray[np.int64], node_names: Sequence[Any]) -> None:
     """Draw a bar for each row of `counts [nodes, classes]`, with the names of the nodes below if they fit."""
+    from matplotlib.collections import PolyCollection
     from matplotlib.ticker import MaxNLocator
 
     n_nodes = len(counts)
-    bottom = np.zeros(n_nodes)
-    for index, of_class in enumerate(counts.T):
+    corner_x = np.arange(n_nodes)[:, None] + np.array([-0.45, 0.45, 0.45, -0.45])
+    tops = counts.cumsum(axis=1)
+    bottoms = tops - counts
+    # `axis.bar` would take a millisecond for each node and class.
+    for index, (bottom, top) in enumerate(zip(bottoms.T, tops.T, strict=True)):
+        corner_y = np.column_stack([bottom, bottom, top, top])
+        rectangles = list(np.stack([corner_x, corner_y], axis=2))
         colour = CLASS_COLOURS[index % len(CLASS_COLOURS)]
-        axis.bar(np.arange(n_nodes), of_class, width=0.9, bottom=bottom, color=colour)
-        bottom += of_class
-    axis.set(xlabel="node", ylabel="records", xlim=(-0.7, n_nodes - 0.3))
+        axis.add_collection(PolyCollection(rectangles, facecolors=colour, linewidths=0))
+    axis.set(xlabel="node", ylabel="records", xlim=(-0.7, n_nodes - 0.3), ylim=(0, 1.05 * max(1, tops.max())))
     axis.xaxis.set_major_locator(MaxNLocator(integer=True))
     if len(node_names) == n_nodes <= MAX_NAMED_NODES:
         axis.set_xticks(range(n_nodes), [as_label(str(name)) for name in node_names], rotation=40, ha="right")
