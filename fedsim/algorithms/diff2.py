@@ -176,8 +176,9 @@ class DIFF2GD(PrivateAlgorithm):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> DIFF2State:
         """Start at the common point, without a gradient estimate."""
         x = await self.begin(x0)
-        chosen = 1 + int(rng.shared("returned").integers(max(1, self._rounds)))
-        return DIFF2State(x, x, torch.zeros_like(x), x, chosen)  # type: ignore[arg-type] - a number is shared, too
+        output_round = 1 + int(rng.shared("returned").integers(max(1, self._rounds)))
+        # A number is shared, too.
+        return DIFF2State(x=x, x_before=x, v=torch.zeros_like(x), candidate=x, chosen=output_round)  # type: ignore[arg-type]
 
     async def round(self, s: DIFF2State, k: int, f: Oracle, rng: Draws) -> DIFF2State:
         """Estimate the gradient v, and take a step along it.
@@ -208,7 +209,7 @@ class DIFF2GD(PrivateAlgorithm):
         """Register the releases of round k, and return the clipped gradient at x with noise."""
         await Spend(k, (REFRESH, *self.local_charges(k, f)))
         max_norm = radius(self.clip_grad)
-        return await Release(k, f.clipped(x, self._clip(max_norm)), REFRESH, max_norm)
+        return await Release(k, f.clipped(x, self._clipping_rule(max_norm)), REFRESH, max_norm)
 
     async def _release_difference(self, s: DIFF2State, distance: float, k: int, f: Oracle) -> torch.Tensor:
         """Register the releases of round k, and return the clipped change of the gradient with noise.
@@ -217,7 +218,7 @@ class DIFF2GD(PrivateAlgorithm):
         """
         await Spend(k, (DIFFERENCE, *self.local_charges(k, f)))
         max_norm = radius(self.clip_diff, distance)
-        return await Release(k, f.clipped(s.x, self._clip(max_norm), before=s.x_before), DIFFERENCE, max_norm)
+        return await Release(k, f.clipped(s.x, self._clipping_rule(max_norm), before=s.x_before), DIFFERENCE, max_norm)
 
     async def routine(
         self, x: torch.Tensor, v: torch.Tensor, k: int, f: Oracle, rng: Draws
@@ -234,9 +235,9 @@ class DIFF2GD(PrivateAlgorithm):
         """Return the server's last point, or the random candidate, for every worker."""
         return (s.candidate if self.returned == "random" else s.x).expand(len(f.nodes), -1)
 
-    def _clip(self, at_most: float | torch.Tensor) -> Clip:
+    def _clipping_rule(self, max_norm: float | torch.Tensor) -> Clip:
         inner = radius(self.clip_grad) if self.inner_clip else None
-        return Clip(at_most, self.clipping == "per_layer", inner)
+        return Clip(max_norm, per_layer=self.clipping == "per_layer", inner=inner)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the constants of every private method, the period T, the step, and measures of the noise.

@@ -22,6 +22,11 @@ def _has_turn(k: int, n: int) -> np.ndarray:
     return np.arange(n) == k % n
 
 
+def _most_turns(setting: Setting) -> int:
+    """Return the largest number of rounds in which one worker takes the local steps: rounds / n, rounded up."""
+    return (setting.rounds + setting.n - 1) // setting.n
+
+
 async def _broadcast_from_worker_in_turn(rows: torch.Tensor, k: int, f: Oracle) -> torch.Tensor:
     """Send the row of round k's worker to all, as a sum in which the other workers have the weight 0."""
     weights = torch.from_numpy(_has_turn(k, f.n)[f.nodes]).double()
@@ -88,9 +93,8 @@ class DIFF2BVRLSGD(DIFF2GD):
         if self.local_steps == 1:
             return releases
         global_releases = tuple(replace(release, share=release.share * (1 - local_part)) for release in releases)
-        # The workers take turns, so each has at most rounds / n turns, rounded up.
-        max_turns = (setting.rounds + setting.n - 1) // setting.n
-        local = Planned("local", count=max_turns * (self.local_steps - 1), share=local_part, rate=self.batch_rate)
+        n_local_releases = _most_turns(setting) * (self.local_steps - 1)
+        local = Planned("local", count=n_local_releases, share=local_part, rate=self.batch_rate)
         return (*global_releases, local)
 
     @property
@@ -100,7 +104,7 @@ class DIFF2BVRLSGD(DIFF2GD):
 
     def local_charges(self, k: int, f: Oracle) -> tuple[Charge, ...]:
         """Return one release by this round's worker for every local step except the first."""
-        return tuple(Charge("local", step, self.batch_rate, k % f.n) for step in range(1, self.local_steps))
+        return tuple(Charge("local", step, rate=self.batch_rate, worker=k % f.n) for step in range(1, self.local_steps))
 
     async def routine(
         self, x: torch.Tensor, v: torch.Tensor, k: int, f: Oracle, rng: Draws
@@ -145,12 +149,12 @@ class DIFF2BVRLSGD(DIFF2GD):
             radius = torch.full_like(distance, torch.inf)
         else:
             radius = self.clip_local * distance
-        clipping_rule = self._clip(radius)
+        clipping_rule = self._clipping_rule(radius)
         # With `before`, `clipped` clips each record's gradient at y minus its gradient at `y_before`.
         difference = f.clipped(y, clipping_rule, before=y_before, weights=record_weights, rows=_has_turn(k, f.n))
         return await Perturb(k, difference, charge, radius)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the constants of `diff2_gd`, and the number of rounds in which one worker takes local steps."""
-        turns = -(-setting.rounds // setting.n)
+        turns = _most_turns(setting)
         return (*super().constants(setting), Constant("turns", float(turns), "rounds of one worker, ceil(R / P)"))

@@ -61,7 +61,7 @@ class SGP(GradientMethod):
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> PushState:
         """Start at x0. Every node has the weight 1."""
-        return PushState(x0, x0, torch.ones_like(x0[:, :1]), self.estimator.start(f, x0))
+        return PushState(x=x0, u=x0, v=torch.ones_like(x0[:, :1]), memory=self.estimator.start(f, x0))
 
     async def round(self, s: PushState, k: int, f: Oracle, rng: Draws) -> PushState:
         """Run one round: one gradient, one mixing."""
@@ -122,11 +122,10 @@ class PushDIGing(GradientMethod):
     async def round(self, s: TrackedPushState, k: int, f: Oracle, rng: Draws) -> TrackedPushState:
         """Run one round: one gradient, one mixing."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
-        # y tracks the mean gradient, and h is y before mixing. u has the models with the bias of the mixing.
-        # v has the push-sum weights, and dividing u by them removes this bias.
-        h = s.y + g - s.g
+        # y tracks the mean gradient. Dividing u by the push-sum weights v removes the bias of the mixing.
+        unmixed_y = s.y + g - s.g
         is_model_or_gradient = (True, True, False)  # of each part of the message; v is only a number
-        u, y, v = await Mix((s.u - self.step * h, h, s.v), "column", models=is_model_or_gradient)
+        u, y, v = await Mix((s.u - self.step * unmixed_y, unmixed_y, s.v), "column", models=is_model_or_gradient)
         return TrackedPushState(x=u / v, u=u, v=v, y=y, g=g, memory=memory)
 
 
@@ -176,7 +175,7 @@ class AB(GradientMethod):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> TrackerState:
         """Compute the first gradients."""
         g, memory = self.estimator(f, x0, self.estimator.start(f, x0), 0, self.batch, rng)
-        return TrackerState(x0, g, g, memory)
+        return TrackerState(x=x0, y=g, g=g, memory=memory)
 
     async def round(self, s: TrackerState, k: int, f: Oracle, rng: Draws) -> TrackerState:
         """Run one round: one gradient, two mixings."""

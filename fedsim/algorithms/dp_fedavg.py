@@ -81,6 +81,7 @@ class DPFedAvg(PrivateAlgorithm):
         return with_whole_passes(section)
 
     def __post_init__(self) -> None:
+        """Check the options of the local steps, by creating the method that takes them."""
         self._without_privacy()
 
     def _without_privacy(self) -> WithEta:

@@ -201,8 +201,8 @@ class DProxSGT(WithUpdateRule):
         """Return x, or the result of a proximal step from the means."""
         if self.final == "none":
             return s.x
-        step = f.prox(await Mean(s.x) - self.eta * await Mean(s.y), self.eta)
-        return step.expand_as(s.x)
+        after_step = f.prox(await Mean(s.x) - self.eta * await Mean(s.y), self.eta)
+        return after_step.expand_as(s.x)
 
 
 @dataclass(frozen=True)

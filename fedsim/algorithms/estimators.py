@@ -88,7 +88,7 @@ class FiniteDifferences:
             with_default_number = self.resolve(dim)
             return with_default_number.along(rng, purpose, dim)
         if self.kind == "coordinate":
-            return self._coordinates(rng.uniform(purpose, dim, dtype=torch.float64))
+            return self._random_unit_vectors(rng.uniform(purpose, dim, dtype=torch.float64))
         u = rng.normal(purpose, self.directions * dim, dtype=torch.float64).view(-1, self.directions, dim)
         if self.kind == "sphere":
             return u / u.norm(dim=2, keepdim=True)
@@ -96,9 +96,10 @@ class FiniteDifferences:
             return torch.stack([_orthonormal(row) for row in u])
         return u
 
-    def _coordinates(self, keys: torch.Tensor) -> torch.Tensor:
-        chosen = keys.sort(dim=1, stable=True).indices[:, : self.directions]
-        return torch.nn.functional.one_hot(chosen, keys.shape[1]).double()
+    def _random_unit_vectors(self, uniforms: torch.Tensor) -> torch.Tensor:
+        """Return the unit vectors of the coordinates that have the smallest of the random numbers `[rows, dim]`."""
+        coordinates = uniforms.sort(dim=1, stable=True).indices[:, : self.directions]
+        return torch.nn.functional.one_hot(coordinates, uniforms.shape[1]).double()
 
 
 def _without_failures(slopes: torch.Tensor) -> torch.Tensor:

@@ -160,7 +160,7 @@ class ExactDiffusion(BoundedStep):
         return 2.0 / setting.L
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> DiffusionState:
-        return DiffusionState(x0, x0, x0, self.estimator.start(f, x0))
+        return DiffusionState(x=x0, z=x0, half=x0, memory=self.estimator.start(f, x0))
 
     async def round(self, s: DiffusionState, k: int, f: Oracle, rng: Draws) -> DiffusionState:
         """Run one round: one gradient, one mixing."""
@@ -174,7 +174,7 @@ class ExactDiffusion(BoundedStep):
         return DiffusionState(f.prox(z, self.step), z, half, memory)
 
     async def average(self, v: torch.Tensor, k: int) -> torch.Tensor:
-        """Return `V v`."""
+        """Return the average of v with the neighbours: `(v + W v) / 2` if `lazy` is set, and otherwise `W v`."""
         return (v + await Mix(v)) / 2 if self.lazy else await Mix(v)
 
 
@@ -199,5 +199,5 @@ class NIDS(ExactDiffusion):
     paper: ClassVar[str] = "Li, Shi & Yan, IEEE Trans. Signal Process. 2019"
 
     async def average(self, v: torch.Tensor, k: int) -> torch.Tensor:
-        """Return `V v`, or v itself in round 0."""
+        """Return the average of v with the neighbours, or v itself in round 0."""
         return v if k == 0 else await super().average(v, k)

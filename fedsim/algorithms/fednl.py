@@ -125,8 +125,7 @@ class FedNL(SyncAlgorithm):
         first_hessians = hessians(f, x0)
         message = _upper_triangles(first_hessians)
         _, mean = await Serve(message, keep_mean)
-        hessian_estimates = message.dense
-        return State(x0, learned=hessian_estimates, mean=mean)
+        return State(x0, learned=message.dense, mean=mean)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Send gradients and low-rank corrections of the learned Hessians, and take a Newton step on the server.
@@ -136,10 +135,10 @@ class FedNL(SyncAlgorithm):
         """
         d = s.x.shape[1]
         residual = hessians(f, s.x) - s.learned.view(-1, d, d)
-        values, vectors = torch.linalg.eigh(residual.nan_to_num())
-        error_norm = self._sent_error(values)
+        eigenvalues, eigenvectors = torch.linalg.eigh(residual.nan_to_num())
+        error_norm = self._sent_error_norm(eigenvalues)
         # The server calls the function `decoded` on the other arguments, to rebuild the correction from its eigenpairs.
-        message = Packed(decoded, f.gradient(s.x), error_norm, *self._largest_eigenpairs(values, vectors))
+        message = Packed(decoded, f.gradient(s.x), error_norm, *self._largest_eigenpairs(eigenvalues, eigenvectors))
 
         def server(uploads: torch.Tensor, _: Any) -> tuple[torch.Tensor, torch.Tensor]:
             g, mean_error, mean_correction = uploads.mean(dim=0).split([d, error_norm.shape[1], d * d])
@@ -151,7 +150,7 @@ class FedNL(SyncAlgorithm):
         own_corrections = message.dense[:, correction_columns]
         return State(s.x - step, s.learned + own_corrections, mean_hessian)
 
-    def _sent_error(self, eigenvalues: torch.Tensor) -> torch.Tensor:
+    def _sent_error_norm(self, eigenvalues: torch.Tensor) -> torch.Tensor:
         """Return the norm `[rows, 1]` of each client's error, which is its true Hessian minus its learned one.
 
         `eigenvalues` are those of the errors. With `option: 1`, the Newton step does not use the norm, so the result is

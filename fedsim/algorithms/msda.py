@@ -107,7 +107,7 @@ class MSDA(SyncAlgorithm):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> MSDAState:
         """Start the dual variables at 0. The starting point of the models is not used."""
         s = torch.zeros_like(x0)
-        return MSDAState(f.dual_gradient(s), s, s)
+        return MSDAState(theta=f.dual_gradient(s), s=s, v=s)
 
     async def round(self, s: MSDAState, k: int, f: Oracle, rng: Draws) -> MSDAState:
         """Run one outer iteration: K mixing steps and one dual gradient per node."""
@@ -131,14 +131,14 @@ class MSDA(SyncAlgorithm):
             return step * (await Mix(x, "laplacian"))
 
         # The vectors and their normaliser follow the same three-term recurrence.
-        normaliser_before, normaliser = 1.0, shrinkage
-        before = x
-        now = shrinkage * await _averaging_step(x, step)
+        previous_normaliser, normaliser = 1.0, shrinkage
+        previous = x
+        current = shrinkage * await _averaging_step(x, step)
         for _ in range(chebyshev.K - 1):
-            normaliser_before, normaliser = normaliser, 2 * shrinkage * normaliser - normaliser_before
-            averaged = await _averaging_step(now, step)
-            before, now = now, 2 * shrinkage * averaged - before
-        return x - now / normaliser
+            previous_normaliser, normaliser = normaliser, 2 * shrinkage * normaliser - previous_normaliser
+            averaged = await _averaging_step(current, step)
+            previous, current = current, 2 * shrinkage * averaged - previous
+        return x - current / normaliser
 
 
 async def _averaging_step(v: torch.Tensor, step: float) -> torch.Tensor:
@@ -146,21 +146,21 @@ async def _averaging_step(v: torch.Tensor, step: float) -> torch.Tensor:
     return v - step * (await Mix(v, "laplacian"))
 
 
-def _coefficients(smallest: float, largest: float, edges: int) -> Chebyshev:
+def _coefficients(smallest: float, largest: float, n_edges: int) -> Chebyshev:
     """Return the Chebyshev coefficients from the extreme positive eigenvalues of the Laplacian.
 
-    The names are those of Scaman et al., Algorithm 2, with the gossip matrix `W = Laplacian / edges`. K is the number
+    The names are those of Scaman et al., Algorithm 2, with the gossip matrix `W = Laplacian / n_edges`. K is the number
     of mixings in a round, and `q = c1^K` measures the disagreement that they leave. c3 is the best step of plain gossip
     `I - c3 W`, which multiplies a disagreement by at most `1 / c2`.
     """
     g = smallest / largest
     are_eigenvalues_equal = g > 1 - 1e-12
     if are_eigenvalues_equal:
-        return Chebyshev(scale=edges, K=1, c2=math.inf, c3=edges / largest, q=0.0)
+        return Chebyshev(scale=n_edges, K=1, c2=math.inf, c3=n_edges / largest, q=0.0)
     root = math.sqrt(g)
     # The tolerance keeps rounding errors from lowering K if `1 / root` is a whole number, as for a star of K^2 nodes.
     K = math.floor((1 + 1e-7) / root)
     c1 = (1 - root) / (1 + root)
     c2 = (1 + g) / (1 - g)
-    c3 = 2 * edges / ((1 + g) * largest)
-    return Chebyshev(scale=edges, K=K, c2=c2, c3=c3, q=c1**K)
+    c3 = 2 * n_edges / ((1 + g) * largest)
+    return Chebyshev(scale=n_edges, K=K, c2=c2, c3=c3, q=c1**K)

@@ -32,7 +32,7 @@ Places = tuple[tuple[int, int], ...]
 Missing = Mapping[tuple[int, int], Sequence[int]]
 
 
-class _Idle(NamedTuple):
+class _TensorWithoutGradient(NamedTuple):
     """The columns `begin:end` of a network's tensor, and the rows in which it has no gradient."""
 
     rows: list[int]
@@ -54,13 +54,13 @@ class _Buffers(NamedTuple):
     moments: torch.Tensor
 
 
-def _saved(tensor: torch.Tensor, indices: Sequence[tuple[Any, ...]], n_rows: int) -> list[torch.Tensor]:
+def _copied_parts(tensor: torch.Tensor, indices: Sequence[tuple[Any, ...]], n_rows: int) -> list[torch.Tensor]:
     """Return copies of some parts of a tensor. If it has only one row, this stands for `n_rows` equal ones."""
     all_rows = tensor.expand(n_rows, *tensor.shape[1:])
     return [all_rows[index] for index in indices]
 
 
-def _restore(tensor: torch.Tensor, indices: Sequence[tuple[Any, ...]], saved: Sequence[torch.Tensor]) -> None:
+def _restore_parts(tensor: torch.Tensor, indices: Sequence[tuple[Any, ...]], saved: Sequence[torch.Tensor]) -> None:
     """Write saved values back to their parts of a tensor."""
     for index, values in zip(indices, saved, strict=True):
         tensor[index] = values
@@ -100,18 +100,18 @@ class _Rule(ABC):
 
         # As in torch, a tensor without a gradient keeps its values and its moments. Save them, and put them back.
         n_rows = max(len(x), len(g))
-        without_gradient = self._idle_tensors(g.expand(n_rows, -1), missing)
+        without_gradient = self._tensors_without_gradient(g.expand(n_rows, -1), missing)
         value_indices = [(tensor.rows, slice(tensor.begin, tensor.end)) for tensor in without_gradient]
         moment_indices = self._moment_indices(without_gradient, x.shape[1])
-        saved_values = _saved(x, value_indices, n_rows)
-        saved_moments = None if moments is None else _saved(moments, moment_indices, n_rows)
+        saved_values = _copied_parts(x, value_indices, n_rows)
+        saved_moments = None if moments is None else _copied_parts(moments, moment_indices, n_rows)
         new_x, new_moments = self._step(x, g, moments, k, step, reuse)
-        _restore(new_x, value_indices, saved_values)
+        _restore_parts(new_x, value_indices, saved_values)
         if new_moments is not None and saved_moments is not None:
-            _restore(new_moments, moment_indices, saved_moments)
+            _restore_parts(new_moments, moment_indices, saved_moments)
         return new_x, new_moments
 
-    def _idle_tensors(self, g: torch.Tensor, missing: Missing | None) -> list[_Idle]:
+    def _tensors_without_gradient(self, g: torch.Tensor, missing: Missing | None) -> list[_TensorWithoutGradient]:
         """Return the network's tensors that got no gradient, as column ranges of g with the affected rows.
 
         `missing` maps a range `(begin, end)` to the rows that may have no gradient there. None stands for a default. A
@@ -125,10 +125,12 @@ class _Rule(ABC):
             has_gradient = g[:, begin:end].any(dim=1).tolist()
             rows = [row for row in possible_rows if not has_gradient[row]]
             if rows:
-                idle.append(_Idle(rows, begin, end))
+                idle.append(_TensorWithoutGradient(rows, begin, end))
         return idle
 
-    def _moment_indices(self, tensors: Sequence[_Idle], dim: int) -> list[tuple[list[int], slice, slice]]:
+    def _moment_indices(
+        self, tensors: Sequence[_TensorWithoutGradient], dim: int
+    ) -> list[tuple[list[int], slice, slice]]:
         """Return indices into the moments `[rows, moments, columns]` for tensors that got no gradient.
 
         Each of the `tensors` names the affected rows, and its columns `begin:end` in a model. Its moments may occupy
@@ -262,7 +264,7 @@ class Adam(_Rule):
             point, gradient = self._with_weight_decay(x[:, chunk], g[:, chunk], step, chunk.start)
             corrections = self._update_corrections(old, new) if has_own_corrections else common_corrections
             outputs = (new_x[:, chunk], new_mean, new_square)
-            _adam(self, point, gradient, (old_mean, old_square), step, corrections, into=outputs)
+            _write_adam_step(self, point, gradient, (old_mean, old_square), step, corrections, into=outputs)
         return new_x, new_moments
 
     def _with_weight_decay(
@@ -339,8 +341,8 @@ class Muon(_Rule):
 
         They start at 0.
         """
-        others = sum(part.stop - part.start for part in self._non_matrix_columns(x.shape[1]))
-        return x.new_zeros(len(x), 1, x.shape[1] + others)
+        n_adamw_parameters = sum(part.stop - part.start for part in self._non_matrix_columns(x.shape[1]))
+        return x.new_zeros(len(x), 1, x.shape[1] + n_adamw_parameters)
 
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
@@ -384,15 +386,15 @@ class Muon(_Rule):
         `square_columns`.
         """
         corrections = _bias_corrections(self, k, old.x)
-        for columns, square_columns in self._adamw_parts(old.x):
+        for columns, square_columns in self._adamw_chunks(old.x):
             point = old.x[:, columns]
             if self.weight_decay:
-                without_biases = _with_zeros_in(point, self._biases, first=columns.start)  # biases do not decay
+                without_biases = _with_zeros_in(point, self._biases, first_column=columns.start)
                 point = point - step_size * self.weight_decay * without_biases
             old_mean, old_square = old.moments[:, columns], old.moments[:, square_columns]
             new_mean, new_square = new.moments[:, columns], new.moments[:, square_columns]
             outputs = (new.x[:, columns], new_mean, new_square)
-            _adam(self, point, g[:, columns], (old_mean, old_square), step_size, corrections, into=outputs)
+            _write_adam_step(self, point, g[:, columns], (old_mean, old_square), step_size, corrections, into=outputs)
 
     def _orthogonal_momentum(
         self, g: torch.Tensor, old_mean: torch.Tensor, new_mean: torch.Tensor, shape: tuple[int, int]
@@ -412,7 +414,7 @@ class Muon(_Rule):
             flat_matrix.copy_(orthogonal.reshape(-1))
         return direction
 
-    def _adamw_parts(self, x: torch.Tensor) -> list[_AdamWChunk]:
+    def _adamw_chunks(self, x: torch.Tensor) -> list[_AdamWChunk]:
         """Split the parameters outside of matrices into small chunks, and find the columns of their moments.
 
         A row of the moments is `[mean gradients, in the dim columns of x | mean squares of these chunks, in order]`.
@@ -461,7 +463,7 @@ def _output_for(x: torch.Tensor, other: torch.Tensor, reuse: bool) -> torch.Tens
     return torch.empty(shape, dtype=torch.promote_types(x.dtype, other.dtype), device=x.device)
 
 
-def _adam(
+def _write_adam_step(
     options: Adam | Muon,
     x: torch.Tensor,
     g: torch.Tensor,
@@ -494,13 +496,17 @@ def _orthogonal(u: torch.Tensor) -> torch.Tensor:
     return wide if u.shape[0] <= u.shape[1] else wide.T
 
 
-def _with_zeros_in(x: torch.Tensor, places: Places, first: int) -> torch.Tensor:
+def _with_zeros_in(x: torch.Tensor, places: Places, first_column: int) -> torch.Tensor:
     """Return the columns x of a model with zeros in the ranges `places`.
 
-    x starts at column `first` of the model. The ranges `(begin, end)` refer to the whole model.
+    x starts at `first_column` of the model. The ranges `(begin, end)` refer to the whole model.
     """
-    last = first + x.shape[1]
-    inside = [(max(begin - first, 0), end - first) for begin, end in places if begin < last and end > first]
+    end_column = first_column + x.shape[1]
+    inside = [
+        (max(begin - first_column, 0), end - first_column)
+        for begin, end in places
+        if begin < end_column and end > first_column
+    ]
     if not inside:
         return x
     masked = x.clone()
@@ -543,18 +549,18 @@ def fitted(optimiser: AnyOptimiser, problem: Problem) -> AnyOptimiser:
     Raises:
         InputError: the model has no matrices for Muon, or no biases for `decay_biases: false`.
     """
-    fields: dict[str, Any] = {}
+    fitted_fields: dict[str, Any] = {}
     if problem.skipped_tensors:
-        fields["_skipped"] = problem.skipped_tensors
+        fitted_fields["_skipped"] = problem.skipped_tensors
     if isinstance(optimiser, Adam) and problem.skips_vary:
         # Some tensors get a gradient only in some steps, so each parameter needs its own bias corrections.
-        fields["_counts"] = True
+        fitted_fields["_counts"] = True
     if isinstance(optimiser, Muon):
-        fields["_matrices"] = _hidden_matrices(problem)
-        fields["_names"] = _names_of_matrices(problem, fields["_matrices"])
+        fitted_fields["_matrices"] = _hidden_matrices(problem)
+        fitted_fields["_names"] = _names_of_matrices(problem, fitted_fields["_matrices"])
     if isinstance(optimiser, Adam | Muon) and not optimiser.decay_biases:
-        fields["_biases"] = _bias_places(problem)
-    return with_fields(optimiser, **fields) if fields else optimiser
+        fitted_fields["_biases"] = _bias_places(problem)
+    return with_fields(optimiser, **fitted_fields) if fitted_fields else optimiser
 
 
 def _hidden_matrices(problem: Problem) -> tuple[tuple[int, int, int], ...]:
@@ -602,7 +608,9 @@ def _bias_places(problem: Problem) -> Places:
 
 def refitted(optimiser: AnyOptimiser, before: SGD | Adam | Muon) -> AnyOptimiser:
     """Return the optimiser with the positions that `fitted` has found for an earlier one of the same kind."""
-    return with_fields(optimiser, **{f.name: field_values(before)[f.name] for f in fields(before) if not f.init})
+    values = field_values(before)
+    fitted_fields = {field.name: values[field.name] for field in fields(before) if not field.init}
+    return with_fields(optimiser, **fitted_fields)
 
 
 def with_step(optimiser: AnyOptimiser) -> AnyOptimiser:
@@ -614,13 +622,13 @@ def with_step(optimiser: AnyOptimiser) -> AnyOptimiser:
     return replace(optimiser, step=0.01)
 
 
-def _without_step(optimiser: AnyOptimiser) -> AnyOptimiser:
+def _refuse_own_step(optimiser: AnyOptimiser) -> AnyOptimiser:
     if optimiser.step is not None:
         raise ValueError("step is set, but the step size of this method is eta. Remove step")
     return optimiser
 
 
-def _decaying_all(optimiser: SGD | Adam) -> SGD | Adam:
+def _refuse_exempt_biases(optimiser: SGD | Adam) -> SGD | Adam:
     """Return the optimiser, or raise an error if it exempts biases from weight decay."""
     if isinstance(optimiser, Adam) and not optimiser.decay_biases:
         raise ValueError(
@@ -629,14 +637,16 @@ def _decaying_all(optimiser: SGD | Adam) -> SGD | Adam:
     return optimiser
 
 
-Optimiser = Annotated[SGD | Adam, Field(discriminator="kind"), AfterValidator(with_step), AfterValidator(_decaying_all)]
+Optimiser = Annotated[
+    SGD | Adam, Field(discriminator="kind"), AfterValidator(with_step), AfterValidator(_refuse_exempt_biases)
+]
 """Optimiser of local steps, with a separate step size (by default 0.01 for adam)."""
 LocalOptimiser = Annotated[SGD | Adam | Muon, Field(discriminator="kind"), AfterValidator(with_step)]
 """Optimiser of local steps along gradients of a model. Pass it to `fitted` before use."""
 UpdateRule = Annotated[
-    SGD | Adam, Field(discriminator="kind"), AfterValidator(_without_step), AfterValidator(_decaying_all)
+    SGD | Adam, Field(discriminator="kind"), AfterValidator(_refuse_own_step), AfterValidator(_refuse_exempt_biases)
 ]
 """Optimiser whose step size is the method's `eta`."""
-ModelUpdateRule = Annotated[SGD | Adam | Muon, Field(discriminator="kind"), AfterValidator(_without_step)]
+ModelUpdateRule = Annotated[SGD | Adam | Muon, Field(discriminator="kind"), AfterValidator(_refuse_own_step)]
 """Optimiser of a whole model whose step size is the method's `eta`. Pass it to `fitted` before use."""
 PLAIN = SGD()

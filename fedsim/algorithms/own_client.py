@@ -102,8 +102,8 @@ class OwnClient(CommonRound, WithServer):
 
     def train_clients(self, s: OwnState, k: int, f: Oracle, rng: Draws) -> Update:
         """Call the function for each client."""
-        done = f.delegate(self._work, s.x, self.report)
-        return Update(done.rows, (done.metrics.to(s.x), done.samples))
+        trained = f.delegate(self._work, s.x, self.report)
+        return Update(trained.rows, extra=(trained.metrics.to(s.x), trained.samples))
 
     async def exchange(self, s: OwnState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Return the means of the models and of the metrics, weighted by the numbers of samples."""
@@ -111,8 +111,9 @@ class OwnClient(CommonRound, WithServer):
         return await super(OwnClient, self.derived(_samples=samples)).exchange(s, tuple(parts), f)
 
     def target(self, s: OwnState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
-        to, _ = super().target(s, received, f)
-        return to, {"metrics": received[1].double()}
+        mean_model, _ = super().target(s, received, f)
+        mean_metrics = received[1]
+        return mean_model, {"metrics": mean_metrics.double()}
 
     def state_metrics(self, s: OwnState, f: Oracle) -> Mapping[str, torch.Tensor | None]:
         """Return the metrics that the clients reported in the last round."""

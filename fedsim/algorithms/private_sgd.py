@@ -166,7 +166,7 @@ class DPSRM(PrivateAlgorithm):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> MomentumState:
         """Start at the common point, without a gradient estimate."""
         x = await self.begin(x0)
-        return MomentumState(x, x, torch.zeros_like(x))
+        return MomentumState(x=x, x_before=x, v=torch.zeros_like(x))
 
     async def round(self, s: MomentumState, k: int, f: Oracle, rng: Draws) -> MomentumState:
         """Correct the gradient estimate v, then take one step along it plus the gradient of the l2 penalty.
@@ -193,4 +193,5 @@ class DPSRM(PrivateAlgorithm):
                 s.x, difference_clip, before=s.x_before, weights=record_weights
             )
         v = (1 - new_weight) * s.v + await Release(k, update, charge, max_norm)
-        return MomentumState(s.x - self.eta * (v + f.regular_gradient(s.x)), s.x, v)
+        x = s.x - self.eta * (v + f.regular_gradient(s.x))
+        return MomentumState(x=x, x_before=s.x, v=v)

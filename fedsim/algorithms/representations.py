@@ -97,6 +97,7 @@ class MOON(OnFeatures):
         return losses - self.gamma * agreement_with_server
 
     def given(self, s: PersonalState, f: Oracle) -> tuple[torch.Tensor, ...]:
+        """Return the two models that the loss compares with: the server's, and each client's last one."""
         return f.whole(f.with_layers(s.x)), s.own
 
     def train_clients(self, s: PersonalState, k: int, f: Oracle, rng: Draws) -> Update:
@@ -149,6 +150,11 @@ def _first_active_layer(module: torch.nn.Module, head: str) -> str:
         if has_reached_head and not isinstance(layer, passive_types):
             return name
     return "?"
+
+
+def _class_means(sums_and_counts: torch.Tensor) -> torch.Tensor:
+    """Divide each class's sum of features by its count, the last column. That becomes 1, or stays 0 if it is 0."""
+    return sums_and_counts / sums_and_counts[..., -1:].clamp(min=1)
 
 
 @dataclass
@@ -258,13 +264,12 @@ class FedProto(OnFeatures):
         return (s.prototypes,)
 
     def train_clients(self, s: PrototypeState, k: int, f: Oracle, rng: Draws) -> Update:
-        own = self.with_loss(s, f).train(s.own, k, f, rng).x
-        return Update(own, kept={"own": own})
+        client_models = self.with_loss(s, f).train(s.own, k, f, rng).x
+        return Update(client_models, kept={"own": client_models})
 
     def message(self, s: PrototypeState, update: Update, f: Oracle) -> Parts:
         """Return the clients' mean features of each class, followed by 1 for the classes that they have."""
-        sums = f.statistic(self.sums, update.x)
-        return (sums / sums[..., -1:].clamp(min=1),)
+        return (_class_means(f.statistic(self.sums, update.x)),)
 
     async def exchange(self, s: PrototypeState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Return the sum of the clients' prototypes (their mean features of each class), and no state changes.
@@ -292,11 +297,14 @@ class FedProto(OnFeatures):
         return torch.cat([has_class * (prototypes + forged_change), has_class], dim=2)
 
     def target(self, s: PrototypeState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
-        return received[0] / received[0][..., -1:].clamp(min=1), {}
+        return _class_means(received[0]), {}
 
     async def server_fields(self, s: PrototypeState, k: int, to: torch.Tensor, f: Oracle) -> dict[str, Any]:
         """Replace the prototypes of the classes that a participant has."""
-        return {"prototypes": to if s.prototypes is None else to.where(to[..., -1:] > 0, s.prototypes)}
+        if s.prototypes is None:
+            return {"prototypes": to}
+        was_sent = to[..., -1:] > 0
+        return {"prototypes": to.where(was_sent, s.prototypes)}
 
     def local_model(self, s: PrototypeState, f: Oracle) -> torch.Tensor:
         """Return the clients' models. With `predict: nearest`, their head is replaced to pick the nearest prototype."""

@@ -49,10 +49,9 @@ class Adaptive:
     def __call__(self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: int) -> tuple[torch.Tensor, Moments]:
         """Return the server's next point `[1, dim]` and the new moments. g is x minus the mean of the clients."""
         assert moments is not None
-        # The moments are `[1, 2, dim]`: first m, then v.
-        v = moments[:, 1]
+        m, v = moments[:, 0], moments[:, 1]
         square = g * g
-        m = self.beta1 * moments[:, 0] + (1.0 - self.beta1) * g
+        m = self.beta1 * m + (1.0 - self.beta1) * g
         if self.kind == "adagrad":
             v = v + square
         elif self.kind == "adam":

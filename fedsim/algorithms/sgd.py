@@ -96,9 +96,9 @@ class AllReduceSGD(Aggregating):
         g = clipped(f.gradient(s.x, self.batch, rng), self.clip)
         if self.order == "prox_first":
             return await self._average_proximal_steps(s, g, k, f)
-        mean_gradient, memory_of_robust_rule = await self._mean_gradient(g, s, f)
+        mean_gradient, robust_rule_memory = await self._mean_gradient(g, s, f)
         x, moments = self._common_step(s, mean_gradient, k)
-        return ModelState(f.prox(x, self.eta), moments, memory_of_robust_rule)
+        return ModelState(f.prox(x, self.eta), moments, robust_rule_memory)
 
     async def _average_proximal_steps(self, s: ModelState, g: torch.Tensor, k: int, f: Oracle) -> ModelState:
         """Let every node take a proximal step along its own gradient, and average the results."""
@@ -123,8 +123,8 @@ class AllReduceSGD(Aggregating):
         # Robust rules and compressors depend on the norm, so they get the real step `-eta g`. Attacks only need `-g`.
         length_matters = self.robust is not None or self.compress is not None
         factor = -self.eta if length_matters and self.eta != 0 else -1.0
-        mean_change, remembered = await self._mean_change(factor * g, s, f)
-        return mean_change / factor, remembered
+        mean_change, robust_rule_memory = await self._mean_change(factor * g, s, f)
+        return mean_change / factor, robust_rule_memory
 
     def _common_step(
         self, s: ModelState, mean_gradient: torch.Tensor, k: int
@@ -158,8 +158,8 @@ class AllReduceSGD(Aggregating):
         """
         previous_aggregate = changes.new_zeros(1, f.dim) if s.change is None else s.change
         aggregate = await self.mean(changes, f, previous_aggregate)
-        copy_for_next_round = self.remembered((aggregate,), f) if self.aggregates_robustly else None
-        return aggregate, copy_for_next_round
+        robust_rule_memory = self.remembered((aggregate,), f) if self.aggregates_robustly else None
+        return aggregate, robust_rule_memory
 
 
 @dataclass
@@ -301,10 +301,10 @@ class Deepstorm(SyncAlgorithm):
         """Run one round: two gradients on one batch, two mixings."""
         x = f.prox(await Mix(s.x) - self.eta * s.y, self.eta)
         batch = f.sample(self.batch, rng)
-        old = clipped(f.gradient(s.x, batch), self.clip)
-        new = clipped(f.gradient(x, batch), self.clip)
+        old_gradient = clipped(f.gradient(s.x, batch), self.clip)
+        new_gradient = clipped(f.gradient(x, batch), self.clip)
         # d estimates the node's gradient by recursive momentum, and y tracks the mean of d over the nodes.
-        d = (1.0 - self.beta) * (s.d - old) + new
+        d = (1.0 - self.beta) * (s.d - old_gradient) + new_gradient
         return DeepstormState(x, await Mix(s.y + d - s.d), d)
 
     def state_metrics(self, s: DeepstormState, f: Oracle) -> Mapping[str, torch.Tensor]:

@@ -38,7 +38,7 @@ PERSONALISED = ("fedavg_ft", "ditto", "pfedme", "fedper", "fedbn", "fedrep", "fe
 ROBUST = ("clipped_gossip", "fltrust", "median_sgd")
 
 
-def _further_keys(s: Scales) -> dict[str, Space]:
+def _tuned_options_by_kind(scales: Scales) -> dict[str, Space]:
     """Return the options that a search tunes for each built-in method, apart from step sizes that start at 1/L.
 
     - A list has all the values to try.
@@ -51,14 +51,14 @@ def _further_keys(s: Scales) -> dict[str, Space]:
     momentum = Around(0.0, high=0.99, momentum=True)
     small_count = Around(1, low=1, high=16)
     orders = ["atc", "semi_atc", "diging"]
-    penalty = Around(s.penalty)
-    around_sqrt_L_mu = Around(math.sqrt(s.L * s.mu))
-    proximal_strength = Around(s.L / 100, neutral=0.0)
-    smoothness = Around(s.L, low=min(s.mu, s.L))
+    penalty = Around(scales.penalty)
+    around_sqrt_L_mu = Around(math.sqrt(scales.L * scales.mu))
+    proximal_strength = Around(scales.L / 100, neutral=0.0)
+    smoothness = Around(scales.L, low=min(scales.mu, scales.L))
     probe_distance = Around(0.01)
     # Adam moves every coordinate by about its step size, whatever the scale of the problem.
     of_zeroth_order_methods = {"optimiser.step": Around(0.01)}
-    clipping_radii = {"clip_grad": around_one, "clip_diff": Around(s.L)}
+    clipping_radii = {"clip_grad": around_one, "clip_diff": Around(scales.L)}
     return {
         "exact_diffusion": {"lazy": [True, False]},
         "nids": {"lazy": [True, False]},
@@ -105,9 +105,9 @@ def _further_keys(s: Scales) -> dict[str, Space]:
         "dane": {"mu": around_sqrt_L_mu, "eta": around_one},
         "fltrust": {"alpha": around_one},
         "median_sgd": {"tau": around_one},
-        "fednest": {"beta": Around(1 / s.L), "smoothness": Around(s.L)},
+        "fednest": {"beta": Around(1 / scales.L), "smoothness": Around(scales.L)},
         "ditto": {"gamma": Around(0.1)},
-        "pfedme": {"gamma": Around(s.L), "inner_step": Around(0.25 / s.L)},
+        "pfedme": {"gamma": Around(scales.L), "inner_step": Around(0.25 / scales.L)},
         "fedavg_ft": {"tune_steps": Around(10, low=1, high=100)},
         "fedrep": {"personal": Around(10, low=1, high=100)},
         "ifca": {"clusters": Around(2, low=1, high=16)},
@@ -115,7 +115,7 @@ def _further_keys(s: Scales) -> dict[str, Space]:
         "fedbuff": {"server_step": around_one, "buffer": Around(4, low=1), "staleness": Around(0.5)},
         "dp_srm": clipping_radii | {"momentum": Around(0.1, high=1.0)},
         "diff2_gd": clipping_radii,
-        "diff2_bvr_l_sgd": clipping_radii | {"clip_local": Around(s.L)},
+        "diff2_bvr_l_sgd": clipping_radii | {"clip_local": Around(scales.L)},
         "dp_fedavg": {"clip_model": around_one, "server_eta": around_one},
         "fzoos": of_zeroth_order_methods,
         "fedzo": of_zeroth_order_methods,
@@ -133,7 +133,7 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
     A class can declare it in `search_space`. Otherwise, the space has:
 
     - all step sizes, which start at 1/L;
-    - the options that `_further_keys` lists for this built-in method, or for the one that the class inherits from;
+    - the options that are listed for this built-in method, or for the one that the class inherits from;
     - all other real numbers that have no default. If the space is still empty, the first counts as a step size.
 
     Args:
@@ -145,9 +145,9 @@ def space_of(cls: Any, scales: Scales, name: str = "") -> Space:
         InputError: `search_space` has returned something that is not a valid search space.
     """
     if hasattr(cls, "search_space"):
-        return _checked(cls, cls.search_space(scales))
+        return _checked_space(cls, cls.search_space(scales))
     kind = name if name in PRESETS else _builtin_kind(cls)
-    tuned_options = _further_keys(scales).get(kind, {})
+    tuned_options = _tuned_options_by_kind(scales).get(kind, {})
     usual_step = Around(1 / scales.L)
     space: dict[str, Any] = {key: usual_step for key in _step_keys(cls) if key not in tuned_options}
     space.update(tuned_options)
@@ -175,7 +175,7 @@ def _required_real_keys(cls: type) -> list[str]:
     return keys
 
 
-def _checked(cls: type, space: Any) -> Space:
+def _checked_space(cls: type, space: Any) -> Space:
     """Return the result of a custom `search_space`, or raise an error if it has another form."""
     if isinstance(space, dict) and all(isinstance(axis, Around | list | tuple) for axis in space.values()):
         return space
@@ -226,7 +226,7 @@ def _builtin_kind(cls: type) -> str:
 
 def keys_of(cls: Any) -> dict[str, Any]:
     """Return the fields of a class that a scenario can set, by their names."""
-    return {one.name: one for one in fields(cls) if one.init} if is_dataclass(cls) else {}
+    return {field.name: field for field in fields(cls) if field.init} if is_dataclass(cls) else {}
 
 
 def _step_fields(cls: type) -> list[str]:
@@ -253,4 +253,4 @@ def _hints(cls: type) -> dict[str, Any]:
     except NameError:
         # A class in a function may use names that its module lacks. The search finds a method's step sizes by the type
         # `StepSize`, so this one annotation is recovered from its text.
-        return {key: StepSize if "StepSize" in str(one.type) else one.type for key, one in keys_of(cls).items()}
+        return {key: StepSize if "StepSize" in str(field.type) else field.type for key, field in keys_of(cls).items()}

@@ -41,7 +41,8 @@ def _held_out_epsilon(
     """
 
     def epsilon_on(trials: slice, threshold: float) -> float:
-        return _epsilon(*_counts(statistic[trials], is_positive[trials], threshold), delta, significance)
+        counts = _attack_counts(statistic[trials], is_positive[trials], threshold)
+        return _epsilon_lower_bound(*counts, delta, significance)
 
     even, odd = slice(0, None, 2), slice(1, None, 2)
     # Try 200 thresholds, spread over nearly the whole range of the statistic.
@@ -50,7 +51,7 @@ def _held_out_epsilon(
     return epsilon_on(odd, thresholds[int(np.argmax(epsilon_by_threshold))])
 
 
-def _counts(
+def _attack_counts(
     statistic: NDArray[np.float64], is_positive: NDArray[np.bool_], threshold: float
 ) -> tuple[int, int, int, int]:
     """Return the numbers of true positives, of all positives, of false positives, and of all negatives."""
@@ -60,23 +61,23 @@ def _counts(
     return true_positives, int(is_positive.sum()), false_positives, int((~is_positive).sum())
 
 
-def _epsilon(
-    true_positives: int, positives: int, false_positives: int, negatives: int, delta: float, alpha: float
+def _epsilon_lower_bound(
+    true_positives: int, positives: int, false_positives: int, negatives: int, delta: float, significance: float
 ) -> float:
     """Return the bound `log((TPR - delta) / FPR)` on epsilon, from an attack's true and false positive rates.
 
     It uses a lower confidence limit of TPR and an upper one of FPR. Each is wrong with a probability of at most
-    `alpha`. These Clopper-Pearson limits are quantiles of beta distributions, which `betaincinv` computes.
+    `significance`. These Clopper-Pearson limits are quantiles of beta distributions, which `betaincinv` computes.
     """
     from scipy.special import betaincinv
 
     if not true_positives or not negatives:
         return 0.0
-    true_rate_low = float(betaincinv(true_positives, positives - true_positives + 1, alpha))
+    true_rate_low = float(betaincinv(true_positives, positives - true_positives + 1, significance))
     if false_positives == negatives:
         false_rate_high = 1.0
     else:
-        false_rate_high = float(betaincinv(false_positives + 1, negatives - false_positives, 1 - alpha))
+        false_rate_high = float(betaincinv(false_positives + 1, negatives - false_positives, 1 - significance))
     return math.log((true_rate_low - delta) / false_rate_high) if true_rate_low > delta else 0.0
 
 
@@ -109,9 +110,8 @@ def simulated_delta(
         is_sampled = rng.random(draws) < rate
         for losses, true_mean, other_mean in ((losses_if_first, first, second), (losses_if_second, second, first)):
             released = noise + true_mean * is_sampled
-            losses += _log_likelihood_ratio(released, true_mean, z, rate) - _log_likelihood_ratio(
-                released, other_mean, z, rate
-            )
+            log_ratio_if_true = _log_likelihood_ratio(released, true_mean, z, rate)
+            losses += log_ratio_if_true - _log_likelihood_ratio(released, other_mean, z, rate)
     # The pairs (delta, standard error) are compared by their delta.
     return max(_delta_with_error(losses_if_first, epsilon), _delta_with_error(losses_if_second, epsilon))
 
@@ -147,8 +147,6 @@ def separation(statistic: NDArray[np.float64], upper: NDArray[np.bool_]) -> floa
     on_lower = statistic[~upper]
     if min(len(on_upper), len(on_lower)) < 2:
         return math.nan
-    pooled = math.sqrt(
-        (on_upper.var(ddof=1) * (len(on_upper) - 1) + on_lower.var(ddof=1) * (len(on_lower) - 1))
-        / (len(on_upper) + len(on_lower) - 2)
-    )
-    return float((on_upper.mean() - on_lower.mean()) / pooled)
+    squared_deviations = on_upper.var(ddof=1) * (len(on_upper) - 1) + on_lower.var(ddof=1) * (len(on_lower) - 1)
+    pooled_deviation = math.sqrt(squared_deviations / (len(on_upper) + len(on_lower) - 2))
+    return float((on_upper.mean() - on_lower.mean()) / pooled_deviation)

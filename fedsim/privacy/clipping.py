@@ -64,22 +64,22 @@ def clipped_sum(
         chunk: number of records that are processed at a time. It only affects rounding, and the problem has a default.
     """
     total = torch.zeros_like(x)
-    size = chunk or gradients.chunk
-    for begin in range(0, len(records), size):
-        part = records[begin : begin + size]
-        weight = torch.from_numpy(weights[begin : begin + size])[:, None]
-        per_record = _gradients_or_differences(gradients, node, part, x, clip, before)
-        squared = per_record.squared_norms()
-        is_finite = _has_finite_norm(squared, x.dtype)
+    chunk_size = chunk or gradients.chunk
+    for begin in range(0, len(records), chunk_size):
+        chunk_records = records[begin : begin + chunk_size]
+        chunk_weights = torch.from_numpy(weights[begin : begin + chunk_size])[:, None]
+        per_record = _gradients_or_differences(gradients, node, chunk_records, x, clip, before)
+        squared_norms = per_record.squared_norms()
+        is_finite = _has_finite_norm(squared_norms, x.dtype)
         # Records with an infinite or nan norm cannot be clipped, so the gradients are computed again without them.
         # An infinite radius means no clipping, so all records stay.
         if not is_finite.all() and not math.isinf(float(clip.radius)):
             if not is_finite.any():
                 continue
-            per_record = _gradients_or_differences(gradients, node, part[is_finite.numpy()], x, clip, before)
-            squared = squared[is_finite]
-            weight = weight[is_finite]
-        total += per_record.sum(weight * _clipping_factors(squared, clip, x.dtype))
+            per_record = _gradients_or_differences(gradients, node, chunk_records[is_finite.numpy()], x, clip, before)
+            squared_norms = squared_norms[is_finite]
+            chunk_weights = chunk_weights[is_finite]
+        total += per_record.sum(chunk_weights * _clipping_factors(squared_norms, clip, x.dtype))
     return total
 
 

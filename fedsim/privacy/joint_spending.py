@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.errors import InputError
-from fedsim.privacy.ledger import FILE, Entry, Ledger, read, whole
+from fedsim.privacy.ledger import FILE, Entry, Ledger, read, without_incomplete_line
 from fedsim.privacy.sampled import Events, total_epsilon
 
 SAME = ("unit", "relation", "delta")
@@ -43,8 +43,8 @@ def composed(folders: Sequence[Path]) -> dict[str, Any] | None:
     section, the study as a whole gives no privacy guarantee.
     """
     texts = [(folder / FILE).read_text(encoding="utf-8") for folder in folders if (folder / FILE).exists()]
-    # `whole` drops an incomplete last line. If nothing remains, the run had no release, and has not even a header.
-    ledgers = [read(text) for text in texts if whole(text)]
+    # A ledger without any complete line has no release, and not even a header.
+    ledgers = [read(text) for text in texts if without_incomplete_line(text)]
     if not ledgers:
         return None
     # All runs of a study have the same delta, protected unit and neighbouring relation, so any header will do.

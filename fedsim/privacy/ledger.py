@@ -107,13 +107,13 @@ class Ledger:
         # An interrupted process may have made releases after its last checkpoint. Their budget is used, but the resumed
         # run has not reached them yet. The two totals "so far" leave them out. They are aliases of the full totals
         # until `merge` finds such releases.
-        self._entries_ahead: dict[_SchedulePlace, Entry] = {}
+        self._entries_to_repeat: dict[_SchedulePlace, Entry] = {}
         self._counts_so_far = self._counts_by_kind
         self._mu_squared_so_far = self._mu_squared_by_worker
 
         # The file.
         self._hash_of_entries = hashlib.sha256()
-        self._sink: IO[bytes] | None = None
+        self._file: IO[bytes] | None = None
         self._lock: BaseFileLock | None = None
 
         # These save calls of the slow accountant when the budget is checked.
@@ -141,8 +141,8 @@ class Ledger:
 
     def _catch_up_with(self, entry: Entry) -> None:
         """If an interrupted process has made a release at the same position, count that one as reached."""
-        if entry.place in self._entries_ahead:
-            self._count_as_reached(self._entries_ahead.pop(entry.place))
+        if entry.place in self._entries_to_repeat:
+            self._count_as_reached(self._entries_to_repeat.pop(entry.place))
 
     def write(self, entries: Iterable[Entry]) -> None:
         """Add releases. They are written to disk first.
@@ -150,22 +150,17 @@ class Ledger:
         If the noise cannot be reproduced, a lost line would hide a release, so the lines must survive a power failure.
         """
         new = [(entry, _line(entry)) for entry in entries]
-        if self._sink is not None and new:
+        if self._file is not None and new:
             self._append("".join(line for _, line in new), durable=self._has_fresh_noise)
-        # `_entries_ahead` has the releases that a resumed run has yet to repeat. While there are some, the ledger keeps
-        # two totals: one of all releases, and one without those ahead. A new release counts in both.
-        is_catching_up = bool(self._entries_ahead)
+        # While a resumed run catches up, the ledger keeps two totals. A new release counts in both.
+        is_catching_up = bool(self._entries_to_repeat)
         for entry, line in new:
             self._add(entry, line)
             if is_catching_up:
                 self._count_as_reached(entry)
 
     def _add(self, entry: Entry, line: str) -> None:
-        """Add a release to the hash of all entries and to the totals in memory. `line` is its text in the file.
-
-        `entry.place` is its position in the schedule, and `entry.release_kind` is (noise multiplier, sampling rate,
-        worker).
-        """
+        """Add a release to the hash of all entries and to the totals in memory. `line` is its text in the file."""
         self._hash_of_entries.update(line.encode())
         self.entries.append(entry)
         self._latest_by_place[entry.place] = entry
@@ -195,7 +190,7 @@ class Ledger:
 
         It is smaller than `epsilon` while a resumed run repeats rounds whose releases are already in the ledger.
         """
-        if self._entries_ahead:
+        if self._entries_to_repeat:
             return self._epsilon(self._counts_so_far, self._mu_squared_so_far)
         return self.epsilon()
 
@@ -209,8 +204,7 @@ class Ledger:
                 final counts.
             so_far: whether to bound `epsilon_so_far`, instead of `epsilon`.
         """
-        # `_entries_ahead` has the releases made after the last checkpoint, which a resumed run has yet to repeat.
-        omits_releases_ahead = so_far and bool(self._entries_ahead)
+        omits_releases_ahead = so_far and bool(self._entries_to_repeat)
         counts = self._counts_so_far if omits_releases_ahead else self._counts_by_kind
         if all(sampling_rate == 1 for _noise, sampling_rate, _worker in counts):
             # Without sampling, the exact value is cheap.
@@ -222,10 +216,11 @@ class Ledger:
                 rounded_counts[kind] = int(min(_rounded_up(count), largest_count))
         return self._largest_epsilon(rounded_counts)
 
-    def _epsilon(self, costs: Counter[_ReleaseKind], square: NDArray[np.float64]) -> float:
-        if any(rate < 1 for _, rate, _ in costs):
-            return self._largest_epsilon(costs)
-        return epsilon_of(math.sqrt(float(square.max())), self.delta)
+    def _epsilon(self, counts_by_kind: Counter[_ReleaseKind], mu_squared_by_worker: NDArray[np.float64]) -> float:
+        """Return the largest epsilon of any worker. Without sampling, it follows from mu^2 and needs no accountant."""
+        if _uses_sampling(counts_by_kind):
+            return self._largest_epsilon(counts_by_kind)
+        return epsilon_of(math.sqrt(float(mu_squared_by_worker.max())), self.delta)
 
     def by_worker(self) -> list[float]:
         """Return the epsilon of every worker, `[n]`.
@@ -237,7 +232,7 @@ class Ledger:
         if not self.sampled:
             return [epsilon_of(math.sqrt(float(mu_squared)), self.delta) for mu_squared in self._mu_squared_by_worker]
         n_workers = len(self.exposure)
-        releases_by_worker = [self._events(self._counts_by_kind, worker) for worker in range(n_workers)]
+        releases_by_worker = [self._events_of_worker(self._counts_by_kind, worker) for worker in range(n_workers)]
         if len(set(releases_by_worker)) > 32:
             return [self.epsilon()] * n_workers
         return [total_epsilon(releases, self.delta, self.relation) for releases in releases_by_worker]
@@ -245,7 +240,7 @@ class Ledger:
     def fits(self, entries: Sequence[Entry], budget: float) -> bool:
         """Return whether every worker's epsilon stays within `budget` after these further releases."""
         if self.sampled or any(entry.rate != 1 for entry in entries):
-            new_counts = Counter((entry.z, entry.rate, entry.worker) for entry in entries)
+            new_counts = Counter(entry.release_kind for entry in entries)
             return self._fits_sampled(new_counts, budget)
         # Without sampling, costs simply add up as mu^2, the squared parameter of Gaussian differential privacy.
         mu_squared_by_worker = self._mu_squared_by_worker
@@ -291,8 +286,10 @@ class Ledger:
         """Record that these numbers of releases fit into the budget. Only the last eight records are kept."""
         self._known_to_fit = [*self._known_to_fit[-7:], counts]
 
-    def _largest_epsilon(self, costs: Counter[_ReleaseKind]) -> float:
-        return max(total_epsilon(events, self.delta, self.relation) for events in self._candidate_events(costs))
+    def _largest_epsilon(self, counts_by_kind: Counter[_ReleaseKind]) -> float:
+        return max(
+            total_epsilon(events, self.delta, self.relation) for events in self._candidate_events(counts_by_kind)
+        )
 
     def _candidate_events(self, release_counts: Counter[_ReleaseKind]) -> set[Events]:
         """Return the releases of only those workers that may have the largest epsilon. The accountant is slow.
@@ -300,7 +297,9 @@ class Ledger:
         A worker's releases are listed as `Events`: triples (noise multiplier, sampling rate, count). A list is
         dominated, and left out, if another worker's list reveals at least as much in every kind of release.
         """
-        candidates = {self._events(release_counts, worker) for worker in self._most_exposed_workers(release_counts)}
+        candidates = {
+            self._events_of_worker(release_counts, worker) for worker in self._most_exposed_workers(release_counts)
+        }
 
         def is_dominated(events: Events) -> bool:
             return any(events != other and _is_contained(events, other) for other in candidates)
@@ -335,7 +334,7 @@ class Ledger:
         largest_counts: dict[tuple[float, float], int] = {}
         for worker in range(len(self.exposure)):
             mu_squared = 0.0
-            for z, rate, count in self._events(self._counts_by_kind, worker):
+            for z, rate, count in self._events_of_worker(self._counts_by_kind, worker):
                 if rate == 1:
                     mu_squared += count / z**2
                 else:
@@ -345,7 +344,7 @@ class Ledger:
         sampled_events = [(z, rate, count) for (z, rate), count in largest_counts.items()]
         return _as_one_gaussian_event(largest_mu_squared) + sampled_events
 
-    def _events(self, counts_by_kind: Counter[_ReleaseKind], worker: int) -> Events:
+    def _events_of_worker(self, counts_by_kind: Counter[_ReleaseKind], worker: int) -> Events:
         """Return the releases that use a worker's data, as (noise multiplier, sampling rate, count).
 
         The noise multiplier z is the noise divided by the sensitivity. Gaussian releases without sampling compose
@@ -372,7 +371,7 @@ class Ledger:
     @property
     def reached(self) -> int:
         """Number of releases that the run has reached."""
-        return len(self.entries) - len(self._entries_ahead)
+        return len(self.entries) - len(self._entries_to_repeat)
 
     @property
     def seal(self) -> bytes:
@@ -388,11 +387,11 @@ class Ledger:
             RunError: another process has locked the ledger.
         """
         file = folder / FILE
-        with _reporting():
+        with _reporting_write_errors():
             self._lock = _locked(file)
             # Without a buffer, a full disk is reported at the line that does not fit, and only once.
             sink = file.open("ab", buffering=0)
-        self._sink = sink
+        self._file = sink
         if not again:
             sink.truncate(0)
         text = _remove_incomplete_line(file)
@@ -414,14 +413,14 @@ class Ledger:
         Raises:
             RunError: writing fails, for example because the disk is full. The next start removes the incomplete line.
         """
-        assert self._sink is not None
+        assert self._file is not None
         unwritten = memoryview(text.encode())
-        with _reporting():
+        with _reporting_write_errors():
             # An unbuffered write may take only a part of the bytes, and returns their number.
             while unwritten:
-                unwritten = unwritten[self._sink.write(unwritten) :]
+                unwritten = unwritten[self._file.write(unwritten) :]
             if durable:
-                os.fsync(self._sink.fileno())
+                os.fsync(self._file.fileno())
 
     def merge(self, text: str, least: int = 0, seal: bytes = b"", reached: int | None = None) -> None:
         """Load the releases of a run before its interruption. All of them use the budget.
@@ -452,13 +451,13 @@ class Ledger:
                 self._check_seal(seal, n_at_checkpoint)
 
     def _restore(self, entry: Entry, is_yet_to_be_repeated: bool) -> None:
-        """Add an entry from the file to the totals. If the resumed run will repeat it, keep it in `_entries_ahead`."""
+        """Add an entry from the file to the totals, and note if the resumed run has yet to repeat it."""
         # This entry supersedes any earlier attempt at the same round, name and step. That attempt will not be repeated,
-        # so move it from `_entries_ahead` to the totals so far.
+        # so move it from `_entries_to_repeat` to the totals so far.
         self._catch_up_with(entry)
         self._add(entry, _line(entry))
         if is_yet_to_be_repeated:
-            self._entries_ahead[entry.place] = entry
+            self._entries_to_repeat[entry.place] = entry
 
     def _separate_totals_so_far(self) -> None:
         """Keep the totals so far apart from now on: later releases have used the budget, but are not yet reached."""
@@ -479,17 +478,17 @@ class Ledger:
         Raises:
             RunError: the last lines could not be written to disk.
         """
-        sink = self._sink
-        self._sink = None
+        sink = self._file
+        self._file = None
         if self._lock is not None:
             self._lock.release()
         if sink is not None:
-            with sink, _reporting():
+            with sink, _reporting_write_errors():
                 os.fsync(sink.fileno())
 
 
 @contextmanager
-def _reporting() -> Iterator[None]:
+def _reporting_write_errors() -> Iterator[None]:
     """Report an OSError as a RunError that names the ledger."""
     try:
         yield
@@ -506,7 +505,13 @@ def _line(entry: Entry) -> str:
 
 @lru_cache(maxsize=256)
 def _shared_json_fields(release: str, z: float, rate: float, key: str) -> str:
+    """Return these fields as the members of a JSON object, without its braces."""
     return json.dumps({"release": release, "z": z, "rate": rate, "key": key})[1:-1]
+
+
+def _uses_sampling(kinds: Iterable[_ReleaseKind]) -> bool:
+    """Return whether any of these kinds of release has a sampling rate below 1."""
+    return any(rate < 1 for _z, rate, _worker in kinds)
 
 
 def _bound_for_any_worker(counts_by_kind: Mapping[_ReleaseKind, int]) -> Events:
@@ -546,7 +551,7 @@ def _as_one_gaussian_event(mu_squared: float) -> list[tuple[float, float, int]]:
 def _remove_incomplete_line(file: Path) -> str:
     """Cut off the last line of a ledger file if it is incomplete, and return the remaining text."""
     text = file.read_text(encoding="utf-8", errors="replace")
-    complete_text = whole(text)
+    complete_text = without_incomplete_line(text)
     if complete_text != text:
         with file.open("r+b") as stream:
             stream.truncate(len(complete_text.encode()))
@@ -570,15 +575,15 @@ def read(text: str) -> tuple[dict[str, Any], list[Entry]]:
     Raises:
         RunError: another line is invalid.
     """
-    head, *lines = whole(text).split("\n")
+    head, *lines = without_incomplete_line(text).split("\n")
     try:
         header = json.loads(head)
     except ValueError:
         raise RunError(f"{FILE}, line 1: {head[:80]!r} is no header") from None
-    return header, [_entry(line, number) for number, line in enumerate(lines, start=2) if line]
+    return header, [_parsed_entry(line, number) for number, line in enumerate(lines, start=2) if line]
 
 
-def whole(text: str) -> str:
+def without_incomplete_line(text: str) -> str:
     """Return the text without an incomplete last line."""
     complete_lines, newline, last_line = text.rpartition("\n")
     try:
@@ -588,7 +593,7 @@ def whole(text: str) -> str:
     return text
 
 
-def _entry(line: str, number: int) -> Entry:
+def _parsed_entry(line: str, number: int) -> Entry:
     """Return the release in a line of the file. `number` is the number of this line, for the error message."""
     try:
         entry = Entry(**json.loads(line))

@@ -21,7 +21,7 @@ def multipliers(privacy: Privacy, plan: Sequence[Planned]) -> dict[str, float]:
             combination of options.
     """
     if privacy.multipliers is not None:
-        return _given(privacy.multipliers, plan)
+        return _checked_multipliers(privacy.multipliers, plan)
     assert privacy.epsilon is not None
     occurring = tuple(kind for kind in plan if kind.count)
     if privacy.calibration == "paper":
@@ -29,7 +29,7 @@ def multipliers(privacy: Privacy, plan: Sequence[Planned]) -> dict[str, float]:
     return dict(_calibrated(privacy.epsilon, privacy.delta, privacy.relation, occurring))
 
 
-def _given(values: dict[str, float], plan: Sequence[Planned]) -> dict[str, float]:
+def _checked_multipliers(values: dict[str, float], plan: Sequence[Planned]) -> dict[str, float]:
     """Return the noise multipliers that the user has set, after checking their names.
 
     `plan` lists the kinds of noisy messages ("releases") that the algorithm sends. Every name must be one of these
@@ -61,7 +61,7 @@ def _calibrated(
     total_share = sum(kind.share for kind in plan)
     z = {kind.name: _first_guess(kind, kind.share / total_share, mu) for kind in plan}
     if any(kind.rate < 1 for kind in plan):
-        factor = _fitting(epsilon, delta, relation, plan, z)
+        factor = _factor_that_spends_budget(epsilon, delta, relation, plan, z)
         z = {name: factor * value for name, value in z.items()}
     return tuple(z.items())
 
@@ -78,7 +78,9 @@ def _first_guess(kind: Planned, share: float, mu: float) -> float:
     return math.log1p(share * mu**2 / (kind.rate**2 * kind.count)) ** -0.5
 
 
-def _fitting(epsilon: float, delta: float, relation: str, plan: tuple[Planned, ...], z: dict[str, float]) -> float:
+def _factor_that_spends_budget(
+    epsilon: float, delta: float, relation: str, plan: tuple[Planned, ...], z: dict[str, float]
+) -> float:
     """Return the factor for the guessed noise multipliers `z` at which the plan spends epsilon, and never more.
 
     Raises:

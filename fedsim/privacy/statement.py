@@ -23,7 +23,7 @@ def statement(facts: dict[str, Any]) -> list[str]:
 
 def _lines_of_study(privacy: dict[str, Any]) -> list[str]:
     """Return the joint guarantee of a study's private runs, and a warning if it has other runs."""
-    guarantee = _pair(privacy, "epsilon_of_private_runs")
+    guarantee = _guarantee_text(privacy, "epsilon_of_private_runs")
     lines = [f"privacy  {guarantee} for all {privacy['runs']} private runs on the same data together"]
     if privacy["unprotected_runs"]:
         lines.append(
@@ -36,12 +36,12 @@ def _lines_of_run(privacy: dict[str, Any]) -> list[str]:
     """Return the guarantee of a run, from whom it protects, and what it does not cover."""
     server = "but not from the server" if math.isinf(privacy["epsilon_server"]) else "including the server"
     return [
-        f"privacy  {_pair(privacy, 'epsilon')}, if one {privacy['unit']} {MEANING[privacy['relation']]}",
+        f"privacy  {_guarantee_text(privacy, 'epsilon')}, if one {privacy['unit']} {MEANING[privacy['relation']]}",
         f"         protects from everyone who receives the models, {server} (trust: {privacy['trust']})",
         f"         noise: {privacy['noise']}",
         "         not covered: metrics on the data, and the choice of hyper-parameters",
     ]
 
 
-def _pair(p: dict[str, Any], key: str) -> str:
-    return f"({p[key]:.4g}, {p['delta']:g})-DP"
+def _guarantee_text(privacy: dict[str, Any], epsilon_key: str) -> str:
+    return f"({privacy[epsilon_key]:.4g}, {privacy['delta']:g})-DP"

@@ -10,7 +10,7 @@ from fedsim.api.privacy import Planned, Privacy
 from fedsim.errors import InputError
 from fedsim.privacy import noise_multipliers
 from fedsim.privacy.advisor import advise
-from fedsim.privacy.bounds import _counts, _epsilon, certified_epsilon, separation, simulated_delta
+from fedsim.privacy.bounds import _attack_counts, _epsilon_lower_bound, certified_epsilon, separation, simulated_delta
 from fedsim.privacy.gaussian import delta_of, mu_of
 from fedsim.privacy.statement import statement
 
@@ -88,14 +88,14 @@ def test_the_bound_of_an_attack_uses_exact_binomial_intervals(true, false):
     low = stats.binomtest(true, 90, alternative="greater").proportion_ci(0.98).low
     high = stats.binomtest(false, 110, alternative="less").proportion_ci(0.98).high
     expected = math.log((low - 0.05) / high) if low > 0.05 else 0.0
-    assert _epsilon(true, 90, false, 110, 0.05, 0.02) == pytest.approx(expected, rel=1e-6)
+    assert _epsilon_lower_bound(true, 90, false, 110, 0.05, 0.02) == pytest.approx(expected, rel=1e-6)
 
 
 def test_an_attack_without_hits_or_negatives_proves_nothing():
     """Only values above the threshold are guesses for the upper data set."""
-    assert _epsilon(0, 90, 0, 110, 0.0, 0.02) == _epsilon(50, 90, 0, 0, 0.0, 0.02) == 0
+    assert _epsilon_lower_bound(0, 90, 0, 110, 0.0, 0.02) == _epsilon_lower_bound(50, 90, 0, 0, 0.0, 0.02) == 0
     is_upper = np.array([True, True, True, False, False])
-    assert _counts(np.array([3.0, 2.0, 1.0, 2.0, 0.0]), is_upper, 1.0) == (2, 3, 1, 2)
+    assert _attack_counts(np.array([3.0, 2.0, 1.0, 2.0, 0.0]), is_upper, 1.0) == (2, 3, 1, 2)
 
 
 @pytest.mark.parametrize("sign", [1, -1])
