@@ -64,7 +64,7 @@ class Dynamics:
             value = field_values(self)[name]
             if value is not None:
                 object.__setattr__(self, name, self._checked_array(name, value, shape))
-        self._refuse_misfits()
+        self._refuse_contradictions()
 
     def _expected_shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the shape that each array of coefficients must have, by its name."""
@@ -93,7 +93,7 @@ class Dynamics:
             raise InputError(f"Dynamics.{name}: not finite: {array}")
         return array
 
-    def _refuse_misfits(self) -> None:
+    def _refuse_contradictions(self) -> None:
         if (self.edge_jump is None) != (self.edge_scale is None):
             raise InputError("Dynamics: edge_jump and edge_scale belong together. Set both, or neither")
         if self.dual and self.message.any():

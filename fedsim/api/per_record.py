@@ -69,8 +69,10 @@ class Explicit(Gradients):
         return torch.cat([w @ part for w, part in zip(weights.to(self.gradients.dtype).T, parts, strict=True)])
 
     def scaled(self, factors: torch.Tensor) -> Explicit:
-        wide = torch.repeat_interleave(factors.to(self.gradients.dtype), torch.tensor(self._sizes), dim=1)
-        return Explicit(self.gradients * wide, self._sizes)
+        factor_by_parameter = torch.repeat_interleave(
+            factors.to(self.gradients.dtype), torch.tensor(self._sizes), dim=1
+        )
+        return Explicit(self.gradients * factor_by_parameter, self._sizes)
 
     def minus(self, other: Explicit) -> Explicit:
         return Explicit(self.gradients - other.gradients, self._sizes)
@@ -101,18 +103,18 @@ class ModuleRecords:
         `records(node, record numbers)` returns features and labels. `sizes` has the number of parameters of each layer.
         With `together`, `vmap` computes all records of a chunk at once, and otherwise a loop does.
         """
-        self._records = records
+        self._load_records = records
         self._sizes = sizes
         record_gradient = grad(loss)
         if together:
-            self._gradients = vmap(record_gradient, in_dims=(None, 0, 0), randomness="error")
+            self._compute_gradients = vmap(record_gradient, in_dims=(None, 0, 0), randomness="error")
         else:
-            self._gradients = _record_by_record(record_gradient)
+            self._compute_gradients = _record_by_record(record_gradient)
         self.chunk = max(1, CHUNK_BYTES // (sum(sizes) * dtype.itemsize))
 
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> Explicit:
         """Return the gradients of these records."""
-        return Explicit(self._gradients(x, *self._records(node, records)), self._sizes)
+        return Explicit(self._compute_gradients(x, *self._load_records(node, records)), self._sizes)
 
 
 def _record_by_record(record_gradient: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:

@@ -29,26 +29,26 @@ class DevicePacket(Body):
     Args:
         dense: the decompressed values, `[rows, dim]`.
         lengths: the encoded length of each row.
-        of_row: returns the packet of one row on the CPU. Its `dense` only needs the right shape and type.
+        cpu_packet_of_row: returns the packet of one row. Its `dense` only needs the right shape and type.
     """
 
-    def __init__(self, dense: torch.Tensor, lengths: Ints, of_row: Callable[[int], Body]) -> None:
+    def __init__(self, dense: torch.Tensor, lengths: Ints, cpu_packet_of_row: Callable[[int], Body]) -> None:
         self.dense = dense
         self._lengths = lengths
-        self._of_row = of_row
+        self._cpu_packet_of_row = cpu_packet_of_row
 
     def lengths(self) -> Ints:
         return self._lengths
 
     def encode(self, row: int) -> bytes:
-        return self._of_row(row).encode(0)
+        return self._cpu_packet_of_row(row).encode(0)
 
     def decode(self, body: bytes) -> NDArray:
         return self._decoder.decode(body)
 
     @cached_property
     def _decoder(self) -> Body:
-        return self._of_row(0)
+        return self._cpu_packet_of_row(0)
 
 
 def blank_row(dense: torch.Tensor) -> torch.Tensor:
@@ -111,14 +111,13 @@ def levels_packet(
         by_largest: whether the norm of a block is its largest magnitude. Otherwise it is the Euclidean norm.
     """
     magnitude = v.double().abs()
+    groups = _equal_size_groups(magnitude, blocks)
     if by_largest:
-        norms = _joined_float32_ceiling([part.amax(dim=2) for part in _equal_size_groups(magnitude, blocks)])
+        norms = _joined_float32_ceiling([group.amax(dim=2) for group in groups])
     else:
-        norms = _joined_float32_ceiling(
-            [part.square().sum(dim=2).sqrt() for part in _equal_size_groups(magnitude, blocks)]
-        )
-    steps = _in_level_units(magnitude, norms, blocks, s).add_(drawn).floor_().clamp_(max=s).int()
-    levels = torch.where(v < 0, -steps, steps)
+        norms = _joined_float32_ceiling([group.square().sum(dim=2).sqrt() for group in groups])
+    unsigned_levels = _in_level_units(magnitude, norms, blocks, s).add_(drawn).floor_().clamp_(max=s).int()
+    levels = torch.where(v < 0, -unsigned_levels, unsigned_levels)
     dense = _decoded_levels(levels, norms, blocks, s, factor).to(v.dtype)
     return _device_packet(partial(LevelsPacket, s=s, sizes=blocks, factor=factor), dense, levels=levels, norms=norms)
 
@@ -205,10 +204,10 @@ def _device_packet(make_packet: Callable[..., Body], dense: torch.Tensor, **fiel
 def _equal_size_groups(v: torch.Tensor, sizes: Sequence[int]) -> Iterator[torch.Tensor]:
     """Yield consecutive blocks of equal size together, `[rows, blocks, size]`, because each call launches a kernel."""
     begin = 0
-    for size, alike in groupby(sizes):
-        count = len(list(alike))
-        yield v[:, begin : begin + size * count].reshape(len(v), count, size)
-        begin += size * count
+    for size, equal_sizes in groupby(sizes):
+        n_blocks = len(list(equal_sizes))
+        yield v[:, begin : begin + size * n_blocks].reshape(len(v), n_blocks, size)
+        begin += size * n_blocks
 
 
 def _repeated_per_entry(values: torch.Tensor, sizes: Sequence[int]) -> torch.Tensor:
@@ -221,8 +220,8 @@ def _repeated_per_entry(values: torch.Tensor, sizes: Sequence[int]) -> torch.Ten
 def _joined_float32_ceiling(parts: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the norms of all blocks as float32, rounded up, so that no level exceeds s."""
     norms = torch.cat(list(parts), dim=1)
-    short = norms.float()
-    return torch.where(short < norms, short.nextafter(torch.full_like(short, torch.inf)), short)
+    rounded = norms.float()
+    return torch.where(rounded < norms, rounded.nextafter(torch.full_like(rounded, torch.inf)), rounded)
 
 
 def _in_level_units(v: torch.Tensor, norms: torch.Tensor, sizes: Sequence[int], s: int) -> torch.Tensor:
