@@ -180,7 +180,7 @@ class Clients:
         self.labels = torch.from_numpy(arrays["y"])
         self.ends = np.append(0, np.bincount(arrays["client"]).cumsum())
         (hidden,) = scenario["problem"]["hidden"]
-        self.model = torch.nn.Sequential(torch.nn.Linear(100, hidden), torch.nn.ReLU(), torch.nn.Linear(hidden, 10))
+        self.model = torch.nn.Sequential(torch.nn.Linear(100, hidden), torch.nn.Tanh(), torch.nn.Linear(hidden, 10))
         self.start = torch.nn.utils.parameters_to_vector(self.model.parameters()).detach()
         self.generator = np.random.default_rng(0)
 
