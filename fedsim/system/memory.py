@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 # Options of glibc's mallopt.
@@ -32,8 +34,25 @@ def fit_memory_to(model_bytes: int, nodes: int = 1) -> None:
     else:
         # Large blocks get mappings of their own, which are returned when freed. 2^16 is glibc's default limit.
         set_allocator({M_MMAP_MAX: 1 << 16, M_MMAP_THRESHOLD: LARGE_MODEL})
-        with suppress(OSError, AttributeError):
-            ctypes.CDLL("libc.so.6").malloc_trim(0)
+        release_free_memory()
+
+
+def release_free_memory() -> None:
+    """Return the unused pages of glibc's heap to the system. Other allocators do this themselves."""
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL("libc.so.6").malloc_trim(0)
+
+
+@contextmanager
+def without_garbage_collection() -> Iterator[None]:
+    """Pause Python's garbage collector, which would scan a large table of lists again and again while it grows."""
+    was_collecting = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_collecting:
+            gc.enable()
 
 
 def set_allocator(options: dict[int, int]) -> bool:
