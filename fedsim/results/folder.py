@@ -19,6 +19,7 @@ from fedsim.errors import InputError, shell_word
 from fedsim.files import REPLIES, patiently, sha256_of, temporary, whole
 from fedsim.results import growing_arrays
 from fedsim.results.recorder import read_metrics, seal_of
+from fedsim.system.memory import without_garbage_collection
 
 if TYPE_CHECKING:
     import numpy as np
@@ -282,7 +283,7 @@ def to_json(facts: Any, indent: str = "") -> str:
     if isinstance(facts, list | tuple) and any(issubclass(kind, dict) for kind in set(map(type, facts))):
         return "[\n" + ",\n".join(inner + to_json(value, inner) for value in facts) + f"\n{indent}]"
     try:
-        return json.dumps(facts, allow_nan=False, default=str)
+        return json.dumps(facts, allow_nan=False, default=str, check_circular=False)
     except ValueError:
         return json.dumps(_non_finite_as_text(facts), allow_nan=False, default=str)
 
@@ -358,7 +359,8 @@ def read_facts(file: Path, needed: Sequence[str]) -> dict[str, Any]:
 
 def _parse_facts(text: str, needed: Sequence[str]) -> dict[str, Any]:
     """Return the facts in a JSON text. Raise a ValueError if a `needed` key is missing or the hash is wrong."""
-    facts = json.loads(text)
+    with without_garbage_collection():
+        facts = json.loads(text)
     stored_hash = facts.pop("sha256", None)  # It is missing in files that were written manually.
     for name in needed:
         if name not in facts:
