@@ -151,8 +151,9 @@ class ClientRows:
         exactly the same rows. Any other request writes them to the store, and then reads from there.
         """
         if not self._are_unstored_rows(rows):
-            taken = self._store_with_latest_rows().take(rows)
-            return [taken[block] for block in blocks]
+            store = self._store_with_latest_rows()
+            # Separate arrays are freed as soon as their block has finished, and other blocks can reuse their memory.
+            return [store.take(rows[block]) for block in blocks]
         # The last round returned exactly these rows, so they are read from its blocks, without the store.
         latest_sizes = [len(part) for part in self.latest]
         wanted_sizes = [len(rows[block]) for block in blocks]

@@ -47,6 +47,8 @@ from fedsim.system.recycling import empty_array
 if TYPE_CHECKING:
     from fedsim.engine.cohort import Cohort
 
+LONG_PART = 1 << 16  # numbers of a row from which a further message between ranks costs less than a copy
+
 
 @lru_cache(16)
 def same_size(width: int) -> NDArray[np.int64]:
@@ -75,6 +77,11 @@ def _contributing_rows(weight: torch.Tensor | None, mask: NDArray[np.bool_] | No
 def _sends_tuple(request: Any) -> bool:
     """Return whether a request's message is a tuple of tensors."""
     return isinstance(getattr(request, "v", None), tuple)
+
+
+def _has_long_rows(part: Any, dtype: torch.dtype) -> bool:
+    """Return whether a part of a message is a matrix of this type with at least `LONG_PART` columns."""
+    return isinstance(part, torch.Tensor) and part.dtype == dtype and part.ndim == 2 and part.shape[1] >= LONG_PART
 
 
 def _messages_and_bytes(sizes: NDArray | None) -> tuple[int, int]:
@@ -125,6 +132,7 @@ class LocalNetwork:
         hooks: the features that receive requests or messages.
         routes_anywhere: whether `Route` may connect nodes that have no edge.
         joins_parts: whether the parts of a message are joined before the features see it. Otherwise, one of them does.
+        has_built_in_method: whether the requests come from one of fedsim's own methods.
         dtype: the type of the models.
     """
 
@@ -142,6 +150,7 @@ class LocalNetwork:
         self.hooks: FeatureCalls = NO_HOOKS
         self.routes_anywhere = True  # whether `Route` may connect nodes that have no edge
         self.joins_parts = True  # whether a tuple of tensors is joined into one before `hooks.answer` gets it
+        self.has_built_in_method = False
         self.dtype = torch.float64
         self._restart_request_numbers()
 
@@ -195,10 +204,24 @@ class LocalNetwork:
         if not isinstance(first, WithValues):  # The request has no message to check or to join.
             return answer_with_features(requests)
         self._check_requests(requests)
+        if self._sums_parts_separately(first):
+            return answer_without_features(requests)
         may_have_tuples = isinstance(first.v, tuple) or isinstance(first, Serve | Collect)
         if may_have_tuples and self.joins_parts:  # If the network does not join tuples, a feature does.
             return answered_together(requests, answer_with_features)
         return answer_with_features(requests)
+
+    def _sums_parts_separately(self, request: Any) -> bool:
+        """Return whether the tensors of a tuple are summed where they are, because joining would copy large models.
+
+        Columns are summed independently, so the result is the same. Features expect a joined message, and a custom
+        method may change its block's answer in place.
+        """
+        if not isinstance(request, Sum | Mean) or not isinstance(request.v, tuple):
+            return False
+        if self.hooks.answer or not self.has_built_in_method or request.length is not None:
+            return False
+        return all(_has_long_rows(part, self.dtype) for part in request.v)
 
     def _check_requests(self, requests: list[Any]) -> None:
         """Raise RunError unless each request fits its block, all have one type, and all or none send a tuple."""
@@ -383,19 +406,28 @@ class LocalNetwork:
         rows = np.logical_and.reduce(masks) if masks else None
         return self._neighbours(self._plans.of(request.matrix or "row", rows), torch.from_numpy)
 
-    def _sum(self, requests: list[Any]) -> list[torch.Tensor]:
+    def _sum(self, requests: list[Any]) -> list[Any]:
         """Return the weighted sum or mean `[1, dim]` of the participating rows for each block, and count it."""
         first = requests[0]
-        values = [_summable(dense(request.v)) for request in requests]
         weight = None if first.weight is None else _summable(torch.cat([request.weight for request in requests]))
         # The request marks the participants among all nodes. The rows of this rank need their part of this mask.
         mask_of_all_nodes = first.rows
         mask_of_own_rows = None if mask_of_all_nodes is None else mask_of_all_nodes[self.nodes]
-        result = self._weighted_total(values, weight, mask_of_own_rows)
-        if isinstance(first, Mean):
-            total_weight = self._total_weight(weight, mask_of_own_rows, mask_of_all_nodes)
-            result = _divided(result, total_weight, request=first)
-        self._charge_sum(requests, weight, mask_of_own_rows, _bytes_of_result(result, request=first))
+
+        def aggregate(messages: Sequence[Any]) -> torch.Tensor:
+            total = self._weighted_total([_summable(dense(v)) for v in messages], weight, mask_of_own_rows)
+            if not isinstance(first, Mean):
+                return total
+            return _divided(total, self._total_weight(weight, mask_of_own_rows, mask_of_all_nodes), request=first)
+
+        message_by_block = [request.v for request in requests]
+        if _sends_tuple(first):
+            result = tuple(aggregate(part_by_block) for part_by_block in zip(*message_by_block, strict=True))
+            result_bytes = sum(part.nbytes for part in result)
+        else:
+            result = aggregate(message_by_block)
+            result_bytes = _bytes_of_result(result, request=first)
+        self._charge_sum(requests, weight, mask_of_own_rows, result_bytes)
         return [result] * len(requests)
 
     def _weighted_total(

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 
 from fedsim.api.requests import Attacked, Collect, Gather, Mean, Packet, Route, Serve, Sum
@@ -203,8 +202,7 @@ def _joined(parts: Sequence[Part], request_name: str) -> Part:
     joined = torch.cat(matrices if has_one_type else [matrix.double() for matrix in matrices], dim=1)
     if has_one_type and all(isinstance(part, torch.Tensor) for part in parts):
         return joined
-    bytes_by_row = np.sum([lengths_of(part) for part in parts], axis=0)
-    return Decoded(joined, bytes_by_row)
+    return Decoded(joined, lengths_of(tuple(parts)))
 
 
 def _split(rows: Any, forms: Sequence[_Form] | None) -> Any:

@@ -135,8 +135,10 @@ def lengths(requests: list[Any]) -> NDArray[np.int64]:
     return np.concatenate([lengths_of(request.v) for request in requests]).astype(np.int64)
 
 
-def lengths_of(v: torch.Tensor | Packet) -> NDArray[np.int64]:
-    """Return the bytes that each row of a tensor or a packet takes in a message, `[rows]`."""
+def lengths_of(v: torch.Tensor | Packet | tuple[Any, ...]) -> NDArray[np.int64]:
+    """Return the bytes that each row of a tensor, a packet or a tuple of them takes in a message, `[rows]`."""
+    if isinstance(v, tuple):
+        return np.sum([lengths_of(part) for part in v], axis=0)
     if not isinstance(v, torch.Tensor):
         return v.lengths()
     return np.full(len(v), v[:1].nbytes)

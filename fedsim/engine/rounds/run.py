@@ -167,6 +167,7 @@ class Rounds(Runner):
         else:
             network = DeviceNetwork(self._layout, self._blocks, matrices, self._costs, self._x0.device, links)
         network.routes_anywhere = self._algorithm.routes_anywhere
+        network.has_built_in_method = comes_with_fedsim(self._algorithm)
         network.dtype = dtype
         return network
 
