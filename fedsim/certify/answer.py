@@ -14,7 +14,7 @@ from fedsim.api.algorithm import Guarantee
 from fedsim.certify.case import Case, RoundCase, read
 from fedsim.certify.certificate import DIGITS, SLOWEST, fastest
 from fedsim.certify.scenarios import quadratics
-from fedsim.certify.tuning import shortened
+from fedsim.certify.tuning import halved_until_proved
 from fedsim.certify.worst import worst
 from fedsim.errors import InputError
 from fedsim.files import writing
@@ -249,7 +249,7 @@ def _certified_instead(case: Case) -> Iterator[str]:
     for key in ("eta", "optimiser.step"):
         # Most methods have only one of these keys.
         with suppress(InputError):
-            shorter, speed = shortened(case, key)
+            shorter, speed = halved_until_proved(case, key)
             if speed is not None:
                 yield f"{case.contraction(float(speed))} with {key} = {shorter.value(key):.3g}"
 

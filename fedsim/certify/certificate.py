@@ -32,7 +32,7 @@ class Inequalities(Protocol):
         """Yield the multipliers for a given speed, with their terms in the matrices."""
         ...
 
-    def rounded(self) -> Self:
+    def in_floats(self) -> Self:
         """Return the same inequalities in floating point."""
         ...
 
@@ -60,7 +60,7 @@ def _solutions_by_bisection(
     The search bisects the logarithm of the speed, between `min_speed` and `inequalities.limit`. Return each speed that
     had a solution, with the multipliers that solve the inequalities, slowest first.
     """
-    float_inequalities = inequalities.rounded()
+    float_inequalities = inequalities.in_floats()
     solver = Solver()
     multipliers = _multipliers_for(min_speed, float_inequalities, solver)
     if multipliers is None:

@@ -57,10 +57,18 @@ class ExactRecursion:
         """Number of states."""
         return len(self.transition)
 
-    def in_coordinates(self, old: Exact, following: Exact) -> ExactRecursion:
-        """Return the recursion in new coordinates, with `(state, inputs) = old @ new` and the matrix `following`."""
+    @property
+    def n_inputs(self) -> int:
+        """Number of inputs, which are the results of operators in one round."""
+        return self.transition.shape[1] - self.n_states
+
+    def in_coordinates(self, old_from_new: Exact, transition: Exact) -> ExactRecursion:
+        """Return the recursion in new coordinates for its states and inputs. `transition` is already in these."""
         return ExactRecursion(
-            following, self.output @ old, tuple(o.in_coordinates(old) for o in self.operators), self.tolerance
+            transition,
+            self.output @ old_from_new,
+            tuple(o.in_coordinates(old_from_new) for o in self.operators),
+            self.tolerance,
         )
 
 
@@ -82,8 +90,8 @@ def _recursion_of_mean(first: Recursion, later: Recursion) -> ExactRecursion:
     none_is_zero = np.zeros_like(later.is_shared)
     x0_is_zero = none_is_zero[:1]  # False, for the only state before the first rounds
     return _minimal_recursion(
-        _substituted(first, factors, zero_before=x0_is_zero, zero_after=none_is_zero),
-        _substituted(later, factors, zero_before=none_is_zero, zero_after=none_is_zero),
+        _without_known_operators(first, factors, zero_before=x0_is_zero, zero_after=none_is_zero),
+        _without_known_operators(later, factors, zero_before=none_is_zero, zero_after=none_is_zero),
     )
 
 
@@ -100,30 +108,30 @@ def _recursion_of_disagreement(first: Recursion, later: Recursion, spectrum: dic
     equal_at_start = first.is_shared
     equal_between_rounds = later.is_shared
     return _minimal_recursion(
-        _substituted(first, factors, zero_before=equal_at_start, zero_after=equal_between_rounds),
-        _substituted(later, factors, zero_before=equal_between_rounds, zero_after=equal_between_rounds),
+        _without_known_operators(first, factors, zero_before=equal_at_start, zero_after=equal_between_rounds),
+        _without_known_operators(later, factors, zero_before=equal_between_rounds, zero_after=equal_between_rounds),
     )
 
 
-def _substituted(
+def _without_known_operators(
     recursion: Recursion,
-    known: Mapping[str, Fraction | int],
+    factor_by_kind: Mapping[str, Fraction | int],
     zero_before: NDArray[np.bool_],
     zero_after: NDArray[np.bool_],
 ) -> ExactRecursion:
-    """Return a recursion in exact fractions, without the operators that only multiply by a known number.
+    """Return a recursion in exact fractions, without the operators that only multiply by a known factor.
 
-    `known` gives that number by the operator's kind. The masks mark the states that are 0 before and after the rounds.
+    The masks mark the states that are 0 before and after the rounds.
     """
     exact = _in_fractions(recursion)
     exact.transition[zero_after] = 0
     arguments = [operator.argument for operator in exact.operators]
-    unknown_operators = tuple(operator for operator in exact.operators if operator.kind not in known)
+    unknown_operators = tuple(operator for operator in exact.operators if operator.kind not in factor_by_kind)
     # The new coordinates are the states and the results of the unknown operators.
-    old_from_new = _substitution(recursion, arguments, known, zero_before)
+    old_from_new = _substitution(recursion, arguments, factor_by_kind, zero_before)
     new_transition = exact.transition @ old_from_new  # [states, states + unknown operators]
-    without_known_operators = replace(exact, operators=unknown_operators)
-    return without_known_operators.in_coordinates(old_from_new, new_transition)
+    reduced = replace(exact, operators=unknown_operators)
+    return reduced.in_coordinates(old_from_new, new_transition)
 
 
 def _in_fractions(recursion: Recursion) -> ExactRecursion:
@@ -144,28 +152,28 @@ def _in_fractions(recursion: Recursion) -> ExactRecursion:
 
 
 def _substitution(
-    recursion: Recursion, arguments: list[Exact], known: Mapping[str, Fraction | int], is_absent: NDArray[np.bool_]
+    recursion: Recursion,
+    arguments: list[Exact],
+    factor_by_kind: Mapping[str, Fraction | int],
+    is_zero_state: NDArray[np.bool_],
 ) -> Exact:
     """Return the matrix that maps (states, unknown results) to (states, results of all operators).
 
-    Args:
-        arguments: each operator's argument, as a row of coefficients over (states, results of all operators).
-        known: the number by which an operator multiplies its argument, by the operator's kind.
-        is_absent: one flag for each state, which marks it as 0.
+    A result is known if its operator only multiplies its argument by a factor. `arguments` has each operator's
+    argument, as a row of coefficients over (states, results of all operators).
     """
-    n_states = len(recursion.is_shared)  # `is_shared` has one flag for each state
-    # Rows: [states | results of all operators]. Columns: [states | results of the operators that are not `known`].
-    unknown = [place for place, operator in enumerate(recursion.operators) if operator.kind not in known]
+    n_states = recursion.n_states
+    unknown = [place for place, operator in enumerate(recursion.operators) if operator.kind not in factor_by_kind]
     matrix = zeros(n_states + len(recursion.operators), n_states + len(unknown))
     state_rows, result_rows = matrix[:n_states], matrix[n_states:]  # views
     # States and unknown results stay as they are.
     state_rows[:, :n_states] = identity(n_states)
-    state_rows[np.flatnonzero(is_absent)] = 0
+    state_rows[np.flatnonzero(is_zero_state)] = 0
     result_rows[unknown, n_states:] = identity(len(unknown))
     # An argument depends only on states and earlier results, whose rows of the matrix are already filled.
     for place, operator in enumerate(recursion.operators):
-        if operator.kind in known:
-            result_rows[place] = known[operator.kind] * (arguments[place] @ matrix)
+        if operator.kind in factor_by_kind:
+            result_rows[place] = factor_by_kind[operator.kind] * (arguments[place] @ matrix)
     return matrix
 
 
@@ -182,7 +190,7 @@ def _minimal_recursion(first: ExactRecursion, later: ExactRecursion) -> ExactRec
     minimal, minimal_from_reachable = _observable_part(reachable, tolerance)
 
     # Express the first rounds in the new states, to find the pairs of states that mixing ties together.
-    minimal_starts = minimal_from_reachable @ _solved(reachable_basis, starts, tolerance)
+    minimal_starts = minimal_from_reachable @ _existing_solution(reachable_basis, starts, tolerance)
     column_selection = identity(len(x0_and_nonzero_inputs))[:, x0_and_nonzero_inputs]
     minimal_first = first.in_coordinates(column_selection, minimal_starts)
     return replace(minimal, tied_pairs=tuple(_pairs_tied_by_mixing(minimal_first, minimal)))
@@ -194,11 +202,11 @@ def _reachable_part(recursion: ExactRecursion, starts: Exact, tolerance: Fractio
     Returns:
         The smaller recursion, and the basis `[old states, new states]` of its states.
     """
-    basis, is_nonzero_input = _reachable(recursion, starts, tolerance)
+    basis, is_nonzero_input = _reachable_states_and_inputs(recursion, starts, tolerance)
     input_selection = identity(len(is_nonzero_input))[:, is_nonzero_input]
     old_from_new = _block_diagonal(basis, input_selection)
     # The new transition solves `basis @ next_in_basis = transition @ old_from_new`.
-    next_in_basis = _solved(basis, recursion.transition @ old_from_new, tolerance)
+    next_in_basis = _existing_solution(basis, recursion.transition @ old_from_new, tolerance)
     return recursion.in_coordinates(old_from_new, next_in_basis), basis
 
 
@@ -208,15 +216,16 @@ def _observable_part(recursion: ExactRecursion, tolerance: Fraction) -> tuple[Ex
     Returns:
         The smaller recursion, and the matrix `[new states, old states]` that gives its states.
     """
-    projection = _observable(recursion, tolerance)
-    right_inverse = _solved(projection, identity(len(projection)), tolerance)
-    n_inputs = recursion.transition.shape[1] - recursion.n_states
-    old_from_new = _block_diagonal(right_inverse, identity(n_inputs))
+    projection = _observable_rows(recursion, tolerance)
+    right_inverse = _existing_solution(projection, identity(len(projection)), tolerance)
+    old_from_new = _block_diagonal(right_inverse, identity(recursion.n_inputs))
     reduced_transition = projection @ recursion.transition @ old_from_new
     return recursion.in_coordinates(old_from_new, reduced_transition), projection
 
 
-def _reachable(recursion: ExactRecursion, starts: Exact, tolerance: Fraction) -> tuple[Exact, NDArray[np.bool_]]:
+def _reachable_states_and_inputs(
+    recursion: ExactRecursion, starts: Exact, tolerance: Fraction
+) -> tuple[Exact, NDArray[np.bool_]]:
     """Return a basis of the states that rounds reach from the columns `starts`, and which inputs can be nonzero.
 
     `recursion.transition` maps the states and the inputs of a round to the next states. Numbers below `tolerance` count
@@ -234,7 +243,7 @@ def _reachable(recursion: ExactRecursion, starts: Exact, tolerance: Fraction) ->
         space = invariant_space(from_states, np.hstack([space, from_inputs[:, is_nonzero]]), tolerance)
 
 
-def _observable(recursion: ExactRecursion, tolerance: Fraction) -> Exact:
+def _observable_rows(recursion: ExactRecursion, tolerance: Fraction) -> Exact:
     """Return rows that span the states that an operator or the output can see, now or in a later round.
 
     With the rows C that they read and the transition A, this is the span of `C, C A, C A^2, ...`. Numbers below
@@ -288,9 +297,9 @@ def _matching_combinations(
         yield a_b_c[:size], a_b_c[size : 2 * size]
 
 
-def _rows_of_operators(direction: ExactRecursion, kind: str) -> tuple[Exact, Exact]:
+def _rows_of_operators(recursion: ExactRecursion, kind: str) -> tuple[Exact, Exact]:
     """Return the arguments and the values of the operators of one kind, without those whose value is always 0."""
-    operators = [operator for operator in direction.operators if operator.kind == kind and operator.value.any()]
+    operators = [operator for operator in recursion.operators if operator.kind == kind and operator.value.any()]
     return np.array([operator.argument for operator in operators]), np.array([operator.value for operator in operators])
 
 
@@ -300,44 +309,43 @@ def _nonzero_inputs(recursion: ExactRecursion, state_basis: Exact) -> NDArray[np
     The results of gradients and compression errors can always be nonzero. Mixing needs a nonzero argument for that. So
     does a subgradient: if the nodes do not disagree on the point of a prox, they do not disagree on its result.
     """
-    count = len(recursion.operators)
+    n_operators = len(recursion.operators)
     state_columns = np.ones(state_basis.shape[1], bool)
-    states_and_results = _block_diagonal(state_basis, identity(count))
-    rounding_error = recursion.tolerance
-    is_nonzero = np.zeros(count, bool)
+    states_and_results = _block_diagonal(state_basis, identity(n_operators))
+    is_nonzero = np.zeros(n_operators, bool)
     for place, operator in enumerate(recursion.operators):
         # An argument depends only on the state and on earlier results, which are already decided.
         nonzero_columns = np.concatenate([state_columns, is_nonzero])
         argument_coefficients = (operator.argument @ states_and_results)[nonzero_columns]
-        has_nonzero_argument = (abs(argument_coefficients) > rounding_error).any()
+        has_nonzero_argument = (abs(argument_coefficients) > recursion.tolerance).any()
         is_nonzero[place] = operator.kind in ("gradient", "error") or has_nonzero_argument
     return is_nonzero
 
 
-def _solved(matrix: Exact, right: Exact, tolerance: Fraction) -> Exact:
+def _existing_solution(matrix: Exact, right: Exact, tolerance: Fraction) -> Exact:
     """Return the solution of a linear system that must have one."""
-    found = solve(matrix, right, tolerance)
-    assert found is not None
-    return found
+    solution = solve(matrix, right, tolerance)
+    assert solution is not None
+    return solution
 
 
-def _block_diagonal(state: Exact, inputs: Exact) -> Exact:
+def _block_diagonal(upper: Exact, lower: Exact) -> Exact:
     """Return the block diagonal matrix of both."""
-    out = zeros(len(state) + len(inputs), state.shape[1] + inputs.shape[1])
-    out[: len(state), : state.shape[1]] = state
-    out[len(state) :, state.shape[1] :] = inputs
-    return out
+    matrix = zeros(len(upper) + len(lower), upper.shape[1] + lower.shape[1])
+    matrix[: len(upper), : upper.shape[1]] = upper
+    matrix[len(upper) :, upper.shape[1] :] = lower
+    return matrix
 
 
 def rests_at_optimum(
-    mean: ExactRecursion, disagreement: ExactRecursion, spectrum: dict[str, Interval], changing: bool
+    mean: ExactRecursion, disagreement: ExactRecursion, spectrum: dict[str, Interval], matrices_may_change: bool
 ) -> bool:
     """Return whether the minimiser is a fixed point for all possible gradients of the nodes at this point.
 
     `mean` and `disagreement` are the recursions of the nodes' mean and of their disagreement. `spectrum` has the range
-    of the eigenvalues of each matrix, and `changing` says whether the matrices may change between rounds.
+    of the eigenvalues of each matrix.
     """
-    return _mean_stays_at_optimum(mean) and _nodes_can_agree(disagreement, spectrum, changing)
+    return _mean_stays_at_optimum(mean) and _nodes_can_agree(disagreement, spectrum, matrices_may_change)
 
 
 def _mean_stays_at_optimum(mean: ExactRecursion) -> bool:
@@ -352,13 +360,13 @@ def _mean_stays_at_optimum(mean: ExactRecursion) -> bool:
     return not has_composite or _has_fixed_point(mean, point=0, gradient=-1, subgradient=1, eigenvalues={})
 
 
-def _nodes_can_agree(disagreement: ExactRecursion, spectrum: dict[str, Interval], changing: bool) -> bool:
+def _nodes_can_agree(disagreement: ExactRecursion, spectrum: dict[str, Interval], matrices_may_change: bool) -> bool:
     """Return whether there is a fixed point with equal models, although the nodes' gradients differ.
 
     The recursion describes deviations from the nodes' mean. So equal models are `point=0`, and different gradients are
     `gradient=1`.
     """
-    if changing:  # one fixed point must fit all matrices, so no eigenvalue may be assumed
+    if matrices_may_change:  # one fixed point must fit all matrices, so no eigenvalue may be assumed
         return _has_fixed_point(disagreement, point=0, gradient=1, subgradient=0, eigenvalues={})
 
     # The fixed point may depend on the eigenvalues. It is a rational function of them, so a few samples suffice.

@@ -34,8 +34,8 @@ from fedsim.certify.inequalities import (
     Multiplier,
     convexity_form,
     eigenvalue_form,
-    smooth,
-    symmetric,
+    smooth_convexity,
+    symmetric_basis,
     symmetrised,
 )
 from fedsim.errors import Unsupported
@@ -47,8 +47,8 @@ class Table:
 
     Attributes:
         flow: `[p, p]`, the matrix of the flow.
-        gradient: `[p]`, the jump at a gradient event.
-        gossip: `[p]`, the jump at an exchange.
+        gradient_jump: `[p]`, the jump at a gradient event.
+        gossip_jump: `[p]`, the jump at an exchange.
         point: `[p]`, coefficients of the point at which the gradient is computed.
         residual: `[p]`, coefficients of the vector that is added to the gradient.
         message: `[p]`, coefficients of the message.
@@ -56,58 +56,64 @@ class Table:
     """
 
     flow: Array
-    gradient: Array
-    gossip: Array
+    gradient_jump: Array
+    gossip_jump: Array
     point: Array
     residual: Array
     message: Array
     output: Array
 
-    def in_coordinates(self, new: Exact, old: Exact) -> Table:
-        """Return the table in new coordinates `new @ variables`. `old` maps them back to the variables."""
-        columns = {"gradient": new @ self.gradient, "gossip": new @ self.gossip, "flow": new @ self.flow @ old}
-        rows = {name: field_values(self)[name] @ old for name in ("point", "residual", "message", "output")}
-        return Table(**columns, **rows)
+    def in_coordinates(self, new_from_old: Exact, old_from_new: Exact) -> Table:
+        """Return the table in new variables. The two matrices convert between these and the old ones."""
+        return Table(
+            flow=new_from_old @ self.flow @ old_from_new,
+            gradient_jump=new_from_old @ self.gradient_jump,
+            gossip_jump=new_from_old @ self.gossip_jump,
+            point=self.point @ old_from_new,
+            residual=self.residual @ old_from_new,
+            message=self.message @ old_from_new,
+            output=self.output @ old_from_new,
+        )
 
-    def rounded(self) -> Table:
+    def in_floats(self) -> Table:
         """Return the same table in floating point."""
         return Table(*(array.astype(float) for array in field_values(self).values()))
 
 
-def split(table: Dynamics, common_start: bool) -> tuple[Table, Table]:
+def split(dynamics: Dynamics, common_start: bool) -> tuple[Table, Table]:
     """Split a method's coefficients into minimal exact tables for the nodes' mean and for their disagreement.
 
     Raises:
         Unsupported: the table has features without a known inequality, or the minimiser is not a fixed point.
     """
-    _refuse_unsupported_features(table)
-    exact, start_columns, tolerance = _in_fractions(table)  # numbers below `tolerance` count as 0
+    _refuse_unsupported_features(dynamics)
+    exact, start_columns, tolerance = _in_fractions(dynamics)  # numbers below `tolerance` count as 0
     x0, own_gradient, mean_gradient = start_columns  # a node's start combines these three vectors
     differing_starts = [own_gradient] if common_start else [x0, own_gradient]
     # `columns` are the vectors that can enter the state, and `rows` read from the state. The mean gets what the
     # nodes' starts have in common, and the disagreement what differs. Exchanges only affect the disagreement.
     read_by_node = [exact.point, exact.residual, exact.output]
     mean = _minimal_table(
-        exact, columns=[exact.gradient, x0, own_gradient + mean_gradient], rows=read_by_node, tolerance=tolerance
+        exact, columns=[exact.gradient_jump, x0, own_gradient + mean_gradient], rows=read_by_node, tolerance=tolerance
     )
     disagreement = _minimal_table(
         exact,
-        columns=[exact.gradient, exact.gossip, *differing_starts],
+        columns=[exact.gradient_jump, exact.gossip_jump, *differing_starts],
         rows=[*read_by_node, exact.message],
         tolerance=tolerance,
     )
     _check_minimiser_is_fixed_point(mean, disagreement, tolerance)
-    return replace(mean, gossip=0 * mean.gossip), disagreement  # exchanges do not change the mean
+    return replace(mean, gossip_jump=0 * mean.gossip_jump), disagreement  # exchanges do not change the mean
 
 
-def _refuse_unsupported_features(table: Dynamics) -> None:
+def _refuse_unsupported_features(dynamics: Dynamics) -> None:
     """Raise `Unsupported` unless the method has gradient events, and all its events make constant jumps."""
-    has_schedule = table.gradient_jump.ndim > 1
-    has_momentum = table.gradient_map is not None
-    depends_on_edge = table.edge_jump is not None
+    has_schedule = dynamics.gradient_jump.ndim > 1
+    has_momentum = dynamics.gradient_map is not None
+    depends_on_edge = dynamics.edge_jump is not None
     if has_schedule or has_momentum or depends_on_edge:
         raise Unsupported("its jumps change from event to event or have a momentum. Certificates need constant jumps")
-    has_gradient_events = table.node_clocks and not table.dual  # dual methods compute gradients during exchanges
+    has_gradient_events = dynamics.node_clocks and not dynamics.dual  # dual methods compute gradients during exchanges
     if not has_gradient_events:
         raise Unsupported("its nodes have no gradient clocks, which certificates need")
 
@@ -119,31 +125,31 @@ def _check_minimiser_is_fixed_point(mean: Table, disagreement: Table, tolerance:
     every nonzero value. At the minimiser:
 
     - The mean model may be nonzero, and the mean gradient is 0.
-    - The gradients deviate from their mean, but the models and the messages do not. `silent` lists what must be 0.
+    - The gradients deviate from their mean, but the models and the messages do not.
     """
-    mean_stays = _has_fixed_point(mean, point=1, gradient=0, silent=[], tolerance=tolerance)
+    mean_stays = _has_fixed_point(mean, point=1, gradient=0, must_be_zero=[], tolerance=tolerance)
     disagreement_stays = _has_fixed_point(
-        disagreement, point=0, gradient=1, silent=[disagreement.message], tolerance=tolerance
+        disagreement, point=0, gradient=1, must_be_zero=[disagreement.message], tolerance=tolerance
     )
     if not (mean_stays and disagreement_stays):
         raise Unsupported("it converges only to a neighbourhood of the minimiser if the gradients of the nodes differ")
 
 
-def _in_fractions(table: Dynamics) -> tuple[Table, list[Exact], Fraction]:
+def _in_fractions(dynamics: Dynamics) -> tuple[Table, list[Exact], Fraction]:
     """Convert a method's coefficients to fractions.
 
     Returns:
-        The table, the columns of `table.start`, and the tolerance: smaller numbers are rounding errors.
+        The table, the columns of `dynamics.start`, and the tolerance: smaller numbers are rounding errors.
     """
     blocks = {
-        "flow": table.flow,
-        "gradient": table.gradient_jump,
-        "gossip": table.gossip_jump,
-        "starts": table.start.T,
-        "point": table.point,
-        "residual": table.residual,
-        "message": table.message,
-        "output": table.output,
+        "flow": dynamics.flow,
+        "gradient_jump": dynamics.gradient_jump,
+        "gossip_jump": dynamics.gossip_jump,
+        "starts": dynamics.start.T,
+        "point": dynamics.point,
+        "residual": dynamics.residual,
+        "message": dynamics.message,
+        "output": dynamics.output,
     }
     exact, tolerance = _fractions_by_name(blocks)
     starts = list(exact.pop("starts"))
@@ -180,16 +186,16 @@ def _minimal_table(table: Table, columns: list[Exact], rows: list[Exact], tolera
     return table.in_coordinates(observed @ left_inverse, space @ right_inverse)
 
 
-def _has_fixed_point(table: Table, point: int, gradient: int, silent: list[Exact], tolerance: Fraction) -> bool:
+def _has_fixed_point(table: Table, point: int, gradient: int, must_be_zero: list[Exact], tolerance: Fraction) -> bool:
     """Return whether there is a fixed point of the flow and all events with this gradient point and model."""
-    rows = np.vstack([table.flow, table.residual, table.point, table.output, *silent])
-    values = [0] * len(table.flow) + [-gradient, point, point] + [0] * len(silent)
+    rows = np.vstack([table.flow, table.residual, table.point, table.output, *must_be_zero])
+    values = [0] * len(table.flow) + [-gradient, point, point] + [0] * len(must_be_zero)
     return solve(rows, exactly(values)[:, None], tolerance) is not None
 
 
 @dataclass(frozen=True)
 class Network:
-    """Constants of the functions and the communication rates, as fractions, or as floats after `rounded`.
+    """Constants of the functions and the communication rates, as fractions, or as floats after `in_floats`.
 
     Attributes:
         L: smoothness constant of every f_i.
@@ -207,7 +213,7 @@ class Network:
     chi2: Any
     eigenvalue_bound: Any
 
-    def rounded(self) -> Network:
+    def in_floats(self) -> Network:
         """Return the same constants in floating point."""
         return Network(*map(float, field_values(self).values()))
 
@@ -217,13 +223,13 @@ class Network:
 _MEAN_DECREASE, _DISAGREEMENT_DECREASE, _MEAN_BOUND, _DISAGREEMENT_BOUND, _GRADIENT_JUMP, _EXCHANGE_JUMP = range(6)
 
 
-class _Sides(NamedTuple):
+class _VariablesByInequality(NamedTuple):
     """The rows over the variables of the first four inequalities, in their order."""
 
-    mean_decrease: _Side
-    disagreement_decrease: _Side
-    mean_bound: _Side
-    disagreement_bound: _Side
+    mean_decrease: _Variables
+    disagreement_decrease: _Variables
+    mean_bound: _Variables
+    disagreement_bound: _Variables
 
 
 @dataclass(frozen=True, eq=False)
@@ -239,15 +245,18 @@ class EventInequalities:
     def sizes(self) -> tuple[int, ...]:
         """Sizes of the six matrices.
 
-        The variables are (v, u), (v, u, Lam m, v / Lam), (v, u) and (v, u, v / Lam). The last two are numbers.
+        The variables are (v, u), (v, u, v / Lam, Lam m), (v, u) and (v, u, v / Lam). The last two are numbers.
         """
         p = len(self.mean.flow)
         q = len(self.disagreement.flow)
         return p + 1, 2 * q + 2, p + 1, 2 * q + 1, 1, 1
 
-    def rounded(self) -> EventInequalities:
+    def in_floats(self) -> EventInequalities:
         return replace(
-            self, network=self.network.rounded(), mean=self.mean.rounded(), disagreement=self.disagreement.rounded()
+            self,
+            network=self.network.in_floats(),
+            mean=self.mean.in_floats(),
+            disagreement=self.disagreement.in_floats(),
         )
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
@@ -255,72 +264,72 @@ class EventInequalities:
 
         Each unknown comes with its terms in six inequalities. V must decrease, and have a lower bound, both for the
         nodes' mean and for their disagreement. The last two inequalities bound how much a gradient event and
-        an exchange raise the term of V with the inverse Laplacian. `sides` has the variables of the first four.
+        an exchange raise the term of V with the inverse Laplacian.
         """
         sizes = self.sizes
-        sides = _Sides(
-            mean_decrease=_Side.of(self.mean, sizes[_MEAN_DECREASE]),
-            disagreement_decrease=_Side.of(self.disagreement, sizes[_DISAGREEMENT_DECREASE]),
-            mean_bound=_Side.of(self.mean, sizes[_MEAN_BOUND]),
-            disagreement_bound=_Side.of(self.disagreement, sizes[_DISAGREEMENT_BOUND]),
+        variables_of = _VariablesByInequality(
+            mean_decrease=_Variables.of(self.mean, sizes[_MEAN_DECREASE]),
+            disagreement_decrease=_Variables.of(self.disagreement, sizes[_DISAGREEMENT_DECREASE]),
+            mean_bound=_Variables.of(self.mean, sizes[_MEAN_BOUND]),
+            disagreement_bound=_Variables.of(self.disagreement, sizes[_DISAGREEMENT_BOUND]),
         )
         # The matrices of the three quadratic terms of V.
-        yield self._weight_of_mean(speed, sides)
-        yield self._weight_of_disagreement(speed, sides)
-        yield self._weight_over_laplacian(speed, sides)
+        yield self._weight_of_mean(speed, variables_of)
+        yield self._weight_of_disagreement(speed, variables_of)
+        yield self._weight_over_laplacian(speed, variables_of)
         # The weights of the known facts about events, about the nodes' functions, and about the Laplacian.
-        yield from self._bounds_of_jumps(sides)
-        yield self._convexity_multiplier(speed, sides)
-        yield from self._laplacian_multipliers(sides)
+        yield from self._bounds_of_jumps(variables_of)
+        yield self._convexity_multiplier(speed, variables_of)
+        yield from self._laplacian_multipliers(variables_of)
 
-    def _weight_of_mean(self, speed: Any, sides: _Sides) -> Multiplier:
+    def _weight_of_mean(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
         """Return the unknown matrix P of the term `v' P v` of the Lyapunov function, where v is the nodes' mean state.
 
         The result says what P adds to each inequality, as a function of P. A gradient event adds `jump * e` to one
         node's state, where e is the gradient plus a residual. The square of this change counts with the factor 1/n.
         """
-        jump = self.mean.gradient
+        jump = self.mean.gradient_jump
         one_over_n = self.network.one_over_n
 
-        def squared_jumps(P: Array, side: _Side) -> Array:
+        def squared_jumps(P: Array, variables: _Variables) -> Array:
             return one_over_n * _scaled_product(
-                _squared_jump(P, jump), side.gradient_plus_residual, side.gradient_plus_residual
+                _squared_jump(P, jump), variables.gradient_plus_residual, variables.gradient_plus_residual
             )
 
         def mean_decrease(P: Array) -> Array:
-            side = sides.mean_decrease
-            first_order_change = side.drift(P, side.state, speed)  # includes `speed v' P v`
-            return -first_order_change - squared_jumps(P, side)
+            variables = variables_of.mean_decrease
+            first_order_change = variables.drift(P, variables.state, speed)  # includes `speed v' P v`
+            return -first_order_change - squared_jumps(P, variables)
 
         forms = {
             _MEAN_DECREASE: mean_decrease,
             # The nodes' disagreement in e.
-            _DISAGREEMENT_DECREASE: lambda P: -squared_jumps(P, sides.disagreement_decrease),
-            _MEAN_BOUND: lambda P: _bilinear_form(sides.mean_bound.state, P, sides.mean_bound.state),
+            _DISAGREEMENT_DECREASE: lambda P: -squared_jumps(P, variables_of.disagreement_decrease),
+            _MEAN_BOUND: lambda P: _bilinear_form(variables_of.mean_bound.state, P, variables_of.mean_bound.state),
         }
-        return Multiplier(basis=symmetric(len(jump)), cone="free", forms=forms)
+        return Multiplier(basis=symmetric_basis(len(jump)), cone="free", forms=forms)
 
-    def _weight_of_disagreement(self, speed: Any, sides: _Sides) -> Multiplier:
+    def _weight_of_disagreement(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
         """Return the unknown matrix P of the term `v' P v` of the Lyapunov function, for the nodes' disagreement v.
 
         The result says what P adds to each inequality, as a function of P. A gradient event adds `gradient_jump * e` to
         one node's state, where e is the gradient plus a residual. The square of this change counts with the factor
         1 - 1/n.
         """
-        gradient_jump = self.disagreement.gradient
-        gossip_jump = self.disagreement.gossip
+        gradient_jump = self.disagreement.gradient_jump
+        gossip_jump = self.disagreement.gossip_jump
         share_of_other_nodes = 1 - self.network.one_over_n
 
-        def squared_gradient_jumps(P: Array, side: _Side) -> Array:
+        def squared_gradient_jumps(P: Array, variables: _Variables) -> Array:
             return share_of_other_nodes * _scaled_product(
-                _squared_jump(P, gradient_jump), side.gradient_plus_residual, side.gradient_plus_residual
+                _squared_jump(P, gradient_jump), variables.gradient_plus_residual, variables.gradient_plus_residual
             )
 
         def decrease(P: Array) -> Array:
             """Return `-(speed * T + expected rate of change of T)` for the term `T = v' P v`, as a quadratic form."""
-            disagreement = sides.disagreement_decrease
+            disagreement = variables_of.disagreement_decrease
             message = disagreement.message
-            laplacian_times_message = disagreement.laplacian_message
+            laplacian_times_message = disagreement.laplacian_times_message
             drift = disagreement.drift(P, disagreement.state, speed)  # includes `speed * T`
             without_exchanges = drift + squared_gradient_jumps(P, disagreement)
             first_order_exchanges = disagreement.exchange(P, laplacian_times_message)
@@ -329,37 +338,37 @@ class EventInequalities:
             return -(without_exchanges + first_order_exchanges + squared_exchanges)
 
         forms = {
-            _MEAN_DECREASE: lambda P: -squared_gradient_jumps(P, sides.mean_decrease),
+            _MEAN_DECREASE: lambda P: -squared_gradient_jumps(P, variables_of.mean_decrease),
             _DISAGREEMENT_DECREASE: decrease,
             _DISAGREEMENT_BOUND: lambda P: _bilinear_form(
-                sides.disagreement_bound.state, P, sides.disagreement_bound.state
+                variables_of.disagreement_bound.state, P, variables_of.disagreement_bound.state
             ),
         }
-        return Multiplier(basis=symmetric(len(gradient_jump)), cone="free", forms=forms)
+        return Multiplier(basis=symmetric_basis(len(gradient_jump)), cone="free", forms=forms)
 
-    def _weight_over_laplacian(self, speed: Any, sides: _Sides) -> Multiplier:
+    def _weight_over_laplacian(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
         """Return the unknown matrix P of the term `v' P Lam^+ v` of the Lyapunov function.
 
         v is the nodes' disagreement, and `Lam^+` the pseudo-inverse of the rates' Laplacian. The result says what P
         adds to each inequality. Two scalar inequalities bound the squares of the jumps at gradient events and
         exchanges.
         """
-        gradient_jump = self.disagreement.gradient
-        gossip_jump = self.disagreement.gossip
+        gradient_jump = self.disagreement.gradient_jump
+        gossip_jump = self.disagreement.gossip_jump
 
         def decrease(P: Array) -> Array:
             """Return `-(speed * T + rate of change of T)` for `T = v' P Lam^+ v`, without the squares of the jumps.
 
             v is the nodes' disagreement, and `Lam^+` the pseudo-inverse of the Laplacian Lam.
             """
-            disagreement = sides.disagreement_decrease
-            inverse_laplacian_v = disagreement.state_over_laplacian
+            disagreement = variables_of.disagreement_decrease
             message = disagreement.message  # an exchange applies Lam to it, which cancels `Lam^+`
-            return -disagreement.drift(P, inverse_laplacian_v, speed) - disagreement.exchange(P, message)
+            return -disagreement.drift(P, disagreement.state_over_laplacian, speed) - disagreement.exchange(P, message)
 
         def lower_bound(P: Array) -> Array:
-            inverse_laplacian_v = sides.disagreement_bound.state_over_laplacian
-            return _bilinear_form(inverse_laplacian_v, P, sides.disagreement_bound.state)
+            return _bilinear_form(
+                variables_of.disagreement_bound.state_over_laplacian, P, variables_of.disagreement_bound.state
+            )
 
         forms = {
             _DISAGREEMENT_DECREASE: decrease,
@@ -367,9 +376,9 @@ class EventInequalities:
             _GRADIENT_JUMP: lambda P: -_squared_jump(P, gradient_jump),
             _EXCHANGE_JUMP: lambda P: -_squared_jump(P, gossip_jump),
         }
-        return Multiplier(basis=symmetric(len(gradient_jump)), cone="free", forms=forms)
+        return Multiplier(basis=symmetric_basis(len(gradient_jump)), cone="free", forms=forms)
 
-    def _bounds_of_jumps(self, sides: _Sides) -> Iterator[Multiplier]:
+    def _bounds_of_jumps(self, variables_of: _VariablesByInequality) -> Iterator[Multiplier]:
         """Yield two positive unknowns s that bound how much events raise the Lyapunov function's term `v' P Lam^+ v`.
 
         Lam is the Laplacian of the rates. Each s must satisfy `s >= jump' P jump`, and then reduces the decrease:
@@ -379,12 +388,12 @@ class EventInequalities:
 
         `forms` has the term of s in each inequality.
         """
-        mean = sides.mean_decrease
-        disagreement = sides.disagreement_decrease
+        mean = variables_of.mean_decrease
+        disagreement = variables_of.disagreement_decrease
         chi1, chi2 = self.network.chi1, self.network.chi2
 
-        def cost_of_gradient_events(s: Array, side: _Side) -> Array:
-            e = side.gradient_plus_residual
+        def cost_of_gradient_events(s: Array, variables: _Variables) -> Array:
+            e = variables.gradient_plus_residual
             return -chi1 * s * np.outer(e, e)
 
         gradient_forms = {
@@ -393,14 +402,15 @@ class EventInequalities:
             _GRADIENT_JUMP: lambda s: s,
         }
         yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=gradient_forms)
-        laplacian_m = disagreement.laplacian_message
         exchange_forms = {
-            _DISAGREEMENT_DECREASE: lambda s: -2 * chi2 * _scaled_product(s, laplacian_m, disagreement.message),
+            _DISAGREEMENT_DECREASE: lambda s: (
+                -2 * chi2 * _scaled_product(s, disagreement.laplacian_times_message, disagreement.message)
+            ),
             _EXCHANGE_JUMP: lambda s: s,
         }
         yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=exchange_forms)
 
-    def _laplacian_multipliers(self, sides: _Sides) -> Iterator[Multiplier]:
+    def _laplacian_multipliers(self, variables_of: _VariablesByInequality) -> Iterator[Multiplier]:
         """Yield the multipliers for the fact that the eigenvalues of the Laplacian Lam lie between `low` and `high`.
 
         The proof treats a vector x and `Lam x` as separate variables, and `eigenvalue_form` states the fact for such
@@ -410,72 +420,79 @@ class EventInequalities:
         high = self.network.eigenvalue_bound
 
         def multiplier(inequality: int, x: Array, laplacian_x: Array) -> Multiplier:
-            return Multiplier(symmetric(len(x)), "definite", {inequality: eigenvalue_form(x, laplacian_x, low, high)})
+            return Multiplier(
+                symmetric_basis(len(x)), "definite", {inequality: eigenvalue_form(x, laplacian_x, low, high)}
+            )
 
         # The decrease has two pairs: (v / Lam, v) for the state v, and (m, Lam m) for the message m.
-        decrease = sides.disagreement_decrease
+        decrease = variables_of.disagreement_decrease
         yield multiplier(
             _DISAGREEMENT_DECREASE,
             x=np.vstack([decrease.state_over_laplacian, decrease.message]),
-            laplacian_x=np.vstack([decrease.state, decrease.laplacian_message]),
+            laplacian_x=np.vstack([decrease.state, decrease.laplacian_times_message]),
         )
         # The lower bound involves no messages.
         yield multiplier(
             _DISAGREEMENT_BOUND,
-            x=sides.disagreement_bound.state_over_laplacian,
-            laplacian_x=sides.disagreement_bound.state,
+            x=variables_of.disagreement_bound.state_over_laplacian,
+            laplacian_x=variables_of.disagreement_bound.state,
         )
 
-    def _convexity_multiplier(self, speed: Any, sides: tuple[_Side, ...]) -> Multiplier:
+    def _convexity_multiplier(self, speed: Any, variables_of: tuple[_Variables, ...]) -> Multiplier:
         """Return the unknown weights of the convexity inequalities, and of the Lyapunov function's values of f.
 
-        They form one block diagonal matrix, which `_basis_of_function_weights` describes. `sides` has the variables of
-        the four inequalities in which they occur.
+        They form one block diagonal matrix, which `_basis_of_function_weights` describes.
         """
         L = self.network.L
-        constants = smooth(L, self.network.mu)
+        factors = smooth_convexity(L, self.network.mu)
 
         def form_in(inequality: int) -> Form:
             """Return the function that maps the matrix of weights to its term in one inequality of the proof."""
-            side = sides[inequality]
-            point, gradient = side.point[None], side.gradient[None]
-            convexity_terms = convexity_form(point, gradient, constants)
+            variables = variables_of[inequality]
+            point, gradient = variables.point[None], variables.gradient[None]
+            convexity_terms = convexity_form(point, gradient, factors)
             if inequality in (_MEAN_BOUND, _DISAGREEMENT_BOUND):
                 return lambda weights: convexity_terms(weights[..., _IN_BOUND, _IN_BOUND])
             return lambda weights: (
                 convexity_terms(weights[..., _IN_DECREASE, _IN_DECREASE])
-                - weights[..., _OF_VALUES, _OF_VALUES] * side.values_change(L)
+                - weights[..., _OF_VALUES, _OF_VALUES] * variables.bound_on_change_of_values(L)
             )
 
-        basis = _basis_of_function_weights(speed, value_factor=constants[0])
+        basis = _basis_of_function_weights(speed, value_factor=factors.linear)
         inequalities = (_MEAN_DECREASE, _DISAGREEMENT_DECREASE, _MEAN_BOUND, _DISAGREEMENT_BOUND)
         return Multiplier(basis, "positive", {inequality: form_in(inequality) for inequality in inequalities})
 
 
 @dataclass(frozen=True, eq=False)
-class _Side:
+class _Variables:
     """A table, and the rows of its quantities over the `d` variables of one inequality.
 
     Attributes:
         table: the table.
         state: `[p, d]`, the state v.
         gradient: `[d]`, the gradient u.
-        laplacian_message: `[d]`, Lam times the message.
+        laplacian_times_message: `[d]`, Lam times the message.
         state_over_laplacian: `[p, d]`, the state divided by Lam.
     """
 
     table: Table
     state: Array
     gradient: Array
-    laplacian_message: Array
+    laplacian_times_message: Array
     state_over_laplacian: Array
 
     @classmethod
-    def of(cls, table: Table, count: int) -> _Side:
-        """Return the rows over `count` variables: (v, u), followed by v / Lam and Lam m if the inequality has them."""
-        every = identity(count).astype(table.flow.dtype)
+    def of(cls, table: Table, n_variables: int) -> _Variables:
+        """Return the unit rows of the variables: (v, u), followed by v / Lam and Lam m if the inequality has them."""
+        unit_rows = identity(n_variables).astype(table.flow.dtype)
         p = len(table.flow)
-        return cls(table, every[:p], every[p], every[-1], every[p + 1 : 2 * p + 1])
+        return cls(
+            table,
+            state=unit_rows[:p],
+            gradient=unit_rows[p],
+            state_over_laplacian=unit_rows[p + 1 : 2 * p + 1],
+            laplacian_times_message=unit_rows[-1],
+        )
 
     @property
     def gradient_plus_residual(self) -> Array:
@@ -494,14 +511,14 @@ class _Side:
 
     def drift(self, P: Array, left: Array, speed: Any) -> Array:
         """Return `speed left' P v + 2 left' P dv`, with the first-order change dv by the flow and gradient events."""
-        moved = self.table.flow @ self.state + np.outer(self.table.gradient, self.gradient_plus_residual)
-        return symmetrised(left.T @ P @ (speed * self.state + 2 * moved))
+        dv = self.table.flow @ self.state + np.outer(self.table.gradient_jump, self.gradient_plus_residual)
+        return symmetrised(left.T @ P @ (speed * self.state + 2 * dv))
 
     def exchange(self, P: Array, weight: Array) -> Array:
         """Return `2 v' P gossip weight`, the first-order change by exchanges."""
-        return 2 * symmetrised(self.state.T @ P @ np.outer(self.table.gossip, weight))
+        return 2 * symmetrised(self.state.T @ P @ np.outer(self.table.gossip_jump, weight))
 
-    def values_change(self, L: Any) -> Array:
+    def bound_on_change_of_values(self, L: Any) -> Array:
         """Return an upper bound on the change of the function values, as a symmetric quadratic form.
 
         A move d of the gradient's point changes a function by at most `<gradient, d> + L/2 |d|^2`. The continuous flow
@@ -511,12 +528,12 @@ class _Side:
         gradient = self.gradient
         flow_move = table.point @ table.flow @ self.state
         # A gradient event moves the point by `gradient_step * e`, where e is the gradient plus a residual.
-        gradient_step = table.point @ table.gradient
+        gradient_step = table.point @ table.gradient_jump
         first_order = symmetrised(np.outer(gradient, flow_move + gradient_step * self.gradient_plus_residual))
         second_order = L / 2 * gradient_step**2 * np.outer(self.gradient_plus_residual, self.gradient_plus_residual)
         # An exchange moves it by `gossip_step` times the difference of two messages.
-        gossip_step = table.point @ table.gossip
-        message, laplacian_times_message = self.message, self.laplacian_message
+        gossip_step = table.point @ table.gossip_jump
+        message, laplacian_times_message = self.message, self.laplacian_times_message
         # Summed over the edges, its two terms are `step <Lam m, gradient>` and `L step^2 <Lam m, m>`, for messages m.
         exchanges = gossip_step * symmetrised(np.outer(laplacian_times_message, gradient + L * gossip_step * message))
         return first_order + second_order + exchanges

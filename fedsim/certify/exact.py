@@ -37,8 +37,8 @@ def as_simple_fraction(value: float) -> Fraction | None:
 
 def intended_fraction(value: float) -> Fraction:
     """Return the simple fraction that a float represents, or else its exact binary value."""
-    found = as_simple_fraction(value)
-    return Fraction(value) if found is None else found
+    simple = as_simple_fraction(value)
+    return Fraction(value) if simple is None else simple
 
 
 def fractions(values: Any) -> tuple[Exact, Fraction]:
@@ -56,15 +56,16 @@ def fractions(values: Any) -> tuple[Exact, Fraction]:
             fraction = Fraction(round(value * 10**DIGITS), 10**DIGITS)
             tolerance = ROUNDING_TOLERANCE
         entries.append(fraction)
-    return _array(entries, np.shape(values)), tolerance
+    return _object_array(entries, np.shape(values)), tolerance
 
 
 def exactly(values: Any) -> Exact:
     """Return an array of floats as fractions with exactly the same values."""
-    return _array([Fraction(value) for value in np.ravel(values).tolist()], np.shape(values))
+    return _object_array([Fraction(value) for value in np.ravel(values).tolist()], np.shape(values))
 
 
-def _array(values: list[Fraction], shape: tuple[int, ...]) -> Exact:
+def _object_array(values: list[Fraction], shape: tuple[int, ...]) -> Exact:
+    """Return fractions as an array of this shape. Whole numbers become int, which is faster."""
     out = np.empty(len(values), dtype=object)
     out[:] = [int(value) if value.denominator == 1 else value for value in values]
     return out.reshape(shape)
@@ -85,13 +86,13 @@ def solve(matrix: Exact, right: Exact, tolerance: Fraction) -> Exact | None:
 
     The entries may come from rounded floats, so numbers below `tolerance` count as 0.
     """
-    unknowns = matrix.shape[1]
-    reduced, pivots = _eliminate(np.hstack([matrix, right]), unknowns, tolerance)
-    residuals = reduced[len(pivots) :, unknowns:]
+    n_unknowns = matrix.shape[1]
+    reduced, pivots = _reduced_echelon_form(np.hstack([matrix, right]), n_unknowns, tolerance)
+    residuals = reduced[len(pivots) :, n_unknowns:]
     if any(abs(residual) > tolerance for residual in residuals.ravel()):
         return None
-    solution = zeros(unknowns, right.shape[1])
-    solution[pivots] = reduced[: len(pivots), unknowns:]
+    solution = zeros(n_unknowns, right.shape[1])
+    solution[pivots] = reduced[: len(pivots), n_unknowns:]
     return solution
 
 
@@ -100,9 +101,9 @@ def invariant_space(matrix: Exact, columns: Exact, tolerance: Fraction) -> Exact
 
     The entries may come from rounded floats. So the test for independent vectors counts numbers below `tolerance` as 0.
     """
-    basis = _independent(columns, tolerance)
+    basis = _column_basis(columns, tolerance)
     while True:
-        larger = _independent(np.hstack([basis, matrix @ basis]), tolerance)
+        larger = _column_basis(np.hstack([basis, matrix @ basis]), tolerance)
         if larger.shape[1] == basis.shape[1]:
             return basis
         basis = larger
@@ -111,7 +112,7 @@ def invariant_space(matrix: Exact, columns: Exact, tolerance: Fraction) -> Exact
 def null_space(matrix: Exact, tolerance: Fraction) -> Exact:
     """Return a basis `[columns, k]` of the null space of a matrix."""
     width = matrix.shape[1]
-    reduced, pivots = _eliminate(matrix, width, tolerance)
+    reduced, pivots = _reduced_echelon_form(matrix, width, tolerance)
     free = [column for column in range(width) if column not in pivots]
     basis = zeros(width, len(free))
     basis[free] = identity(len(free))
@@ -143,13 +144,13 @@ def positive_definite(matrix: Exact) -> bool:
     return False
 
 
-def _independent(columns: Exact, tolerance: Fraction) -> Exact:
+def _column_basis(columns: Exact, tolerance: Fraction) -> Exact:
     """Return a basis of the column space. Each basis vector has an entry 1 where all others have 0."""
-    reduced, pivots = _eliminate(columns.T, columns.shape[0], tolerance)
+    reduced, pivots = _reduced_echelon_form(columns.T, columns.shape[0], tolerance)
     return reduced[: len(pivots)].T
 
 
-def _eliminate(matrix: Exact, width: int, tolerance: Fraction) -> tuple[Exact, list[int]]:
+def _reduced_echelon_form(matrix: Exact, width: int, tolerance: Fraction) -> tuple[Exact, list[int]]:
     """Return the reduced row echelon form over the first `width` columns, and the columns of the pivots."""
     reduced = matrix.copy()
     pivots = []

@@ -35,29 +35,35 @@ class Multiplier(NamedTuple):
     forms: Mapping[int, Form]
 
 
-def smooth(L: Any, mu: Any) -> tuple[Any, ...]:
-    """Return the constants of `convexity_form` for L-smooth, mu-strongly convex functions.
+class ConvexityFactors(NamedTuple):
+    """The factors of the inequality that a class of convex functions satisfies between any two points a and b.
 
-    With `m = mu/L`, and the differences y of two points and u of their gradients, they come from the inequality `2
-    (1-m)/L (f_a - f_b - <u_b, y>) >= |u|^2 / L^2 + m |y|^2 - 2 (m/L) <u, y>`.
+    With the differences dy of the points and du of their gradients, it is:
+
+        linear (f_a - f_b) >= linear <gradient_b, dy> + gradient |du|^2 + point |dy|^2 - 2 cross <du, dy>
     """
-    return 2 * (1 - mu / L) / L, 1 / L**2, mu / L, mu / L**2
+
+    linear: Any
+    gradient: Any
+    point: Any
+    cross: Any
 
 
-CONVEX = (1, 0, 0, 0)  # the constants of `convexity_form` for convex functions
+def smooth_convexity(L: Any, mu: Any) -> ConvexityFactors:
+    """Return the factors of the convexity inequality for L-smooth, mu-strongly convex functions."""
+    return ConvexityFactors(linear=2 * (1 - mu / L) / L, gradient=1 / L**2, point=mu / L, cross=mu / L**2)
+
+
+CONVEX = ConvexityFactors(linear=1, gradient=0, point=0, cross=0)
 SCALAR_BASIS = np.ones((1, 1, 1), object)  # the basis of a number
 
 
-def convexity_form(points: Array, gradients: Array, constants: tuple[Any, ...]) -> Form:
+def convexity_form(points: Array, gradients: Array, factors: ConvexityFactors) -> Form:
     """Return a function that adds up the convexity inequalities between pairs of points, with given weights.
 
-    For points a and b, let dy and du be the differences of the points and of their gradients. `constants` has the four
-    factors of this inequality, as `smooth` returns them. The sum only contains its right side:
-
-        linear_factor (f_a - f_b) >= linear_factor <gradient_b, dy> + gradient_factor |du|^2
-                                     + point_factor |dy|^2 - 2 cross_factor <du, dy>
+    The sum only contains their right sides, which `ConvexityFactors` shows, and so no function values.
     """
-    linear_factor, gradient_factor, point_factor, cross_factor = constants
+    linear_factor, gradient_factor, point_factor, cross_factor = factors
 
     def form(weights: Array) -> Array:
         """Return the sum of `weights[a, b]` times the scaled lower bound on `f_a - f_b`, as a symmetric matrix.
@@ -88,9 +94,11 @@ def _sums_over_pairs(weights: Array) -> tuple[Array, Array]:
     return differences, slopes
 
 
-def error_bound_form(o: Operator) -> Form:
+def error_bound_form(error: Operator) -> Form:
     """Return `|e|^2 - (1 - delta) |v|^2` for the error e of a compressor with the input v."""
-    return lambda weight: weight * (np.outer(o.value, o.value) - (1 - o.delta) * np.outer(o.argument, o.argument))
+    return lambda weight: (
+        weight * (np.outer(error.value, error.value) - (1 - error.delta) * np.outer(error.argument, error.argument))
+    )
 
 
 def eigenvalue_form(argument: Array, value: Array, low: Any, high: Any) -> Form:
@@ -98,7 +106,7 @@ def eigenvalue_form(argument: Array, value: Array, low: Any, high: Any) -> Form:
     return lambda R: symmetrised((value - low * argument).T @ R @ (value - high * argument))
 
 
-def symmetry(argument: Array, value: Array) -> Form:
+def symmetry_form(argument: Array, value: Array) -> Form:
     """Return `z' K w` for a skew-symmetric K. It is 0, because W is symmetric."""
     return lambda K: symmetrised(argument.T @ K @ value)
 
@@ -114,23 +122,23 @@ def _transposed(matrix: Array) -> Array:
 
 def _diagonal(values: Array) -> Array:
     """Return vectors `[..., size]` as diagonal matrices."""
-    out = np.zeros((*values.shape, values.shape[-1]), values.dtype)
-    every = np.arange(values.shape[-1])
-    out[..., every, every] = values
-    return out
+    matrices = np.zeros((*values.shape, values.shape[-1]), values.dtype)
+    indices = np.arange(values.shape[-1])
+    matrices[..., indices, indices] = values
+    return matrices
 
 
-def symmetric(size: int) -> Array:
+def symmetric_basis(size: int) -> Array:
     """Return a basis `[size (size + 1) / 2, size, size]` of the symmetric matrices."""
-    return _entries(*np.triu_indices(size), size, 1)
+    return _mirrored_unit_matrices(*np.triu_indices(size), size, 1)
 
 
-def skew(size: int) -> Array:
+def skew_basis(size: int) -> Array:
     """Return a basis `[size (size - 1) / 2, size, size]` of the skew-symmetric matrices."""
-    return _entries(*np.triu_indices(size, 1), size, -1)
+    return _mirrored_unit_matrices(*np.triu_indices(size, 1), size, -1)
 
 
-def _entries(rows: NDArray[np.int64], columns: NDArray[np.int64], size: int, sign: int) -> Array:
+def _mirrored_unit_matrices(rows: NDArray[np.int64], columns: NDArray[np.int64], size: int, sign: int) -> Array:
     """Return one matrix for each pair (row, column), with 1 at this entry and `sign` at the mirrored one."""
     basis = np.zeros((len(rows), size, size), object)
     numbers = np.arange(len(rows))

@@ -12,7 +12,7 @@ from fedsim.certify.case import Case, RoundCase
 from fedsim.certify.tuning import tuned, with_gap
 from fedsim.results.figures.figure import COLOURS, MARKERS, panels, save
 
-STEPS = np.geomspace(1 / 8, 4, 16)  # step sizes, relative to the best one
+RELATIVE_STEP_SIZES = np.geomspace(1 / 8, 4, 16)  # step sizes, relative to the best one
 GAPS = (1.0, 0.5, 0.2, 0.1, 0.05, 0.02, 0.01)
 
 
@@ -29,11 +29,11 @@ def draw(cases: Sequence[Case], key: str, out: Path) -> list[Path]:
             best, _ = tuned(case, key)
             colour = COLOURS[index % len(COLOURS)]
             marker = MARKERS[index % len(MARKERS)]
-            step_sizes = best.value(key) * STEPS  # a range of multiples of the best value
+            step_sizes = best.value(key) * RELATIVE_STEP_SIZES
             proved_rounds = [_rounds_to_a_tenth(best.with_parameter(key, step_size)) for step_size in step_sizes]
             axes[0, 0].plot(step_sizes, proved_rounds, color=colour, marker=marker, markersize=4, label=case.name)
             if isinstance(best, RoundCase) and _has_mixing_matrix(best):
-                axes[0, 1].plot(GAPS, list(_over_gaps(best, key)), color=colour, marker=marker, markersize=4)
+                axes[0, 1].plot(GAPS, list(_tuned_rounds_by_gap(best, key)), color=colour, marker=marker, markersize=4)
         axes[0, 0].set(xscale="log", yscale="log", xlabel=key, ylabel="rounds for a tenth of the distance (proved)")
         if has_gap_panel:
             axes[0, 1].set(xscale="log", xlabel=f"spectral gap of W (best {key} at each)")
@@ -45,7 +45,7 @@ def _has_mixing_matrix(case: Case) -> bool:
     return isinstance(case, RoundCase) and "W" in case.assumptions.spectrum
 
 
-def _over_gaps(case: RoundCase, key: str) -> Iterator[float]:
+def _tuned_rounds_by_gap(case: RoundCase, key: str) -> Iterator[float]:
     """Yield, for each spectral gap of W, the proved rounds that reduce the distance to a tenth.
 
     The parameter `key` is tuned for each gap. Each search starts from the previous result.

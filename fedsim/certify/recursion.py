@@ -27,6 +27,7 @@ from fedsim.engine.states import parts_of
 from fedsim.errors import Unsupported
 
 Matrix = NDArray[np.float64]
+OperatorKind = Literal["gradient", "subgradient", "W", "laplacian", "mean", "error"]
 N_FIRST_ROUNDS = 2  # number of first rounds that may differ, for example because a method needs past gradients
 # The rounds that are checked with random values, and the size of these values.
 CHECK_SCALE_BY_ROUND = {N_FIRST_ROUNDS: 1.0, N_FIRST_ROUNDS + 1: 1e-5, N_FIRST_ROUNDS + 7: 1e7}
@@ -45,16 +46,16 @@ class Operator(NamedTuple):
       `||value||^2 <= (1 - delta) ||argument||^2`.
     """
 
-    kind: Literal["gradient", "subgradient", "W", "laplacian", "mean", "error"]
+    kind: OperatorKind
     argument: Any
     value: Any
     delta: Any = 1.0
 
-    def in_coordinates(self, old: Any) -> Operator:
-        """Return the operator in new coordinates. `old` maps the new coordinates to the current ones."""
-        return self._replace(argument=self.argument @ old, value=self.value @ old)
+    def in_coordinates(self, old_from_new: Any) -> Operator:
+        """Return the operator with its argument and value as rows over new coordinates."""
+        return self._replace(argument=self.argument @ old_from_new, value=self.value @ old_from_new)
 
-    def rounded(self) -> Operator:
+    def in_floats(self) -> Operator:
         """Return the operator in floating point."""
         return Operator(self.kind, self.argument.astype(float), self.value.astype(float), float(self.delta))
 
@@ -75,9 +76,14 @@ class Recursion:
     output: Matrix
     operators: tuple[Operator, ...]
 
+    @property
+    def n_states(self) -> int:
+        """Number of parts of the state before these rounds."""
+        return len(self.is_shared)
+
 
 def extract(
-    algorithm: SyncAlgorithm, problem: Problem, others: Sequence[int] = (), common_start: bool = False
+    algorithm: SyncAlgorithm, problem: Problem, other_nodes: Sequence[int] = (), common_start: bool = False
 ) -> tuple[Recursion, Recursion]:
     """Return an algorithm as two linear recursions: its start and first rounds together, and each later round.
 
@@ -88,19 +94,19 @@ def extract(
         algorithm: the algorithm, with all parameters resolved.
         problem: the problem. It determines the number of nodes and records, and whether there is a composite term. This
             term can be any convex function.
-        others: nodes that may compute differently from node 0, for example because they have more neighbours.
+        other_nodes: nodes that may compute differently from node 0, for example because they have more neighbours.
         common_start: whether all nodes start from the same point.
 
     Raises:
         Unsupported: the rounds are not a linear recursion, or use an operation without a known inequality. The message
             names it.
     """
-    algorithm = _with_probes(algorithm)  # Its compressors now only record their errors.
+    algorithm = _with_recording_compressors(algorithm)
     # The length of the unit vectors doubles until there is a coordinate for each unknown.
     width = 32
     while True:
         try:
-            return _extract(algorithm, problem, others, common_start, width)
+            return _extract_at_width(algorithm, problem, other_nodes, common_start, width)
         except _TooNarrow:
             width *= 2
             if width > MAX_WIDTH:
@@ -118,21 +124,21 @@ def extract(
             raise Unsupported(f"certify: {name}: {where}{error}") from error
 
 
-def _extract(
-    algorithm: SyncAlgorithm, problem: Problem, others: Sequence[int], common_start: bool, width: int
+def _extract_at_width(
+    algorithm: SyncAlgorithm, problem: Problem, other_nodes: Sequence[int], common_start: bool, width: int
 ) -> tuple[Recursion, Recursion]:
     """Return two recursions: one for the start and the first `N_FIRST_ROUNDS` rounds, and one for a later round.
 
     A tape stands in for both the oracle and the network of node 0, and records their use on vectors of length `width`.
-    The later round is then checked with random vectors, also on the nodes `others`, which might compute differently.
+    The later round is then checked with random vectors, also on `other_nodes`, which might compute differently.
     """
     tape: Any = _Tape(width, problem)
-    state = tape.play(algorithm.start(tape.new_unknowns(1), tape, tape.draws))  # `play` runs the coroutine
+    state = tape.run_coroutine(algorithm.start(tape.new_unknowns(1), tape, tape.draws))
     for k in range(N_FIRST_ROUNDS):
-        state = tape.play(algorithm.round(state, k, tape, tape.draws))
+        state = tape.run_coroutine(algorithm.round(state, k, tape, tape.draws))
     first = tape.recursion(algorithm, state, np.array([common_start]))
-    later = _one_round(algorithm, state, N_FIRST_ROUNDS, _Tape(width, problem))
-    _check_on_random_vectors(later, algorithm, state, problem, others, width)
+    later = _recorded_round(algorithm, state, N_FIRST_ROUNDS, _Tape(width, problem))
+    _check_on_random_vectors(later, algorithm, state, problem, other_nodes, width)
     return first, later
 
 
@@ -144,8 +150,8 @@ def _check_on_random_vectors(
     def predicts(k: int, magnitude: float, node: int = 0) -> bool:
         """Return whether the recursion predicts round k of a node, on random vectors of this magnitude."""
         tape = _Tape(width, problem, magnitude, node)
-        simulated = _one_round(algorithm, state, k, tape)
-        return _agree(recursion, simulated, random_inputs=torch.cat(tape.issued_vectors).numpy())
+        simulated = _recorded_round(algorithm, state, k, tape)
+        return _predicts_simulation(recursion, simulated, random_inputs=torch.cat(tape.issued_vectors).numpy())
 
     for k, magnitude in CHECK_SCALE_BY_ROUND.items():
         if not predicts(k, magnitude):
@@ -159,7 +165,7 @@ def _check_on_random_vectors(
         )
 
 
-def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recursion:
+def _recorded_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recursion:
     """Run round k symbolically, and return the linear recursion that the tape has recorded.
 
     Every vector of the state is replaced by a new symbol (an unknown). The tape creates these symbols, and stands in
@@ -174,19 +180,16 @@ def _one_round(algorithm: SyncAlgorithm, state: Any, k: int, tape: Any) -> Recur
             unknowns_by_field[name] = tape.new_unknowns(n_vectors).reshape(value.shape)
             is_shared_by_all_nodes += [not is_per_node] * n_vectors
     symbolic_state = dataclasses.replace(state, **unknowns_by_field)
-    new_state = tape.play(algorithm.round(symbolic_state, k, tape, tape.draws))
+    new_state = tape.run_coroutine(algorithm.round(symbolic_state, k, tape, tape.draws))
     _check_coefficients_stay(state, new_state)
     return tape.recursion(algorithm, new_state, np.array(is_shared_by_all_nodes))
 
 
 def _check_all_nodes_take_part(algorithm: SyncAlgorithm, k: int, tape: Any) -> None:
-    """Raise `Unsupported` if the algorithm selects participants (a cohort) for round k.
-
-    `tape` stands in for the engine, and its `play` runs the selection.
-    """
+    """Raise `Unsupported` if the algorithm selects participants (a cohort) for round k."""
     if not algorithm.plays_in_cohorts:
         return
-    participants = tape.play(algorithm.cohort(k, tape.n, tape.draws))  # None stands for all nodes
+    participants = tape.run_coroutine(algorithm.cohort(k, tape.n, tape.draws))  # None stands for all nodes
     if participants is not None:
         raise Unsupported("only some nodes take part in a round. Certificates need all nodes")
 
@@ -198,7 +201,7 @@ def _check_coefficients_stay(old_state: Any, new_state: Any) -> None:
             raise Unsupported(f"{name} changes from round to round. Certificates need constant coefficients")
 
 
-def _agree(recursion: Recursion, simulated: Recursion, random_inputs: Matrix) -> bool:
+def _predicts_simulation(recursion: Recursion, simulated: Recursion, random_inputs: Matrix) -> bool:
     """Return whether a recursion predicts the vectors that a round has computed from random inputs.
 
     The round got the rows of `random_inputs` as its state and as its operators' results. `recursion` has coefficients
@@ -259,8 +262,7 @@ class _Tape:
         self.issued_vectors: list[torch.Tensor] = []  # all vectors that the tape has handed out
         self._random_scale = random_scale
         self._rng = np.random.default_rng(0)
-        # The kind, argument, value and delta (a compressor's contraction factor) of each recorded `Operator`.
-        self._operators: list[tuple[Any, torch.Tensor, torch.Tensor, float]] = []
+        self._operators: list[Operator] = []
         self._imitate_oracle(problem, node)
 
     def _imitate_oracle(self, problem: Problem, node: int) -> None:
@@ -287,12 +289,12 @@ class _Tape:
     def __getattr__(self, name: str) -> Any:
         raise Unsupported(f"it uses {name} of its oracle, which has no known inequality")
 
-    def new_unknowns(self, parts: int) -> torch.Tensor:
-        """Return `parts` new vectors side by side, `[1, parts * width]`, and add them to the list `issued_vectors`.
+    def new_unknowns(self, count: int) -> torch.Tensor:
+        """Return `count` new vectors side by side, `[1, count * width]`, and add them to the list `issued_vectors`.
 
         The vectors are random if the tape has a `_random_scale`. Otherwise they are the next unused unit vectors.
         """
-        for _ in range(parts):
+        for _ in range(count):
             if self._random_scale is not None:
                 self.issued_vectors.append(
                     torch.from_numpy(self._random_scale * self._rng.standard_normal((1, self.width)))
@@ -301,12 +303,14 @@ class _Tape:
                 self.issued_vectors.append(torch.from_numpy(np.eye(1, self.width, len(self.issued_vectors))))
             else:
                 raise _TooNarrow
-        return torch.cat(self.issued_vectors[len(self.issued_vectors) - parts :], dim=1)
+        return torch.cat(self.issued_vectors[len(self.issued_vectors) - count :], dim=1)
 
-    def record_operator(self, kind: str, argument: torch.Tensor, value: torch.Tensor, delta: float = 1.0) -> None:
+    def record_operator(
+        self, kind: OperatorKind, argument: torch.Tensor, value: torch.Tensor, delta: float = 1.0
+    ) -> None:
         """Record operators, one for each part of a stacked argument."""
         pairs = zip(argument.reshape(-1, self.width), value.reshape(-1, self.width), strict=True)
-        self._operators += [(kind, a.clone(), v.clone(), delta) for a, v in pairs]
+        self._operators += [Operator(kind, a.clone(), v.clone(), delta) for a, v in pairs]
 
     def recursion(self, algorithm: SyncAlgorithm, state: Any, is_shared: NDArray[np.bool_]) -> Recursion:
         """Return the final state, the model and the recorded operators of the simulation, as a `Recursion`.
@@ -361,7 +365,7 @@ class _Tape:
         """
         if not self.has_composite:
             return v
-        g = self.new_unknowns(1)  # one vector
+        g = self.new_unknowns(1)
         point = v - step * g
         self.record_operator("subgradient", argument=point, value=g)
         return point
@@ -392,12 +396,12 @@ class _Tape:
         """Return the sampling unchanged. `gradient` rejects it if it is not None."""
         return sampling
 
-    def play(self, block: Coroutine[Any, Any, Any]) -> Any:
+    def run_coroutine(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run the start or a round of an algorithm to its end, and return its result."""
         reply = None
         try:
             while True:
-                request = block.send(reply)  # the coroutine runs until it next communicates
+                request = coroutine.send(reply)  # the coroutine runs until it next communicates
                 reply = self.answer(request)
         except StopIteration as end:
             return end.value
@@ -421,7 +425,7 @@ class _Tape:
         return self.n * result if isinstance(request, Sum) else result
 
 
-def _operator_of(request: Any) -> tuple[str, torch.Tensor]:
+def _operator_of(request: Any) -> tuple[OperatorKind, torch.Tensor]:
     """Return the kind of operator that a communication request applies, and the vectors that it sends.
 
     Raises:
@@ -440,7 +444,7 @@ def _operator_of(request: Any) -> tuple[str, torch.Tensor]:
     return "mean", dense(message)
 
 
-class _Compressor(Compressor):
+class _RecordingCompressor(Compressor):
     """Replacement for a compressor, which adds a new vector as the error."""
 
     kind = "certified"
@@ -471,7 +475,9 @@ class _Compressor(Compressor):
         return DensePacket(received, v)  # the second argument only gives the size of the message
 
 
-def _with_probes(algorithm: SyncAlgorithm) -> SyncAlgorithm:
-    """Return the algorithm with replacements for its compressors."""
+def _with_recording_compressors(algorithm: SyncAlgorithm) -> SyncAlgorithm:
+    """Return the algorithm with compressors that record a bound on their error instead of compressing."""
     values = field_values(algorithm)
-    return algorithm.derived(**{name: _Compressor(v) for name, v in values.items() if isinstance(v, Compressor)})
+    return algorithm.derived(
+        **{name: _RecordingCompressor(v) for name, v in values.items() if isinstance(v, Compressor)}
+    )

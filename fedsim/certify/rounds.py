@@ -29,22 +29,23 @@ from fedsim.certify.inequalities import (
     CONVEX,
     SCALAR_BASIS,
     Array,
+    ConvexityFactors,
     Form,
     Multiplier,
     convexity_form,
     eigenvalue_form,
     error_bound_form,
-    skew,
-    smooth,
-    symmetric,
-    symmetry,
+    skew_basis,
+    smooth_convexity,
+    symmetric_basis,
+    symmetry_form,
 )
 from fedsim.certify.recursion import Operator
 
 
 @dataclass(frozen=True)
 class Assumptions:
-    """The problems and networks of a certificate. Numbers are fractions, or floats after `rounded`.
+    """The problems and networks of a certificate. Numbers are fractions, or floats after `in_floats`.
 
     Attributes:
         L: smoothness constant of every f_i.
@@ -61,7 +62,7 @@ class Assumptions:
     changing: bool
     minimiser_is_fixed_point: bool
 
-    def rounded(self) -> Assumptions:
+    def in_floats(self) -> Assumptions:
         """Return the same assumptions in floating point."""
         spectrum = {kind: (float(low), float(high)) for kind, (low, high) in self.spectrum.items()}
         return Assumptions(float(self.L), float(self.mu), spectrum, self.changing, self.minimiser_is_fixed_point)
@@ -72,24 +73,24 @@ class Unrolled:
     """Several rounds of one direction, as rows over the first state and the operators' results of all rounds.
 
     Attributes:
-        now: the arguments of `V` before the last round: a state and all later results.
-        following: the arguments of `V` after the last round.
+        before: the arguments of `V` before the last round: a state and all later results.
+        after: the arguments of `V` after the last round.
         rounds: the operators of each round.
     """
 
-    now: Array
-    following: Array
+    before: Array
+    after: Array
     rounds: tuple[tuple[Operator, ...], ...]
 
     @classmethod
-    def of(cls, direction: ExactRecursion, rounds: int) -> Unrolled:
-        """Apply the recursion `direction` several times, and express every vector as a row over the unknowns.
+    def of(cls, recursion: ExactRecursion, rounds: int) -> Unrolled:
+        """Apply a recursion several times, and express every vector as a row over the unknowns.
 
         The unknowns are `[first state | operators' results of round 0 | of round 1 | ...]`. The Lyapunov function takes
         a state and the results of `rounds - 1` rounds: `before` begins at the first state, and `after` at the second.
         """
-        n_states = direction.n_states
-        n_results = direction.transition.shape[1] - n_states  # of the operators in one round
+        n_states = recursion.n_states
+        n_results = recursion.n_inputs  # of the operators in one round
         unknowns = identity(n_states + rounds * n_results)
         state = unknowns[:n_states]
         second_state = unknowns[:0]  # stays empty without rounds
@@ -97,11 +98,11 @@ class Unrolled:
         for number in range(rounds):
             begin = n_states + number * n_results
             inputs = np.vstack([state, unknowns[begin : begin + n_results]])
-            operators = direction.operators
-            state = direction.transition @ inputs
+            operators = recursion.operators
+            state = recursion.transition @ inputs
             if number == 0:
                 # Two states u and v may always satisfy `v = W u`. The proof can use that like a mixing step.
-                operators = (*operators, *direction.tied_pairs)
+                operators = (*operators, *recursion.tied_pairs)
                 second_state = state
             operators_by_round.append(tuple(operator.in_coordinates(inputs) for operator in operators))
         before = unknowns[: len(unknowns) - n_results]
@@ -114,14 +115,14 @@ class Unrolled:
 
     def rows(self, kind: str, rounds: slice = slice(None)) -> tuple[Array, Array]:
         """Return the arguments and values of these operators, `[count, v]` each."""
-        found = self.operators(kind, rounds)
-        none = self.now[:0]
-        return np.array([o.argument for o in found] or none), np.array([o.value for o in found] or none)
+        operators = self.operators(kind, rounds)
+        no_rows = self.before[:0]
+        return np.array([o.argument for o in operators] or no_rows), np.array([o.value for o in operators] or no_rows)
 
-    def rounded(self) -> Unrolled:
+    def in_floats(self) -> Unrolled:
         """Return the same rounds in floating point."""
-        rounds = tuple(tuple(o.rounded() for o in of_round) for of_round in self.rounds)
-        return Unrolled(self.now.astype(float), self.following.astype(float), rounds)
+        rounds = tuple(tuple(o.in_floats() for o in of_round) for of_round in self.rounds)
+        return Unrolled(self.before.astype(float), self.after.astype(float), rounds)
 
 
 # The numbers of the four inequalities: the decrease of `V` and its lower bound, for the mean and the disagreement.
@@ -157,10 +158,12 @@ class RoundInequalities:
     @property
     def sizes(self) -> tuple[int, ...]:
         """Sizes of the four matrices."""
-        return tuple(play.now.shape[1] for play in self.unrolled_rounds)
+        return tuple(unrolled.before.shape[1] for unrolled in self.unrolled_rounds)
 
-    def rounded(self) -> RoundInequalities:
-        return RoundInequalities(self.assumptions.rounded(), tuple(play.rounded() for play in self.unrolled_rounds))
+    def in_floats(self) -> RoundInequalities:
+        return RoundInequalities(
+            self.assumptions.in_floats(), tuple(unrolled.in_floats() for unrolled in self.unrolled_rounds)
+        )
 
     def multipliers(self, speed: Any) -> Iterator[Multiplier]:
         """Yield the unknown matrices of a proof that a Lyapunov function V shrinks by `(1 - speed)^2` in a round.
@@ -171,7 +174,9 @@ class RoundInequalities:
         rho_squared = (1 - speed) ** 2
         yield self._matrix_of_lyapunov(_MEAN_DECREASE, _MEAN_BOUND, rho_squared)
         yield self._matrix_of_lyapunov(_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND, rho_squared)
-        yield from self._convexity_multipliers("gradient", smooth(self.assumptions.L, self.assumptions.mu), rho_squared)
+        yield from self._convexity_multipliers(
+            "gradient", smooth_convexity(self.assumptions.L, self.assumptions.mu), rho_squared
+        )
         yield from self._convexity_multipliers("subgradient", CONVEX, rho_squared)
         yield from self._compression_multipliers(_MEAN_DECREASE, _DISAGREEMENT_DECREASE)
         yield from self._compression_multipliers(_MEAN_BOUND, _DISAGREEMENT_BOUND)
@@ -187,9 +192,9 @@ class RoundInequalities:
         bound of V.
         """
         unrolled_rounds = self.unrolled_rounds[decrease_index]
-        length_of_s = len(unrolled_rounds.now)
-        forms = {decrease_index: _decrease(unrolled_rounds, rho_squared), bound_index: lambda P: P}
-        return Multiplier(basis=symmetric(length_of_s), cone="free", forms=forms)
+        length_of_s = len(unrolled_rounds.before)
+        forms = {decrease_index: _decrease_form(unrolled_rounds, rho_squared), bound_index: lambda P: P}
+        return Multiplier(basis=symmetric_basis(length_of_s), cone="free", forms=forms)
 
     def _compression_multipliers(self, mean_inequality: int, disagreement_inequality: int) -> Iterator[Multiplier]:
         """Yield an unknown positive weight for the bound on each compression error.
@@ -207,7 +212,7 @@ class RoundInequalities:
             }
             yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=forms)
 
-    def _convexity_multipliers(self, kind: str, constants: tuple[Any, ...], rho_squared: Any) -> Iterator[Multiplier]:
+    def _convexity_multipliers(self, kind: str, factors: ConvexityFactors, rho_squared: Any) -> Iterator[Multiplier]:
         """Yield the unknown weights of the convexity inequalities between the points of all gradients or subgradients.
 
         The weights are a matrix with two diagonal blocks: one for the decrease of the Lyapunov function by
@@ -221,7 +226,7 @@ class RoundInequalities:
         for inequality, unrolled_rounds in enumerate(self.unrolled_rounds):
             block = decrease_block if inequality in (_MEAN_DECREASE, _DISAGREEMENT_DECREASE) else bound_block
             points, gradients = unrolled_rounds.rows(kind)
-            forms[inequality] = _of_part(convexity_form(points, gradients, constants), block)
+            forms[inequality] = _on_diagonal_block(convexity_form(points, gradients, factors), block)
         # Only if the minimiser is a fixed point can the Lyapunov function contain function values.
         minimiser_is_fixed_point = self.assumptions.minimiser_is_fixed_point
         basis = convexity_weight_basis(n_points, n_past_points, rho_squared if minimiser_is_fixed_point else None)
@@ -232,7 +237,7 @@ class RoundInequalities:
                 inequality: forms[inequality] for inequality in (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND)
             }
             yield Multiplier(
-                convexity_weight_basis(n_points, n_past_points, square=None), "positive", disagreement_forms
+                convexity_weight_basis(n_points, n_past_points, rho_squared=None), "positive", disagreement_forms
             )
 
     def _network_multipliers(
@@ -254,42 +259,45 @@ class RoundInequalities:
         for rounds in rounds_of_each_matrix:
             x, matrix_times_x = unrolled.rows(matrix_name, rounds)
             size = len(matrix_times_x)
-            yield Multiplier(symmetric(size), "definite", {inequality: eigenvalue_form(x, matrix_times_x, *interval)})
-            yield Multiplier(skew(size), "free", {inequality: symmetry(x, matrix_times_x)})
+            yield Multiplier(
+                symmetric_basis(size), "definite", {inequality: eigenvalue_form(x, matrix_times_x, *interval)}
+            )
+            yield Multiplier(skew_basis(size), "free", {inequality: symmetry_form(x, matrix_times_x)})
 
 
-def _decrease(play: Unrolled, square: Any) -> Form:
+def _decrease_form(unrolled: Unrolled, rho_squared: Any) -> Form:
     """Return `rho^2 V(now) - V(next)` for `V = s' P s`."""
-    return lambda P: square * (play.now.T @ P @ play.now) - play.following.T @ P @ play.following
+    return lambda P: rho_squared * (unrolled.before.T @ P @ unrolled.before) - unrolled.after.T @ P @ unrolled.after
 
 
-def _of_part(form: Form, part: slice) -> Form:
-    return lambda flow: form(flow[..., part, part])
+def _on_diagonal_block(form: Form, block: slice) -> Form:
+    """Return a form that applies `form` to one diagonal block of its matrix of weights."""
+    return lambda weights: form(weights[..., block, block])
 
 
-def convexity_weight_basis(points: int, past: int, square: Any) -> Array:
+def convexity_weight_basis(n_points: int, n_past_points: int, rho_squared: Any) -> Array:
     """Return a basis of the matrices whose entry (a, b) weights the inequality `f_a >= f_b + ...` of convexity.
 
     A matrix has two diagonal blocks: one for the decrease of the Lyapunov function V, and one for its lower bound. Each
     block has the optimum as one more, last point.
 
     Args:
-        points: number of points in the decrease, from the past rounds and the current one.
-        past: number of points in the lower bound, from the past rounds only.
-        square: the squared rate rho^2, or None if V contains no function values.
+        n_points: number of points in the decrease, from the past rounds and the current one.
+        n_past_points: number of points in the lower bound, from the past rounds only.
+        rho_squared: the squared rate, or None if V contains no function values.
     """
-    size = points + past + 2
-    has_function_values = square is not None
+    size = n_points + n_past_points + 2
+    has_function_values = rho_squared is not None
     basis = []
     # Along a cycle from the optimum through one or two points, the function values cancel.
-    for begin, count in ((0, points), (points + 1, past)):
+    for begin, count in ((0, n_points), (n_points + 1, n_past_points)):
         optimum = begin + count
         for a, b in product(range(begin, optimum), repeat=2):
             visits_one_point = a == b
             if visits_one_point or has_function_values:
-                basis.append(_cycle(size, optimum, a, b))
+                basis.append(_cycle_weights(size, optimum, a, b))
     if has_function_values:
-        basis += [_weights_for_value_at(a, points, past, square) for a in range(past)]
+        basis += [_weights_for_value_at(a, n_points, n_past_points, rho_squared) for a in range(n_past_points)]
     return np.array(basis).reshape(-1, size, size)
 
 
@@ -314,11 +322,11 @@ def _weights_for_value_at(a: int, n_points: int, n_past_points: int, rho_squared
     return weights
 
 
-def _cycle(size: int, optimum: int, a: int, b: int) -> Array:
-    """Return the flow `[size, size]` of one unit from the optimum to point a, then to point b, and back."""
-    flow = np.zeros((size, size), object)
-    flow[optimum, a] = 1
-    flow[b, optimum] = 1
+def _cycle_weights(size: int, optimum: int, a: int, b: int) -> Array:
+    """Return a matrix with 1 at each step (from, to) of the cycle optimum, a, b, optimum."""
+    weights = np.zeros((size, size), object)
+    weights[optimum, a] = 1
+    weights[b, optimum] = 1
     if a != b:
-        flow[a, b] = 1
-    return flow
+        weights[a, b] = 1
+    return weights

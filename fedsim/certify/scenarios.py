@@ -63,26 +63,26 @@ def cases(
         has_given_constants = numbers != Numbers()  # The defaults mean that no option was given.
         if has_given_constants:
             raise InputError("certify: a scenario contains L, mu and eigenvalues. Remove these options")
-        return _of_scenario(names[0], settings, changing=changing, short=short)
+        return _cases_of_scenario(names[0], settings, changing=changing, short=short)
     if not names or numbers.L is None or numbers.mu is None:
         raise InputError("certify: give a scenario, or a method with --L, --mu and --sigma")
-    return [_of_method(name, settings, numbers, changing, free) for name in names]
+    return [_case_of_method(name, settings, numbers, changing, free) for name in names]
 
 
-def _of_scenario(file: str, overrides: list[str], *, changing: bool, short: bool) -> list[Case]:
+def _cases_of_scenario(file: str, overrides: list[str], *, changing: bool, short: bool) -> list[Case]:
     """Return one case for each variant of a scenario, from its first run."""
     study = load_study(file, overrides=overrides, short=short)
     first_runs = {}
     for run in study.runs:
         first_runs.setdefault(run.variant, run)
-    shared: dict[str, Any] = {}
-    return [read(prepare(run, shared=shared), changing) for run in first_runs.values()]
+    built_sections: dict[str, Any] = {}
+    return [read(prepare(run, shared=built_sections), changing) for run in first_runs.values()]
 
 
-def _of_method(
+def _case_of_method(
     name: str, settings: Sequence[str], constants: Numbers, matrix_may_change: bool, optimised_step: str
 ) -> Case:
-    """Return the question to certify for a named method, on a small made-up problem with these constants.
+    """Return the case to certify for a named method, on a small made-up problem with these constants.
 
     `settings` are the method's parameters as `key=value`. `optimised_step` is the key of a step size that will be
     optimised, or empty. If `settings` has no value for this key, the search starts at 0.5 / L.

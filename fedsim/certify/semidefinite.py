@@ -9,8 +9,8 @@ from numpy.typing import NDArray
 
 Array = NDArray[np.float64]
 MARGIN = 1e-8  # smallest eigenvalue of matrices that count as positive definite, after scaling them to about 1
-FLOOR = 1e-7  # smallest scaling factor, relative to the largest eigenvalue
-TRIES = 4  # number of attempts to find a suitable scaling
+MIN_RELATIVE_EIGENVALUE = 1e-7  # smallest scaling factor, relative to the largest eigenvalue
+N_SCALING_ATTEMPTS = 4  # number of attempts to find a suitable scaling
 
 
 class Solver:
@@ -35,7 +35,7 @@ class Solver:
         # Each block is rescaled by a change of basis. If an earlier call succeeded, reuse its scalings and try once.
         has_succeeded = bool(self._scalings)
         scalings = self._scalings if has_succeeded else [np.eye(block.shape[1]) for block in blocks]
-        for _ in range(1 if has_succeeded else TRIES):
+        for _ in range(1 if has_succeeded else N_SCALING_ATTEMPTS):
             attempt = _attempt(blocks, scalings)
             if attempt is None:
                 return None
@@ -73,13 +73,13 @@ def _attempt(blocks: list[Array], scalings: list[Array]) -> _Attempt | None:
     return _Attempt(theta, smallest, better_scalings)
 
 
-def _whitening(values: Array, axes: Array, largest: float) -> Array:
+def _whitening(eigenvalues: Array, eigenvectors: Array, largest_of_all: float) -> Array:
     """Return U such that `U M U'` is about the identity, for the M with these ascending eigenvalues and eigenvectors.
 
-    Eigenvalues are raised to a floor if they are tiny compared with M's largest one, or with the `largest` of all.
+    Eigenvalues are raised to a floor if they are tiny compared with the largest one of M, or of all matrices.
     """
-    floor = FLOOR * max(float(values[-1]), FLOOR * largest)
-    return (axes / np.sqrt(np.maximum(values, floor))).T
+    floor = MIN_RELATIVE_EIGENVALUE * max(float(eigenvalues[-1]), MIN_RELATIVE_EIGENVALUE * largest_of_all)
+    return (eigenvectors / np.sqrt(np.maximum(eigenvalues, floor))).T
 
 
 def _maximise_margin_balanced(blocks: list[Array]) -> Array:

@@ -8,24 +8,24 @@ from fractions import Fraction
 from fedsim.certify.case import Case, RoundCase
 from fedsim.errors import InputError
 
-WIDEST, FINEST = 4.0, 1.02  # first and last factor by which the search changes a value
-HALVINGS = 12  # number of times that a value without a certificate is halved
-BETTER = Fraction(1001, 1000)  # factor by which a new value must improve the speed
+FIRST_FACTOR, LAST_FACTOR = 4.0, 1.02  # first and last factor by which the search changes a value
+MAX_HALVINGS = 12  # number of times that a value without a certificate is halved
+MIN_SPEEDUP = Fraction(1001, 1000)  # factor by which a new value must improve the speed
 
 
-def shortened(case: Case, key: str) -> tuple[Case, Fraction | None]:
+def halved_until_proved(case: Case, key: str) -> tuple[Case, Fraction | None]:
     """Halve the parameter `key` until the case has a certificate, and return this case and its speed.
 
     The speed is None if no value has a certificate.
     """
     value = case.value(key)
-    best = case
-    for _ in range(HALVINGS):
-        speed = best.speed()
+    candidate = case
+    for _ in range(MAX_HALVINGS):
+        speed = candidate.speed()
         if speed is not None:
-            return best, speed
+            return candidate, speed
         value /= 2
-        best = case.with_parameter(key, value)
+        candidate = case.with_parameter(key, value)
     return case, None
 
 
@@ -41,10 +41,10 @@ def tuned(case: Case, key: str) -> tuple[Case, Fraction | None]:
     Raises:
         InputError: the method has no such numeric parameter.
     """
-    best, speed = shortened(case, key)
+    best, speed = halved_until_proved(case, key)
     value = best.value(key)
-    factor = WIDEST
-    while speed is not None and factor > FINEST:
+    factor = FIRST_FACTOR
+    while speed is not None and factor > LAST_FACTOR:
         # This is cheap: one small semidefinite program usually shows whether a value beats the best speed so far.
         improvement = _first_faster(case, key, (value * factor, value / factor), speed)
         if improvement is None:
@@ -57,17 +57,13 @@ def tuned(case: Case, key: str) -> tuple[Case, Fraction | None]:
 def _first_faster(
     case: Case, key: str, values: tuple[float, ...], speed: Fraction
 ) -> tuple[float, Case, Fraction] | None:
-    """Return the first of these values of `key` that converges clearly faster, with its case and its speed.
-
-    The proved speed must be at least `speed` times `BETTER`, a factor just above 1. `Case.speed` returns None if it has
-    no proof of that. Return None if no value is faster.
-    """
+    """Return `(value, case, speed)` for the first value of `key` with a proof of a clearly higher speed, or None."""
     for value in values:
         try:
             other = case.with_parameter(key, value)
         except InputError:  # the value is outside its range
             continue
-        other_speed = other.speed(above=speed * BETTER)
+        other_speed = other.speed(above=speed * MIN_SPEEDUP)
         if other_speed is not None:
             return value, other, other_speed
     return None

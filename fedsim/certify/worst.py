@@ -13,7 +13,7 @@ from fedsim.certify.recursion import Operator
 from fedsim.certify.rounds import Assumptions
 
 Array = NDArray[np.float64]
-NODES = (2, 3)
+NODE_COUNTS = (2, 3)
 N_DRAWN = 400  # random instances
 N_KEPT = 8  # slowest instances, which are improved
 N_CLIMBS = 25  # steps of the local search
@@ -36,7 +36,7 @@ class Instances:
     def __getitem__(self, places: NDArray[np.int64] | slice) -> Instances:
         return Instances(self.curvature[places], self.eigenvalues[places], self.basis[places])
 
-    def __add__(self, other: Instances) -> Instances:
+    def followed_by(self, other: Instances) -> Instances:
         pairs = zip(vars(self).values(), vars(other).values(), strict=True)
         return Instances(*(np.concatenate(pair) for pair in pairs))
 
@@ -57,9 +57,9 @@ def worst(
     for the nodes' mean and for their disagreement. The search is random and local, so there may be even slower
     instances.
     """
-    assumptions = assumptions.rounded()  # from exact fractions to floats
+    assumptions = assumptions.in_floats()
     rng = np.random.default_rng(seed)
-    results = [_slowest_with(n, assumptions, mean, disagreement, rng) for n in NODES]
+    results = [_slowest_with(n, assumptions, mean, disagreement, rng) for n in NODE_COUNTS]
     largest_factor, slowest = results[0]
     for factor, instance in results[1:]:
         # Prefer the instance with fewer nodes if the rates are equal.
@@ -76,19 +76,19 @@ def _slowest_with(
     `mean` and `disagreement` are the method's recursions for the nodes' mean and for their disagreement. Each step
     keeps the `N_KEPT` slowest instances, and tries equally many random neighbours of each.
     """
-    instances = _drawn(assumptions, n, rng)
-    rates = growth(mean, disagreement, instances)
+    instances = _random_instances(assumptions, n, rng)
+    rates = spectral_radii(mean, disagreement, instances)
     for climb in range(N_CLIMBS):
         slowest = np.argsort(-rates)[:N_KEPT]
         radius = 0.7**climb  # The changes become ever smaller.
-        neighbours = _near(assumptions, instances[np.repeat(slowest, N_KEPT)], radius, rng)
-        instances = instances[slowest] + neighbours  # concatenates
-        rates = np.concatenate([rates[slowest], growth(mean, disagreement, neighbours)])
+        neighbours = _random_neighbours(assumptions, instances[np.repeat(slowest, N_KEPT)], radius, rng)
+        instances = instances[slowest].followed_by(neighbours)
+        rates = np.concatenate([rates[slowest], spectral_radii(mean, disagreement, neighbours)])
     top = int(rates.argmax())
     return float(rates[top]), instances[top : top + 1]
 
 
-def growth(mean: ExactRecursion, disagreement: ExactRecursion, instances: Instances) -> Array:
+def spectral_radii(mean: ExactRecursion, disagreement: ExactRecursion, instances: Instances) -> Array:
     """Return the spectral radius `[count]` of a round for each instance (a quadratic problem with a network).
 
     `mean` and `disagreement` are the method's linear recursions for the nodes' mean and for their disagreement. The
@@ -148,8 +148,7 @@ def _selectors(recursions: list[ExactRecursion]) -> list[Array]:
     of operators, such as gradients.
     """
     state_counts = [recursion.n_states for recursion in recursions]
-    # `transition` has a column for each state and each input.
-    input_counts = [recursion.transition.shape[1] - recursion.n_states for recursion in recursions]
+    input_counts = [recursion.n_inputs for recursion in recursions]
     state_offsets = np.cumsum([0, *state_counts])
     input_offsets = state_offsets[-1] + np.cumsum([0, *input_counts])
     unit_rows = np.eye(input_offsets[-1])
@@ -210,7 +209,7 @@ def _operator_rows(operators: Sequence[Operator], selectors: list[Array]) -> tup
     return arguments, values
 
 
-def _drawn(assumptions: Assumptions, n: int, rng: np.random.Generator) -> Instances:
+def _random_instances(assumptions: Assumptions, n: int, rng: np.random.Generator) -> Instances:
     """Return a batch of `N_DRAWN` random quadratic problems on n nodes, each with a mixing matrix W.
 
     Half of all curvatures and eigenvalues are at one end of their interval in `assumptions`. A method with a server has
@@ -224,11 +223,13 @@ def _drawn(assumptions: Assumptions, n: int, rng: np.random.Generator) -> Instan
     # The remaining eigenvalue is always 1, and belongs to the constant vector.
     eigenvalues = between(*assumptions.spectrum.get("W", (0.0, 0.0)), n - 1)
     curvature = between(assumptions.mu, assumptions.L, n)
-    eigenvectors = _orthonormal(rng.standard_normal((N_DRAWN, n, n)))
+    eigenvectors = _bases_with_constant_vector(rng.standard_normal((N_DRAWN, n, n)))
     return Instances(curvature, eigenvalues, basis=eigenvectors)
 
 
-def _near(assumptions: Assumptions, centres: Instances, radius: float, rng: np.random.Generator) -> Instances:
+def _random_neighbours(
+    assumptions: Assumptions, centres: Instances, radius: float, rng: np.random.Generator
+) -> Instances:
     """Return a random neighbour of each of the `centres`, which are quadratic problems with mixing matrices.
 
     `radius` is the standard deviation of the noise, relative to the range that `assumptions` allow.
@@ -239,11 +240,11 @@ def _near(assumptions: Assumptions, centres: Instances, radius: float, rng: np.r
 
     lowest, highest = assumptions.spectrum.get("W", (0.0, 0.0))  # a method with a server has no mixing matrix W
     eigenvalues = moved(centres.eigenvalues, lowest, highest)
-    basis = _orthonormal(centres.basis + radius * rng.standard_normal(centres.basis.shape))
+    basis = _bases_with_constant_vector(centres.basis + radius * rng.standard_normal(centres.basis.shape))
     return Instances(moved(centres.curvature, assumptions.mu, assumptions.L), eigenvalues, basis)
 
 
-def _orthonormal(columns: Array) -> Array:
+def _bases_with_constant_vector(columns: Array) -> Array:
     """Return orthonormal bases whose first vector is constant."""
     columns = columns.copy()
     columns[:, :, 0] = 1.0

@@ -28,12 +28,12 @@ OPENER_BY_SIGNATURE: dict[bytes, Callable[[BinaryIO], Any]] = {
 
 LARGEST = 1 << 30
 RATIO = 200
-LAYERS = 4
+MAX_LAYERS = 4
 PIECE = 1 << 24  # bytes that are unpacked at a time
 DAMAGED = (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error)
 
 ZIP_SIGNATURES = (b"PK\x03\x04", b"PK\x05\x06")
-FORMATS = {"[Content_Types].xml", "META-INF/manifest.xml"}
+SPREADSHEET_MEMBERS = {"[Content_Types].xml", "META-INF/manifest.xml"}
 """Parts of zip archives that are a single document, such as those of Excel and LibreOffice."""
 
 COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zip")
@@ -78,13 +78,15 @@ def decompressed(file: str, data: bytes, where: str) -> tuple[str, bytes]:
         InputError: the file is an archive of several files, is damaged, has an unsupported compression format, or
             exceeds the limits.
     """
-    size = len(data)
-    for _ in range(LAYERS + 1):
-        inner = _one_layer(file, data, size, where)
+    packed_size = len(data)
+    for _ in range(MAX_LAYERS + 1):
+        inner = _unpack_one_layer(file, data, packed_size, where)
         if inner is None:
             return file, data
         file, data = inner
-    raise InputError(f"{where}: this file was compressed more than {LAYERS} times. Unpack it, and name the file inside")
+    raise InputError(
+        f"{where}: this file was compressed more than {MAX_LAYERS} times. Unpack it, and name the file inside"
+    )
 
 
 def refuse_large(unpacked: int, packed: int, where: str) -> None:
@@ -97,23 +99,22 @@ def refuse_large(unpacked: int, packed: int, where: str) -> None:
         )
 
 
-def _one_layer(file: str, data: bytes, size: int, where: str) -> tuple[str, bytes] | None:
+def _unpack_one_layer(file: str, data: bytes, packed_size: int, where: str) -> tuple[str, bytes] | None:
     """Undo one compression. Return the name and the content of the file inside, or None if there is none.
 
-    A file may be compressed several times, such as a gzip file in a zip archive. `size` is the size of the outermost
-    file in bytes, from which the limit for the unpacked size follows.
+    `packed_size` is that of the outermost file, and sets the limit for the unpacked size.
     """
     for signature, unpack in OPENER_BY_SIGNATURE.items():
         if data.startswith(signature):
-            return _without_ending(file), _unpacked(unpack, data, size, where)
+            return _without_compression_suffix(file), _unpacked(unpack, data, packed_size, where)
     _refuse_unsupported_packers(data, where)
-    return _of_zip(data, size, where) if data.startswith(ZIP_SIGNATURES) else None
+    return _only_file_of_zip(data, packed_size, where) if data.startswith(ZIP_SIGNATURES) else None
 
 
-def _unpacked(unpack: Callable[[BinaryIO], Any], data: bytes, size: int, where: str) -> bytes:
+def _unpacked(unpack: Callable[[BinaryIO], Any], data: bytes, packed_size: int, where: str) -> bytes:
     """Return the content of compressed data, which `unpack` opens. Damaged data raise an InputError."""
     try:
-        return _read(lambda: unpack(io.BytesIO(data)), size, where)
+        return _read_within_limit(lambda: unpack(io.BytesIO(data)), packed_size, where)
     except InputError:
         raise
     except DAMAGED as error:
@@ -130,49 +131,48 @@ def _refuse_unsupported_packers(data: bytes, where: str) -> None:
         raise InputError(f"{where}: this is an archive. Unpack it, and name the file inside")
 
 
-def _read(open_file: Callable[[], IO[bytes]], size: int, where: str) -> bytes:
+def _read_within_limit(open_file: Callable[[], IO[bytes]], packed_size: int, where: str) -> bytes:
     """Return the content of a compressed file, or raise an InputError if it unpacks to more than the limit.
 
-    `size` is the compressed size in bytes. Beyond a usual unpacked size, the first pass only counts bytes, so that a
-    file above the limit never fills the memory.
+    Beyond a usual unpacked size, the first pass only counts bytes, so that a file above the limit never fills the
+    memory.
     """
     content = io.BytesIO()
-    unpacked = 0
-    usual_size = max(4 * PIECE, 20 * size)
+    unpacked_size = 0
+    usual_size = max(4 * PIECE, 20 * packed_size)
     with open_file() as file:
         while piece := file.read(PIECE):
-            unpacked += len(piece)
-            refuse_large(unpacked, size, where)
-            if unpacked <= usual_size:
+            unpacked_size += len(piece)
+            refuse_large(unpacked_size, packed_size, where)
+            if unpacked_size <= usual_size:
                 content.write(piece)
-    if unpacked <= usual_size:
+    if unpacked_size <= usual_size:
         return content.getvalue()
     # The file is unusually large, but within the limit, so it is read a second time.
     with open_file() as file:
         return file.read()
 
 
-def _without_ending(file: str) -> str:
+def _without_compression_suffix(file: str) -> str:
     path = PurePath(file)
     return path.stem if path.suffix.lower() in COMPRESSION_SUFFIXES else file
 
 
-def _of_zip(data: bytes, size: int, where: str) -> tuple[str, bytes] | None:
+def _only_file_of_zip(data: bytes, packed_size: int, where: str) -> tuple[str, bytes] | None:
     """Return the name and the content of the only file in a zip archive. Raise an InputError for several files.
 
-    Return None for spreadsheets and NumPy archives, because their own readers unpack them. `size` is the compressed
-    size in bytes, which sets the limit for the unpacked size.
+    Return None for spreadsheets and NumPy archives, because their own readers unpack them.
     """
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
-            refuse_large(sum(member.file_size for member in archive.infolist()), size, where)
+            refuse_large(sum(member.file_size for member in archive.infolist()), packed_size, where)
             names = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
-            is_spreadsheet = bool(FORMATS.intersection(names))
+            is_spreadsheet = bool(SPREADSHEET_MEMBERS.intersection(names))
             is_numpy_archive = all(name.endswith(".npy") for name in names)
             if is_spreadsheet or is_numpy_archive:
                 return None
             if len(names) == 1:
-                return PurePath(names[0]).name, _read(lambda: archive.open(names[0]), size, where)
+                return PurePath(names[0]).name, _read_within_limit(lambda: archive.open(names[0]), packed_size, where)
     except InputError:
         raise  # An InputError is a ValueError, which the next clause would report as a damaged file.
     except (zipfile.BadZipFile, RuntimeError, NotImplementedError, *DAMAGED) as error:

@@ -23,15 +23,15 @@ def first_sheet(data: bytes, where: str, **options: Any) -> Any:
             names = [str(name) for name in book.sheet_names]
             is_excel = book.engine == "openpyxl"
             frame: Any = pd.read_excel(book, 0, header=None, keep_default_na=False, **options)
-        uncomputed = _uncomputed(data) if is_excel else None
+        uncomputed_cell = _first_uncomputed_cell(data) if is_excel else None
     except (ImportError, MemoryError):
         raise
     # Every library for spreadsheets has its own errors for damaged files.
     except Exception as error:
         raise InputError(f"{where} is not a readable spreadsheet ({error}). Save it again") from None
-    if uncomputed:
+    if uncomputed_cell:
         raise InputError(
-            f"{where}: cell {uncomputed} has a formula without a value. Open and save the file in a spreadsheet"
+            f"{where}: cell {uncomputed_cell} has a formula without a value. Open and save the file in a spreadsheet"
             " program, which computes the values"
         )
     if len(names) > 1:
@@ -40,7 +40,7 @@ def first_sheet(data: bytes, where: str, **options: Any) -> Any:
     return frame
 
 
-def _uncomputed(data: bytes) -> str | None:
+def _first_uncomputed_cell(data: bytes) -> str | None:
     """Return the first cell with a formula in the first sheet of an Excel file, if no formula has a stored value."""
     from openpyxl import load_workbook  # pyright: ignore[reportMissingModuleSource]
 

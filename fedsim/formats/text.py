@@ -57,7 +57,7 @@ def decoded(data: bytes, name: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def rows(file: str, text: str, other: str = "", keep_empty: bool = False) -> list[Row]:
+def rows(file: str, text: str, extra_separator: str = "", keep_empty: bool = False) -> list[Row]:
     """Return the rows of a text table. Cells are separated by the most frequent of `;`, tab and `,`, or by blanks.
 
     `#` starts a comment, and `%` a comment line. Names that contain a separator must be in double quotes. The returned
@@ -66,18 +66,18 @@ def rows(file: str, text: str, other: str = "", keep_empty: bool = False) -> lis
     Args:
         file: name of the file, for error messages.
         text: its content.
-        other: an additional separator.
+        extra_separator: an additional separator.
         keep_empty: whether to return empty rows, and empty columns at the end, too.
 
     Raises:
         InputError: a quote is not closed, or the number format is ambiguous.
     """
     lines = _content_lines(text)
-    between = separator([line for _, line in lines[:1000]], other)
-    table = [(number, split_row(f"{file}:{number}", line, between)) for number, line in lines]
+    delimiter = separator([line for _, line in lines[:1000]], extra_separator)
+    table = [(number, split_row(f"{file}:{number}", line, delimiter)) for number, line in lines]
     if not keep_empty:
         table = _without_empty_cells(table)
-    return _with_plain_numbers(file, table, between)
+    return _with_plain_numbers(file, table, delimiter)
 
 
 def _content_lines(text: str) -> list[tuple[int, str]]:
@@ -93,19 +93,19 @@ def _content_lines(text: str) -> list[tuple[int, str]]:
     return lines[1:] if SEPARATOR_LINE.fullmatch(first_line) else lines
 
 
-def _with_plain_numbers(file: str, table: list[Row], between: str | None) -> list[Row]:
-    """Return a table whose numbers have a decimal point and no thousands separators. `between` separated its cells."""
+def _with_plain_numbers(file: str, table: list[Row], delimiter: str | None) -> list[Row]:
+    """Return a table whose numbers have a decimal point and no thousands separators."""
     all_cells = [cell for _, cells in table for cell in cells]
     may_have_separators = any("," in cell or " " in cell or "'" in cell for cell in all_cells)
     if not may_have_separators:
         return table
-    point = decimal_point(file, all_cells, between)
-    return [(number, [_plain_number(cell, point) for cell in cells]) for number, cells in table]
+    decimal_mark = decimal_point(file, all_cells, delimiter)
+    return [(number, [_plain_number(cell, decimal_mark) for cell in cells]) for number, cells in table]
 
 
 def _without_empty_cells(table: list[Row]) -> list[Row]:
     """Return a table without the empty rows and last columns that spreadsheets write."""
-    table = [row for row in table if any(row[1])]
+    table = [(number, cells) for number, cells in table if any(cells)]
     while table and all(len(cells) > 1 and not cells[-1] for _, cells in table):
         table = [(number, cells[:-1]) for number, cells in table]
     return table
@@ -152,8 +152,8 @@ def refuse_surplus(where: str, cells: Sequence[str], names: Sequence[str]) -> No
         )
 
 
-def separator(lines: Sequence[str], other: str = "") -> str | None:
-    """Return the separator of the cells, which is one of `SEPARATORS` or `other`, or None for blanks.
+def separator(lines: Sequence[str], extra_separator: str = "") -> str | None:
+    """Return the separator of the cells, which is one of `SEPARATORS` or `extra_separator`, or None for blanks.
 
     The character that occurs in the most lines wins, if at least half of the lines have it. Characters within quotes,
     braces or parentheses do not count. If the first line begins with two integers and blanks between them, the result
@@ -162,22 +162,22 @@ def separator(lines: Sequence[str], other: str = "") -> str | None:
     if not lines or re.match(r"\d+ +\d+\s", lines[0]):
         return None
     without_enclosed_text = [ENCLOSED_TEXT.sub("", line) for line in lines]
-    candidates = SEPARATORS + other  # Each character is one candidate.
+    candidates = SEPARATORS + extra_separator  # Each character is one candidate.
     lines_with = {mark: sum(mark in line for line in without_enclosed_text) for mark in candidates}
     best = max(lines_with, key=lines_with.__getitem__)
     return best if 2 * lines_with[best] >= len(lines) else None
 
 
-def split_row(where: str, line: str, between: str | None) -> list[str]:
-    """Return the cells of a line. `between` is the delimiter between them, or None for blanks.
+def split_row(where: str, line: str, delimiter: str | None) -> list[str]:
+    """Return the cells of a line. Without a delimiter, blanks separate them.
 
     `where` names the file and the line in errors.
 
     Raises:
         InputError: a quote that is not closed.
     """
-    if between:
-        return [cell.strip() for cell in next(csv.reader([line], delimiter=between, skipinitialspace=True))]
+    if delimiter:
+        return [cell.strip() for cell in next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))]
     # A name in quotes, a dictionary or a tuple may contain blanks.
     may_have_blanks_in_cells = any(opening in line for opening in '"{(')
     if may_have_blanks_in_cells:
@@ -203,11 +203,11 @@ def _split_with_enclosed_cells(where: str, line: str) -> list[str]:
     return cells
 
 
-def decimal_point(file: str, cells: Iterable[str], between: str | None) -> str:
+def decimal_point(file: str, cells: Iterable[str], delimiter: str | None) -> str:
     """Return the decimal mark of a table, "." or ",".
 
-    Unambiguous numbers, such as 1,5, decide first, and a point wins if both marks occur. Without such numbers, the cell
-    separator `between` decides: after a semicolon, 1,250 has a decimal comma. The default is a point.
+    Unambiguous numbers, such as 1,5, decide first, and a point wins if both marks occur. Without such numbers, the
+    cells' delimiter decides: after a semicolon, 1,250 has a decimal comma. The default is a point.
 
     Raises:
         InputError: a number such as 1,250 may be 1250 or 1.25, and the other numbers do not decide.
@@ -216,7 +216,7 @@ def decimal_point(file: str, cells: Iterable[str], between: str | None) -> str:
     if proven_marks:
         return "," if proven_marks == {","} else "."
     # Countries with decimal commas separate their cells by semicolons.
-    suggests_comma = between == ";"
+    suggests_comma = delimiter == ";"
     if suggests_comma and "," in ambiguous_number_by_mark:
         return ","
     # A number with the other mark could have a thousands separator, or an unexpected decimal mark.
@@ -232,20 +232,20 @@ def decimal_point(file: str, cells: Iterable[str], between: str | None) -> str:
 
 def _evidence_of_decimal_marks(cells: Iterable[str]) -> tuple[set[str], dict[str, str]]:
     """Return the decimal marks that some number proves, and for each mark an ambiguous number such as 1,234, if any."""
-    certain = set[str]()
-    doubtful = dict[str, str]()
+    proven_marks = set[str]()
+    ambiguous_number_by_mark = dict[str, str]()
     for cell in cells:
         if ("," in cell or "." in cell) and NUMBER.fullmatch(cell):
             last_mark = "," if cell.rfind(",") > cell.rfind(".") else "."
             if AMBIGUOUS_NUMBER.fullmatch(cell):
-                doubtful[last_mark] = cell
+                ambiguous_number_by_mark[last_mark] = cell
             elif cell.count(last_mark) == 1:
-                certain.add(last_mark)
+                proven_marks.add(last_mark)
             elif last_mark == ",":
                 # Several commas separate thousands, so the decimal mark is the point. Several points are not taken as
                 # evidence: a cell such as 192.168.100.200 need not be a number.
-                certain.add(".")
-    return certain, doubtful
+                proven_marks.add(".")
+    return proven_marks, ambiguous_number_by_mark
 
 
 def _plain_number(cell: str, decimal_mark: str) -> str:
@@ -285,6 +285,7 @@ def whole_names(names: Iterable[str]) -> dict[str, str]:
 
 
 def _without_comment(line: str) -> str:
+    """Return a line without its `#` comment and its outer blanks. A line that begins with `%` becomes empty."""
     comment = COMMENT.match(line) if "#" in line else None
     bare = (comment[1] if comment else line).strip(" ")  # a tab may stand after an empty cell
     return "" if bare.startswith("%") else bare

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -19,11 +19,11 @@ from fedsim.api.requests import Gathered, Request, Routed
 from fedsim.certify.answer import try_quick_proof
 from fedsim.engine.events.run import start_gradient_names
 from fedsim.engine.rounds.run import Rounds
+from fedsim.engine.run import parts_of
 from fedsim.engine.runner import Runner
-from fedsim.engine.states import parts_of
 from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.errors import BrokenRule, Diverged, InputError, RunError
-from fedsim.invariants.report import Report, generators, no_own_generators
+from fedsim.invariants.report import Report, no_global_generators, no_own_generators
 from fedsim.topology.topology import Topology
 
 if TYPE_CHECKING:
@@ -49,30 +49,30 @@ class _Trials:
         is_strict: whether to reject changes in place, too, which need not affect a result.
 
     Attributes:
-        start: the kind of the starting points, or None for those of the scenario. From a common point, the checks
+        start_kind: the kind of the starting points, or None for those of the scenario. From a common point, the checks
             could not detect a row that reads another row, because both are equal. With `normal`, nodes therefore start
             from different points with very different norms.
-        notes: the notes of the last run of `states`.
+        notes: the notes of the last call of `run`.
     """
 
     def __init__(self, load: Load, is_strict: bool = True) -> None:
         self._load = load
-        self._is_strict = is_strict  # whether changes in place are errors, too
+        self._is_strict = is_strict
         self._built_sections: dict[str, Any] = {}  # lets all trials reuse equal sections of the scenario
-        self.start: str | None = None  # overrides the scenario's `start.kind`, unless it is None
+        self.start_kind: str | None = None
         self.notes: list[str] = []
-        self.prepared = self._prepared(engine={})
+        self.prepared = self._prepare(engine={})
         self.nodes = self.prepared.layout.nodes
 
-    def _prepared(self, engine: dict[str, Any]) -> Prepared:
+    def _prepare(self, engine: dict[str, Any]) -> Prepared:
         """Build the scenario for this process alone, with these `engine` options and the current starting points."""
         from fedsim.runtime.build import prepare
         from fedsim.runtime.runners import kind_of
 
         # In a job with several processes, each process checks the class separately.
         overrides: dict[str, Any] = {f"engine.{key}": value for key, value in {"transport": "local", **engine}.items()}
-        if self.start is not None:
-            overrides["start"] = {"kind": self.start}
+        if self.start_kind is not None:
+            overrides["start"] = {"kind": self.start_kind}
         prepared = prepare(self._load(overrides), self._built_sections)
         if not prepared.algorithm.pools_records:
             return prepared
@@ -81,18 +81,18 @@ class _Trials:
         algorithm = prepared.algorithm.derived(pools_records=False)
         return replace(prepared, algorithm=algorithm, kind=kind_of(algorithm, prepared.scenario))
 
-    def runner(self, **engine: Any) -> Runner:
+    def start_runner(self, **engine: Any) -> Runner:
         """Create a runner with these `engine` options, prepare it for the checks, and start it.
 
         Random starting points are first scaled to very different norms, which reveals a node whose result depends on
         other nodes. A start that is not random stays as the scenario defines it.
         """
-        self.prepared = self._prepared(engine)
+        self.prepared = self._prepare(engine)
         runner = self.prepared.runner()
         if isinstance(runner, Rounds):
             self._expose_violations(runner)
         starting_points: Any = vars(runner)["_x0"]  # the runner's own tensor, not a copy
-        has_random_points = self.start == "normal"  # Each node draws its point from a normal distribution.
+        has_random_points = self.start_kind == "normal"  # Each node draws its point from a normal distribution.
         if has_random_points:
             self._scale_rows_in_place(starting_points)
         self._start_and_check(runner, starting_points)
@@ -105,7 +105,7 @@ class _Trials:
     def _start_and_check(self, runner: Runner, starting_points: torch.Tensor) -> None:
         """Start a runner. In strict trials, raise AssertionError if that modifies its starting points."""
         before = _bits(starting_points)
-        with _guarded():
+        with _broken_rules_as_failures():
             runner.start()
         if self._is_strict and _bits(starting_points) != before:
             raise AssertionError("start modified the points x0 that it was given; they are read-only")
@@ -120,37 +120,37 @@ class _Trials:
             # Changing a tensor of the state, or one received from the network, in place becomes an error.
             _watch_for_changes(rounds.player)
 
-    def states(self, length: int, **engine: Any) -> list[State]:
+    def run(self, length: int, **engine: Any) -> list[State]:
         """Return a snapshot of a new run at its start, and after each of `length` rounds or units of time.
 
         A snapshot has the state, the output and the counts. The list ends early if the run diverges. The run's notes go
         to `self.notes`.
         """
-        runner = self.runner(**engine)
+        runner = self.start_runner(**engine)
         states = []
         with suppress(Diverged):
             for until in range(length + 1):
-                with _guarded():
+                with _broken_rules_as_failures():
                     runner.advance(until)
-                states.append(_state(runner))
+                states.append(_snapshot(runner))
         self.notes = runner.notes()
         return states
 
-    def states_from_best_start(self, starts: Sequence[str | None], length: int) -> list[State]:
-        """Return the states of a run from the first usable kind of starting points, which stays in `self.start`.
+    def choose_start_and_run(self, starts: Sequence[str | None], length: int) -> list[State]:
+        """Return the states of a run from the first usable kind of starting points, which stays in `self.start_kind`.
 
         A start is usable if the algorithm accepts it and does not diverge. The last start is the fallback. None
         stands for the scenario's own start.
         """
         for start in starts[:-1]:
-            self.start = start
+            self.start_kind = start
             with suppress(InputError):
-                states = self.states(length)
+                states = self.run(length)
                 has_diverged = len(states) <= length  # A complete run has `length + 1` states.
                 if not has_diverged:
                     return states
-        self.start = starts[-1]
-        return self.states(length)
+        self.start_kind = starts[-1]
+        return self.run(length)
 
 
 def _row_scales(n: int) -> NDArray[np.float64]:
@@ -159,7 +159,7 @@ def _row_scales(n: int) -> NDArray[np.float64]:
 
 
 @contextmanager
-def _guarded() -> Iterator[None]:
+def _broken_rules_as_failures() -> Iterator[None]:
     """Turn the errors of a run that name a broken rule into failed checks, and reject separate random generators."""
     try:
         with no_own_generators():
@@ -191,11 +191,11 @@ def check_algorithm(load: Load, length: int, starts: Sequence[str | None]) -> Re
     algorithm = prepared.algorithm
     if not prepared.kind.has_models:
         raise InputError("testing.check: a Flower app has no rules to check. Use fedsim.check")
-    with generators(seed=1):
-        reference = trials.states_from_best_start(starts, length)
+    with no_global_generators(seed=1):
+        reference = trials.choose_start_and_run(starts, length)
     report = Report(f"algorithm {algorithm.called} on {prepared.problem.kind}", notes=list(trials.notes))
     unit = "rounds" if prepared.kind.in_rounds else "units of time"
-    completed_length = _finite_length(reference, length, unit, report)
+    completed_length = _completed_length(reference, length, unit, report)
     report.subject += f", {completed_length} {unit}"
     _check_ways_to_compute(prepared, trials, reference, report, completed_length, extra_start_kind=starts[-1])
     _check_global_generators(trials, reference, report, completed_length)
@@ -236,10 +236,10 @@ def _report_unchanged_inputs(report: Report) -> None:
     report.held.append("rounds do not change the state that they receive")
 
 
-def _finite_length(states: list[State], length: int, unit: str, report: Report) -> int:
+def _completed_length(states: list[State], length: int, unit: str, report: Report) -> int:
     """Return the number of steps that a run has completed. Add a note to the report if it has diverged.
 
-    `states` has the start and one state for each step. A run that diverges has fewer than `length` steps.
+    `run` has the start and one state for each step. A run that diverges has fewer than `length` steps.
 
     Raises:
         Diverged: not even one step can be checked.
@@ -265,20 +265,22 @@ def _check_event_functions(algorithm: EventAlgorithm, problem: Problem, first_se
 
 def _check_global_generators(trials: _Trials, reference: list[State], report: Report, length: int) -> None:
     """Check that a run gives the reference states again if the global generators have another seed."""
-    with generators(2):
+    with no_global_generators(seed=2):
         _assert_same_states(
-            trials, reference, trials.states(length), "if the global random generators are in another state"
+            trials, reference, trials.run(length), "if the global random generators are in another state"
         )
     report.held.append("the global random generators are not used")
 
 
 def _check_observing_and_resuming(trials: _Trials, final: State, report: Report, length: int) -> None:
     """Check that a run reaches the same final state without observations, and when it is saved and resumed."""
-    unobserved = trials.runner()
+    unobserved = trials.start_runner()
     unobserved.advance(length)
     unobserved.finish()
-    _assert_same_states(trials, [final], [_state(unobserved)], "if the run is not observed")
-    _assert_same_states(trials, [final], [_state(_resumed(trials, length))], "if the run is saved and resumed")
+    _assert_same_states(trials, [final], [_snapshot(unobserved)], "if the run is not observed")
+    _assert_same_states(
+        trials, [final], [_snapshot(_run_with_interruptions(trials, length))], "if the run is saved and resumed"
+    )
     report.held.append("observing, saving and resuming do not change the result")
 
 
@@ -292,7 +294,7 @@ def _check_blocks(
     """
     for block in BLOCKS:
         end_of_error_message = f"in blocks of {block} rows than in one of all rows{HINT}"
-        _assert_same_states(trials, reference, trials.states(length, block=block), end_of_error_message)
+        _assert_same_states(trials, reference, trials.run(length, block=block), end_of_error_message)
     _compare_from_start(extra_start_kind, trials, length, how=f"in blocks of 1 row{HINT}", block=1)
     report.held.append(f"blocks of {', '.join(map(str, BLOCKS))} and all rows give identical results and counts")
 
@@ -306,7 +308,7 @@ def _check_players(
     `extra_start_kind`.
     """
     end_of_error_message = "by the plain loop than by the fast player"
-    _assert_same_states(trials, reference, trials.states(length, player="plain"), end_of_error_message)
+    _assert_same_states(trials, reference, trials.run(length, player="plain"), end_of_error_message)
     _compare_from_start(extra_start_kind, trials, length, end_of_error_message, player="plain")
     report.held.append("the plain loop and the fast runner give identical results and counts")
 
@@ -321,15 +323,15 @@ def _compare_from_start(start_kind: str | None, trials: _Trials, length: int, ho
         length: the largest number of steps to compare.
         how: the end of the error message, which describes the options.
     """
-    main_start_kind = trials.start
+    main_start_kind = trials.start_kind
     if start_kind == main_start_kind:
         return  # The main comparison has covered this start.
     n_steps = min(length, FIRST_STEPS)
-    trials.start = start_kind  # only for the next two runs
-    with_defaults = trials.states(n_steps)
-    with_options = trials.states(n_steps, **engine)
+    trials.start_kind = start_kind  # only for the next two runs
+    with_defaults = trials.run(n_steps)
+    with_options = trials.run(n_steps, **engine)
     _assert_same_states(trials, with_defaults, with_options, how)
-    trials.start = main_start_kind
+    trials.start_kind = main_start_kind
 
 
 def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int, blocks: Sequence[int] = BLOCKS[:3]) -> None:
@@ -341,10 +343,10 @@ def check_rounds(algorithm: SyncAlgorithm, problem: Problem, rounds: int, blocks
     scenario |= {"schedule": {"horizon": 1}}
     trials = _Trials(lambda overrides: load_study(scenario, overrides=overrides).runs[0], is_strict=False)
     # Prefer a random starting point for each node, and fall back to one random point for all.
-    reference = trials.states_from_best_start(("normal", "common_normal"), rounds)
+    reference = trials.choose_start_and_run(("normal", "common_normal"), rounds)
     for block in blocks:
         end_of_error_message = f"in blocks of {block} rows than in one of all rows"
-        _assert_same_states(trials, reference, trials.states(rounds, block=block), end_of_error_message)
+        _assert_same_states(trials, reference, trials.run(rounds, block=block), end_of_error_message)
 
 
 def check_functions(algorithm: EventAlgorithm, problem: Problem, seed: int, rows: int) -> None:
@@ -431,20 +433,20 @@ def _copy_of_rows(argument: Argument, rows: slice) -> Argument:
     return argument.clone()
 
 
-def _resumed(trials: _Trials, length: int) -> Runner:
+def _run_with_interruptions(trials: _Trials, length: int) -> Runner:
     """Return a run that was saved and resumed after half of its length, and again before its last step."""
-    runner = trials.runner()
+    runner = trials.start_runner()
     checkpoint_times = dict.fromkeys((length // 2, length - 1))  # in this order, without a duplicate
     for until in checkpoint_times:
         runner.advance(until)
         saved = {name: np.array(array) for name, array in runner.save().items()}
-        runner = trials.runner()  # a new one
+        runner = trials.start_runner()
         runner.load(saved)
     runner.advance(length)
     return runner
 
 
-def _state(runner: Runner) -> State:
+def _snapshot(runner: Runner) -> State:
     """Return copies of the variables, the output and the counts of a runner.
 
     Also compute the metrics, to test that observing a run does not change it.
@@ -457,19 +459,21 @@ def _state(runner: Runner) -> State:
     return {**state, "output": output, **counts}
 
 
-def _assert_same_states(trials: _Trials, expected: list[State], got: list[State], how: str) -> None:
+def _assert_same_states(trials: _Trials, expected: list[State], actual: list[State], how: str) -> None:
     """Raise an error at the first difference of two runs' states. `how` says in what the second run differs."""
     unit = "round" if trials.prepared.kind.in_rounds else "time"
-    for now, (one, other) in enumerate(zip(expected, got, strict=False)):
-        for name, value in one.items():
-            if value.tobytes() != other[name].tobytes():
-                when = f"after {unit} {now}" if len(expected) > 1 else "at the end"
-                raise AssertionError(f"{_difference(name, value, other[name], trials.nodes)} {when} {how}")
-    if len(got) < len(expected):
-        raise AssertionError(f"the run diverges in {unit} {len(got)} {how}")
+    for step, (expected_state, actual_state) in enumerate(zip(expected, actual, strict=False)):
+        for name, value in expected_state.items():
+            if value.tobytes() != actual_state[name].tobytes():
+                when = f"after {unit} {step}" if len(expected) > 1 else "at the end"
+                raise AssertionError(
+                    f"{_describe_difference(name, value, actual_state[name], trials.nodes)} {when} {how}"
+                )
+    if len(actual) < len(expected):
+        raise AssertionError(f"the run diverges in {unit} {len(actual)} {how}")
 
 
-def _difference(name: str, expected: NDArray, actual: NDArray, nodes: NDArray[np.int64]) -> str:
+def _describe_difference(name: str, expected: NDArray, actual: NDArray, nodes: NDArray[np.int64]) -> str:
     """Return a sentence on how two arrays differ: in their shape, or else in their first differing row.
 
     An array whose name begins with "count of " holds a single number, such as that of the messages.
@@ -495,6 +499,15 @@ def _watch_for_changes(player: Player) -> None:
     vars(player).update(play=watch.play, answer=watch.answer)
 
 
+class _WatchedArray(NamedTuple):
+    """An array, with its version counter and its content at the time when the watch began."""
+
+    name: str
+    array: torch.Tensor | NDArray[Any]
+    version: int
+    bits: bytes
+
+
 class _ChangeWatch:
     """Wraps the methods of a player, to detect changes in place of states and answers.
 
@@ -504,7 +517,7 @@ class _ChangeWatch:
     def __init__(self, player: Player) -> None:
         self._play = player.play
         self._answer = player.answer
-        self._snapshots: list[tuple[str, torch.Tensor | NDArray[Any], int, bytes]] = []
+        self._watched: list[_WatchedArray] = []
 
     def answer(self, requests: list[Request]) -> list[Any]:
         """Return the player's answers, and watch them until the end of the step."""
@@ -525,7 +538,7 @@ class _ChangeWatch:
             inputs: the argument of `step_function` for each block of rows. In a round, this is the block's state.
             oracles: the oracle of each block. They must not reuse the memory of the watched tensors.
         """
-        self._snapshots.clear()
+        self._watched.clear()
         for oracle in oracles:
             oracle.may_overwrite = False
         if step != START:
@@ -540,10 +553,10 @@ class _ChangeWatch:
                 self._watch(f"{type(state).__name__}.{name}", value)
 
     def _watch(self, name: str, value: Any) -> None:
-        self._snapshots.extend((name, array, _version(array), _bits(array)) for array in _arrays_in(value))
+        self._watched.extend(_WatchedArray(name, array, _version(array), _bits(array)) for array in _arrays_in(value))
 
     def _refuse_changes(self, when: str) -> None:
-        for name, array, version, bits in self._snapshots:
+        for name, array, version, bits in self._watched:
             if (_version(array), _bits(array)) != (version, bits):
                 raise AssertionError(f"{name} was modified in place {when}; states and answers are read-only")
 

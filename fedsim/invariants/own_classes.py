@@ -36,22 +36,25 @@ SEEDS = 32
 ROUNDS = 4
 LATE_ROUNDS = (16, 64, 256, 1000)  # lengths of the longer trials
 LATE_SECONDS = 4.0  # a longer trial only starts if the last one predicts less time than this
-CALLS, SECONDS = 4, 2.0  # number of gradients per row and point, and time limit for checking a problem
-SMALL = 100_000  # largest state (in numbers) of a problem for checking an algorithm; otherwise use the default problem
+GRADIENTS_PER_POINT = 4  # of each row
+SECONDS = 2.0  # time limit for checking a problem
+MAX_STATE_SIZE = 100_000  # in numbers. With a larger problem, an algorithm is checked on the default problem.
 
 
-def broken_bits(p: Prepared) -> str | None:
-    """Return a warning if the results of the run `p` may depend on how many nodes are computed together, or None.
+def broken_bits(prepared: Prepared) -> str | None:
+    """Return a warning if the results of a run may depend on how many nodes are computed together, or None.
 
     That number changes with `engine.block` and with the number of processes. Even a difference in the last bits counts.
     Only custom problems and algorithms are checked, because the built-in ones have tests.
     """
     with unseen():  # hides the prints, logs and warnings of these trials
         findings = {
-            "problem": _finding_in_problem(p.problem),
-            "algorithm": _finding_in_algorithm(_independent_copy(p.algorithm), p.problem, p.device.name),
+            "problem": _finding_in_problem(prepared.problem),
+            "algorithm": _finding_in_algorithm(
+                _independent_copy(prepared.algorithm), prepared.problem, prepared.device.name
+            ),
         }
-        findings["algorithm"] = findings["algorithm"] or _finding_in_late_rounds(p)
+        findings["algorithm"] = findings["algorithm"] or _finding_in_late_rounds(prepared)
     for what, finding in findings.items():
         if finding is not None:
             return f"the result may depend on engine.block and on the number of processes. Custom {what}: {finding}"
@@ -82,8 +85,7 @@ def _finding_in_problem(problem: Problem) -> str | None:
 
     rows = min(ROWS, problem.n)
     points = np.random.default_rng(0).standard_normal((POINTS, rows, problem.dim))
-    # Each point takes `CALLS` gradients of every row.
-    seconds_per_point = CALLS * rows * _gradient_seconds(problem)
+    seconds_per_point = GRADIENTS_PER_POINT * rows * _gradient_seconds(problem)
     n_affordable = int(SECONDS / seconds_per_point)
 
     def check_points() -> None:
@@ -91,7 +93,7 @@ def _finding_in_problem(problem: Problem) -> str | None:
         for x in points[:n_affordable]:
             check_rows(problem, torch.from_numpy(x).to(problem.dtype))
 
-    return _finding_of(check_points)
+    return _failure_message(check_points)
 
 
 def _gradient_seconds(problem: Problem) -> float:
@@ -112,7 +114,10 @@ def _gradient_seconds(problem: Problem) -> float:
 
 
 def _finding_in_algorithm(algorithm: Algorithm, problem: Problem, device: str) -> str | None:
-    """Return the finding for a custom algorithm, or None. It is tried on the run's problem, too, if that is cheap."""
+    """Return a message if a custom algorithm's results depend on the number of rows in a call, or else None.
+
+    The trials use the run's problem only if it is cheap and on the CPU.
+    """
     if comes_with_fedsim(algorithm):
         return None
     from fedsim.invariants.problems import default_problem
@@ -128,73 +133,77 @@ def _finding_in_algorithm(algorithm: Algorithm, problem: Problem, device: str) -
 
 def _is_cheap(problem: Problem) -> bool:
     """Return whether the trials of an algorithm can afford this problem. Values of a black box may be expensive."""
-    is_small = problem.has_gradient and problem.n * problem.dim <= SMALL
+    is_small = problem.has_gradient and problem.n * problem.dim <= MAX_STATE_SIZE
     return is_small and _gradient_seconds(problem) * problem.n * SEEDS < SECONDS
 
 
 def _finding_in_functions(algorithm: EventAlgorithm, problem: Problem) -> str | None:
-    """Return the first finding for the functions of an asynchronous algorithm at random points, or None."""
+    """Return a message if an asynchronous algorithm's functions fail `check_functions` at random points, or None."""
     from fedsim.invariants.algorithms import check_functions
 
     rows = min(ROWS, problem.n)
-    return _finding_of(lambda: [check_functions(algorithm, problem, seed, rows) for seed in range(SEEDS)])
+    return _failure_message(lambda: [check_functions(algorithm, problem, seed, rows) for seed in range(SEEDS)])
 
 
 def _finding_in_rounds(algorithm: SyncAlgorithm, problems: list[Problem]) -> str | None:
-    """Return the first finding for a few rounds on each of these problems, or None."""
+    """Return a message if a few rounds on one of these problems depend on the size of blocks, or None."""
     from fedsim.invariants.algorithms import check_rounds
 
     for problem in problems:
-        finding = _finding_of(partial(check_rounds, algorithm, problem, ROUNDS))
+        finding = _failure_message(partial(check_rounds, algorithm, problem, ROUNDS))
         if finding:
             return finding
     return None
 
 
-def _finding_in_late_rounds(p: Prepared) -> str | None:
+def _finding_in_late_rounds(prepared: Prepared) -> str | None:
     """Return a message if longer trials show that a custom algorithm's result depends on the size of blocks, or None.
 
     Such a fault may only appear after many rounds. The trials grow as long as time allows. They are skipped if the real
-    run `p` has all nodes in one block of one process, because the fault could not change its result.
+    run has all nodes in one block of one process, because the fault could not change its result.
     """
     from fedsim.invariants.algorithms import check_rounds
     from fedsim.invariants.problems import default_problem
 
-    if comes_with_fedsim(p.algorithm) or not isinstance(p.algorithm, SyncAlgorithm) or not _is_divided(p):
+    if (
+        comes_with_fedsim(prepared.algorithm)
+        or not isinstance(prepared.algorithm, SyncAlgorithm)
+        or not _is_divided(prepared)
+    ):
         return None
-    horizon = math.ceil(p.scenario.schedule["horizon"])
+    horizon = math.ceil(prepared.scenario.schedule["horizon"])
     seconds_per_round = 0.0
     for rounds in sorted({min(horizon, length) for length in LATE_ROUNDS}):
         if rounds * seconds_per_round > LATE_SECONDS:
             break
         begun = time.perf_counter()
         # The default problem has 11 nodes, so blocks of 7 rows give two blocks of different sizes.
-        trial = partial(check_rounds, _independent_copy(p.algorithm), default_problem(), rounds, blocks=(7,))
-        finding = _finding_of(trial)
+        trial = partial(check_rounds, _independent_copy(prepared.algorithm), default_problem(), rounds, blocks=(7,))
+        finding = _failure_message(trial)
         if finding:
             return finding
         seconds_per_round = (time.perf_counter() - begun) / max(rounds, 1)
     return None
 
 
-def _is_divided(p: Prepared) -> bool:
+def _is_divided(prepared: Prepared) -> bool:
     """Return whether the nodes of a run are divided among several processes or blocks."""
-    if p.layout.size > 1:
+    if prepared.layout.size > 1:
         return True
-    rows_per_block = p.scenario.engine["block"]
+    rows_per_block = prepared.scenario.engine["block"]
     if rows_per_block != "auto":
-        return rows_per_block < p.problem.n
-    return p.problem.n * p.problem.dim * p.problem.dtype.itemsize > p.problem.block_bytes
+        return rows_per_block < prepared.problem.n
+    return prepared.problem.n * prepared.problem.dim * prepared.problem.dtype.itemsize > prepared.problem.block_bytes
 
 
-def _finding_of(look: Callable[[], object]) -> str | None:
+def _failure_message(check: Callable[[], object]) -> str | None:
     """Return the message of a failed check, or None. A class that does not support the check counts as correct.
 
     Raises:
         MissingModel: the state has no model, so that no run of this class can have a result.
     """
     try:
-        look()
+        check()
     except AssertionError as error:
         # Keep only the finding. The part after the semicolon explains the rule.
         return str(error).partition(";")[0]

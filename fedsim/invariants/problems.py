@@ -18,11 +18,11 @@ from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.sampling import draw
 from fedsim.engine.streams import Streams
 from fedsim.errors import Unsupported
-from fedsim.invariants.report import Report, generators, no_own_generators
+from fedsim.invariants.report import Report, no_global_generators, no_own_generators
 from fedsim.problems.build import build
 
 BLOCKS = (1, 2, 3, 7)
-TIGHT = 1e-9  # relative tolerance between two ways to compute the same numbers
+ROUNDING_TOLERANCE = 1e-9  # relative tolerance between two ways to compute the same numbers
 POWER_STEPS = 30
 NODES = 11  # by default
 DEFAULT_PROBLEM = {
@@ -44,8 +44,7 @@ def check_problem(problem: Problem, seed: int) -> Report:
     _refuse_writes(subject)
     report.held.append("the functions do not change their arguments")
     _check_loss_at_shared_point(subject)
-    # This seeds the global random generators, and fails if the problem uses them.
-    with generators(seed=1):
+    with no_global_generators(seed=1):
         reference = {name: compute(subject.all_nodes).clone() for name, compute in subject.quantities().items()}
     _check_with_other_generators(subject, reference)
     report.held.append("the global random generators are neither used nor moved")
@@ -62,7 +61,7 @@ def _check_with_other_generators(subject: _Subject, reference: dict[str, torch.T
     """Check that gradients, losses and so on are bit-identical to `reference` if the global generators are reseeded."""
     all_nodes = subject.all_nodes
     how = "when global generators are in another state"
-    with generators(seed=2):  # any seed but that of the reference
+    with no_global_generators(seed=2):  # any seed but that of the reference
         for name, compute in subject.quantities().items():
             _assert_same_bits(name, got=compute(all_nodes), expected=reference[name], nodes=all_nodes, how=how)
 
@@ -83,12 +82,16 @@ def check_rows(problem: Problem, x: torch.Tensor) -> None:
     def gradient(chosen: NDArray[np.int64]) -> torch.Tensor:
         return BlockOracle(problem, chosen, streams, Counts()).gradient(x[torch.from_numpy(chosen)])
 
-    whole = gradient(nodes)
+    of_all_rows = gradient(nodes)
     for size in BLOCKS[:3]:
         for begin in range(0, len(nodes), size):
-            part = nodes[begin : begin + size]
+            block = nodes[begin : begin + size]
             _assert_same_bits(
-                "gradient", gradient(part), whole[torch.from_numpy(part)], part, f"in the block of nodes {part}"
+                "gradient",
+                gradient(block),
+                of_all_rows[torch.from_numpy(block)],
+                block,
+                f"in the block of nodes {block}",
             )
 
 
@@ -155,8 +158,8 @@ class _Subject:
         return self._oracle(nodes).dual_gradient(self.gradients_at_x[torch.from_numpy(nodes)])
 
     def loss(self, nodes: NDArray[np.int64]) -> torch.Tensor:
-        twice = np.repeat(nodes, 2) if len(nodes) == 1 else nodes  # oracles also compute a single row twice
-        return self.problem.loss(self.x[torch.from_numpy(twice)], twice)[: len(nodes)]
+        padded_nodes = np.repeat(nodes, 2) if len(nodes) == 1 else nodes  # oracles also compute a single row twice
+        return self.problem.loss(self.x[torch.from_numpy(padded_nodes)], padded_nodes)[: len(nodes)]
 
     def values(self, nodes: NDArray[np.int64]) -> torch.Tensor:
         points = torch.stack([self.x, self.random_vectors, self.x], dim=1)
@@ -166,6 +169,7 @@ class _Subject:
         return self.problem.prox(self.x[torch.from_numpy(nodes)], 0.3)
 
     def quantities(self) -> dict[str, Rows]:
+        """Return by name what the problem can compute, each as a function that gives one row for each given node."""
         functions: dict[str, Rows] = {"loss": self.loss, "prox": self.prox}
         if goal_of(self.problem) != "equilibrium":
             functions["values"] = self.values
@@ -203,73 +207,78 @@ class _Subject:
         return True
 
 
-def _refuse_writes(s: _Subject) -> None:
+def _refuse_writes(subject: _Subject) -> None:
     """Raise an error if a call modifies its points, nodes or minibatch, because other code may still need them."""
-    for name, call in _calls_of(s).items():
-        x, nodes, batch = s.x.clone(), s.all_nodes.copy(), deepcopy(s.minibatch)
+    for name, call in _supported_calls(subject).items():
+        x, nodes, batch = subject.x.clone(), subject.all_nodes.copy(), deepcopy(subject.minibatch)
         call(x, nodes, batch)
-        after_and_before = {"the point": (x.numpy(), s.x.numpy()), "the node numbers": (nodes, s.all_nodes)}
-        if batch is not None and s.minibatch is not None:
-            after_and_before["the minibatch"] = (batch.weights, s.minibatch.weights)
-            after_and_before["the minibatch's records"] = (batch.indices, s.minibatch.indices)
+        after_and_before = {"the point": (x.numpy(), subject.x.numpy()), "the node numbers": (nodes, subject.all_nodes)}
+        if batch is not None and subject.minibatch is not None:
+            after_and_before["the minibatch"] = (batch.weights, subject.minibatch.weights)
+            after_and_before["the minibatch's records"] = (batch.indices, subject.minibatch.indices)
         for what, (after, before) in after_and_before.items():
             if not np.array_equal(after, before):
                 raise AssertionError(f"{name} modified {what} it was given; others may still need it")
 
 
-def _calls_of(s: _Subject) -> dict[str, Call]:
+def _supported_calls(subject: _Subject) -> dict[str, Call]:
     """Return the methods that the problem supports by name, each as a function of points, nodes and a minibatch."""
     calls: dict[str, Call] = {
-        "values": lambda x, nodes, _: s.problem.values(x[:, None], nodes),
-        "loss": lambda x, nodes, _: s.problem.loss(x, nodes),
-        "prox": lambda x, _, __: s.problem.prox(x, 0.3),
-        "composite": lambda x, _, __: s.problem.composite(x),
+        "values": lambda x, nodes, _: subject.problem.values(x[:, None], nodes),
+        "loss": lambda x, nodes, _: subject.problem.loss(x, nodes),
+        "prox": lambda x, _, __: subject.problem.prox(x, 0.3),
+        "composite": lambda x, _, __: subject.problem.composite(x),
     }
-    if s.problem.has_gradient:
-        calls["gradient"] = lambda x, nodes, _: s.problem.gradient(x, nodes)
-        if s.minibatch is not None:
-            calls["gradient of a minibatch"] = s.problem.gradient
-    if s.has_dual:
-        calls["dual_gradient"] = lambda x, nodes, _: s.problem.dual_gradient(x, nodes)
+    if subject.problem.has_gradient:
+        calls["gradient"] = lambda x, nodes, _: subject.problem.gradient(x, nodes)
+        if subject.minibatch is not None:
+            calls["gradient of a minibatch"] = subject.problem.gradient
+    if subject.has_dual:
+        calls["dual_gradient"] = lambda x, nodes, _: subject.problem.dual_gradient(x, nodes)
     return calls
 
 
-def _check_loss_at_shared_point(s: _Subject) -> None:
+def _check_loss_at_shared_point(subject: _Subject) -> None:
     """Raise an error if the loss does not accept a single point for all nodes, `[1, dim]`."""
-    x = s.x[:1].contiguous()
+    x = subject.x[:1].contiguous()
     what = "the loss at a point that all nodes share, x [1, dim]"
-    at_copies = s.problem.loss(x.expand(len(s.all_nodes), -1).contiguous(), s.all_nodes)
+    at_copies = subject.problem.loss(x.expand(len(subject.all_nodes), -1).contiguous(), subject.all_nodes)
     try:
-        shared = s.problem.loss(x, s.all_nodes)
+        shared = subject.problem.loss(x, subject.all_nodes)
     except (IndexError, RuntimeError, ValueError) as error:
         raise AssertionError(f"{what}: {error}") from error
     if shared.shape != at_copies.shape:
         raise AssertionError(f"{what} has shape {tuple(shared.shape)}, {tuple(at_copies.shape)} needed")
     _assert_close(
-        f"{what} differs from the loss at copies of this point", shared, at_copies, TIGHT, _row_magnitudes(at_copies)
+        f"{what} differs from the loss at copies of this point",
+        shared,
+        at_copies,
+        ROUNDING_TOLERANCE,
+        _row_magnitudes(at_copies),
     )
 
 
 def _assert_same_bits(name: str, got: torch.Tensor, expected: torch.Tensor, nodes: NDArray[np.int64], how: str) -> None:
+    """Raise AssertionError at the first node whose rows differ. `how` says how `got` was computed."""
     if tuple(got.shape) != tuple(expected.shape):
         raise AssertionError(f"{name} has shape {tuple(got.shape)}, {tuple(expected.shape)} needed, {how}")
     for row, node in enumerate(nodes):
         if got[row].numpy().tobytes() != expected[row].numpy().tobytes():
-            size = float((got[row] - expected[row]).abs().max())
+            largest_difference = float((got[row] - expected[row]).abs().max())
             raise AssertionError(
-                f"{name} of node {node} is different (by {size:.2g}) {how};"
+                f"{name} of node {node} is different (by {largest_difference:.2g}) {how};"
                 " the result of a row must not depend on the other rows in the same call"
             )
 
 
 def _assert_close(
-    what: str, got: torch.Tensor, expected: torch.Tensor, tolerance: float, scale: torch.Tensor | float
+    failure_text: str, got: torch.Tensor, expected: torch.Tensor, tolerance: float, scale: torch.Tensor | float
 ) -> None:
     """Raise an error if rows differ by more than `tolerance * scale`."""
     error = (got - expected).abs().reshape(len(got), -1).amax(dim=1) / (scale + 1e-300)
     node = int(error.argmax())
     if not float(error[node]) <= tolerance:
-        raise AssertionError(f"{what}: node {node} is off by {float(error[node]):.2g} relative to its size")
+        raise AssertionError(f"{failure_text}: node {node} is off by {float(error[node]):.2g} relative to its size")
 
 
 def _row_magnitudes(rows: torch.Tensor) -> torch.Tensor:
@@ -278,59 +287,68 @@ def _row_magnitudes(rows: torch.Tensor) -> torch.Tensor:
     return sizes + 1e-3 * float(sizes.max())
 
 
-def _check_derivative(s: _Subject) -> str | None:
+def _check_derivative(subject: _Subject) -> str | None:
     """Assert that the gradient matches differences of the loss along a random direction.
 
     Return a description of the passed check, or None if the check does not apply.
     """
     # The operator of an equilibrium is not a gradient.
-    if s.problem.dtype != torch.float64 or goal_of(s.problem) == "equilibrium":
+    if subject.problem.dtype != torch.float64 or goal_of(subject.problem) == "equilibrium":
         return None
-    all_nodes = s.all_nodes
-    direction = s.random_vectors / s.random_vectors.norm(dim=1, keepdim=True)
-    step = 1e-5 * (1 + s.x.norm(dim=1, keepdim=True))
-    loss_change = s.problem.loss(s.x + step * direction, all_nodes) - s.problem.loss(s.x - step * direction, all_nodes)
+    all_nodes = subject.all_nodes
+    direction = subject.random_vectors / subject.random_vectors.norm(dim=1, keepdim=True)
+    step = 1e-5 * (1 + subject.x.norm(dim=1, keepdim=True))
+    loss_change = subject.problem.loss(subject.x + step * direction, all_nodes) - subject.problem.loss(
+        subject.x - step * direction, all_nodes
+    )
     measured_slope = loss_change / (2 * step[:, 0])
-    expected_slope = (s.gradients_at_x * direction).sum(dim=1)
+    expected_slope = (subject.gradients_at_x * direction).sum(dim=1)
     # The tolerance is relative to the gradient's norm. The second term avoids a tolerance of 0 for a zero gradient.
-    scale = s.gradients_at_x.norm(dim=1) + loss_change.abs()
+    scale = subject.gradients_at_x.norm(dim=1) + loss_change.abs()
     _assert_close("the gradient is not that of the loss", measured_slope, expected_slope, tolerance=1e-5, scale=scale)
     return "the gradient is that of the loss (central differences)"
 
 
-def _check_hessian(s: _Subject) -> str | None:
-    """Assert that the Hessian at `s.x` times a random direction matches central differences of the gradient.
+def _check_hessian(subject: _Subject) -> str | None:
+    """Assert that the Hessian at `subject.x` times a random direction matches central differences of the gradient.
 
     Return a description of the passed check, or None if the check does not apply.
     """
-    if s.problem.dtype != torch.float64 or not s.problem.has_hessian:
+    if subject.problem.dtype != torch.float64 or not subject.problem.has_hessian:
         return None
-    direction = s.random_vectors
-    h = 1e-6 * (1 + s.x.norm(dim=1, keepdim=True)) / direction.norm(dim=1, keepdim=True)
-    change = (s.gradient(s.all_nodes, s.x + h * direction) - s.gradient(s.all_nodes, s.x - h * direction)) / (2 * h)
+    direction = subject.random_vectors
+    h = 1e-6 * (1 + subject.x.norm(dim=1, keepdim=True)) / direction.norm(dim=1, keepdim=True)
+    change = (
+        subject.gradient(subject.all_nodes, subject.x + h * direction)
+        - subject.gradient(subject.all_nodes, subject.x - h * direction)
+    ) / (2 * h)
 
     # The rounding error of the difference grows with the gradients, so these widen the tolerance.
-    scale = _row_magnitudes(change) + 1e-3 * _row_magnitudes(s.gradients_at_x)
+    scale = _row_magnitudes(change) + 1e-3 * _row_magnitudes(subject.gradients_at_x)
     what = "hessian_product is not the derivative of the gradient"
-    _assert_close(what, s.hessian_product(s.all_nodes), change, tolerance=1e-5, scale=scale)
+    _assert_close(what, subject.hessian_product(subject.all_nodes), change, tolerance=1e-5, scale=scale)
     return "the Hessian product is the derivative of the gradient (central differences)"
 
 
-def _check_minibatches(s: _Subject) -> str | None:
+def _check_minibatches(subject: _Subject) -> str | None:
     """Assert that gradients use their minibatch and its weights.
 
     Return a description of the passed check, or None if the problem has no records.
     """
-    if s.minibatch is None:
+    if subject.minibatch is None:
         return None
 
-    exact = s.gradients_at_x
-    got = s.problem.gradient(s.x, s.all_nodes, _batch_of_all_records(s.problem.records))
-    _assert_close("a batch of all records is not the exact gradient", got, exact, TIGHT, _row_magnitudes(exact))
+    exact = subject.gradients_at_x
+    got = subject.problem.gradient(subject.x, subject.all_nodes, _batch_of_all_records(subject.problem.records))
+    _assert_close(
+        "a batch of all records is not the exact gradient", got, exact, ROUNDING_TOLERANCE, _row_magnitudes(exact)
+    )
 
-    n_nodes = len(s.all_nodes)
+    n_nodes = len(subject.all_nodes)
     first_record_batch = Minibatch(np.zeros((n_nodes, 1), np.int64), np.ones((n_nodes, 1)))
-    if s.problem.records.max() > 1 and torch.equal(s.problem.gradient(s.x, s.all_nodes, first_record_batch), exact):
+    if subject.problem.records.max() > 1 and torch.equal(
+        subject.problem.gradient(subject.x, subject.all_nodes, first_record_batch), exact
+    ):
         raise AssertionError("the gradient on one record is the exact one on every node: `batch` seems to be ignored")
     return "a batch of all records gives the exact gradient, one record another"
 
@@ -344,114 +362,126 @@ def _batch_of_all_records(n_records: NDArray[np.int64]) -> Minibatch:
     return Minibatch(indices, weights)
 
 
-def _check_compiled_gradient(s: _Subject) -> str | None:
+def _check_compiled_gradient(subject: _Subject) -> str | None:
     """Assert that the compiled gradient on all records equals the usual gradient.
 
     Return a description of the passed check, or None if the problem has no compiled gradient.
     """
-    nodes = s.all_nodes[::-1][: max(1, len(s.all_nodes) - 1)].copy()  # in another order, and without one of the nodes
-    objective = s.problem.compiled(nodes)
+    nodes = subject.all_nodes[::-1][
+        : max(1, len(subject.all_nodes) - 1)
+    ].copy()  # in another order, and without one of the nodes
+    objective = subject.problem.compiled(nodes)
     if objective is None:
         return None
     scratch = np.empty(max(1, objective.scratch))
-    got = np.empty((len(nodes), s.problem.dim))
+    got = np.empty((len(nodes), subject.problem.dim))
     # Empty indices and weights stand for all records.
     no_indices = np.empty(0, np.int64)
     no_weights = np.empty(0)
     for slot, node in enumerate(nodes):
-        x = s.x[int(node)].numpy()
+        x = subject.x[int(node)].numpy()
         out = got[slot]
         # `reals` and `ints` are the problem's data, and `slot` is the node's index in them.
         objective.gradient(slot, x, no_indices, no_weights, objective.reals, objective.ints, scratch, out)
-    expected = s.gradients_at_x[torch.from_numpy(nodes)]
+    expected = subject.gradients_at_x[torch.from_numpy(nodes)]
     _assert_close(
-        "the compiled gradient is another one", torch.from_numpy(got), expected, TIGHT, _row_magnitudes(expected)
+        "the compiled gradient is another one",
+        torch.from_numpy(got),
+        expected,
+        ROUNDING_TOLERANCE,
+        _row_magnitudes(expected),
     )
     return "the compiled gradient equals the gradient"
 
 
-def _check_constants(s: _Subject) -> str | None:
-    """Assert that L and mu bound the curvature near the points `s.x`, in the steepest and flattest directions.
+def _check_constants(subject: _Subject) -> str | None:
+    """Assert that L and mu bound the curvature near the points `subject.x`, in the steepest and flattest directions.
 
     Power iterations find both directions. Return a description of the passed check, or None if the problem has no L.
     """
-    if s.problem.L is None:
+    if subject.problem.L is None:
         return None
-    L = torch.from_numpy(np.asarray(s.problem.L, dtype=np.float64))
-    mu = None if s.problem.mu is None else torch.from_numpy(np.asarray(s.problem.mu, dtype=np.float64))
+    L = torch.from_numpy(np.asarray(subject.problem.L, dtype=np.float64))
+    mu = None if subject.problem.mu is None else torch.from_numpy(np.asarray(subject.problem.mu, dtype=np.float64))
     # `change` is the change of the gradient along `step`, which is about the Hessian times `step`.
-    _check_along_power_iteration(s, L, mu, next_direction=lambda step, change: change)
+    _check_along_power_iteration(subject, L, mu, next_direction=lambda step, change: change)
     if mu is not None:
         # The largest eigenvalue of `L - Hessian` belongs to the flattest direction.
-        _check_along_power_iteration(s, L, mu, next_direction=lambda step, change: L[:, None] * step - change)
+        _check_along_power_iteration(subject, L, mu, next_direction=lambda step, change: L[:, None] * step - change)
     return "L and mu bound the change of the gradient, along the steepest and flattest directions found"
 
 
 def _check_along_power_iteration(
-    s: _Subject, L: torch.Tensor, mu: torch.Tensor | None, next_direction: Callable[..., torch.Tensor]
+    subject: _Subject, L: torch.Tensor, mu: torch.Tensor | None, next_direction: Callable[..., torch.Tensor]
 ) -> None:
     """Check that L and mu bound the change of the gradient along each step of a power iteration.
 
-    All steps start at `s.x` and have the same length. The first one leads to the random point `s.random_vectors`.
+    All steps start at `subject.x` and have the same length. The first one leads to another random point.
     `next_direction(step, change)` gives the direction of the next step.
     """
-    step = s.x - s.random_vectors
+    step = subject.x - subject.random_vectors
     length = step.norm(dim=1, keepdim=True)
     for _ in range(POWER_STEPS):
-        change = s.gradients_at_x - s.gradient(s.all_nodes, s.x - step)
-        _refuse_change(step, change, L, mu)
+        change = subject.gradients_at_x - subject.gradient(subject.all_nodes, subject.x - step)
+        _assert_curvature_within_bounds(step, change, L, mu)
         direction = next_direction(step, change)
         norm = direction.norm(dim=1, keepdim=True)
         step = torch.where(norm > 0, direction * (length / norm), step)
 
 
-def _refuse_change(step: torch.Tensor, change: torch.Tensor, L: torch.Tensor, mu: torch.Tensor | None) -> None:
+def _assert_curvature_within_bounds(
+    step: torch.Tensor, gradient_change: torch.Tensor, L: torch.Tensor, mu: torch.Tensor | None
+) -> None:
     """Raise an error if a node's gradient changes along a step by more than L allows, or by less than mu needs."""
-    size = step.norm(dim=1)
-    ratio_to_L = change.norm(dim=1) / size / L
-    if float(ratio_to_L.max()) > 1 + TIGHT:
+    step_length = step.norm(dim=1)
+    ratio_to_L = gradient_change.norm(dim=1) / step_length / L
+    if float(ratio_to_L.max()) > 1 + ROUNDING_TOLERANCE:
         raise AssertionError(
             f"L of node {int(ratio_to_L.argmax())} is too small: its gradient changes {ratio_to_L.max():.6g} L"
         )
     if mu is not None:
-        excess_curvature = (change * step).sum(dim=1) / size**2 - mu
-        if float((excess_curvature / L).min()) < -TIGHT:
+        excess_curvature = (gradient_change * step).sum(dim=1) / step_length**2 - mu
+        if float((excess_curvature / L).min()) < -ROUNDING_TOLERANCE:
             raise AssertionError(
                 f"mu of node {int(excess_curvature.argmin())} is too large, by {-excess_curvature.min():.3g}"
             )
 
 
-def _check_optimum(s: _Subject) -> str | None:
+def _check_optimum(subject: _Subject) -> str | None:
     """Raise an error if the problem's optimum is no fixed point. Return what was checked, or None without one."""
-    optimum = s.problem.optimum()
-    if optimum is None or goal_of(s.problem) == "bilevel":
+    optimum = subject.problem.optimum()
+    if optimum is None or goal_of(subject.problem) == "bilevel":
         return None
-    x = optimum.expand(s.problem.n, -1).contiguous()
-    gradients = s.problem.gradient(x, s.all_nodes)
-    if s.problem.L is None:
+    x = optimum.expand(subject.problem.n, -1).contiguous()
+    gradients = subject.problem.gradient(x, subject.all_nodes)
+    if subject.problem.L is None:
         step = 1.0
     else:
-        step = 1.0 / float(np.mean(s.problem.L))
-    n_common = s.problem.dim - private_dim(s.problem)
+        step = 1.0 / float(np.mean(subject.problem.L))
+    n_common = subject.problem.dim - private_dim(subject.problem)
     # Common variables follow the mean gradient, and private ones the node's own.
     mean_common_gradient = gradients[:, :n_common].mean(dim=0).expand(len(x), -1)
     private_gradients = gradients[:, n_common:]
     direction = torch.cat([mean_common_gradient, private_gradients], dim=1)
-    moved = s.problem.prox(x - step * direction, step)
+    moved = subject.problem.prox(x - step * direction, step)
     tolerance_scale = step * float(_row_magnitudes(gradients).max()) + float(optimum.abs().max())
     _assert_close("the optimum is not one: a proximal gradient step moves it", moved, x, 1e-8, tolerance_scale)
     return "the optimum is a fixed point of the proximal gradient step"
 
 
-def _check_dual_gradient(s: _Subject) -> str | None:
-    """Assert that the dual gradient, which `s` evaluates at the gradients at `s.x`, gives `s.x` back.
+def _check_dual_gradient(subject: _Subject) -> str | None:
+    """Assert that the dual gradient, applied to the gradients at random points, gives these points back.
 
     Return a description of the passed check, or None if the problem has no dual gradient.
     """
-    if not s.has_dual:
+    if not subject.has_dual:
         return None
     _assert_close(
-        "dual_gradient is not the inverse of gradient", s.dual_gradient(s.all_nodes), s.x, 1e-7, _row_magnitudes(s.x)
+        "dual_gradient is not the inverse of gradient",
+        subject.dual_gradient(subject.all_nodes),
+        subject.x,
+        1e-7,
+        _row_magnitudes(subject.x),
     )
     return "the dual gradient is the inverse of the gradient"
 

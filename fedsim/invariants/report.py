@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim.system.generators import seeded, states
+from fedsim.system.no_global_generators import seeded, states
 
 
 @dataclass
@@ -37,13 +37,13 @@ class Report:
 
 
 @contextmanager
-def generators(seed: int) -> Iterator[None]:
+def no_global_generators(seed: int) -> Iterator[None]:
     """Seed the global generators of Python, NumPy and torch, check that they are not used, and restore them."""
     with seeded(seed):
-        as_set = states()
+        seeded_states = states()
         yield
         for name, state in states().items():
-            if state != as_set[name]:
+            if state != seeded_states[name]:
                 raise AssertionError(
                     f"the global generator of {name} was used. Use `rng` (or `Streams`), which has a seed for each node"
                 )
@@ -61,14 +61,14 @@ def no_own_generators() -> Iterator[None]:
     is_active = True
 
     def refuse(called: str) -> None:
-        if is_active and not _importing():
+        if is_active and not _is_importing():
             raise AssertionError(
                 f"{called} was called, but its numbers do not depend on the seed of the run. Use `rng` (or `Streams`)"
             )
 
     try:
         for (module, name), original in zip(makers, originals, strict=True):
-            setattr(module, name, _guarded(original, partial(refuse, f"{module.__name__}.{name}")))
+            setattr(module, name, _checked_before_calls(original, partial(refuse, f"{module.__name__}.{name}")))
         yield
     finally:
         is_active = False
@@ -76,7 +76,7 @@ def no_own_generators() -> Iterator[None]:
             setattr(module, name, original)
 
 
-def _guarded(original: Any, check: Callable[[], None]) -> Any:
+def _checked_before_calls(original: Any, check: Callable[[], None]) -> Any:
     """Return a substitute for a function or a class, which runs `check` before every call."""
 
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -93,7 +93,7 @@ def _guarded(original: Any, check: Callable[[], None]) -> Any:
     return type(original.__name__, (original,), {"__new__": new})
 
 
-def _importing() -> bool:
+def _is_importing() -> bool:
     """Return whether a module is being imported."""
     frame = inspect.currentframe()
     while frame is not None and not frame.f_code.co_filename.startswith("<frozen importlib"):

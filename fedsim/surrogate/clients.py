@@ -12,7 +12,7 @@ from fedsim.api.algorithm import Oracle
 from fedsim.surrogate.history import History
 
 
-def _counts_before_and_after(
+def _kept_and_final_counts(
     f: Oracle, counts: NDArray[np.int64], n_new_queries: int, memory: int | None
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Return the number of old queries that each client keeps, and its total with the new ones of this round.
@@ -62,8 +62,7 @@ class Clients:
             make_history: creates one client's history from its points, its values and their number.
         """
         self._f = f
-        counts_kept, counts_after_round = _counts_before_and_after(f, counts, n_new_queries, memory)
-        self.counts = counts_after_round
+        counts_kept, self.counts = _kept_and_final_counts(f, counts, n_new_queries, memory)
         capacity = int(self.counts.max())
         self.points = points.new_zeros((len(f.nodes), capacity, points.shape[2]))
         self.values = values.new_zeros((len(f.nodes), capacity))
@@ -81,11 +80,11 @@ class Clients:
         for row, history in enumerate(self.histories):
             history.add(points[row], values[row])
 
-    def per_row(self, of: Callable[[int, History], torch.Tensor], like: torch.Tensor) -> torch.Tensor:
-        """Return `of(row, history)` for every row, in a tensor with the shape of `like [rows, ...]`."""
+    def per_row(self, compute: Callable[[int, History], torch.Tensor], like: torch.Tensor) -> torch.Tensor:
+        """Return `compute(row, history)` for every row, in a tensor with the shape of `like [rows, ...]`."""
         results = torch.zeros_like(like)
         for row, history in enumerate(self.histories):
-            results[row] = of(row, history)
+            results[row] = compute(row, history)
         return results
 
     def most_uncertain(self, x: torch.Tensor, candidates: torch.Tensor, keep: int) -> torch.Tensor:
@@ -94,12 +93,10 @@ class Clients:
         `candidates` has the shape `[rows, m, dim]`.
         """
 
-        def best(row: int, history: History) -> torch.Tensor:
-            # The uncertainty of a gradient is the trace of its covariance.
-            uncertainties = history.trace(x[row], candidates[row])
+        def most_uncertain_of_row(row: int, history: History) -> torch.Tensor:
+            uncertainties = history.gradient_uncertainty(x[row], candidates[row])
             chosen = uncertainties.sort(descending=True, stable=True).indices[:keep]
             in_original_order = chosen.sort().values
             return candidates[row, in_original_order]
 
-        shape_template = candidates[:, :keep]
-        return self.per_row(best, like=shape_template)
+        return self.per_row(most_uncertain_of_row, like=candidates[:, :keep])

@@ -48,5 +48,4 @@ def _remaining_gradient_variance(history: History, x: torch.Tensor) -> float:
     # `kernel.slope` returns -2 k'.
     k_prime = -0.5 * float(history.kernel.slope(torch.tensor(iota, dtype=torch.float64)))
     explained_variance = 4.0 * iota * k_prime**2 / (dim + history.noise * dim / max(1, history.count))
-    prior_variance = history.kernel.curvature  # A gradient's prior variance is the kernel's curvature at distance 0.
-    return max(0.0, prior_variance - explained_variance)
+    return max(0.0, history.kernel.gradient_variance - explained_variance)

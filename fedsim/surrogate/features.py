@@ -16,7 +16,7 @@ import torch
 from fedsim.surrogate.kernels import Kernel, Name, lower_gram
 
 # Bytes of directions per step, which fit into CPU caches. They are the same everywhere, because sums depend on them.
-PART = 3 << 18
+BYTES_PER_STEP = 3 << 18
 
 
 def _solve_with_noise(lower: torch.Tensor, values: torch.Tensor, noise: float) -> tuple[torch.Tensor, int]:
@@ -24,18 +24,18 @@ def _solve_with_noise(lower: torch.Tensor, values: torch.Tensor, noise: float) -
 
     While the factorisation fails, the noise grows tenfold. Return alpha, and how often that has happened.
     """
-    n_raised = 0
+    n_noise_increases = 0
     while True:
         lower.diagonal().add_(noise)
         factor, failure = torch.linalg.cholesky_ex(lower)
         if int(failure) == 0:
-            return torch.cholesky_solve(values[:, None], factor)[:, 0], n_raised
+            return torch.cholesky_solve(values[:, None], factor)[:, 0], n_noise_increases
         if noise == 0.0:  # it cannot grow, so use least squares
             symmetric = lower.tril() + lower.tril(-1).T
-            return torch.linalg.lstsq(symmetric, values[:, None], driver="gelsd").solution[:, 0], n_raised
+            return torch.linalg.lstsq(symmetric, values[:, None], driver="gelsd").solution[:, 0], n_noise_increases
         lower.diagonal().sub_(noise)
         noise *= 10.0
-        n_raised += 1
+        n_noise_increases += 1
 
 
 class Features:
@@ -52,9 +52,8 @@ class Features:
         self.directions = torch.from_numpy(Kernel(name, 1.0).frequencies(count, dim, rng))
         self.phases = torch.from_numpy(rng.uniform(0.0, 2.0 * math.pi, count))
         self.amplitude = math.sqrt(2.0 / count)
-        # `gradients` processes as many directions at once as fit into `PART` bytes, and so into the CPU's cache.
         bytes_per_direction = 8 * dim
-        self._features_per_step = max(1, PART // bytes_per_direction)
+        self._features_per_step = max(1, BYTES_PER_STEP // bytes_per_direction)
 
     def __call__(self, points: torch.Tensor, scale: float) -> torch.Tensor:
         """Return `phi` of `points [n, dim]` for a length scale, `[n, M]`."""

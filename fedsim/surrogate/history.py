@@ -8,7 +8,7 @@ from fedsim.surrogate.kernels import Kernel, Name
 from fedsim.surrogate.length_scale import N_LENGTH_SCALES, best, likelihoods
 from fedsim.surrogate.posterior import Posterior
 
-GAP = torch.finfo(torch.float64).max  # marks a missing function value, because states must contain finite numbers
+MISSING_VALUE = torch.finfo(torch.float64).max  # replaces nan, because states must contain finite numbers
 
 
 class History:
@@ -43,9 +43,9 @@ class History:
         self.kernel = Kernel("se", 1.0)  # squared exponential, until the caller sets another kernel
         self.n_noise_increases = 0  # how often a failed factorisation has multiplied the noise by ten
         self._n_nearest_queries = window
-        self._scaled_noise_variance = noise  # a variance, for values that are scaled to [0, 1]
-        self._function_noise_std = noise_level  # a standard deviation, in the units of the function
-        self._has_gaps = bool((values[:count] == GAP).any())  # `GAP` stands for a missing value.
+        self._scaled_noise_variance = noise
+        self._function_noise_std = noise_level
+        self._has_missing_values = bool((values[:count] == MISSING_VALUE).any())
         self._posterior: Posterior | None = None
         self._last_query_indices = torch.empty(0, dtype=torch.int64)
         self.value_range = 0.0  # the range of the values that the last surrogate was fitted to
@@ -53,19 +53,20 @@ class History:
     @property
     def noise(self) -> float:
         """Variance of the noise of normalised values."""
-        return self._noise_of(self.value_range)
+        return self._scaled_noise_for(self.value_range)
 
-    def _noise_of(self, spread: float) -> float:
-        return self._scaled_noise_variance + (self._function_noise_std / (spread or 1.0)) ** 2
+    def _scaled_noise_for(self, value_range: float) -> float:
+        """Return the variance of the noise after function values with this range have been scaled to [0, 1]."""
+        return self._scaled_noise_variance + (self._function_noise_std / (value_range or 1.0)) ** 2
 
     def add(self, points: torch.Tensor, values: torch.Tensor) -> None:
         """Append queries `[k, dim]` and their function values `[k]`, which are nan if missing."""
         end = self.count + len(values)
         missing = values.isnan()
         self.points[self.count : end] = points
-        # The buffer is part of the algorithm's state, which must be finite. So a huge number, `GAP`, replaces nan.
-        self.values[self.count : end] = torch.where(missing, GAP, values)
-        self._has_gaps = self._has_gaps or bool(missing.any())
+        # The buffer is part of the algorithm's state, which must be finite. So a huge number replaces nan.
+        self.values[self.count : end] = torch.where(missing, MISSING_VALUE, values)
+        self._has_missing_values = self._has_missing_values or bool(missing.any())
         self.count = end
 
     def nearest(self, x: torch.Tensor, count: int | None) -> torch.Tensor:
@@ -73,20 +74,19 @@ class History:
 
         Queries without a function value are left out. Among queries with the same distance, older ones are preferred.
         """
-        n_stored = self.count
         usable = self._indices_with_values()
         if count is None or len(usable) <= count:
             return usable
         # If no value is missing, a slice selects the same points without a copy.
-        difference = (self.points[usable] if self._has_gaps else self.points[:n_stored]) - x
+        difference = (self.points[usable] if self._has_missing_values else self.points[: self.count]) - x
         squared_distances = torch.linalg.vecdot(difference, difference)
         closest = squared_distances.sort(stable=True).indices[:count]
         return usable[closest.sort().values]
 
     def _indices_with_values(self) -> torch.Tensor:
-        """Return the indices of the queries that have a function value. The large number `GAP` marks the others."""
-        if self._has_gaps:
-            return (self.values[: self.count] < GAP).nonzero()[:, 0]
+        """Return the indices of the queries that have a function value."""
+        if self._has_missing_values:
+            return (self.values[: self.count] < MISSING_VALUE).nonzero()[:, 0]
         return torch.arange(self.count)
 
     def gradient(self, x: torch.Tensor) -> torch.Tensor:
@@ -98,16 +98,16 @@ class History:
         indices, scaled_values, value_range = self._nearest_with_scaled_values(x, self._n_nearest_queries)
         if value_range == 0.0:
             return torch.zeros_like(x)
-        posterior = self._conditioned(indices, x, value_range)
+        posterior = self._fit_posterior(indices, x, value_range)
         return posterior.gradient(posterior.weights(scaled_values)) * value_range
 
-    def trace(self, x: torch.Tensor, candidates: torch.Tensor) -> torch.Tensor:
+    def gradient_uncertainty(self, x: torch.Tensor, candidates: torch.Tensor) -> torch.Tensor:
         """Return the uncertainty of the gradient at `candidates [m, dim]`, for the surrogate around x, `[m]`.
 
         It is in the units of the normalised values, because only candidates of the same window are compared.
         """
-        chosen, _, spread = self._nearest_with_scaled_values(x, self._n_nearest_queries)
-        return self._conditioned(chosen, x, spread or 1.0).trace(candidates - x)
+        chosen, _, value_range = self._nearest_with_scaled_values(x, self._n_nearest_queries)
+        return self._fit_posterior(chosen, x, value_range or 1.0).gradient_uncertainty(candidates - x)
 
     def mean_square_distance(self, x: torch.Tensor) -> float:
         """Return the mean squared distance of x to all queries that have a value."""
@@ -131,24 +131,24 @@ class History:
         self.kernel = Kernel(name, best(self.likelihoods(name, x), len(x)))
 
     def normalised(self, x: torch.Tensor, count: int | None) -> tuple[torch.Tensor, torch.Tensor, float, float]:
-        """Return points, values in [0, 1], their spread and their noise for the `count` queries nearest to x."""
-        chosen, values, spread = self._nearest_with_scaled_values(x, count)
-        return self.points[chosen], values, spread, self._noise_of(spread)
+        """Return points, values in [0, 1], their range and their noise for the `count` queries nearest to x."""
+        chosen, values, value_range = self._nearest_with_scaled_values(x, count)
+        return self.points[chosen], values, value_range, self._scaled_noise_for(value_range)
 
     def _nearest_with_scaled_values(
         self, x: torch.Tensor, count: int | None
     ) -> tuple[torch.Tensor, torch.Tensor, float]:
-        """Return the indices of the `count` queries nearest to x, their values scaled to [0, 1], and their spread."""
+        """Return the indices of the `count` queries nearest to x, their values scaled to [0, 1], and their range."""
         chosen = self.nearest(x, count)
         values = self.values[chosen]
         if len(values) == 0:
             return chosen, values, 0.0
         low, high = map(float, values.aminmax())
-        spread = high - low
-        divisor = spread if spread != 0 else 1.0
-        return chosen, (values - low) / divisor, spread
+        value_range = high - low
+        divisor = value_range if value_range != 0 else 1.0
+        return chosen, (values - low) / divisor, value_range
 
-    def _conditioned(self, query_indices: torch.Tensor, x: torch.Tensor, value_range: float) -> Posterior:
+    def _fit_posterior(self, query_indices: torch.Tensor, x: torch.Tensor, value_range: float) -> Posterior:
         """Return the Gaussian process of the queries at `query_indices`, prepared for gradients at x.
 
         `value_range` is the range of their function values, which determines the relative noise. If queries were only
@@ -156,7 +156,7 @@ class History:
         """
         n_reused = self._n_reusable_queries(query_indices, value_range)
         if self._posterior is None or n_reused == 0:
-            self._posterior = Posterior(self.kernel, self._noise_of(value_range))
+            self._posterior = Posterior(self.kernel, self._scaled_noise_for(value_range))
         uses_all_queries = len(query_indices) == self.count
         queries = self.points[: self.count] if uses_all_queries else self.points[query_indices]
         self._update_posterior(self._posterior, queries, x, n_reused)

@@ -48,7 +48,7 @@ class Kernel:
         return (5.0 / (3.0 * self.scale**2)) * (1.0 + u) * torch.exp(-u)
 
     @property
-    def curvature(self) -> float:
+    def gradient_variance(self) -> float:
         """kappa, the prior variance of every component of the gradient."""
         return (1.0 if self.name == "se" else 5.0 / 3.0) / self.scale**2
 
@@ -70,14 +70,14 @@ def squared_distances(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
     return products.mul_(-2.0).add_((a * a).sum(dim=1)[:, None]).add_((b * b).sum(dim=1)[None]).clamp_(min=0.0)
 
 
-def lower_gram(rows: torch.Tensor, times: float) -> torch.Tensor:
-    """Return `times rows rows'` on and below the diagonal, and 0 above it, for `rows [n, k]` in float64.
+def lower_gram(rows: torch.Tensor, factor: float) -> torch.Tensor:
+    """Return `factor rows rows'` on and below the diagonal, and 0 above it, for `rows [n, k]` in float64.
 
     This takes half of the time of a full matrix product.
     """
     if not len(rows):
         return rows.new_zeros((0, 0))
-    return torch.from_numpy(_syrk()(times, rows.numpy().T, trans=1, lower=1))
+    return torch.from_numpy(_syrk()(factor, rows.numpy().T, trans=1, lower=1))
 
 
 @cache
@@ -87,9 +87,9 @@ def _syrk() -> Any:
     return get_blas_funcs("syrk", dtype=np.float64)
 
 
-def lower_squares(z: torch.Tensor, norms: torch.Tensor) -> torch.Tensor:
+def lower_squared_distances(z: torch.Tensor, squared_norms: torch.Tensor) -> torch.Tensor:
     """Return `||z_i - z_j||^2` on and below the diagonal, which is the part that a factorisation reads.
 
-    `norms [n]` are the `||z_i||^2`. Centre the points first, to avoid cancellation.
+    Centre the points first, to avoid cancellation.
     """
-    return lower_gram(z, -2.0).add_(norms).add_(norms[:, None]).clamp_(min=0.0)
+    return lower_gram(z, -2.0).add_(squared_norms).add_(squared_norms[:, None]).clamp_(min=0.0)

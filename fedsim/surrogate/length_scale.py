@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.surrogate.kernels import Kernel, Name, lower_squares
+from fedsim.surrogate.kernels import Kernel, Name, lower_squared_distances
 from fedsim.surrogate.posterior import log_likelihood
 
 N_LENGTH_SCALES = 16
@@ -25,7 +25,7 @@ def grid(dim: int) -> NDArray[np.float64]:
 def likelihoods(name: Name, points: torch.Tensor, values: torch.Tensor, noise: float) -> torch.Tensor:
     """Return the log marginal likelihood of one client's values at every length scale of the grid."""
     centred = points - points.mean(dim=0)
-    squares = lower_squares(centred, (centred * centred).sum(dim=1))
+    squares = lower_squared_distances(centred, (centred * centred).sum(dim=1))
     by_scale = [log_likelihood(Kernel(name, float(s)), squares, values, noise) for s in grid(points.shape[1])]
     return torch.tensor(by_scale, dtype=torch.float64)
 

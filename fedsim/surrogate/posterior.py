@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import torch
 
-from fedsim.surrogate.kernels import Kernel, lower_squares, squared_distances
+from fedsim.surrogate.kernels import Kernel, lower_squared_distances, squared_distances
 
 LARGEST_NOISE = 1.0  # as much noise as signal: beyond it, the kernel no longer explains the data
 
@@ -33,21 +33,21 @@ class Posterior:
         self.factor: torch.Tensor | None = None  # the lower Cholesky factor of `K + noise I`
         self._relative_points = torch.empty(0)  # the data points minus the point x of `condition`
 
-    def condition(self, points: torch.Tensor, x: torch.Tensor, known: int = 0) -> None:
+    def condition(self, points: torch.Tensor, x: torch.Tensor, n_unchanged: int = 0) -> None:
         """Use `points [n, dim]` as the data, relative to `x [dim]`.
 
-        The first `known` points must be the same as in the last call.
+        The first `n_unchanged` points must be the same as in the last call.
         """
         self._relative_points = points - x
         self._squared_norms = (self._relative_points * self._relative_points).sum(dim=1)
-        if known and self.factor is not None:
-            was_extended = self._try_to_extend_factor(known)
+        if n_unchanged and self.factor is not None:
+            was_extended = self._try_to_extend_factor(n_unchanged)
             if was_extended:
                 return
         # Compute a new Cholesky factor from the lower triangle of the squared distances between the points.
-        self.factor = self.factored(lower_squares(self._relative_points, self._squared_norms))
+        self.factor = self.factorise(lower_squared_distances(self._relative_points, self._squared_norms))
 
-    def factored(self, squares: torch.Tensor) -> torch.Tensor:
+    def factorise(self, squares: torch.Tensor) -> torch.Tensor:
         """Return the Cholesky factor of `K + noise I`, given the squared distances between the points.
 
         Only the lower triangle of `squares` is used, and it is overwritten. While the factorisation fails, the noise
@@ -97,7 +97,7 @@ class Posterior:
         """Return the gradient of the posterior mean at x, `[dim]`: `sum_t alpha_t q(|x - x_t|) (x_t - x)`."""
         return (self.kernel.slope(self._squared_norms) * alpha) @ self._relative_points
 
-    def trace(self, offsets: torch.Tensor) -> torch.Tensor:
+    def gradient_uncertainty(self, offsets: torch.Tensor) -> torch.Tensor:
         """Return how uncertain the gradient is at each of m candidates: the trace of its covariance, `[m]`.
 
         `offsets [m, dim]` are the candidates relative to the point x of `condition`. The result is the prior trace
@@ -114,12 +114,15 @@ class Posterior:
         offset_term = (offsets * offsets).sum(dim=1) * (w_times_inverse * w).sum(dim=1)
         mixed_term = (((w * products) @ inverse) * w).sum(dim=1)
         point_term = ((w @ (inverse * (self._relative_points @ self._relative_points.T))) * w).sum(dim=1)
-        prior_trace = self.kernel.curvature * offsets.shape[1]
+        prior_trace = self.kernel.gradient_variance * offsets.shape[1]
         return (prior_trace - (offset_term - 2.0 * mixed_term + point_term)).clamp(0.0, prior_trace)
 
 
-def log_likelihood(kernel: Kernel, squares: torch.Tensor, values: torch.Tensor, noise: float) -> float:
-    """Return the log marginal likelihood of `values [n]` at points with these `lower_squares`, without its constant."""
-    factor = Posterior(kernel, noise).factored(squares.clone())
-    half = torch.linalg.solve_triangular(factor, values[:, None], upper=False)
-    return -0.5 * float((half * half).sum()) - float(factor.diagonal().log().sum())
+def log_likelihood(kernel: Kernel, lower_squares: torch.Tensor, values: torch.Tensor, noise: float) -> float:
+    """Return the log marginal likelihood of `values [n]`, without its constant.
+
+    `lower_squares` is the lower triangle of the squared distances between their points.
+    """
+    factor = Posterior(kernel, noise).factorise(lower_squares.clone())
+    whitened_values = torch.linalg.solve_triangular(factor, values[:, None], upper=False)
+    return -0.5 * float((whitened_values * whitened_values).sum()) - float(factor.diagonal().log().sum())

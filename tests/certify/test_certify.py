@@ -183,7 +183,7 @@ def test_a_proof_is_of_its_rate():
     from fedsim.certify.semidefinite import Solver
 
     needed = case("nids", eta=0.1, span=(-0.5, 0.5)).proof_inequalities()
-    theta = Solver().solve(_blocks(needed.rounded(), 0.09))
+    theta = Solver().solve(_blocks(needed.in_floats(), 0.09))
     assert proves(needed, Fraction(9, 100), theta)
     assert not proves(needed, Fraction(11, 100), theta)
     assert not proves(replace(needed, assumptions=replace(needed.assumptions, L=Fraction(40))), Fraction(9, 100), theta)

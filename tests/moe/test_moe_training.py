@@ -163,7 +163,7 @@ def test_auxiliary_and_z_losses_reach_the_router(scope, accumulation):
             y, h = model.before_experts(shape, common, layer + 1, y)
             gating = model.gate(shape, common, layer + 1, h, zero[layer], "")
             share = torch.from_numpy(loads[layer] / loads[layer].sum())
-            total = total + 0.3 * 8 * (share * gating.mean).sum() + 0.01 * gating.z
+            total = total + 0.3 * 8 * (share * gating.mean).sum() + 0.01 * gating.z_loss
             order = torch.argsort(gating.experts.reshape(-1), stable=True)
             parts = h[order // 2].split(gating.loads.tolist())
             back = torch.cat([model.feed_forward(w, p) for w, p in zip(experts[layer], parts, strict=True)])

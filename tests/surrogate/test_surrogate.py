@@ -10,7 +10,7 @@ import torch
 
 from fedsim.parallel.machine import prepare
 from fedsim.surrogate.features import Features, features
-from fedsim.surrogate.history import GAP, History
+from fedsim.surrogate.history import MISSING_VALUE, History
 from fedsim.surrogate.kernels import Kernel, squared_distances
 from fedsim.surrogate.length_scale import N_LENGTH_SCALES, best, grid, likelihoods
 from fedsim.surrogate.posterior import Posterior
@@ -101,30 +101,30 @@ def test_the_trace_is_that_of_the_covariance(name):
     posterior = Posterior(kernel, 1e-4)
     posterior.condition(points, x)
     candidates = x + 0.1 * torch.randn(5, 12, generator=torch.Generator().manual_seed(0)).double()
-    got = posterior.trace(candidates - x)
+    got = posterior.gradient_uncertainty(candidates - x)
     a = kernel.value(squared_distances(points - x, points - x)) + 1e-4 * torch.eye(9, dtype=torch.float64)
     for place, c in enumerate(candidates):
         j = -kernel.slope(((c - points) ** 2).sum(1))[:, None] * (c - points)
-        covariance = kernel.curvature * torch.eye(12, dtype=torch.float64) - j.T @ torch.linalg.solve(a, j)
-        assert abs(got[place] - covariance.trace()) < 1e-10 * kernel.curvature * 12
+        covariance = kernel.gradient_variance * torch.eye(12, dtype=torch.float64) - j.T @ torch.linalg.solve(a, j)
+        assert abs(got[place] - covariance.trace()) < 1e-10 * kernel.gradient_variance * 12
         values = torch.linalg.eigvalsh(covariance)
         assert values.min() > -1e-10
-        assert abs(values.max() - kernel.curvature) < 1e-12 * kernel.curvature * 12
+        assert abs(values.max() - kernel.gradient_variance) < 1e-12 * kernel.gradient_variance * 12
 
 
 def test_a_further_point_never_raises_the_uncertainty_and_none_leaves_all():
     """Traces fall as points come in; without any the trace is kappa dim."""
     points, x = cloud(20, 3)
     kernel = Kernel("se", 0.7)
-    traces = [kernel.curvature * 3]
+    traces = [kernel.gradient_variance * 3]
     for n in range(1, 21):
         posterior = Posterior(kernel, 1e-3)
         posterior.condition(points[:n], x)
-        traces.append(float(posterior.trace(torch.zeros(1, 3).double())[0]))
+        traces.append(float(posterior.gradient_uncertainty(torch.zeros(1, 3).double())[0]))
     assert all(b <= a + 1e-10 for a, b in pairwise(traces))
     empty = Posterior(kernel, 1e-3)
     empty.condition(points[:0], x)
-    assert float(empty.trace(torch.zeros(1, 3).double())[0]) == kernel.curvature * 3
+    assert float(empty.gradient_uncertainty(torch.zeros(1, 3).double())[0]) == kernel.gradient_variance * 3
 
 
 def test_fewer_points_than_dimensions_see_their_span_only():
@@ -183,7 +183,7 @@ def test_windows_without_news_give_no_gradient_and_no_nan():
     values = (double**2).sum(1)
     made = history(double, values)
     assert torch.allclose(made.gradient(x), history(points, values[:12]).gradient(x), rtol=1e-3)
-    assert made.trace(x, x[None]).isfinite().all()
+    assert made.gradient_uncertainty(x, x[None]).isfinite().all()
 
 
 def test_a_kernel_matrix_that_is_not_positive_definite_gets_more_noise_and_says_so():
@@ -218,7 +218,7 @@ def test_without_queries_the_surrogate_knows_nothing():
     x = torch.zeros(3).double()
     assert (none.gradient(x) == 0).all()
     assert (none.likelihoods("se", x) == 0).all()
-    assert float(none.trace(x, x[None])[0]) == none.kernel.curvature * 3
+    assert float(none.gradient_uncertainty(x, x[None])[0]) == none.kernel.gradient_variance * 3
 
 
 def test_the_nearest_are_kept_and_ties_go_to_the_older():
@@ -354,10 +354,10 @@ def test_a_surrogate_leaves_out_what_has_no_value():
         gaps.points, gaps.values = torch.zeros(30, 4).double(), torch.zeros(30).double()
         gaps.add(points, torch.where(there, values, math.nan))
         assert torch.equal(gaps.gradient(x), rest.gradient(x))
-        assert torch.equal(gaps.trace(x, points), rest.trace(x, points))
+        assert torch.equal(gaps.gradient_uncertainty(x, points), rest.gradient_uncertainty(x, points))
         assert torch.equal(gaps.likelihoods("se", x), rest.likelihoods("se", x))
         assert gaps.mean_square_distance(x) == rest.mean_square_distance(x)
-    silent = history(points, torch.full_like(values, GAP))
+    silent = history(points, torch.full_like(values, MISSING_VALUE))
     assert (silent.gradient(x) == 0).all()
-    assert silent.trace(x, points).isfinite().all()
+    assert silent.gradient_uncertainty(x, points).isfinite().all()
     assert len(silent.normalised(x, None)[0]) == 0

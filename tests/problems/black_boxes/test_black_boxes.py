@@ -67,10 +67,10 @@ def test_standard_functions_in_one_dimension(name, at_two):
 def test_standard_functions_are_least_where_they_say(name):
     """Each is 0 at its minimiser, shifted and rotated: f_i is 0 at its own; values have the same bits in any block."""
     function = STANDARD[name]
-    assert function.function(torch.full((1, 6), function.best).double()).abs() < 1e-12
+    assert function.function(torch.full((1, 6), function.minimiser).double()).abs() < 1e-12
     p = problem(kind="test_function", function=name, dim=6, shift=0.1)
     low, high = function.box
-    own = (function.best + p._shifts - low) / (high - low)
+    own = (function.minimiser + p._shifts - low) / (high - low)
     assert p.loss(own, np.arange(5)).abs().max() < 1e-9
     x = torch.rand(5, 6, generator=torch.Generator().manual_seed(1)).double()
     assert (p.loss(x, np.arange(5)) > 0).all()
