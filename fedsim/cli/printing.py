@@ -179,9 +179,9 @@ def _choice_line(choice: dict[str, Any], metric: str) -> str:
     `choice` has the key "judged" if another metric than `metric` has decided. It has the key "tuned" if the step size
     was reduced after the selection.
     """
-    from fedsim.scenario.grid import UNSETTLED_CAVEAT, written
+    from fedsim.scenario.grid import UNSETTLED_CAVEAT, value_as_text
 
-    parameters = ", ".join(f"{key}={written(value)}" for key, value in choice["cell"].items())
+    parameters = ", ".join(f"{key}={value_as_text(value)}" for key, value in choice["cell"].items())
     deciding_metric = choice.get("judged", metric)
     was_step_size_reduced_later = "tuned" in choice
     keys_at_edge = choice["edges"]

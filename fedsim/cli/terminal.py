@@ -64,13 +64,13 @@ def swept_values_text(cell: Mapping[str, Any]) -> str:
 
     The name is the last part of the dotted key. If several keys share that, it is the key without its first part.
     """
-    from fedsim.scenario.grid import written
+    from fedsim.scenario.grid import value_as_text
 
     last_parts = [key.rpartition(".")[2] for key in cell]
     texts = []
     for (key, value), last in zip(cell.items(), last_parts, strict=True):
         name = last if last_parts.count(last) == 1 else key.partition(".")[2]
-        text = f"{value:.3g}" if isinstance(value, float) else written(value)
+        text = f"{value:.3g}" if isinstance(value, float) else value_as_text(value)
         texts.append(f"{name}={text}")
     return ", ".join(texts)
 

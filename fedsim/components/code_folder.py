@@ -12,9 +12,13 @@ PROJECT = "pyproject.toml"
 
 def python_files(folder: Path) -> Iterator[Path]:
     """Yield the Python files below a folder, without those of virtual environments."""
-    for place, subfolders, files in os.walk(folder):
-        subfolders[:] = [name for name in subfolders if name[0] != "." and not Path(place, name, "pyvenv.cfg").exists()]
-        yield from (Path(place, name) for name in files if name.endswith(".py"))
+    for parent, subfolders, files in os.walk(folder):
+        subfolders[:] = [name for name in subfolders if not _is_hidden_or_venv(Path(parent, name))]
+        yield from (Path(parent, name) for name in files if name.endswith(".py"))
+
+
+def _is_hidden_or_venv(folder: Path) -> bool:
+    return folder.name.startswith(".") or (folder / "pyvenv.cfg").exists()
 
 
 def sha256_of_code(folder: Path) -> str:

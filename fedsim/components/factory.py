@@ -39,9 +39,9 @@ if TYPE_CHECKING:
 
 Key = tuple[str, ...]
 # Types of errors for a value that should be a list, a dictionary or a section.
-NESTED = ("list_type", "dict_type", "dataclass_type", "model_attributes_type")
+COLLECTION_ERROR_TYPES = ("list_type", "dict_type", "dataclass_type", "model_attributes_type")
 MISSING = "this key is missing"
-FORMER = {  # hints for keys that earlier versions had
+HINT_BY_OBSOLETE_KEY = {
     "decay": "; use a schedule as step size instead: eta: {kind: inverse, from: 0.1, offset: 10, power: 0.5}",
     "tracker": "; it is called order: atc (was mixed), semi_atc (was pre_mix) or diging",
 }
@@ -89,7 +89,7 @@ def _as_keys(section: str, spec: Any, at: Key) -> dict[str, Any]:
 
 def _keys_of_alias(section: str, kind: str, given: Collection[str], at: Key) -> dict[str, Any]:
     """Return the keys that a kind sets if it is an alias. Raise an InputError if the user has `given` one of them."""
-    description = registry.in_full(section, kind)
+    description = registry.describe_alias(section, kind)
     if not description:
         return {}
     keys = registry.ALIASES[section][kind].keys
@@ -162,37 +162,37 @@ def chosen(section: str, kind: Any, base: Path, at: Key = ()) -> Any:
     Raises:
         InputError: as `build`.
     """
-    path_of_section = at or (section,)  # `at` is the path of keys to the component, for errors.
-    where = (*path_of_section, "kind")
+    path_of_section = at or (section,)
+    path_of_kind = (*path_of_section, "kind")
     if not isinstance(kind, str):
-        problem = MISSING if kind is None else f"got {quoted(kind)}. Use a name"
-        raise refusal([(where, f"{problem}; known: {', '.join(registry.kinds(section))}")])
+        complaint = MISSING if kind is None else f"got {quoted(kind)}. Use a name"
+        raise refusal([(path_of_kind, f"{complaint}; known: {', '.join(registry.kinds(section))}")])
     try:
         cls = registry.find(section, kind, base)
     except InputError as error:
         _key, _, message_without_key = str(error).partition(": ")
-        raise refusal([(where, message_without_key)]) from error.__cause__
+        raise refusal([(path_of_kind, message_without_key)]) from error.__cause__
     is_custom = ":" in kind
     if is_custom:
-        reason = _unusable(cls, registry.base_of(section))
+        reason = _reason_unusable(cls, registry.base_of(section))
         if reason:
-            raise refusal([(where, f"{kind} {reason}")])
+            raise refusal([(path_of_kind, f"{kind} {reason}")])
     return cls
 
 
-def _unusable(cls: Any, base: type) -> str:
+def _reason_unusable(cls: Any, base_class: type) -> str:
     """Return the reason why a custom class cannot be used as a component, or an empty text."""
     if not isinstance(cls, type):
         return "is not a class"
-    if not issubclass(cls, base):
-        reason = f"is not derived from {base.__name__} ({base.__module__})"
-        if abstract := ", ".join(sorted(getattr(base, "__abstractmethods__", ()))):
+    if not issubclass(cls, base_class):
+        reason = f"is not derived from {base_class.__name__} ({base_class.__module__})"
+        if abstract := ", ".join(sorted(getattr(base_class, "__abstractmethods__", ()))):
             reason += f". Derive your class from it, and define {abstract} (docs/guide/own-method.md)"
         return reason
     missing = sorted(getattr(cls, "__abstractmethods__", ()))
     if missing:
         return f"does not define {', '.join(missing)}"
-    if base is not object and not is_dataclass(cls):
+    if base_class is not object and not is_dataclass(cls):
         return "is not a dataclass. Add @dataclass(frozen=True) before the class"
     return ""
 
@@ -225,8 +225,8 @@ def make(cls: type, values: Mapping[str, Any], base: Path = Path(), at: Key = ()
     return component
 
 
-def build_described_fields(made: Any, at: Key = ()) -> dict[str, Any]:
-    """Build the components that the object `made` still holds as plain data. Return the new values by field name.
+def build_described_fields(owner: Any, at: Key = ()) -> dict[str, Any]:
+    """Build the components that the object `owner` still holds as plain data. Return the new values by field name.
 
     For example, a script may pass `compress={"kind": "top_k", ...}` to a constructor, or a list as a schedule. `at` is
     the path of the object in the scenario, for error messages.
@@ -234,11 +234,11 @@ def build_described_fields(made: Any, at: Key = ()) -> dict[str, Any]:
     Raises:
         InputError: as `build`.
     """
-    if not is_dataclass(made):
+    if not is_dataclass(owner):
         return {}
-    values = {argument.name: getattr(made, argument.name, None) for argument in fields(made)}
+    values = {argument.name: getattr(owner, argument.name, None) for argument in fields(owner)}
     fields_with_plain_data_inside = _rebuilt_nested_components(values, at)
-    fields_that_were_plain_data = _components_from_plain_data(made, values, at)
+    fields_that_were_plain_data = _components_from_plain_data(owner, values, at)
     return fields_with_plain_data_inside | fields_that_were_plain_data
 
 
@@ -291,10 +291,10 @@ def _annotations(cls: type) -> dict[str, Any]:
     return get_type_hints(cls, include_extras=True)
 
 
-def _hints_of(made: Any, names: Collection[str]) -> dict[str, Any]:
+def _hints_of(owner: Any, names: Collection[str]) -> dict[str, Any]:
     """Return the annotations of an object, if any are needed. A class in a function may use unknown names in them."""
     with suppress(NameError):
-        return _annotations(type(made)) if names else {}
+        return _annotations(type(owner)) if names else {}
     return {}
 
 
@@ -368,16 +368,16 @@ def keys_of(
         typed: whether to check values against the annotations. Custom functions may have types that files lack.
         hidden: names of parameters that are not keys.
     """
-    wanted = list(signature(function, eval_str=typed).parameters.values())[taken:]
+    parameters = list(signature(function, eval_str=typed).parameters.values())[taken:]
     keys = []
-    for p in wanted:
-        if p.name in hidden:
+    for parameter in parameters:
+        if parameter.name in hidden:
             continue
-        if p.default is p.empty:
+        if parameter.default is parameter.empty:
             default = field()
         else:
-            default = field(default_factory=partial(copy, p.default))
-        keys.append((p.name, p.annotation if typed else Any, default))
+            default = field(default_factory=partial(copy, parameter.default))
+        keys.append((parameter.name, parameter.annotation if typed else Any, default))
     return make_dataclass("Keys", keys, bases=(base,), frozen=True, kw_only=True)
 
 
@@ -415,8 +415,8 @@ def _mistakes(error: ValidationError, cls: type, given: Any, at: Key) -> list[Mi
     `at` is the path in the scenario of the section that should have become a `cls`.
     """
     texts_by_path: dict[Key, list[str]] = {}
-    for item in _closest([dict(item) for item in error.errors()], given):
-        path_in_section = _path(given, item["loc"], is_missing_key=item["type"] == "missing")
+    for item in _errors_of_closest_types([dict(item) for item in error.errors()], given):
+        path_in_section = _key_path(given, item["loc"], is_missing_key=item["type"] == "missing")
         for inner_path, text in _mistakes_of_item(item, path_in_section, cls):
             texts = texts_by_path.setdefault((*at, *path_in_section, *inner_path), [])
             if text not in texts:
@@ -431,14 +431,14 @@ def _mistakes_of_item(item: dict[str, Any], path: Key, cls: type) -> Sequence[Mi
     """
     is_raised_by_component = item["type"] == "value_error"
     if not is_raised_by_component:
-        return [_described(item, path, cls)]
+        return [_translated_error(item, path, cls)]
     cause = item["ctx"]["error"]
     if isinstance(cause, InputError) and cause.mistakes:
         return cause.mistakes
     return [((), str(cause))]
 
 
-def _closest(items: list[dict[str, Any]], given: Any) -> list[dict[str, Any]]:
+def _errors_of_closest_types(items: list[dict[str, Any]], given: Any) -> list[dict[str, Any]]:
     """Drop those of pydantic's errors that concern a type which the user probably did not mean.
 
     For a union such as `float | Schedule`, pydantic tries every member type and reports errors for each. Only the
@@ -454,19 +454,23 @@ def _closest(items: list[dict[str, Any]], given: Any) -> list[dict[str, Any]]:
     return [item for item, attempt in zip(items, attempts, strict=True) if attempt is None or is_closest(attempt)]
 
 
-def _distances_by_union(attempts: Sequence[_Attempt | None]) -> dict[tuple[Any, ...], dict[Any, tuple[int, int]]]:
-    """Return how badly the input fits each member type of each union, as `distances[union][member]`.
+class _Distance(NamedTuple):
+    """How badly the input fits a member type of a union, over all errors for that type. Smaller is closer."""
 
-    A distance is `(worst type mismatch, number of missing or unknown keys)` over all errors for that member type.
-    """
-    distances: dict[tuple[Any, ...], dict[Any, tuple[int, int]]] = {}
+    worst_mismatch: int = 0
+    n_wrong_keys: int = 0
+
+
+def _distances_by_union(attempts: Sequence[_Attempt | None]) -> dict[tuple[Any, ...], dict[Any, _Distance]]:
+    """Return how badly the input fits each member type of each union, as `distances[union][member]`."""
+    distances: dict[tuple[Any, ...], dict[Any, _Distance]] = {}
     for attempt in filter(None, attempts):
-        distance_of_type = distances.setdefault(attempt.union, {})
-        worst_mismatch, n_wrong_keys = distance_of_type.get(attempt.member, (0, 0))
-        worst_mismatch = max(worst_mismatch, attempt.mismatch)
-        if attempt.is_wrong_key:
-            n_wrong_keys += 1
-        distance_of_type[attempt.member] = worst_mismatch, n_wrong_keys
+        by_member = distances.setdefault(attempt.union, {})
+        so_far = by_member.get(attempt.member, _Distance())
+        by_member[attempt.member] = _Distance(
+            worst_mismatch=max(so_far.worst_mismatch, attempt.mismatch),
+            n_wrong_keys=so_far.n_wrong_keys + int(attempt.is_wrong_key),
+        )
     return distances
 
 
@@ -510,7 +514,7 @@ def _attempt_of(item: dict[str, Any], given: Any) -> _Attempt | None:
 
 def _type_mismatch(error_type: str, value: Any) -> int:
     """Return how far a value is from the expected type: in structure if either is a collection, else as a scalar."""
-    expects_collection = error_type in NESTED
+    expects_collection = error_type in COLLECTION_ERROR_TYPES
     is_collection = isinstance(value, dict | list)
     return _OTHER_STRUCTURE if expects_collection or is_collection else _OTHER_SCALAR_TYPE
 
@@ -518,17 +522,17 @@ def _type_mismatch(error_type: str, value: Any) -> int:
 def _follow(value: Any, loc: Sequence[str | int]) -> tuple[int, Any]:
     """Follow a location into a nested value as far as it exists. Return the number of steps, and the value there."""
     depth = 0
-    while depth < len(loc) and _holds(value, loc[depth]):
+    while depth < len(loc) and _has_entry(value, loc[depth]):
         value = value[loc[depth]]
         depth += 1
     return depth, value
 
 
-def _holds(given: Any, part: str | int) -> bool:
+def _has_entry(given: Any, part: str | int) -> bool:
     return (isinstance(given, Mapping) and part in given) or (isinstance(given, list) and isinstance(part, int))
 
 
-def _path(given: Any, loc: Sequence[str | int], is_missing_key: bool) -> Key:
+def _key_path(given: Any, loc: Sequence[str | int], is_missing_key: bool) -> Key:
     """Convert the location `loc` of a pydantic error to the path of keys that the user wrote.
 
     For example, `(0, "eta", "float")` becomes `("eta",)`.
@@ -541,15 +545,14 @@ def _path(given: Any, loc: Sequence[str | int], is_missing_key: bool) -> Key:
     keys = []
     existing_parts = loc[:-1] if is_missing_key else loc
     for part in existing_parts:
-        is_key_of_input = _holds(given, part)  # The other parts are names of types.
-        if is_key_of_input:
+        if _has_entry(given, part):
             given = given[part]
             keys.append(str(part))
     without_list_index = tuple(keys[1:])
     return (*without_list_index, str(loc[-1])) if is_missing_key else without_list_index
 
 
-def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
+def _translated_error(item: dict[str, Any], path: Key, cls: type) -> Mistake:
     """Translate one pydantic error, `item`, for the key at `path` in the dataclass `cls`. Return (inner path, message).
 
     The inner path is `()` if the message concerns the key at `path` itself, and `("kind",)` if it concerns its kind.
@@ -562,18 +565,22 @@ def _described(item: dict[str, Any], path: Key, cls: type) -> Mistake:
         return (), MISSING
     if error_type == "unexpected_keyword_argument":
         return (), _unknown_key_message(path[-1], loc, cls)
-    is_about_kind = error_type.startswith("union_tag")  # The kind is missing or unknown.
-    if is_about_kind:
-        known = [kind for section_class in _dataclasses_at(cls, loc) for kind in kinds_of(section_class)]
-        if error_type == "union_tag_not_found":
-            return ("kind",), f"{MISSING}; known: {', '.join(known)}"
-        tag = str(item["ctx"]["tag"])
-        return ("kind",), f"{tag!r} is not known{did_you_mean(tag, known)}; known: {', '.join(known)}"
+    if error_type.startswith("union_tag"):
+        return ("kind",), _wrong_kind_message(item, _dataclasses_at(cls, loc))
     is_value_instead_of_section = error_type in ("dataclass_type", "model_attributes_type")
     if is_value_instead_of_section:
         example = _example_section(value, path, [*_dataclasses_at(cls, loc)])
         return (), f"got {quoted(value)}. Write a section with keys{example}"
     return (), _wrong_value_message(item)
+
+
+def _wrong_kind_message(item: dict[str, Any], section_classes: list[type]) -> str:
+    """Return the message for a pydantic error about a section whose kind is missing or unknown."""
+    known = [kind for section_class in section_classes for kind in kinds_of(section_class)]
+    if item["type"] == "union_tag_not_found":
+        return f"{MISSING}; known: {', '.join(known)}"
+    kind = str(item["ctx"]["tag"])
+    return f"{kind!r} is not known{did_you_mean(kind, known)}; known: {', '.join(known)}"
 
 
 def _unknown_key_message(key: str, loc: tuple[Any, ...], cls: type) -> str:
@@ -585,8 +592,7 @@ def _unknown_key_message(key: str, loc: tuple[Any, ...], cls: type) -> str:
     section_classes = _dataclasses_at(cls, loc[:-1])
     all_keys = [name for section_class in section_classes for name in _scenario_keys(section_class)]
     known = list(dict.fromkeys(all_keys))
-    hint_for_obsolete_key = FORMER.get(key)
-    hint = hint_for_obsolete_key or did_you_mean(key, known)
+    hint = HINT_BY_OBSOLETE_KEY.get(key) or did_you_mean(key, known)
     return f"unknown key{hint}; known: {', '.join(known) or 'none'}"
 
 
@@ -599,7 +605,7 @@ def _example_section(given: Any, path: Key, classes: list[type]) -> str:
     """
     if path and isinstance(given, str) and any(map(kinds_of, classes)):
         return f", such as {path[-1]}: {{kind: {given}}}"
-    keys = [key for one in classes for key in _scenario_keys(one)]
+    keys = [key for cls in classes for key in _scenario_keys(cls)]
     if isinstance(given, int | float) and keys:
         return f", such as {path[-1]}: {{{keys[0]}: {given}}}"
     return ""
@@ -629,7 +635,7 @@ def _scenario_keys(cls: type) -> Iterator[str]:
 
 def _init_fields(dataclass_or_object: Any) -> list[Any]:
     """Return the fields that the constructor of a dataclass takes."""
-    return [one for one in fields(dataclass_or_object) if one.init]
+    return [member for member in fields(dataclass_or_object) if member.init]
 
 
 def _dataclasses_at(cls: type, loc: Sequence[str | int]) -> list[type]:
@@ -677,15 +683,16 @@ class Registered:
         """Tell pydantic to build the component with the factory."""
         from pydantic_core.core_schema import with_info_plain_validator_function
 
-        return with_info_plain_validator_function(self._made)
+        return with_info_plain_validator_function(self._build_component)
 
     def __get_pydantic_json_schema__(self, schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
         """Return the name of the section, which `fedsim.scenario.schema` replaces by its definition."""
         return {"registered": self.section}
 
-    def _made(self, value: Any, info: ValidationInfo) -> Any:
+    def _build_component(self, value: Any, info: ValidationInfo) -> Any:
         """Build the component that a value describes. This is pydantic's validator of the key."""
         try:
             return build(self.section, value, (info.context or {}).get("base", Path()))
-        except InputError as error:  # pydantic adds the path of this key.
+        except InputError as error:
+            # Each path begins with the name of the section. pydantic puts the path of this key in its place.
             raise refusal([(path[1:], text) for path, text in error.mistakes]) from error.__cause__

@@ -15,7 +15,7 @@ from fedsim.errors import InputError
 from fedsim.formats.text import decoded
 
 MAX_VALUES_PER_FILE = 1_000_000  # largest number of keys and values: nested anchors can grow exponentially
-DIGITS = 400  # largest number of digits, which is more than the largest float has
+MAX_DIGITS = 400  # largest number of digits, which is more than the largest float has
 
 # YAML 1.2's numbers: `1e-3` is one, which PyYAML alone reads as a string, and `010` is ten, not eight.
 _FLOAT = re.compile(r"^[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?$|^[-+]?\.(inf|Inf|INF)$|^\.(nan|NaN|NAN)$")
@@ -26,9 +26,9 @@ NO_SCENARIO = "this is not a scenario. Write sections such as name:, topology: a
 class _Loader(yaml.SafeLoader):
     """A safe loader with YAML 1.2's numbers; `yes`, `no`, `on`, `off` stay words."""
 
-    def whole(self, node: yaml.ScalarNode) -> int:
+    def construct_integer(self, node: yaml.ScalarNode) -> int:
         """Construct an integer. Unlike in YAML 1.1, a leading zero does not make it octal."""
-        if len(node.value) > DIGITS:
+        if len(node.value) > MAX_DIGITS:
             raise yaml.constructor.ConstructorError(
                 None, None, f"a number of {len(node.value):,} digits", node.start_mark
             )
@@ -42,7 +42,7 @@ _Loader.yaml_implicit_resolvers = {
 _Loader.add_implicit_resolver("tag:yaml.org,2002:int", _INT, list("-+0123456789"))
 _Loader.add_implicit_resolver("tag:yaml.org,2002:float", _FLOAT, list("-+0123456789."))
 _Loader.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile(r"^(true|True|false|False)$"), list("tTfF"))
-_Loader.add_constructor("tag:yaml.org,2002:int", _Loader.whole)
+_Loader.add_constructor("tag:yaml.org,2002:int", _Loader.construct_integer)
 
 
 class _QuickLoader(yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader):  # type: ignore[misc]
@@ -53,7 +53,7 @@ class _QuickLoader(yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoade
 
 
 @dataclass
-class Lines:
+class KeyLines:
     """The line of every key in a file by its path, the lines of repeated keys, and the number of values."""
 
     n_values: int = 0
@@ -72,7 +72,7 @@ class Lines:
 
 def read_yaml(
     file: Path, most: Mapping[str, int] | None = None, otherwise: str = NO_SCENARIO
-) -> tuple[dict[str, Any], Lines]:
+) -> tuple[dict[str, Any], KeyLines]:
     """Return the mapping in a YAML file, and the lines of its keys.
 
     Args:
@@ -83,8 +83,8 @@ def read_yaml(
     Raises:
         InputError: there is no such file, it cannot be read, it is too long, not UTF-8, not YAML, or not a mapping.
     """
-    text = _text(file)
-    lines = Lines()
+    text = _read_text(file)
+    lines = KeyLines()
     # Each of these marks starts at most one value. Counting them is much faster than parsing.
     estimated_values = sum(text.count(mark) for mark in ",:[{\n")
     max_entries_by_section = most or {}
@@ -92,7 +92,7 @@ def read_yaml(
     # The exact count parses the text an extra time, which is only fast enough with libyaml, the parser in C.
     if estimated_values > lowest_limit and yaml.__with_libyaml__:
         _refuse_long(text, str(file), max_entries_by_section)
-    content = _read(text, str(file), lines)
+    content = _parse_and_record_lines(text, str(file), lines)
     if not isinstance(content, dict):
         raise InputError(f"{file}: {otherwise}")
     return content, lines
@@ -104,7 +104,7 @@ def read_written_yaml(file: Path) -> dict[str, Any]:
     Raises:
         InputError: as `read_yaml`.
     """
-    text = _text(file)
+    text = _read_text(file)
     is_too_short_for_deep_nesting = len(text) < 4000  # Deep nesting would crash the quick parser in C.
     may_have_aliases = "*" in text  # Aliases need the checks of `read_yaml`.
     if is_too_short_for_deep_nesting and not may_have_aliases:
@@ -176,10 +176,11 @@ def _nodes_in(text: str) -> Iterator[tuple[Any, int]]:
 
 def read_value(text: str) -> Any:
     """Return the value of one YAML scalar or flow collection, as on the command line (`0.1`, `[1, 2]`, `null`)."""
-    return _read(text, repr(text) if len(text) < DIGITS else f"{text[:DIGITS]}...", Lines())
+    name_in_errors = repr(text) if len(text) < MAX_DIGITS else f"{text[:MAX_DIGITS]}..."
+    return _parse_and_record_lines(text, name_in_errors, KeyLines())
 
 
-def _read(text: str, name: str, lines: Lines) -> Any:
+def _parse_and_record_lines(text: str, name: str, lines: KeyLines) -> Any:
     """Return the value of a YAML text, and turn any parsing error into an InputError that begins with `name`.
 
     `lines` is filled with the line of every key and with the number of values. That number includes expanded aliases,
@@ -199,7 +200,7 @@ def _read(text: str, name: str, lines: Lines) -> Any:
         raise InputError(f"{name}: not readable as YAML: {error}") from None
 
 
-def _construct(text: str, name: str, lines: Lines) -> Any:
+def _construct(text: str, name: str, lines: KeyLines) -> Any:
     """Return the value of a YAML text, or None if it is empty. Its nodes are first counted and entered in `lines`."""
     loader = _Loader(text)
     try:
@@ -212,7 +213,7 @@ def _construct(text: str, name: str, lines: Lines) -> Any:
         loader.dispose()
 
 
-def _text(file: Path) -> str:
+def _read_text(file: Path) -> str:
     """Return the text of a file, or raise an InputError if it cannot be read."""
     try:
         if not file.exists():
@@ -251,7 +252,7 @@ def _error_message(error: yaml.YAMLError) -> str:
 
 
 def _record_lines(
-    node: yaml.Node, path: tuple[str, ...], lines: Lines, file_name: str, enclosing_ids: tuple[int, ...]
+    node: yaml.Node, path: tuple[str, ...], lines: KeyLines, file_name: str, enclosing_ids: tuple[int, ...]
 ) -> None:
     """Enter the line of every key below a YAML node in `lines`. `path` has the keys that lead to the node.
 

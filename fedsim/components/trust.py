@@ -15,15 +15,15 @@ from pathlib import Path
 
 from fedsim.errors import InputError, shell_word
 
-UNTRUSTED = "FEDSIM_UNTRUSTED"
+RESTRICTIONS_VARIABLE = "FEDSIM_UNTRUSTED"
 Code = tuple[str, Path]  # a name such as `file.py:Class`, a command or an app, and the folder in which it is looked up
 
 
 @contextmanager
 def distrusting(folder: str | Path, allowed: Iterable[Code] = ()) -> Iterator[None]:
     """Reject all code except for the `allowed` one in this context, because it may come from this folder."""
-    state = {"folder": str(folder), "allowed": [[name, str(base.resolve())] for name, base in allowed]}
-    with _restrictions_in_environment(json.dumps(state)):
+    restrictions = {"folder": str(folder), "allowed": [[name, str(base.resolve())] for name, base in allowed]}
+    with _restrictions_in_environment(json.dumps(restrictions)):
         yield
 
 
@@ -40,32 +40,35 @@ def _restrictions_in_environment(restrictions: str) -> Iterator[None]:
 
     `restrictions` is JSON with the folder that is not trusted and the code that is allowed. An empty text allows all.
     """
-    before = os.environ.get(UNTRUSTED, "")
-    os.environ[UNTRUSTED] = restrictions
+    before = os.environ.get(RESTRICTIONS_VARIABLE, "")
+    os.environ[RESTRICTIONS_VARIABLE] = restrictions
     try:
         yield
     finally:
-        os.environ[UNTRUSTED] = before
+        os.environ[RESTRICTIONS_VARIABLE] = before
 
 
 def is_distrusting() -> bool:
     """Return whether fedsim works on a folder that is not trusted."""
-    return bool(os.environ.get(UNTRUSTED))
+    return bool(os.environ.get(RESTRICTIONS_VARIABLE))
 
 
 def refuse_code(name: str, base: Path) -> None:
     """Raise an InputError if a folder that is not trusted may have named this code. Call it before the code runs."""
     if is_distrusting():
-        state = json.loads(os.environ[UNTRUSTED])
-        if [name, str(base.resolve())] not in state["allowed"]:
-            raise refusal(state["folder"], reason(state["folder"], f"its scenario would run this code: {name}"))
+        restrictions = json.loads(os.environ[RESTRICTIONS_VARIABLE])
+        if [name, str(base.resolve())] not in restrictions["allowed"]:
+            raise distrust_error(
+                restrictions["folder"],
+                distrust_message(restrictions["folder"], f"its scenario would run this code: {name}"),
+            )
 
 
-def reason(folder: str | Path, danger: str) -> str:
+def distrust_message(folder: str | Path, danger: str) -> str:
     """Return the sentence that says why a folder is not safe to use."""
     return f"{folder}: this folder was copied or belongs to another user, and {danger}"
 
 
-def refusal(folder: str | Path, why: str) -> InputError:
+def distrust_error(folder: str | Path, why: str) -> InputError:
     """Return the error for a folder that is not safe to use, with the command to trust it."""
     return InputError(f"{why}. If you trust it, `fedsim resume --trust {shell_word(folder)}` makes the folder yours")

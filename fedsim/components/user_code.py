@@ -28,15 +28,14 @@ from fedsim.errors import InputError
 from fedsim.files import sha256_of
 
 Sources = Mapping[Path, bytes]
-OF_FILE = "_fedsim_user_"  # the beginning of the names of modules that scenarios name as files
+FILE_MODULE_PREFIX = "_fedsim_user_"  # the beginning of the names of modules that scenarios name as files
 
-_pinned: dict[Path, bytes] = {}
+_pinned_sources: dict[Path, bytes] = {}
 _n_pinning_contexts = 0  # number of active contexts of `pinning`
 _added_scenario_folders: list[str] = []  # the folders of scenarios that fedsim has added to `sys.path`
 _loaded_by_fedsim: dict[str, tuple[Path, str]] = {}  # file and hash of the modules that `_Loader` has run
-_first_hashes_of_script_modules: dict[
-    str, str
-] = {}  # hash of the modules that the script had imported, when fedsim first saw them
+# The hashes of the modules that the script had imported, when fedsim first saw them.
+_first_hashes_of_script_modules: dict[str, str] = {}
 _statically_known_files: set[Path] = set()  # files that scenarios name, or that import statements reach
 _hashes_with_dynamic_imports: set[str] = set()  # hashes of the loaded files that call a function to import a module
 
@@ -48,11 +47,11 @@ def source_of(file: Path) -> bytes:
     effect.
     """
     file = file.resolve()
-    if file in _pinned:
-        return _pinned[file]
+    if file in _pinned_sources:
+        return _pinned_sources[file]
     source = file.read_bytes()
     if _n_pinning_contexts:
-        _pinned[file] = source
+        _pinned_sources[file] = source
     return source
 
 
@@ -65,7 +64,7 @@ def hash_of(file: Path) -> str:
 
 def exists(file: Path) -> bool:
     """Return whether a file exists, or has been pinned."""
-    return file.is_file() or (file.suffix == ".py" and file.resolve() in _pinned)
+    return file.is_file() or (file.suffix == ".py" and file.resolve() in _pinned_sources)
 
 
 @contextmanager
@@ -74,28 +73,25 @@ def pinning() -> Iterator[Sources]:
     global _n_pinning_contexts
     _n_pinning_contexts += 1
     try:
-        yield _pinned
+        yield _pinned_sources
     finally:
         _n_pinning_contexts -= 1
         if not _n_pinning_contexts:
-            _pinned.clear()
+            _pinned_sources.clear()
 
 
 @contextmanager
 def pinned_as(sources: Sources) -> Iterator[None]:
-    """Inside the `with` block, read files of code from `sources`, a snapshot of their texts by another process.
-
-    `_pinned` has the texts that are used in place of the files on disk, so that later edits have no effect.
-    """
+    """Inside the `with` block, read files of code from `sources`, a snapshot of their texts by another process."""
     with pinning():
-        before = dict(_pinned)
-        _pinned.clear()
-        _pinned.update(sources)
+        before = dict(_pinned_sources)
+        _pinned_sources.clear()
+        _pinned_sources.update(sources)
         try:
             yield
         finally:
             # Restore the texts from before the block. Those of other files stay until the outermost `pinning` ends.
-            _pinned.update(before)
+            _pinned_sources.update(before)
 
 
 class _Loader(SourceFileLoader):
@@ -133,14 +129,19 @@ def load(module: str, base: Path) -> ModuleType:
 
     Modules are imported again if their text has changed, or if they came from the folder of another scenario.
     """
-    _search_in(base)
+    _add_to_search_path(base)
     _forget_outdated(module, base)
     file = _named_file(module, base)
     if file is None:
         return importlib.import_module(module)
     if not exists(file):
         raise InputError(f"{file}: there is no such file. fedsim looks for custom classes in the scenario's folder")
-    name = f"{OF_FILE}{file.stem}_{hashlib.sha256(str(file.resolve()).encode()).hexdigest()[:8]}"
+    return _execute_as_module(file)
+
+
+def _execute_as_module(file: Path) -> ModuleType:
+    """Run a Python file as a new module, whose generated name is unique to the file's path."""
+    name = f"{FILE_MODULE_PREFIX}{file.stem}_{hashlib.sha256(str(file.resolve()).encode()).hexdigest()[:8]}"
     loader = _Loader(name, str(file))
     spec = importlib.util.spec_from_file_location(name, file, loader=loader)
     assert spec is not None
@@ -157,7 +158,7 @@ def _named_file(module: str, base: Path) -> Path | None:
     return beside if exists(beside) else None
 
 
-def _search_in(base: Path) -> None:
+def _add_to_search_path(base: Path) -> None:
     """Let Python find the modules of the scenario folder `base`, before those of other scenarios."""
     # This import hook records the hash of each module of the user that is loaded.
     if _Finder not in sys.meta_path:
@@ -200,8 +201,8 @@ def _outdated_among_loaded(base: Path) -> set[str]:
     specs: dict[str, ModuleSpec | None] = {}
     outdated = set()
     for name, (file, file_hash) in list(_loaded_by_fedsim.items()):
-        was_loaded_by_path = name.startswith(OF_FILE)  # A module given as `file.py` has a generated name.
-        spec = None if was_loaded_by_path else _spec(name, base, specs)
+        was_loaded_by_path = name.startswith(FILE_MODULE_PREFIX)  # A module given as `file.py` has a generated name.
+        spec = None if was_loaded_by_path else _spec_of_user_module(name, base, specs)
         is_elsewhere = spec is not None and spec.origin is not None and Path(spec.origin).resolve() != file
         if is_elsewhere or not _has_hash(file, file_hash):
             outdated.add(name)
@@ -234,8 +235,8 @@ def _forget_module(name: str) -> None:
         vars(sys.modules[package]).pop(child, None)
 
 
-def _has_hash(file: Path, known: str) -> bool:
-    return exists(file) and hash_of(file) == known
+def _has_hash(file: Path, expected_hash: str) -> bool:
+    return exists(file) and hash_of(file) == expected_hash
 
 
 def files_of(module: str, base: Path) -> dict[str, Path]:
@@ -301,7 +302,7 @@ def _reachable_files(names: Iterable[str], base: Path) -> dict[str, Path]:
     waiting = list(names)
     while waiting:
         name = waiting.pop()
-        spec = _spec(name, base, spec_cache)
+        spec = _spec_of_user_module(name, base, spec_cache)
         package = name.rpartition(".")[0]
         if package:
             waiting.append(package)
@@ -316,27 +317,27 @@ def _reachable_files(names: Iterable[str], base: Path) -> dict[str, Path]:
     return files
 
 
-def _spec(name: str, base: Path, known: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
-    """Return where Python would find a module of the user, or None for all other names. `known` is a cache."""
-    if name not in known:
-        spec = _locate(name, base, known)
-        known[name] = spec if spec and _belongs_to_user(name, spec) else None
-    return known[name]
+def _spec_of_user_module(name: str, base: Path, spec_cache: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
+    """Return where Python would find a module of the user, or None for all other names."""
+    if name not in spec_cache:
+        spec = _locate(name, base, spec_cache)
+        spec_cache[name] = spec if spec and _belongs_to_user(name, spec) else None
+    return spec_cache[name]
 
 
-def _locate(name: str, base: Path, known: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
-    """Return where Python would find a module, without running any code. `known` caches the specs of packages."""
+def _locate(name: str, base: Path, spec_cache: dict[str, ModuleSpec | None]) -> ModuleSpec | None:
+    """Return where Python would find a module, without running any code."""
     if name in sys.modules and name not in _loaded_by_fedsim:
         return _spec_of_loaded(name)
     package, _, child = name.rpartition(".")
     if package:
-        parent = _spec(package, base, known)
+        parent = _spec_of_user_module(package, base, spec_cache)
         # Search the parent's folders for the last part of the name only. Given a dotted name, Python looks up the
         # parent in `sys.modules` if the child is a package without `__init__.py`, but the parent may not be imported.
-        return _found_in(child, list(parent.submodule_search_locations or ())) if parent else None
+        return _spec_in_folders(child, list(parent.submodule_search_locations or ())) if parent else None
     if not name.isidentifier():
         return None
-    if spec := _found_in(name, _search_path(base)):
+    if spec := _spec_in_folders(name, _search_path(base)):
         return spec
     try:
         return importlib.util.find_spec(name)  # Editable installations have their own finders.
@@ -358,7 +359,7 @@ def _belongs_to_user(name: str, spec: ModuleSpec) -> bool:
     return any(_is_user_module(name, place) for place in places if isinstance(place, str))
 
 
-def _found_in(name: str, folders: list[str]) -> ModuleSpec | None:
+def _spec_in_folders(name: str, folders: list[str]) -> ModuleSpec | None:
     """Return the spec of a module in these folders. The folders of a package become a plain list."""
     spec = PathFinder.find_spec(name, folders)
     if spec is not None and spec.submodule_search_locations is not None:
@@ -391,10 +392,10 @@ def own_file(module: str) -> Path | None:
 
 
 def _is_user_module(module: str, place: str) -> bool:
-    return module.partition(".")[0] != "fedsim" and not place.startswith(_installed())
+    return module.partition(".")[0] != "fedsim" and not place.startswith(_origins_of_installed_modules())
 
 
 @cache
-def _installed() -> tuple[str, ...]:
+def _origins_of_installed_modules() -> tuple[str, ...]:
     folders = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
     return (*folders, "built-in", "frozen")

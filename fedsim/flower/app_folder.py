@@ -41,7 +41,10 @@ class AppFolder:
     def packages(self) -> frozenset[str]:
         """Names of the modules and packages at the top of the app."""
         names = {file.relative_to(self.path).parts[0].removesuffix(".py") for file in python_files(self.path)}
-        return frozenset(names | {component.split(".")[0].split(":")[0] for component in self.components.values()})
+        for component in self.components.values():
+            module, _, _object_name = component.partition(":")
+            names.add(module.partition(".")[0])
+        return frozenset(names)
 
     def fingerprint(self) -> str:
         """Return the SHA-256 of the app's Python files and of its `pyproject.toml`."""

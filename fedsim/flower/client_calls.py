@@ -59,7 +59,7 @@ class Reply(NamedTuple):
         steps: number of steps of torch optimisers.
         samples: number of examples that the client reports.
         error: the exception of a client that failed, or an empty text.
-        silent: whether the client has failed without a reply: it took too long, or its process has ended.
+        is_unanswered: whether the client has failed without a reply: it took too long, or its process has ended.
         late: whether the reply came after the app's timeout. The app does not receive it then.
         seconds: real duration of the call, if it was made in this run.
     """
@@ -70,21 +70,28 @@ class Reply(NamedTuple):
     steps: int
     samples: int
     error: str
-    silent: bool = False
+    is_unanswered: bool = False
     late: bool = False
     seconds: float = 0.0
+
+
+class TracedReply(NamedTuple):
+    """A reply with the traceback of the client's exception, which is empty if it has raised none."""
+
+    reply: Reply
+    traceback: str = ""
 
 
 class Caller(Protocol):
     """Calls the clients of an app."""
 
-    def replies(self, calls: Sequence[Call], openers: Sequence[Call]) -> list[tuple[Reply, str]]:
+    def replies(self, calls: Sequence[Call], first_calls_of_run: Sequence[Call]) -> list[TracedReply]:
         """Return the reply to each call, and the traceback of a client that has failed.
 
         Args:
             calls: messages of one kind for different clients.
-            openers: the first call of each kind in the whole run. While it is unknown whether this client replies, the
-                calls that may take its place follow.
+            first_calls_of_run: the first call of each kind. While it is unknown whether this client replies, the calls
+                that may take its place follow.
         """
         ...
 
@@ -112,7 +119,7 @@ class FirstCalls:
         self._made_client_kinds: set[tuple[int, str]] = set()
 
     def take_warm_up_calls(
-        self, call: Call, openers: Sequence[Call], silent: Container[tuple[int, str]] = ()
+        self, call: Call, first_calls_of_run: Sequence[Call], unanswered: Container[tuple[int, str]] = ()
     ) -> list[Call]:
         """Return the past calls that this process must repeat as a warm-up before `call`, and record them as made.
 
@@ -122,12 +129,12 @@ class FirstCalls:
 
         Args:
             call: the next call.
-            openers: the run's first call of each kind of message, followed by substitutes in case it gets no reply.
-            silent: the pairs (client, kind) whose calls get no reply. They are not repeated.
+            first_calls_of_run: the first call of each kind, followed by substitutes in case it gets no reply.
+            unanswered: the pairs (client, kind) whose calls get no reply. They are not repeated.
         """
-        first_of_run_by_kind = _first_answered_by_kind(openers, unanswered=silent)
+        first_of_run_by_kind = _first_answered_by_kind(first_calls_of_run, unanswered)
         warm_up = self._take_first_calls_of_run(list(first_of_run_by_kind.values()), call)
-        warm_up += self._take_rehearsals(call, first_of_run_by_kind, unanswered=silent)
+        warm_up += self._take_rehearsals(call, first_of_run_by_kind, unanswered)
         return [past_call._replace(is_warm_up=True) for past_call in warm_up]
 
     def _take_first_calls_of_run(self, first_calls: Sequence[Call], next_call: Call) -> list[Call]:
@@ -154,11 +161,9 @@ class FirstCalls:
             unanswered: the pairs (client, kind) whose calls get no reply. They are not rehearsed.
         """
         rehearsals = []
-        # A position counts the messages that this client had received before.
-        current_position = call.n_earlier_messages
         for kind, first_position in call.first_position_by_kind.items():
             client_and_kind = call.client, kind
-            was_missed = first_position < current_position and client_and_kind not in self._made_client_kinds
+            was_missed = first_position < call.n_earlier_messages and client_and_kind not in self._made_client_kinds
             can_be_rehearsed = client_and_kind not in unanswered and kind in template_by_kind
             if was_missed and can_be_rehearsed:
                 rehearsals.append(_rehearsal(template_by_kind[kind], call, first_position))
@@ -178,15 +183,15 @@ def _first_answered_by_kind(calls: Sequence[Call], unanswered: Container[tuple[i
     return earliest
 
 
-def _rehearsal(opener: Call, call: Call, n_earlier_messages: int) -> Call:
-    """Return the message of `opener` as a rehearsal for the client of `call`, after `n_earlier_messages` others."""
+def _rehearsal(template: Call, call: Call, n_earlier_messages: int) -> Call:
+    """Return the message of `template` as a rehearsal for the client of `call`, after `n_earlier_messages` others."""
     # Before a client's very first message, its state is empty. Otherwise the current state stands in, because earlier
     # ones are not saved.
     state = call.state if n_earlier_messages else internals.packed(internals.RecordDict())
-    return opener._replace(client=call.client, n_earlier_messages=n_earlier_messages, state=state, rehearsal=True)
+    return template._replace(client=call.client, n_earlier_messages=n_earlier_messages, state=state, rehearsal=True)
 
 
-class _Rehearsed(BaseException):
+class _EndOfRehearsal(BaseException):
     """A rehearsal has loaded its data. It is no `Exception`, so that apps do not handle it."""
 
 
@@ -205,7 +210,7 @@ class ClientCalls(Caller):
 
     def __init__(self, component: Component, clients: int, app: AppFolder, seed: int) -> None:
         self._component = component
-        self._clients = clients
+        self._n_clients = clients
         self._app = app
         self._seed = seed
         self._steps = 0
@@ -215,61 +220,52 @@ class ClientCalls(Caller):
             register_optimizer_step_pre_hook(self._begin_step),
             register_optimizer_step_post_hook(self._count_step),
         )
-        self._failure_traceback = ""
         self._first_calls = FirstCalls()
 
-    def replies(self, calls: Sequence[Call], openers: Sequence[Call]) -> list[tuple[Reply, str]]:
-        """Return for each call its reply, and the traceback if the client has failed.
-
-        Before a call, the process may repeat past calls as a warm-up, so that the app loads the same data as in every
-        other process. `openers`, the run's first call with each kind of message, are the source of the warm-up calls.
-        """
+    def replies(self, calls: Sequence[Call], first_calls_of_run: Sequence[Call]) -> list[TracedReply]:
+        """Return the reply to each call, after the warm-up that makes the app load the same data in every process."""
         replies = []
         for call in calls:
-            warm_up_calls = self._first_calls.take_warm_up_calls(call, openers)
+            warm_up_calls = self._first_calls.take_warm_up_calls(call, first_calls_of_run)
             for warm_up_call in warm_up_calls:
                 self.reply(warm_up_call)  # Only its effect on the app's global variables matters.
             replies.append(self.reply(call))
         return replies
 
-    def reply(self, call: Call) -> tuple[Reply, str]:
+    def reply(self, call: Call) -> TracedReply:
         """Return the reply to a call, and the traceback of a client that has failed."""
         # A warm-up repeats a past call, so it must not change the client's files a second time.
         file_protection = writing_to_copies() if call.is_warm_up else nullcontext()
         with self._component.active(), file_protection:
             start_time = time.perf_counter()
-            reply = self._reply(call)
+            reply, failure_traceback = self._reply(call)
             timed_reply = reply._replace(seconds=time.perf_counter() - start_time)
-            return timed_reply, self._failure_traceback  # `_reply` has stored the traceback, or an empty text.
+            return TracedReply(timed_reply, failure_traceback)
 
-    def _reply(self, call: Call) -> Reply:
-        """Run the ClientApp on one message. If it fails, the reply contains the error.
-
-        The random numbers depend on the client and on `call.n_earlier_messages`, the number of messages that it has
-        received before.
-        """
+    def _reply(self, call: Call) -> TracedReply:
+        """Run the ClientApp on one message, with a seed of its own. If it fails, the reply contains the error."""
         message = internals.decoded(call.message)
         context = self._context_of(call)
         self._reset_for(call)
         state = call.state
-        error = ""
-        # Flower must know which node creates the reply. Its node ids start at `FIRST_NODE_ID`.
+        error = failure_traceback = ""
+        # Flower must know which node creates the reply.
         internals.act_as(FIRST_NODE_ID + call.client)
         try:
             with seeded(seed_of(self._seed, "client", call.client, call.n_earlier_messages)):
                 reply_message = self._component.app(message, context)
                 state = internals.packed(context.state)
-        except _Rehearsed:
+        except _EndOfRehearsal:
             # The call was only meant to load the client's data, so `_count_step` has ended it. The reply is not used.
-            return Reply(message=b"", state=b"", size=0, steps=0, samples=0, error="")
+            return TracedReply(Reply(message=b"", state=b"", size=0, steps=0, samples=0, error=""))
         except (Exception, SystemExit) as failure:
             # The error becomes the reply. Flower passes it to the strategy, which continues without this client.
             error = f"{type(failure).__name__}: {failure}"
-            self._failure_traceback = traceback.format_exc()
-            reply_message = internals.decoded(internals.failure(message, error))
+            failure_traceback = traceback.format_exc()
+            reply_message = internals.decoded(internals.encoded_error_reply(message, error))
         finally:
             internals.act_as(internals.SERVER)
-        return self._encode_reply(reply_message, state, error)
+        return TracedReply(self._encode_reply(reply_message, state, error), failure_traceback)
 
     def _encode_reply(self, message: Any, state: bytes, error: str) -> Reply:
         """Return the client's reply `message` in encoded form, with its size and the work that it took."""
@@ -278,15 +274,14 @@ class ClientCalls(Caller):
         return Reply(message=encoded, state=state, size=size, steps=self._steps, samples=samples, error=error)
 
     def _reset_for(self, call: Call) -> None:
-        """Forget the last call's optimiser steps and failure, and note whether `call` ends at its first step."""
+        """Forget the last call's optimiser steps, and note whether `call` ends at its first step."""
         self._steps = 0
         self._step_depth = 0
-        self._failure_traceback = ""
         self._stops_at_first_step = call.rehearsal
 
     def _context_of(self, call: Call) -> Any:
         """Return Flower's context for a call, with the client's state and the configuration of the node and the run."""
-        node_config: dict[str, Any] = {"partition-id": call.client, "num-partitions": self._clients}
+        node_config: dict[str, Any] = {"partition-id": call.client, "num-partitions": self._n_clients}
         for key, value in self._app.node_config.items():
             node_config[key] = value.replace("{node}", str(call.client)) if isinstance(value, str) else value
         state = internals.unpacked(call.state)
@@ -304,14 +299,14 @@ class ClientCalls(Caller):
         """Count a step of an optimiser. torch calls this hook after every step.
 
         Raises:
-            _Rehearsed: the current call was only meant to load the client's data, and ends here.
+            _EndOfRehearsal: the current call was only meant to load the client's data, and ends here.
         """
         # An optimiser may call the step of its base class, or of another optimiser. Only the outermost step counts.
         self._step_depth -= 1  # `_begin_step` has increased it
         if self._step_depth == 0:
             self._steps += 1
         if self._stops_at_first_step:
-            raise _Rehearsed
+            raise _EndOfRehearsal
 
 
 def _bytes_and_examples(reply: Any) -> tuple[int, int]:

@@ -36,16 +36,16 @@ class AppClock:
     Attributes:
         n_late_replies: number of replies that came after the app's timeout.
         has_trained_in_no_time: whether clients have trained without taking any time.
-        has_waited: whether the app has polled for replies, and received all at once although some arrived earlier.
+        has_held_back_replies: whether an app that polls has received all replies at once, though some came earlier.
     """
 
     def __init__(self, platform: Platform, seed: int) -> None:
         self._clocks = NodeClocks(platform, seed)
         seconds_per_sample = platform.record  # `[n]`
         self._charges_per_sample = bool(seconds_per_sample.any())
-        self.n_late_replies = 0  # number of replies that came after the app's timeout
-        self.has_trained_in_no_time = False  # whether clients have trained without taking any simulated time
-        self.has_waited = False  # whether an early reply was held back from an app that polls
+        self.n_late_replies = 0
+        self.has_trained_in_no_time = False
+        self.has_held_back_replies = False
         self._sending_time = 0.0  # when the server has sent its last messages
 
     @property
@@ -53,7 +53,7 @@ class AppClock:
         """The time of the server."""
         return self._clocks.server_time
 
-    def late_replies(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.bool_]:
+    def advance_and_find_late(self, exchange: Exchange, replies: Sequence[Reply]) -> NDArray[np.bool_]:
         """Advance the clocks through an exchange, and return which replies miss its timeout, `[messages]`.
 
         The app continues without the late replies.
@@ -68,7 +68,7 @@ class AppClock:
         if exchange.is_polled:
             # The app could use an early reply at once, but it gets all replies together. A note reports this.
             arrive_at_different_times = bool(np.ptp(arrivals))
-            self.has_waited |= arrive_at_different_times
+            self.has_held_back_replies |= arrive_at_different_times
         return is_late
 
     def _set_server_to_sending_time(self, was_sent_with_previous: bool) -> None:

@@ -43,10 +43,10 @@ class Component:
             try:
                 self.app: Any = attrgetter(attribute)(importlib.import_module(module))
             except (Exception, SystemExit) as error:
-                raise InputError(self._explained(app, name, error)) from error
+                raise InputError(self._import_error_message(app, name, error)) from error
 
     @staticmethod
-    def _explained(app: AppFolder, name: str, error: BaseException) -> str:
+    def _import_error_message(app: AppFolder, name: str, error: BaseException) -> str:
         """Return the message for a component that cannot be imported."""
         location = own_line(error)  # "FILE, line N"
         cause = f"{type(error).__name__}: {error}"

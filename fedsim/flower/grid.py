@@ -83,7 +83,7 @@ class SimulatedGrid(internals.Grid):
         results: the objects in which the app's strategies collect metrics, one for each start of a strategy.
 
     Attributes:
-        public: hash of all messages and replies, without the keys of secure aggregation.
+        result_hash: hash of all messages and replies, without the keys of secure aggregation.
         averages: the latest metrics of the clients, averaged, by column name.
         has_result_by_kind: for each type of message that was sent, whether any client has returned a result.
     """
@@ -95,7 +95,7 @@ class SimulatedGrid(internals.Grid):
         self._n_started_strategies = 0  # its length at the last message
 
         # The clients. Flower's node ids start at `FIRST_NODE_ID`.
-        self._nodes = {FIRST_NODE_ID + client: client for client in range(clients)}
+        self._client_by_node_id = {FIRST_NODE_ID + client: client for client in range(clients)}
         self._states = [internals.packed(internals.RecordDict())] * clients
         self._n_received = [0] * clients
         # For each client, such as {"train": 0, "evaluate": 1}: the index of its first message of each kind.
@@ -118,9 +118,9 @@ class SimulatedGrid(internals.Grid):
         self._batch = []
         self._batch_replies = {}
 
-        # Hashes of all messages and replies. The public one omits the random keys of secure aggregation.
+        # Hashes of all messages and replies. That for the result omits the random keys of secure aggregation.
         self._full_hash = hashlib.sha256()
-        self.public = hashlib.sha256()  # the hash that goes into the result
+        self.result_hash = hashlib.sha256()
         self.averages: dict[str, float] = {}  # the latest metrics of the clients, by column name
         self.has_result_by_kind: dict[str, bool] = {}  # by type of message: whether any client has returned a result
 
@@ -149,8 +149,8 @@ class SimulatedGrid(internals.Grid):
             self._last_query_time = now
         if self._n_node_queries > MAX_NODE_QUERIES:
             # The app does not tell how many clients it needs.
-            internals.refuse_too_few(needed=None, clients=len(self._nodes))
-        return list(self._nodes)
+            internals.refuse_too_few(needed=None, clients=len(self._client_by_node_id))
+        return list(self._client_by_node_id)
 
     def push_messages(self, messages: Iterable[Any]) -> list[str]:
         """Send messages, and return their ids. The app polls for the replies later, with `pull_messages`.
@@ -177,7 +177,7 @@ class SimulatedGrid(internals.Grid):
             return self._send_in_batch(sent)
         return self._exchange(sent, timeout)
 
-    def gather(self, count: int) -> None:
+    def expect_batch(self, count: int) -> None:
         """Treat the next `count` messages, each from a separate thread, as one exchange."""
         self._batch_size = count
         self._batch = []
@@ -215,7 +215,7 @@ class SimulatedGrid(internals.Grid):
         if not messages:
             return []
         self._n_node_queries = 0  # An app that sends messages is not waiting for more clients.
-        self._count_round(messages[0])
+        self._start_round_if_new(messages[0])
         replies = {}
         for number, wave in enumerate(_waves(messages)):
             replies |= self._send_wave(wave, timeout, is_sent_with_previous=number > 0, is_polled=is_polled)
@@ -232,9 +232,8 @@ class SimulatedGrid(internals.Grid):
                 list is split if it has several messages for one client.
             is_polled: whether the app fetches the replies later instead of waiting for them.
         """
-        calls, sizes = self._prepare_calls(messages)  # This also adds the messages to `_full_hash`.
+        calls, sizes = self._address_and_hash(messages)
         message_type = messages[0].metadata.message_type
-        hash_of_all_messages = self._full_hash.hexdigest()  # A resumed run recognises the messages by this hash.
         exchange = Exchange(
             round=self._round,
             app_round=self._round_as_the_app_counts(),
@@ -242,7 +241,7 @@ class SimulatedGrid(internals.Grid):
             sizes=sizes,
             trains=message_type.startswith("train"),
             timeout=timeout,
-            request_hash=hash_of_all_messages,
+            request_hash=self._full_hash.hexdigest(),
             n_started_strategies=self._n_started_strategies,
             is_sent_with_previous=is_sent_with_previous,
             is_polled=is_polled,
@@ -256,13 +255,13 @@ class SimulatedGrid(internals.Grid):
         """Return the number under which the app files this round's metrics, or fedsim's if it gives none."""
         return int(self._app_round_label) if self._app_round_label.isdigit() else self._round
 
-    def _prepare_calls(self, messages: list[Any]) -> tuple[list[Call], list[int]]:
+    def _address_and_hash(self, messages: list[Any]) -> tuple[list[Call], list[int]]:
         """Address and hash the messages. Return their calls, and the sizes of their contents in bytes."""
         calls = []
         sizes = []
         for number, message in enumerate(messages):
             internals.address(message, f"{self._n_exchanges}.{number}")
-            client = self._client(message)
+            client = self._recipient_of(message)
             kind = message.metadata.message_type
             content_bytes = internals.packed(message.content)
             self._add_to_hashes(f"{client} {kind}", message, content_bytes)
@@ -318,19 +317,20 @@ class SimulatedGrid(internals.Grid):
             averages = internals.averaged_metrics([reply for reply in replies if reply.has_content()])
             self.averages |= {f"{kind}.{name}": value for name, value in averages.items()}
 
-    def _client(self, message: Any) -> int:
+    def _recipient_of(self, message: Any) -> int:
         node = message.metadata.dst_node_id
-        if node not in self._nodes:
+        if node not in self._client_by_node_id:
             raise ValueError(f"there is no node {node}. grid.get_node_ids() returns the nodes")
-        return self._nodes[node]
+        return self._client_by_node_id[node]
 
-    def _add_to_hashes(self, facts: str, message: Any, content: bytes) -> None:
-        """Add a message, or a reply to it, to the hashes."""
-        self._full_hash.update(f"{facts} {len(content)} ".encode() + content)
-        if internals.SECRET not in message.content.config_records:
-            self.public.update(f"{facts} {len(content)} ".encode() + content)
+    def _add_to_hashes(self, label: str, request: Any, content: bytes) -> None:
+        """Hash the content of a request, or of its reply. The hash for the result omits secure aggregation."""
+        entry = f"{label} {len(content)} ".encode() + content
+        self._full_hash.update(entry)
+        if internals.SECURE_AGGREGATION_RECORD not in request.content.config_records:
+            self.result_hash.update(entry)
 
-    def _count_round(self, message: Any) -> None:
+    def _start_round_if_new(self, message: Any) -> None:
         """Start a new round if the message is the first of one.
 
         Strategies label their messages with the number of the round. Without a label, every training starts a round.

@@ -1,6 +1,6 @@
 """Everything that fedsim uses of `flwr`, including what is not public. No other file imports it.
 
-Names have moved between versions, so `_first` looks for them in all places. Checked with flwr 1.24 and 1.42.
+Names have moved between versions, so `_import_first` looks for them in all places. Checked with flwr 1.24 and 1.42.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ SERVER = 1  # the number of the server; those of clients start above it
 METRIC_PREFIXES = "train", "evaluate", "server"  # prefixes of the columns of metrics
 EXAMPLES = "num-examples", "num_examples"  # names of the number of examples in the metrics of a client
 # Records of secure aggregation, whose keys come from the system's randomness and differ between equal runs.
-SECRET = "secaggplus_configs"
+SECURE_AGGREGATION_RECORD = "secaggplus_configs"
 
 
-def _first(*places: str) -> Any:
+def _import_first(*places: str) -> Any:
     """Return the first of several `module:name` that the installed version has."""
     for place in places:
         module, _, name = place.partition(":")
@@ -45,17 +45,19 @@ except PackageNotFoundError as error:
         'problem.kind: Flower apps need the package flwr. Install it with pip install "fedsim-opt[flower]"'
     ) from error
 
-Message = _first("flwr.app:Message", "flwr.common:Message")
-RecordDict = _first("flwr.app:RecordDict", "flwr.common:RecordDict")
-Context = _first("flwr.app:Context", "flwr.common:Context")
-Error = _first("flwr.app:Error", "flwr.common.message:Error")
-Grid: Any = _first("flwr.serverapp:Grid", "flwr.server:Grid")
-_Run = _first("flwr.supercore.run:Run", "flwr.common.typing:Run")
-_to_proto, _from_proto = (_first(f"flwr.common.serde:message_{way}_proto") for way in ("to", "from"))
-_records_to_proto, _records_from_proto = (_first(f"flwr.common.serde:recorddict_{way}_proto") for way in ("to", "from"))
-CLIENT_FAILED = _first("flwr.common.constant:ErrorCode").CLIENT_APP_RAISED_EXCEPTION
-_MessageProto = _first("flwr.proto.message_pb2:Message")
-_RecordsProto = _first("flwr.proto.recorddict_pb2:RecordDict")
+Message = _import_first("flwr.app:Message", "flwr.common:Message")
+RecordDict = _import_first("flwr.app:RecordDict", "flwr.common:RecordDict")
+Context = _import_first("flwr.app:Context", "flwr.common:Context")
+Error = _import_first("flwr.app:Error", "flwr.common.message:Error")
+Grid: Any = _import_first("flwr.serverapp:Grid", "flwr.server:Grid")
+_Run = _import_first("flwr.supercore.run:Run", "flwr.common.typing:Run")
+_to_proto, _from_proto = (_import_first(f"flwr.common.serde:message_{way}_proto") for way in ("to", "from"))
+_records_to_proto, _records_from_proto = (
+    _import_first(f"flwr.common.serde:recorddict_{way}_proto") for way in ("to", "from")
+)
+CLIENT_FAILED = _import_first("flwr.common.constant:ErrorCode").CLIENT_APP_RAISED_EXCEPTION
+_MessageProto = _import_first("flwr.proto.message_pb2:Message")
+_RecordsProto = _import_first("flwr.proto.recorddict_pb2:RecordDict")
 
 
 def encoded(message: Any) -> bytes:
@@ -68,7 +70,7 @@ def decoded(data: bytes) -> Any:
     return _from_proto(_MessageProto.FromString(data))
 
 
-def failure(message: Any, error: str) -> bytes:
+def encoded_error_reply(message: Any, error: str) -> bytes:
     """Return the encoded reply of a client that has failed."""
     return encoded(Message(Error(CLIENT_FAILED, error), reply_to=message))
 
@@ -114,10 +116,14 @@ def act_as(node: int) -> None:
     identity.task_id = 1
 
 
-def address(message: Any, number: str) -> None:
+def address(message: Any, message_id: str) -> None:
     """Complete the metadata of a message from the server, as Flower's network does."""
-    vars(message.metadata).update(_message_id=number, _run_id=RUN, _src_node_id=SERVER)
-    if (message.metadata.message_id, message.metadata.run_id, message.metadata.src_node_id) != (number, RUN, SERVER):
+    vars(message.metadata).update(_message_id=message_id, _run_id=RUN, _src_node_id=SERVER)
+    if (message.metadata.message_id, message.metadata.run_id, message.metadata.src_node_id) != (
+        message_id,
+        RUN,
+        SERVER,
+    ):
         raise InputError(f"problem.kind: fedsim cannot address the messages of flwr {VERSION}. Install another version")
 
 
@@ -127,29 +133,29 @@ def run_facts() -> Any:
 
 
 @contextmanager
-def in_order(gather: Callable[[int], None], clients: int) -> Iterator[None]:
+def reproducible_legacy_server(expect_batch: Callable[[int], None], clients: int) -> Iterator[None]:
     """Patch Flower's older API, `flwr.server`, so that runs are reproducible and never wait for missing clients.
 
     Its server sends every message from a separate thread, and sorts the results by their addresses in memory. It also
     waits for a day if there are fewer clients than a strategy needs.
 
     Args:
-        gather: called with the number of messages that several threads are about to send.
+        expect_batch: called with the number of messages that several threads are about to send.
         clients: number of clients.
     """
-    with _ordering_results(gather), _refusing_to_wait(clients):
+    with _ordering_results(expect_batch), _refusing_to_wait(clients):
         yield
 
 
-def _ordering_results(gather: Callable[[int], None]) -> AbstractContextManager[Any]:
+def _ordering_results(expect_batch: Callable[[int], None]) -> AbstractContextManager[Any]:
     """Return a patch that gives the results of Flower's `fit_clients` and `evaluate_clients` a reproducible order."""
-    originals = {name: _first(f"flwr.server.server:{name}") for name in ("fit_clients", "evaluate_clients")}
-    replacements: dict[str, Any] = {name: _with_ordered_results(call, gather) for name, call in originals.items()}
+    originals = {name: _import_first(f"flwr.server.server:{name}") for name in ("fit_clients", "evaluate_clients")}
+    replacements: dict[str, Any] = {name: _with_ordered_results(call, expect_batch) for name, call in originals.items()}
     return patch.multiple(importlib.import_module("flwr.server.server"), **replacements)
 
 
-def _with_ordered_results(original: Callable[..., Any], gather: Callable[[int], None]) -> Callable[..., Any]:
-    """Wrap Flower's `fit_clients` or `evaluate_clients`. `gather` is told how many messages each call sends."""
+def _with_ordered_results(original: Callable[..., Any], expect_batch: Callable[[int], None]) -> Callable[..., Any]:
+    """Wrap Flower's `fit_clients` or `evaluate_clients`. `expect_batch` is told how many messages each call sends."""
 
     @wraps(original)
     def call(client_instructions: Any, max_workers: Any = None, **options: Any) -> Any:
@@ -160,7 +166,7 @@ def _with_ordered_results(original: Callable[..., Any], gather: Callable[[int], 
         """
         positions = {id(client): number for number, (client, _) in enumerate(client_instructions)}
         n_messages = len(positions)
-        gather(n_messages)  # tells the network how many messages to wait for
+        expect_batch(n_messages)
         pairs, failures = original(client_instructions, max_workers=max(1, n_messages), **options)
         return sorted(pairs, key=lambda pair: positions[id(pair[0])]), sorted(failures, key=str)
 
@@ -169,7 +175,7 @@ def _with_ordered_results(original: Callable[..., Any], gather: Callable[[int], 
 
 def _refusing_to_wait(n_clients: int) -> AbstractContextManager[Any]:
     """Return a patch that makes Flower's client manager raise an InputError instead of waiting for more clients."""
-    manager = _first("flwr.server:SimpleClientManager")
+    manager = _import_first("flwr.server:SimpleClientManager")
     original_wait = manager.wait_for
 
     def wait(self: Any, num_clients: int, timeout: int = 86400) -> bool:
@@ -199,10 +205,12 @@ def collected_results(results: list[Any]) -> Iterator[None]:
 
     Strategies collect their metrics in these objects. The older API uses `History`.
     """
-    history_class = _first("flwr.server.history:History", "flwr.server:History")  # Its module depends on the version.
+    history_class = _import_first(
+        "flwr.server.history:History", "flwr.server:History"
+    )  # Its module depends on the version.
     with (
         _recording_instances(history_class, results),
-        _recording_instances(_first("flwr.serverapp.strategy:Result"), results),
+        _recording_instances(_import_first("flwr.serverapp.strategy:Result"), results),
     ):
         yield
 
@@ -221,7 +229,7 @@ def _recording_instances(cls: Any, instances: list[Any]) -> AbstractContextManag
 
 def metrics_of(result: Any, k: int) -> dict[str, Any]:
     """Return the metrics of round k in a `Result` or a `History`, by column name."""
-    if isinstance(result, _first("flwr.serverapp.strategy:Result")):
+    if isinstance(result, _import_first("flwr.serverapp.strategy:Result")):
         return _metrics_in_result(result, k)
     return _metrics_in_history(result, k)
 

@@ -13,10 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedsim.errors import FedsimError
-from fedsim.flower.client_calls import Call, Caller, Reply
+from fedsim.flower.client_calls import Call, Caller, TracedReply
 from fedsim.parallel.transport import Transport, pickled
-
-ReplyAndTraceback = tuple[Reply, str]  # The traceback is empty unless the client has failed.
 
 
 class _CallsAnnouncement(NamedTuple):
@@ -39,18 +37,17 @@ class Ranks(Caller):
         self._local = local
         self._warm_up_calls: list[Call] = []  # as all ranks know them
 
-    def replies(self, calls: Sequence[Call], openers: Sequence[Call]) -> list[tuple[Reply, str]]:
-        """Return for each call its reply, and the traceback if the client has failed. Only rank 0 calls this.
+    def replies(self, calls: Sequence[Call], first_calls_of_run: Sequence[Call]) -> list[TracedReply]:
+        """Share the calls out among the ranks, and return their replies in order. Only rank 0 calls this.
 
-        The other ranks must be in `follow`. `openers` are the run's first call with each kind of message. Every process
-        repeats them as a warm-up, because many apps load their data in their first call.
+        The other ranks must be in `serve_until_broadcast`.
         """
         n_ranks = self._transport.size
         if n_ranks == 1:
-            return self._local.replies(calls, openers)
+            return self._local.replies(calls, first_calls_of_run)
         calls_by_rank = [[call for call in calls if call.client % n_ranks == rank] for rank in range(n_ranks)]
-        self._send_calls(calls_by_rank, openers)
-        own_outcome = self._replies_or_error(calls_by_rank[0], openers)
+        self._send_calls(calls_by_rank, first_calls_of_run)
+        own_outcome = self._replies_or_error(calls_by_rank[0], first_calls_of_run)
         outcome_by_rank = [own_outcome, *self._receive_answers()]
         # Each rank has either failed, or replied to its calls in their order.
         replies_by_rank = []
@@ -65,7 +62,7 @@ class Ranks(Caller):
         pickled_calls = {rank: pickled(calls_by_rank[rank]) for rank in range(1, self._transport.size)}
         bytes_by_rank = [0, *map(len, pickled_calls.values())]  # Rank 0 sends nothing to itself.
         new_warm_up_calls = self._store_if_changed(warm_up_calls)  # None if the other ranks already have them
-        self.tell(_CallsAnnouncement(lengths=bytes_by_rank, new_warm_up_calls=new_warm_up_calls))
+        self.broadcast(_CallsAnnouncement(lengths=bytes_by_rank, new_warm_up_calls=new_warm_up_calls))
         self._transport.exchange(sends=pickled_calls, receives={})
 
     def _store_if_changed(self, warm_up_calls: Sequence[Call]) -> list[Call] | None:
@@ -79,22 +76,19 @@ class Ranks(Caller):
         self._warm_up_calls = list(warm_up_calls)
         return self._warm_up_calls
 
-    def _receive_answers(self) -> list[list[tuple[Reply, str]] | FedsimError]:
-        """Return the answer of each other rank: its error, or the reply and the traceback for each of its calls.
-
-        The ranks first send the lengths of their answers. A traceback is empty unless the client has failed.
-        """
+    def _receive_answers(self) -> list[list[TracedReply] | FedsimError]:
+        """Return the replies or the error of each other rank. The ranks first send the lengths of their answers."""
         own_length = 0  # Rank 0 sends no answer.
         lengths = self._transport.gather_objects(own_length)
         buffers = {rank: np.empty(lengths[rank], np.uint8) for rank in range(1, self._transport.size)}
         self._transport.exchange({}, buffers)
         return [pickle.loads(buffer.data) for buffer in buffers.values()]
 
-    def tell(self, content: object) -> None:
+    def broadcast(self, content: object) -> None:
         """Send an object from rank 0 to all other ranks."""
         self._transport.broadcast_object(content)
 
-    def follow(self) -> Any:
+    def serve_until_broadcast(self) -> Any:
         """Answer the calls that rank 0 announces. Return the first other object that it broadcasts."""
         while True:
             content = self._transport.broadcast_object(None)
@@ -113,7 +107,7 @@ class Ranks(Caller):
         self._transport.exchange(sends={}, receives={0: pickled_calls})
         return pickle.loads(pickled_calls.data)
 
-    def _send_answer(self, answer: list[ReplyAndTraceback] | FedsimError) -> None:
+    def _send_answer(self, answer: list[TracedReply] | FedsimError) -> None:
         """Send this rank's replies, or its error, to rank 0."""
         pickled_answer = pickled(answer)
         # Only rank 0 uses the gathered lengths, to allocate its buffers.
@@ -122,7 +116,7 @@ class Ranks(Caller):
 
     def _replies_or_error(
         self, calls: Sequence[Call], warm_up_calls: Sequence[Call]
-    ) -> list[ReplyAndTraceback] | FedsimError:
+    ) -> list[TracedReply] | FedsimError:
         """Make the calls of this rank, and return their replies. An error is returned instead of being raised.
 
         Rank 0 raises the error after all ranks have answered. Many apps load their data in their first call, so every

@@ -9,12 +9,20 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from fedsim.errors import InputError
 from fedsim.files import REPLIES, unwritable
 from fedsim.flower.client_calls import Reply
 
 HEAD_SIZE_BYTES = 8  # bytes of the length before each entry's head
+
+
+class _Entry(NamedTuple):
+    """The replies to one exchange, with the hash of the server's messages up to it."""
+
+    request_hash: str
+    replies: list[Reply]
 
 
 class ReplyLog:
@@ -81,7 +89,7 @@ class ReplyLog:
         An entry has the length of its head, the head as JSON, and then the message and the state of each reply.
         """
         # The head lists the fields of each `Reply` in their order, with lengths in place of the two byte strings.
-        fields = [[len(r.message), len(r.state), r.size, r.steps, r.samples, r.error, r.silent] for r in replies]
+        fields = [[len(r.message), len(r.state), r.size, r.steps, r.samples, r.error, r.is_unanswered] for r in replies]
         head = json.dumps([request_hash, fields]).encode()
         try:
             self._file.write(len(head).to_bytes(HEAD_SIZE_BYTES, "little") + head)
@@ -98,16 +106,13 @@ class ReplyLog:
             self._path.unlink(missing_ok=True)
 
 
-def _entries(data: bytes) -> tuple[list[tuple[str, list[Reply]]], int]:
-    """Return the complete entries of a log, and their total length in bytes. An incomplete last entry is ignored.
-
-    Each entry is a pair: the hash of the server's messages, and the clients' replies to them.
-    """
+def _entries(data: bytes) -> tuple[list[_Entry], int]:
+    """Return the complete entries of a log, and their total length in bytes. An incomplete last entry is ignored."""
     entries = []
     n_bytes_read = 0
     while (entry := _read_entry(data, begin=n_bytes_read)) is not None:
         request_hash, replies, n_bytes_read = entry
-        entries.append((request_hash, replies))
+        entries.append(_Entry(request_hash, replies))
     return entries, n_bytes_read
 
 

@@ -50,7 +50,7 @@ def _clock_notes(clock: AppClock) -> list[str]:
             "the clients took no step of a torch optimiser, so their training takes no simulated time. To count the "
             "examples that they report, set cluster.compute.sample_seconds instead of gradient_seconds"
         )
-    if clock.has_waited:
+    if clock.has_held_back_replies:
         notes.append(
             "the app polls for replies with pull_messages, but fedsim delivers those of one push_messages together,"
             " when the last one has arrived. An asynchronous server therefore runs synchronously"
@@ -98,10 +98,10 @@ class AppRunner(Runner):
         self._processes = processes
         self._client_timeout = client_timeout
         self._clock = clock
-        # From the server's thread: its next messages, its error, or None when the app has returned.
-        self._exchanges: SimpleQueue[Exchange | BaseException | None] = SimpleQueue()
-        # To the server's thread: the replies, or None to make it stop.
-        self._replies: SimpleQueue[Sequence[Reply] | None] = SimpleQueue()
+        # The server's next messages, its error, or None when the app has returned.
+        self._from_server: SimpleQueue[Exchange | BaseException | None] = SimpleQueue()
+        # The replies, or None to make the server stop.
+        self._to_server: SimpleQueue[Sequence[Reply] | None] = SimpleQueue()
         self._postponed_exchange: Exchange | None = None  # messages that were received early, for a later round
 
         # The progress of the run.
@@ -121,8 +121,8 @@ class AppRunner(Runner):
 
         # The server's thread, the clients and the files.
         self._first_call_by_kind: dict[str, Call] = {}  # the first answered call of the run for each kind of message
-        self._thread: threading.Thread | None = None
-        self._log: ReplyLog | None = None  # only on rank 0
+        self._server_thread: threading.Thread | None = None
+        self._reply_log: ReplyLog | None = None  # only on rank 0
         self._resources = ExitStack()
         self._finished = False  # whether the run is complete, so that the log of replies can be removed
         self._abandoned = False  # whether the server's thread must stop, because the run was closed
@@ -155,32 +155,34 @@ class AppRunner(Runner):
         """
         import_seed = seed_of(self._data_seed, "import")
         setup = Setup(self._app, import_seed=import_seed, seed=self._seed, clients=self._layout.n, log=folder / LOG)
-        log_offset = setup.log.stat().st_size if setup.log.exists() else 0  # New log messages begin at this byte.
-        self._log_file_and_offset = setup.log, log_offset
+        self._app_log = setup.log
+        self._app_log_size_at_start = setup.log.stat().st_size if setup.log.exists() else 0
         # All ranks learn of an error on rank 0. Otherwise, they would wait for a server that could not start.
         compute_on_root(lambda: self._prepare_server(setup, folder, again), self._layout.transport)
         self._prepare_clients(setup)
-        if self._thread is not None:  # Only rank 0 has a thread for the server.
-            self._thread.start()
+        if self._server_thread is not None:  # Only rank 0 has a thread for the server.
+            self._server_thread.start()
 
         start_time = time.perf_counter()
         self._run_round()  # Round 0 is everything that the app does before its first round.
         self.start_seconds = time.perf_counter() - start_time
         self.advance(self._resumed_round)
 
-    def _prepare_server(self, setup: Setup, folder: Path, again: bool) -> dict[str, Any]:
+    def _prepare_server(self, setup: Setup, folder: Path, is_resumed: bool) -> dict[str, Any]:
         """Open the logs, import the ServerApp and create its thread.
 
-        If the run is resumed (`again`), the logged replies are kept. The result is an empty dictionary, only because
+        If the run is resumed, the logged replies are kept. The result is an empty dictionary, only because
         `compute_on_root` needs one to broadcast.
         """
-        self._log = reply_log = ReplyLog(folder, self._app.fingerprint(), again)
+        self._reply_log = reply_log = ReplyLog(folder, self._app.fingerprint(), is_resumed)
         self._resources.callback(lambda: reply_log.close(self._finished))
         stop_logging = log_to(setup.log)
         self._resources.callback(stop_logging)
         server = Component(self._app, "serverapp", setup.import_seed)
         self._resources.enter_context(server.active())
-        self._thread = threading.Thread(target=self._serve, args=(server.app,), name="ServerApp", daemon=True)
+        self._server_thread = threading.Thread(
+            target=self._run_server_app, args=(server.app,), name="ServerApp", daemon=True
+        )
         return {}
 
     def _prepare_clients(self, setup: Setup) -> None:
@@ -194,9 +196,9 @@ class AppRunner(Runner):
         if self._processes > 1 or self._client_timeout is not None:
             local_caller = Workers(setup, self._processes, self._client_timeout, n_ranks=self._layout.size)
         else:
-            local_caller = setup.calls()  # imports the ClientApp into this process
-        self._calls = Ranks(self._layout.transport, local_caller)
-        self._resources.callback(self._calls.close)
+            local_caller = setup.load_client_app()
+        self._ranks = Ranks(self._layout.transport, local_caller)
+        self._resources.callback(self._ranks.close)
 
     def advance(self, until: float) -> None:
         """Run rounds up to number `until`, or until the run has a `reason` to stop, such as the app's end."""
@@ -219,7 +221,7 @@ class AppRunner(Runner):
         """Return the hash of all messages. The metrics are a part of it, since the server may evaluate alone."""
         if self._layout.rank > 0:
             return {}
-        return {"messages": np.frombuffer(self._grid.public.digest(), np.uint8)}
+        return {"messages": np.frombuffer(self._grid.result_hash.digest(), np.uint8)}
 
     def logs(self, finished: bool) -> Mapping[str, Mapping[str, np.ndarray]]:
         """Record whether the run has `finished`, and return no tables, since an app has none.
@@ -264,35 +266,35 @@ class AppRunner(Runner):
         with the same effect.
         """
         self._abandoned = True
-        if self._thread is not None and self._thread.is_alive():
-            self._replies.put(None)
-            self._thread.join(SERVER_EXIT_SECONDS)
+        if self._server_thread is not None and self._server_thread.is_alive():
+            self._to_server.put(None)
+            self._server_thread.join(SERVER_EXIT_SECONDS)
         self._resources.close()
 
-    def _serve(self, server: Any) -> None:
+    def _run_server_app(self, server: Any) -> None:
         """Run the ServerApp in its thread. At the end, pass None to the main thread, or the app's error."""
         try:
-            self._grid = SimulatedGrid(self._layout.n, self._answer, self._strategy_results)
+            self._grid = SimulatedGrid(self._layout.n, self._ask_main_thread, self._strategy_results)
             node_id = 0
             node_config: dict[str, Any] = {}
             state = internals.RecordDict()
             context = internals.Context(internals.RUN, node_id, node_config, state, dict(self._app.config))
             with (
                 # Flower's older strategies send from many threads, in an order that is not reproducible.
-                internals.in_order(self._grid.gather, self._layout.n),
+                internals.reproducible_legacy_server(self._grid.expect_batch, self._layout.n),
                 internals.collected_results(self._strategy_results),
                 seeded(seed_of(self._seed, "server")),
             ):
                 server(self._grid, context)
-            self._exchanges.put(None)
+            self._from_server.put(None)
         except BaseException as error:
-            self._exchanges.put(error)
+            self._from_server.put(error)
 
-    def _answer(self, exchange: Exchange) -> Sequence[Reply]:
+    def _ask_main_thread(self, exchange: Exchange) -> Sequence[Reply]:
         """Pass an exchange from the ServerApp's thread to the main thread, and return its replies."""
         if not self._abandoned:
-            self._exchanges.put(exchange)
-            replies = self._replies.get()
+            self._from_server.put(exchange)
+            replies = self._to_server.get()
             if replies is not None:
                 return replies
         raise Abandoned
@@ -304,7 +306,7 @@ class AppRunner(Runner):
         the outcome, or its error, which all ranks raise.
         """
         if self._layout.rank > 0:
-            outcome = self._calls.follow()
+            outcome = self._ranks.serve_until_broadcast()
             if isinstance(outcome, FedsimError):
                 raise outcome
         else:
@@ -313,9 +315,9 @@ class AppRunner(Runner):
                 outcome = _RoundOutcome(self.reason, self._record_metrics(), self._why_no_result())
             except FedsimError as error:
                 error.on_all_ranks = True
-                self._calls.tell(error)
+                self._ranks.broadcast(error)
                 raise
-            self._calls.tell(outcome)
+            self._ranks.broadcast(outcome)
         self.reason = outcome.stop_reason
         self._metrics = outcome.metrics
         self._no_result_reason = outcome.why_no_result
@@ -329,40 +331,40 @@ class AppRunner(Runner):
             # `round` is fedsim's count. `app_round` is the app's own number, under which it files its metrics.
             self._app_round = exchange.app_round
             self._n_strategies_at_last_exchange = exchange.n_started_strategies
-            self._replies.put(self._call(exchange))
+            self._to_server.put(self._replies_to(exchange))
         self.reason = APP_ENDED_REASON
 
     def _next_exchange(self) -> Exchange | None:
         """Wait for the server's next messages. Return None if the app has returned, or raise its error."""
         # A postponed exchange was received during an earlier round, but belongs to a later one.
-        received = self._postponed_exchange or self._exchanges.get()
+        received = self._postponed_exchange or self._from_server.get()
         self._postponed_exchange = None
         if isinstance(received, BaseException):
-            raise self._explained(received) from received
+            raise self._server_error(received) from received
         return received
 
-    def _call(self, exchange: Exchange) -> list[Reply]:
+    def _replies_to(self, exchange: Exchange) -> list[Reply]:
         """Return the clients' replies to an exchange, count their costs, and mark those that come too late.
 
         A resumed run takes the replies from the log, where the hash of the server's messages identifies them.
         Otherwise, the clients are called.
         """
-        assert self._log is not None
-        replies = self._log.replay_next(exchange.request_hash)
+        assert self._reply_log is not None
+        replies = self._reply_log.replay_next(exchange.request_hash)
         if replies is None:
             replies = self._call_clients(exchange.calls)
-            self._log.append(exchange.request_hash, replies)
+            self._reply_log.append(exchange.request_hash, replies)
         # New and logged replies count alike, so that a resumed run has the same totals.
         self._note_replies(exchange, replies)
         self._charge_exchange(exchange, replies)
         if self._clock is None:
             return replies
-        is_late = self._clock.late_replies(exchange, replies)
+        is_late = self._clock.advance_and_find_late(exchange, replies)
         return [reply._replace(late=bool(late)) for reply, late in zip(replies, is_late, strict=True)]
 
     def _call_clients(self, calls: Sequence[Call]) -> list[Reply]:
         """Return new replies of the clients, and write the tracebacks of those that fail to the app's log."""
-        answers = self._calls.replies(calls, self._warm_up_candidates(calls))
+        answers = self._ranks.replies(calls, self._warm_up_candidates(calls))
         replies = []
         for call, (reply, trace) in zip(calls, answers, strict=True):
             replies.append(reply)
@@ -382,8 +384,7 @@ class AppRunner(Runner):
 
     def _remember_if_first_of_kind(self, call: Call, reply: Reply) -> None:
         """Keep the run's first answered call of each kind. Every process repeats these calls to load the app's data."""
-        is_placeholder = reply.silent  # The client has timed out or crashed, and never answered.
-        if not is_placeholder:
+        if not reply.is_unanswered:
             self._first_call_by_kind.setdefault(call.kind, call)
 
     def _note_overdue(self, client: int, timeout: float) -> None:
@@ -442,8 +443,7 @@ class AppRunner(Runner):
 
     def _add_to_run_hash(self, metrics: dict[str, float]) -> None:
         """Add metrics to the hash of the run's messages, since the server may evaluate without sending a message."""
-        run_hash = self._grid.public
-        run_hash.update(repr(sorted(metrics.items())).encode())
+        self._grid.result_hash.update(repr(sorted(metrics.items())).encode())
 
     def _metrics_of_strategy(self) -> dict[str, Any]:
         """Return the metrics of this round from the newest strategy that has some."""
@@ -472,7 +472,7 @@ class AppRunner(Runner):
         self._grid.averages = {}
         return averages
 
-    def _explained(self, error: BaseException) -> FedsimError:
+    def _server_error(self, error: BaseException) -> FedsimError:
         """Return the error of a ServerApp with the line at which it failed."""
         if isinstance(error, FedsimError):
             return error
@@ -491,8 +491,7 @@ class AppRunner(Runner):
 
     def _node_config_advice(self, error: str) -> str:
         """Return advice for a KeyError if a traceback in the log shows a look-up in `node_config`, or an empty text."""
-        log_file, _offset = self._log_file_and_offset
-        if error.startswith("KeyError") and b"node_config[" in log_file.read_bytes():
+        if error.startswith("KeyError") and b"node_config[" in self._app_log.read_bytes():
             return ". If this is a key of context.node_config, set problem.node_config"
         return ""
 
@@ -518,7 +517,7 @@ class AppRunner(Runner):
 
     def _why_no_round(self) -> str:
         """Explain why the app has ended without a round. Return an empty text if it called clients without an error."""
-        if error := last_error(*self._log_file_and_offset):
+        if error := last_error(self._app_log, start=self._app_log_size_at_start):
             cause = f"Flower reports: {error}"
         elif not self._grid.has_result_by_kind:
             cause = "It has sent no message to a client"

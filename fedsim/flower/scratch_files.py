@@ -43,7 +43,7 @@ class _Copies:
     """Replacements of `open` and `torch.save` that use copies in a folder for the files that are written.
 
     Attributes:
-        written: the streams that write to a copy, each with the path of the real file.
+        streams_and_originals: the streams that write to a copy, each with the path of the real file.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -52,7 +52,6 @@ class _Copies:
         self._real_open = builtins.open
         self._real_save = torch.save
         self._copy_by_original: dict[Path, Path] = {}
-        # Each stream that writes to a copy, with the path of the real file.
         self.streams_and_originals: list[tuple[IO[Any], Path]] = []
 
     def open(self, file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
@@ -100,12 +99,12 @@ def _needs_protection(path: Path) -> bool:
     return is_ordinary and CACHES.isdisjoint(path.parts)
 
 
-def _reconnect(written: list[tuple[IO[Any], Path]]) -> None:
+def _reconnect(streams_and_originals: list[tuple[IO[Any], Path]]) -> None:
     """Redirect the streams that are still open, such as logs, from their temporary copies to the real files.
 
-    `written` pairs each stream with the path of its real file. Later writes are appended to that file.
+    Later writes are appended to these files.
     """
-    for stream, path in written:
+    for stream, path in streams_and_originals:
         if not stream.closed:
             stream.flush()
             with path.open("ab") as real:

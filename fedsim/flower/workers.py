@@ -15,7 +15,7 @@ from typing import IO, Any
 from fedsim.errors import InputError, RunError
 from fedsim.flower import internals
 from fedsim.flower.app_folder import AppFolder
-from fedsim.flower.client_calls import Call, Caller, ClientCalls, FirstCalls, Reply
+from fedsim.flower.client_calls import Call, Caller, ClientCalls, FirstCalls, Reply, TracedReply
 from fedsim.flower.components import Component
 from fedsim.flower.log import log_to
 from fedsim.parallel.machine import prepare
@@ -42,7 +42,7 @@ class Setup:
     clients: int
     log: Path
 
-    def calls(self) -> ClientCalls:
+    def load_client_app(self) -> ClientCalls:
         """Import the app, and return an object that calls its clients in this process."""
         client = Component(self.app, "clientapp", self.import_seed)
         return ClientCalls(client, self.clients, self.app, self.seed)
@@ -73,11 +73,8 @@ class Workers(Caller):
         self._threads = ThreadPoolExecutor(count)
         self._unanswered: set[tuple[int, str]] = set()  # clients and kinds of messages without a reply in time
 
-    def replies(self, calls: Sequence[Call], openers: Sequence[Call]) -> list[tuple[Reply, str]]:
-        """Return for each call its reply, and the traceback if the client has failed. The workers run in parallel.
-
-        `openers` are the run's first calls of each kind, which every process repeats to load the app's data.
-        """
+    def replies(self, calls: Sequence[Call], first_calls_of_run: Sequence[Call]) -> list[TracedReply]:
+        """Return the reply to each call. The workers run in parallel."""
         n_workers = len(self._workers)
 
         def worker_number(call: Call) -> int:
@@ -85,17 +82,17 @@ class Workers(Caller):
             number_within_rank = call.client // self._n_ranks
             return number_within_rank % n_workers
 
-        def of_worker(number: int) -> dict[int, tuple[Reply, str]]:
+        def replies_of_worker(number: int) -> dict[int, TracedReply]:
             """Return the replies of a worker's clients, by the place of their call."""
             places = [k for k, call in enumerate(calls) if worker_number(call) == number]
-            return {k: self._reply(self._workers[number], calls[k], openers) for k in places}
+            return {k: self._reply(self._workers[number], calls[k], first_calls_of_run) for k in places}
 
         replies = {}
-        for of_one_worker in self._threads.map(of_worker, range(n_workers)):
+        for of_one_worker in self._threads.map(replies_of_worker, range(n_workers)):
             replies |= of_one_worker
         return [replies[k] for k in range(len(calls))]
 
-    def _reply(self, worker: _Worker, call: Call, first_calls_of_run: Sequence[Call]) -> tuple[Reply, str]:
+    def _reply(self, worker: _Worker, call: Call, first_calls_of_run: Sequence[Call]) -> TracedReply:
         """Warm a worker up, and return its reply to a call, with the traceback if the client has failed.
 
         The warm-up repeats past calls, such as `first_calls_of_run`, because many apps load their data in their first
@@ -106,12 +103,11 @@ class Workers(Caller):
         is_warm = False
         while not is_warm:
             is_warm = self._try_to_warm_up(worker, call, first_calls_of_run)
-        reply, trace = worker.reply(call, self._timeout)
-        has_timed_out_or_crashed = reply.silent
-        if has_timed_out_or_crashed and _is_first_of_its_kind(call):
+        outcome = worker.reply(call, self._timeout)
+        if outcome.reply.is_unanswered and _is_first_of_its_kind(call):
             # Later warm-ups would repeat this call, and must not wait for it again.
             self._unanswered.add((call.client, call.kind))
-        return reply, trace
+        return outcome
 
     def _try_to_warm_up(self, worker: _Worker, call: Call, first_calls_of_run: Sequence[Call]) -> bool:
         """Let a worker make the warm-up calls that it still lacks for `call`. Return False if one times out or crashes.
@@ -122,8 +118,7 @@ class Workers(Caller):
         warm_up_calls = worker.first_calls.take_warm_up_calls(call, first_calls_of_run, self._unanswered)
         for warm_up_call in warm_up_calls:
             reply, _ = worker.reply(warm_up_call, self._timeout)
-            has_timed_out_or_crashed = reply.silent
-            if has_timed_out_or_crashed:
+            if reply.is_unanswered:
                 self._unanswered.add((warm_up_call.client, warm_up_call.kind))
                 return False
         return True
@@ -153,15 +148,15 @@ class _Worker:
         self._closed = False
         self._child.send(self.setup)
 
-    def reply(self, call: Call, timeout: float | None) -> tuple[Reply, str]:
+    def reply(self, call: Call, timeout: float | None) -> TracedReply:
         """Return the reply to a call, and the traceback if the client has raised an exception.
 
         If the process times out or crashes, it is replaced. The result is then an error reply that is marked as
-        `silent`, with an empty traceback.
+        unanswered, with an empty traceback.
         """
         if not self._is_ready:
             # Importing the app does not count as time of the client.
-            self._receive_start()
+            self._wait_for_import()
         try:
             return self._child.ask(call, timeout)
         except (EOFError, TimeoutError) as failure:
@@ -172,8 +167,10 @@ class _Worker:
 
         # The process has not answered, so write the reply in its place.
         request = internals.decoded(call.message)
-        error_message = internals.failure(request, error)
-        return Reply(error_message, call.state, size=0, steps=0, samples=0, error=error, silent=True), ""
+        error_message = internals.encoded_error_reply(request, error)
+        return TracedReply(
+            Reply(error_message, call.state, size=0, steps=0, samples=0, error=error, is_unanswered=True)
+        )
 
     def _end_failed_process(self, failure: Exception, client: int, timeout: float | None) -> str:
         """Clean up after a process that gave no reply, and return the reason.
@@ -191,7 +188,7 @@ class _Worker:
             ) from None
         return f"its process has ended with exit code {exit_code}"
 
-    def _receive_start(self) -> None:
+    def _wait_for_import(self) -> None:
         """Wait until the process has imported the app."""
         try:
             error = self._child.receive()
@@ -227,7 +224,7 @@ def serve() -> None:
     setup: Setup = questions.get()
     log_to(setup.log)
     try:
-        client_caller = setup.calls()
+        client_caller = setup.load_client_app()
     except InputError as error:
         send(answers, error)
         return

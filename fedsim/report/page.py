@@ -189,8 +189,7 @@ def _drawn_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
         seeds = ", ".join(map(str, select["seeds"]))
         note = f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."
         return answer(sweeps.best_so_far(tuning, select)), [note]
-    # `notes` is written for the terminal's table, and may say that rows are left out, whereas the page shows all.
-    # So the page only takes the first note, which is about the seeds, and the caveats that limit the conclusion.
+    # `Answer.notes` may also say that rows are left out, whereas the page shows all.
     note_on_seeds = study_answer.notes[:1]
     return study_answer, [*note_on_seeds, *study_answer.caveats]
 

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.components.trust import Code, distrusting, reason, refusal
+from fedsim.components.trust import Code, distrust_error, distrust_message, distrusting
 from fedsim.errors import InputError
 from fedsim.results.folder import RUN, SCENARIO, write_facts
 from fedsim.results.result import STUDY, Result, StudyResult, load
@@ -68,7 +68,7 @@ def refuse_unsafe_folder(folder: str | Path, plays: bool = False, allowed: Itera
     """
     danger = reason_unsafe(folder, plays, allowed)
     if danger:
-        raise refusal(folder, danger)
+        raise distrust_error(folder, danger)
 
 
 def reason_unsafe(folder: str | Path, plays: bool = False, allowed: Iterable[Code] = ()) -> str:
@@ -92,10 +92,10 @@ def reason_unsafe(folder: str | Path, plays: bool = False, allowed: Iterable[Cod
     else:
         unapproved_code = []
     if links:
-        return reason(folder, f"its link {links[0]} points outside of it")
+        return distrust_message(folder, f"its link {links[0]} points outside of it")
     if not unapproved_code:
         return ""
-    return reason(folder, f"its scenario would run this code: {', '.join(unapproved_code)}")
+    return distrust_message(folder, f"its scenario would run this code: {', '.join(unapproved_code)}")
 
 
 def saved_scenario(run: Result) -> Scenario:

@@ -10,7 +10,7 @@ from typing import Any
 
 MINUTES = 10.0
 # Largest share of the running time that checkpoints take if the scenario does not say how often to save.
-SHARE = 0.01
+MAX_SHARE_OF_TIME = 0.01
 
 
 class Checkpoints:
@@ -47,15 +47,15 @@ class Checkpoints:
             return True
         # The next checkpoint is assumed to take as long as the last one.
         predicted_seconds_saving = self._seconds_spent_saving + self._seconds_of_last_save
-        return predicted_seconds_saving <= SHARE * (now - self._started_at)
+        return predicted_seconds_saving <= MAX_SHARE_OF_TIME * (now - self._started_at)
 
     @contextmanager
     def saving(self, now: float) -> Iterator[None]:
-        """Measure how long saving the state of round or time `now` takes."""
-        begun = monotonic()
+        """Time the saving of the state at round or time `now`, and plan the next checkpoint afterwards."""
+        start_time = monotonic()
         yield
         self._last_saved_at = monotonic()
-        self._seconds_of_last_save = self._last_saved_at - begun
+        self._seconds_of_last_save = self._last_saved_at - start_time
         self._seconds_spent_saving += self._seconds_of_last_save
         self.next = _next_multiple(self._every, now)
 

@@ -23,14 +23,14 @@ def digest(state: Mapping[str, NDArray], hashes: Mapping[str, NDArray[np.uint8]]
         hashes: for each array with one row per node, the hashes of the rows `[n, 32]` (uint8), by node number.
         counts: cumulative counts by name.
     """
-    whole = hashlib.sha256()
+    sha256 = hashlib.sha256()
     for name in sorted(state):
         array = np.ascontiguousarray(state[name])
-        whole.update(f"{name}|{array.dtype.str}|{array.shape[1:]}|".encode())
-        whole.update(hashes[name].tobytes() if name in hashes else array.data)
+        sha256.update(f"{name}|{array.dtype.str}|{array.shape[1:]}|".encode())
+        sha256.update(hashes[name].tobytes() if name in hashes else array.data)
     nonzero_counts = {name: count for name, count in sorted(counts.items()) if count}
-    whole.update(json.dumps(nonzero_counts).encode())
-    return whole.hexdigest()
+    sha256.update(json.dumps(nonzero_counts).encode())
+    return sha256.hexdigest()
 
 
 def row_hashes(rows: NDArray | Kept | RowBlocks, count: int) -> NDArray[np.uint8]:

@@ -26,8 +26,10 @@ def first_defaults(scenario: Sections, facts: Sections) -> dict[str, Any]:
 def _is_lead_with_changed_defaults(scenario: Sections, facts: Sections) -> bool:
     """Return whether LEAD now chooses other steps; those of small models with the default compressor are the same."""
     algorithm = scenario["algorithm"]
-    defaults = {"gamma", "alpha", "compress"} - algorithm.keys()
-    return algorithm["kind"] == "lead" and bool(defaults) and ("compress" in algorithm or facts["problem"]["dim"] > 64)
+    keys_with_default = {"gamma", "alpha", "compress"} - algorithm.keys()
+    if algorithm["kind"] != "lead" or not keys_with_default:
+        return False
+    return "compress" in algorithm or facts["problem"]["dim"] > 64
 
 
 def _is_gossip_method_with_coarse_compressor(scenario: Sections, facts: Sections) -> bool:

@@ -16,16 +16,16 @@ LONG_SECONDS = 3.0  # of computation. Waiting for other programs, or for the com
 
 
 @contextmanager
-def explained(what: str, remedy: str) -> Iterator[None]:
+def announced_if_slow(what: str, remedy: str) -> Iterator[None]:
     """Print a line on standard error if this context computes for long."""
     done = threading.Event()
 
     def cpu_seconds_without_compilation() -> float:
         return time.process_time() - COMPILATION.seconds
 
-    def watch(begun: float) -> None:
+    def watch(cpu_seconds_at_start: float) -> None:
         while not done.wait(LONG_SECONDS / 3):
-            if not COMPILATION.active and cpu_seconds_without_compilation() - begun > LONG_SECONDS:
+            if not COMPILATION.active and cpu_seconds_without_compilation() - cpu_seconds_at_start > LONG_SECONDS:
                 print(f"fedsim: computing {what}. To skip this, {remedy}", file=sys.stderr, flush=True)
                 return
 

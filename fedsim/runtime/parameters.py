@@ -21,22 +21,22 @@ if TYPE_CHECKING:
 
 CLASS = "class"
 # Step sizes of more rounds are not recorded one by one. They follow from the scenario.
-ROUNDS = 10_000
+MAX_RECORDED_ROUNDS = 10_000
 
 
 def parameters_of(algorithm: Algorithm) -> dict[str, Any]:
     """Return all parameters of a resolved algorithm, derived ones included, as plain values for `run.json`.
 
     Other objects in the algorithm, such as its problem, are left out. The key "_changing" has the value of each
-    scheduled parameter in every round, unless the run has more than `ROUNDS` rounds.
+    scheduled parameter in every round, unless the run has more than `MAX_RECORDED_ROUNDS` rounds.
     """
-    plain = _plain(algorithm) if is_dataclass(algorithm) else {}
+    plain = _as_json_data(algorithm) if is_dataclass(algorithm) else {}
     schedules = algorithm._changing
     rounds = algorithm._rounds_planned
-    if schedules and rounds <= ROUNDS:
+    if schedules and rounds <= MAX_RECORDED_ROUNDS:
         plain["_changing"] = {}
         for name, schedule in schedules.items():
-            plain["_changing"][name] = [_plain(schedule(k)) for k in range(rounds)]
+            plain["_changing"][name] = [_as_json_data(schedule(k)) for k in range(rounds)]
     return plain
 
 
@@ -126,8 +126,8 @@ def _defaults_of_first_version(folder: Path, facts: dict[str, Any]) -> Mapping[s
     return first_defaults(scenario_content, facts)
 
 
-def _plain(value: Any) -> Any:
-    """Convert a value to data for JSON, or return the marker `_OBJECT` if that is impossible.
+def _as_json_data(value: Any) -> Any:
+    """Convert a value to data for JSON, or return `_UNCONVERTIBLE` if that is impossible.
 
     A dataclass becomes a dictionary of its fields, with the name of its class under the key `CLASS`. A field is left
     out if it is not set, or contains anything that cannot be converted.
@@ -135,30 +135,30 @@ def _plain(value: Any) -> Any:
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, Mapping):
-        return {str(key): _plain(inner) for key, inner in value.items()}
+        return {str(key): _as_json_data(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(inner) for inner in value]
+        return [_as_json_data(inner) for inner in value]
     if not is_dataclass(value) or isinstance(value, type):
-        return _OBJECT
-    parts = {field.name: _plain(getattr(value, field.name, _OBJECT)) for field in fields(value)}
+        return _UNCONVERTIBLE
+    parts = {field.name: _as_json_data(getattr(value, field.name, _UNCONVERTIBLE)) for field in fields(value)}
     return {
         CLASS: f"{type(value).__module__}:{type(value).__qualname__}",
-        **{name: part for name, part in parts.items() if not _has_object(part)},
+        **{name: part for name, part in parts.items() if not _has_unconvertible(part)},
     }
 
 
-_OBJECT = object()
+_UNCONVERTIBLE = object()
 
 
-def _has_object(plain: Any) -> bool:
-    """Return whether a result of `_plain` contains an object that it could not convert."""
+def _has_unconvertible(plain: Any) -> bool:
+    """Return whether a result of `_as_json_data` contains an object that it could not convert."""
     if isinstance(plain, Mapping):
         inner = plain.values()
     elif isinstance(plain, list):
         inner = plain
     else:
         inner = ()
-    return plain is _OBJECT or any(map(_has_object, inner))
+    return plain is _UNCONVERTIBLE or any(map(_has_unconvertible, inner))
 
 
 def _restored_list(present: Any, saved: list[Any]) -> Any:
@@ -198,13 +198,13 @@ def _restored_dataclass(present: Any, saved: Mapping[str, Any]) -> Any:
 def _restored_dict(present: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
     """Convert the keys and values of a saved dictionary to the types of those in the current one."""
     # JSON turns every key into text, so take the keys of the current dictionary.
-    current = {}
+    present_item_by_text = {}
     if isinstance(present, Mapping):
-        current = {str(key): (key, value) for key, value in present.items()}
+        present_item_by_text = {str(key): (key, value) for key, value in present.items()}
     restored = {}
     for name, value in saved.items():
-        key, current_value = current.get(name, (name, None))
-        restored[key] = _restored(current_value, value)
+        key, present_value = present_item_by_text.get(name, (name, None))
+        restored[key] = _restored(present_value, value)
     return restored
 
 

@@ -28,7 +28,7 @@ def features_of(p: Prepared) -> Iterator[Feature]:
     Their order here does not matter; `engine/features/order.py` decides it.
     """
     yield from _features_with_sections(p.scenario)
-    guard = guard_of(p)  # adds the noise of a private algorithm
+    guard = privacy_guard_of(p)
     if guard is not None:
         yield guard
     attack = p.setting.adversary
@@ -38,7 +38,7 @@ def features_of(p: Prepared) -> Iterator[Feature]:
         yield Adversary(attack, p.scenario.base)
     if p.platform is not None:
         yield from _features_of_cluster(p, p.platform)
-    pace = pace_of(p.scenario, p.layout)  # slows gradients down
+    pace = slowdown_of(p.scenario, p.layout)
     if pace is not None:
         yield pace
     if most_frames(p) > 0:
@@ -65,7 +65,7 @@ def _features_of_cluster(p: Prepared, platform: Platform) -> Iterator[Feature]:
         yield Deadline(clock)
 
 
-def guard_of(p: Prepared) -> Guard | None:
+def privacy_guard_of(p: Prepared) -> Guard | None:
     """Return the guard that adds noise to what a private algorithm releases, or None for other algorithms.
 
     If the scenario has no section `privacy`, the guard adds no noise.
@@ -112,7 +112,7 @@ def clock_of(p: Prepared, platform: Platform, layout: Layout) -> ClusterClock:
     return ClusterClock(platform, layout, p.scenario.seed, (p.scenario.stop or {}).get("cluster_seconds", math.inf))
 
 
-def pace_of(scenario: Scenario, layout: Layout) -> Pace | None:
+def slowdown_of(scenario: Scenario, layout: Layout) -> Pace | None:
     """Return the artificial slowdown of gradients, or None if there is none."""
     if not (scenario.engine.get("gradient_seconds") or scenario.engine.get("slow")):
         return None

@@ -21,7 +21,7 @@ from fedsim.api.rows import separate
 from fedsim.engine import sampling
 from fedsim.parallel.layout import Layout
 from fedsim.runtime.prepared import RunKind
-from fedsim.runtime.run_features import clock_of, features_of, pace_of
+from fedsim.runtime.run_features import clock_of, features_of, slowdown_of
 
 if TYPE_CHECKING:
     import torch
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
 
 
-def _app(p: Prepared, x0: torch.Tensor) -> Runner:
+def _flower_app_runner(p: Prepared, x0: torch.Tensor) -> Runner:
     """Return the runner of a Flower app. The app creates its own model, so it does not need `x0`."""
     from fedsim.flower.clock import AppClock
     from fedsim.flower.runner import AppRunner
@@ -50,7 +50,7 @@ def _app(p: Prepared, x0: torch.Tensor) -> Runner:
     return AppRunner(problem.app, p.layout, seed, problem.seed, problem.processes, problem.client_timeout, clock)
 
 
-def _pooled(p: Prepared, x0: torch.Tensor) -> Runner:
+def _pooled_runner(p: Prepared, x0: torch.Tensor) -> Runner:
     """Return the runner of a method that trains one model on the records of all nodes."""
     from fedsim.engine.rounds.pooled import PooledRounds
     from fedsim.problems.pooled import Pooled
@@ -65,7 +65,7 @@ def _pooled(p: Prepared, x0: torch.Tensor) -> Runner:
         single_node = Layout(Topology.server(1))
         fastest_machine = p.platform.fastest(problem.records)
         features.append(clock_of(p, fastest_machine, single_node))
-    pace = pace_of(p.scenario, p.layout)
+    pace = slowdown_of(p.scenario, p.layout)
     if pace is not None:
         features.append(pace)
     return PooledRounds(p.algorithm, problem, p.layout, start, p.scenario.seed, p.scenario.stop, features)
@@ -105,7 +105,7 @@ def _block_size(p: Prepared) -> Any:
     return block
 
 
-def _rounds(p: Prepared, x0: torch.Tensor) -> Runner:
+def _rounds_runner(p: Prepared, x0: torch.Tensor) -> Runner:
     """Return the runner of a synchronous method that starts at `x0 [rows, dim]`."""
     from fedsim.api.rows import moved
     from fedsim.engine.rounds.run import Rounds
@@ -145,7 +145,7 @@ def _links_between_gpus(p: Prepared) -> Links:
     return transport.links(device_name, has_gpu_per_rank) or ThroughHost(transport)
 
 
-def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:
+def _server_runner(p: Prepared, x0: torch.Tensor) -> Runner:
     """Return the runner of an asynchronous method with a server, whose clients start at `x0 [rows, dim]`."""
     from fedsim.cluster.server import ServerEvents
     from fedsim.engine.features.adversary import Adversary
@@ -170,25 +170,25 @@ def _server_events(p: Prepared, x0: torch.Tensor) -> Runner:
     )
 
 
-def _gossip(runner: Callable[..., Runner], p: Prepared, x0: torch.Tensor, **options: Any) -> Runner:
+def _gossip_runner(runner_class: Callable[..., Runner], p: Prepared, x0: torch.Tensor, **options: Any) -> Runner:
     """Return a runner of asynchronous gossip. The three kinds differ in their clocks, and share these arguments."""
     rates = p.setting.rates if p.gossip is None else p.gossip.rates
     options |= {"sampling": p.algorithm.declared_batch, "output": p.scenario.record.get("output", "flowed")}
-    return runner(p.algorithm, p.setting, p.problem, p.layout, rates, x0, p.scenario.seed, **options)
+    return runner_class(p.algorithm, p.setting, p.problem, p.layout, rates, x0, p.scenario.seed, **options)
 
 
 def _live_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
     from fedsim.engine.features.pace import Pace
     from fedsim.live.runner import LiveEvents
 
-    pace = pace_of(p.scenario, p.layout) or Pace()
-    return _gossip(LiveEvents, p, x0, unit=p.scenario.schedule.get("unit"), pace=pace)
+    pace = slowdown_of(p.scenario, p.layout) or Pace()
+    return _gossip_runner(LiveEvents, p, x0, unit=p.scenario.schedule.get("unit"), pace=pace)
 
 
 def _cluster_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
     from fedsim.cluster.events import ClusterEvents
 
-    return _gossip(ClusterEvents, p, x0, stop=p.scenario.stop, time=p.gossip)
+    return _gossip_runner(ClusterEvents, p, x0, stop=p.scenario.stop, time=p.gossip)
 
 
 def _poisson_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
@@ -196,7 +196,7 @@ def _poisson_gossip(p: Prepared, x0: torch.Tensor) -> Runner:
     from fedsim.engine.events.run import Events
 
     player = p.scenario.engine.get("player", "auto")
-    return _gossip(Events, p, x0, stop=p.scenario.stop, player=player, node_rates=node_rates_of(p))
+    return _gossip_runner(Events, p, x0, stop=p.scenario.stop, player=player, node_rates=node_rates_of(p))
 
 
 def node_rates_of(p: Prepared) -> NDArray[np.float64] | None:
@@ -210,10 +210,10 @@ def node_rates_of(p: Prepared) -> NDArray[np.float64] | None:
 
 
 KINDS = (
-    RunKind("Flower app", lambda a, _: a._is_app, _app, "round", has_models=False),
-    RunKind("pooled records", lambda a, _: a.pools_records, _pooled, "round"),
-    RunKind("rounds", lambda a, _: isinstance(a, SyncAlgorithm), _rounds, "round"),
-    RunKind("asynchronous server", lambda a, _: isinstance(a, ServerAlgorithm), _server_events, "time"),
+    RunKind("Flower app", lambda a, _: a._is_app, _flower_app_runner, "round", has_models=False),
+    RunKind("pooled records", lambda a, _: a.pools_records, _pooled_runner, "round"),
+    RunKind("rounds", lambda a, _: isinstance(a, SyncAlgorithm), _rounds_runner, "round"),
+    RunKind("asynchronous server", lambda a, _: isinstance(a, ServerAlgorithm), _server_runner, "time"),
     RunKind("live gossip", lambda _, s: s.schedule.get("kind") == "live", _live_gossip, "time", gossips=True),
     RunKind("gossip on a cluster", lambda _, s: "cluster" in s.components, _cluster_gossip, "time", gossips=True),
     RunKind("gossip on Poisson clocks", lambda *_: True, _poisson_gossip, "time", gossips=True),

@@ -47,14 +47,14 @@ class GracefulShutdown:
     def __init__(self) -> None:
         self.has_signal = False  # whether a signal has asked this process to stop
         self.seconds_left = math.inf  # real time until the run reaches its limit `stop.seconds`
-        self.is_checkpoint_due: Callable[[], bool] = lambda: False  # whether a checkpoint is due
+        self.is_checkpoint_due: Callable[[], bool] = lambda: False
         # A piece is the simulation between two checks for signals.
         self._piece_length = 0.0  # rounds or units of time that are planned for the current piece
         self._piece_progress = 0.0  # how many of them have been simulated
         self._piece_started_at = time.perf_counter()
 
-    def ask(self, number: int, frame: object) -> None:
-        """Remember the signal."""
+    def on_signal(self, number: int, frame: object) -> None:
+        """Remember that the run must stop at its next check. A Ctrl-C after an earlier signal ends it at once."""
         if self.has_signal and number == signal.SIGINT:
             raise KeyboardInterrupt
         self.has_signal = True
@@ -73,7 +73,7 @@ class GracefulShutdown:
             `until`, or has used up a budget or its `seconds_left`.
         """
         # As in `wall_seconds`, compilation does not count.
-        begun = time.perf_counter() - COMPILATION.seconds
+        start_time = time.perf_counter() - COMPILATION.seconds
         is_live = runner.seconds_per_unit is not None
         if self._piece_length == 0:  # The very first piece is short, since the speed is not known yet.
             self._piece_length = 1.0 if whole else (until - runner.now) * FIRST_PIECE_SHARE
@@ -82,7 +82,7 @@ class GracefulShutdown:
             runner.advance(min(until, before + self._plan_rest_of_piece(runner, whole)))
             self._piece_progress += runner.now - before
             if self._piece_has_ended(layout, is_live, is_at_observation=runner.now >= until):
-                requests = self._end_piece(layout, begun, in_whole_rounds=whole)
+                requests = self._end_piece(layout, start_time, in_whole_rounds=whole)
                 if requests.has_signal:
                     return SIGNAL
                 if requests.is_time_up:
@@ -93,14 +93,16 @@ class GracefulShutdown:
                 break
         return None
 
-    def _end_piece(self, layout: Layout, begun: float, in_whole_rounds: bool) -> _PauseRequests:
+    def _end_piece(self, layout: Layout, start_time: float, in_whole_rounds: bool) -> _PauseRequests:
         """After a short piece of simulation, plan the next one, and return the reasons of all ranks to pause.
 
-        `begun` is the time from which `seconds_left` counts, on a clock that stands still during compilation.
+        `start_time` is the time from which `seconds_left` counts, on a clock that stands still during compilation.
         """
-        seconds_used = time.perf_counter() - COMPILATION.seconds - begun
+        seconds_used = time.perf_counter() - COMPILATION.seconds - start_time
         is_time_up_here = seconds_used >= self.seconds_left
-        proposed_length = self._length_of_next_piece(in_whole_rounds)
+        now = time.perf_counter()
+        proposed_length = self._length_of_next_piece(now - self._piece_started_at, in_whole_rounds)
+        self._piece_started_at = now
         self._piece_progress = 0.0
         return self._agree_with_other_ranks(layout, proposed_length, is_time_up_here)
 
@@ -133,15 +135,12 @@ class GracefulShutdown:
         )
         return ends_at_observations and is_at_observation
 
-    def _length_of_next_piece(self, in_whole_rounds: bool) -> float:
-        """Return the rounds or time to simulate until the next check for signals, and restart the timer.
+    def _length_of_next_piece(self, seconds_of_last_piece: float, in_whole_rounds: bool) -> float:
+        """Return the rounds or time to simulate until the next check for signals.
 
         This piece of simulation should take about `PIECE_SECONDS` at the speed of the last one.
         """
-        now = time.perf_counter()
-        seconds_taken = max(now - self._piece_started_at, 1e-6)
-        self._piece_started_at = now
-        ideal_length = self._piece_progress * PIECE_SECONDS / seconds_taken
+        ideal_length = self._piece_progress * PIECE_SECONDS / max(seconds_of_last_piece, 1e-6)
         # The length changes only by limited factors, since one measurement may be an outlier.
         shortest = self._piece_length / 4
         longest = 16 * self._piece_length
@@ -153,10 +152,9 @@ class GracefulShutdown:
 
         A signal on any rank counts. Rank 0 decides everything else.
         """
-        has_signal_here = self.has_signal
         # Other ranks read these bytes as float64, whatever the types of the four values are.
         message = np.array(
-            [has_signal_here, proposed_length, is_time_up_here, self.is_checkpoint_due()], dtype=np.float64
+            [self.has_signal, proposed_length, is_time_up_here, self.is_checkpoint_due()], dtype=np.float64
         )
         messages = [part.view(np.float64) for part in layout.transport.all_gather(as_bytes(message))]
         has_signal = any(has_signal_there for has_signal_there, *_ in messages)
@@ -167,6 +165,6 @@ class GracefulShutdown:
 @contextmanager
 def handle_signals() -> Iterator[GracefulShutdown]:
     """Handle SIGTERM and Ctrl-C during a run."""
-    stopping = GracefulShutdown()
-    with handled_by(stopping.ask, *ending_signals(), signal.SIGINT):
-        yield stopping
+    shutdown = GracefulShutdown()
+    with handled_by(shutdown.on_signal, *ending_signals(), signal.SIGINT):
+        yield shutdown

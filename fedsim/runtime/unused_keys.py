@@ -15,7 +15,7 @@ from fedsim.api.algorithm import DynamicsAlgorithm, SyncAlgorithm
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.problems.formula import Formula
 from fedsim.problems.parameters import ModelKeys, OnRecords
-from fedsim.scenario.combinations import instead_of_mixing
+from fedsim.scenario.combinations import reason_for_no_mixing
 
 if TYPE_CHECKING:
     from fedsim.cluster.platform import Platform
@@ -33,8 +33,8 @@ MODELS_BY_KEY = {"hidden": ("mlp",), "activation": ("mlp",), "initial": ("mlp", 
 
 def unused_keys(p: Prepared) -> list[str]:
     """Return the notes that are known before the run."""
-    notes = [f"{key} has no effect, because {reason}" for key, reason in _with_reasons(p)]
-    return [*notes, *_note_on_single_participant(p), *_equal_weights(p), *cluster_notes(p.topology, p.platform)]
+    notes = [f"{key} has no effect, because {reason}" for key, reason in _unused_keys_with_reasons(p)]
+    return [*notes, *_note_on_single_participant(p), *_note_on_equal_weights(p), *cluster_notes(p.topology, p.platform)]
 
 
 def _note_on_single_participant(p: Prepared) -> list[str]:
@@ -49,7 +49,7 @@ def _note_on_single_participant(p: Prepared) -> list[str]:
     return ["algorithm.participants: 1.0 is one client in each round, and no share. For all clients, remove the key"]
 
 
-def _equal_weights(p: Prepared) -> list[str]:
+def _note_on_equal_weights(p: Prepared) -> list[str]:
     """Return a note if federated averaging cannot weight clients by their records, as it does for built-in problems."""
     problem = p.problem
     is_custom = problem.kind == Formula.kind or not comes_with_fedsim(problem)
@@ -77,7 +77,7 @@ def cluster_notes(topology: Topology, platform: Platform | None) -> list[str]:
     return list(platform.notes)
 
 
-def server_notes(scenario: Scenario) -> list[str]:
+def unused_server_notes(scenario: Scenario) -> list[str]:
     """Return the notes for a run that has used no server. Each one ends with `NO_SERVER`.
 
     The keys of `cluster.file` get no note, since such a file describes the hardware for all methods.
@@ -87,7 +87,7 @@ def server_notes(scenario: Scenario) -> list[str]:
     return [f"cluster.{key} {NO_SERVER}" for key in given]
 
 
-def unused_noise(p: Prepared, totals: Mapping[str, int]) -> list[str]:
+def unused_noise_notes(p: Prepared, totals: Mapping[str, int]) -> list[str]:
     """Return a note if the values of a black box have noise, but the run has only computed its gradients."""
     is_unused = p.problem.noise and totals["gradients"] and not totals["queries"]
     if not is_unused:
@@ -95,7 +95,7 @@ def unused_noise(p: Prepared, totals: Mapping[str, int]) -> list[str]:
     return ["problem.noise has no effect, because it is only added to function values"]
 
 
-def _with_reasons(p: Prepared) -> Iterator[tuple[str, str]]:
+def _unused_keys_with_reasons(p: Prepared) -> Iterator[tuple[str, str]]:
     """Yield each key that has no effect in this run, with the reason."""
     yield from _unused_timing_keys(p)
     if isinstance(p.algorithm, DiLoCo):
@@ -107,7 +107,7 @@ def _unused_timing_keys(p: Prepared) -> Iterator[tuple[str, str]]:
     """Yield the keys of `cluster` and `schedule` that have no effect on the run's method, with the reasons."""
     algorithm = p.algorithm
     cluster = p.scenario.components.get("cluster")
-    why_no_mixing = instead_of_mixing(type(algorithm)) if isinstance(algorithm, SyncAlgorithm) else None
+    why_no_mixing = reason_for_no_mixing(type(algorithm)) if isinstance(algorithm, SyncAlgorithm) else None
     if cluster and cluster.loss and why_no_mixing:
         yield "cluster.loss", f"{algorithm.called} {why_no_mixing}"
     if p.platform and p.platform.buffered and not p.kind.in_rounds:

@@ -69,7 +69,7 @@ def _check_hook_exists(name: str) -> None:
         raise InputError(f"--hook {name}: this is no function or class. Name one of these.")
 
 
-class Watchers:
+class RunHooks:
     """The hooks of one run, to be called by the process that writes its results.
 
     An error in a hook that was named ends neither the run nor the other hooks. Its first error is reported. An error in

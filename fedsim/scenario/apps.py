@@ -27,7 +27,7 @@ def code_of_app(problem: Mapping[str, Any] | None, base: Path) -> str:
     return sha256_of_code(folder)
 
 
-def with_app(merged: Mapping[str, Any], errors: ValidationErrors) -> dict[str, Any]:
+def complete_flower_app(merged: Mapping[str, Any], errors: ValidationErrors) -> dict[str, Any]:
     """Return the sections of a run, completed if they describe a Flower app. The app is also the algorithm.
 
     The short kind `flower` (`APP_KIND`) is replaced by the classes of the app's problem and method. Applying this

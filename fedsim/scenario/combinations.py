@@ -1,12 +1,11 @@
 """The rules about which sections, algorithms and problems can be combined in one run.
 
-`check_schedule` needs only the keys of a scenario, so its errors are reported with all others. The other rules need the
-objects that the sections describe, and `refuse_combinations` applies them before a run.
+`complete_and_check_schedule` needs only the keys of a scenario, so its errors are reported with all others. The other
+rules need the objects that the sections describe, and `refuse_combinations` applies them before a run.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -30,7 +29,9 @@ if TYPE_CHECKING:
 NOT_FOR_APPS = ("adversary", "keep", "mixing", "privacy")
 
 
-def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjects, errors: ValidationErrors) -> None:
+def complete_and_check_schedule(
+    sections: dict[str, Any], base: Path, provided: ProvidedObjects, errors: ValidationErrors
+) -> None:
     """Set the schedule's kind from the algorithm, and report combinations that make no sense."""
     schedule = sections.get("schedule")
     cls = _algorithm_class(sections, base, provided)
@@ -43,17 +44,17 @@ def check_schedule(sections: dict[str, Any], base: Path, provided: ProvidedObjec
         return
     has_rounds = _has_rounds(cls)
     kind = _set_kind(schedule, _name_of(cls), has_rounds, has_cluster, errors)
-    _refuse_keys_of_other_clocks(sections, kind, errors)  # keys that only other kinds of schedule use
+    _check_keys_of_other_schedules(sections, kind, errors)
     if has_rounds:
-        _refuse_fractional_rounds(sections, errors)
+        _check_whole_rounds(sections, errors)
     if has_rounds or issubclass(cls, ServerAlgorithm):
-        _refuse_keys_of_gossip(sections, _name_of(cls), errors)
-    _refuse_needless_mixing(sections, cls, errors)
+        _check_keys_of_gossip(sections, _name_of(cls), errors)
+    _check_mixing_is_used(sections, cls, errors)
 
 
-def _refuse_needless_mixing(sections: dict[str, Any], cls: type[Algorithm], errors: ValidationErrors) -> None:
+def _check_mixing_is_used(sections: dict[str, Any], cls: type[Algorithm], errors: ValidationErrors) -> None:
     """Add an error if the scenario has a section `mixing`, but the algorithm uses no mixing matrix."""
-    why_no_mixing = instead_of_mixing(cls) if _has_rounds(cls) else "is asynchronous and has no mixing matrix"
+    why_no_mixing = reason_for_no_mixing(cls) if _has_rounds(cls) else "is asynchronous and has no mixing matrix"
     if why_no_mixing and "mixing" in sections:
         errors.add(("mixing",), f"{_name_of(cls)} {why_no_mixing}. Remove this section")
 
@@ -80,7 +81,7 @@ def _reason_for_cluster(sections: dict[str, Any], cls: type[Algorithm]) -> str |
     return None
 
 
-def _refuse_keys_of_gossip(sections: dict[str, Any], method: str, errors: ValidationErrors) -> None:
+def _check_keys_of_gossip(sections: dict[str, Any], method: str, errors: ValidationErrors) -> None:
     """Add an error for each setting that needs asynchronous gossip, which this method does not use."""
     if sections["record"].get("output") == "lazy":
         why = f"lazy needs asynchronous gossip, which {method} does not use. Remove this key"
@@ -89,9 +90,11 @@ def _refuse_keys_of_gossip(sections: dict[str, Any], method: str, errors: Valida
         errors.add(("rates",), f"{method} has no gossip rates. Remove this section")
 
 
-def _set_kind(schedule: dict[str, Any], name: str, sync: bool, has_cluster: bool, errors: ValidationErrors) -> str:
-    """Give a schedule the kind that the algorithm `name` needs, or check the one that it has. Return this kind."""
-    if sync:
+def _set_kind(
+    schedule: dict[str, Any], method: str, has_rounds: bool, has_cluster: bool, errors: ValidationErrors
+) -> str:
+    """Give a schedule the kind that the method needs, or check the one that it has. Return this kind."""
+    if has_rounds:
         possible = ("rounds",)
         timing = "synchronous"
     elif has_cluster:
@@ -102,11 +105,11 @@ def _set_kind(schedule: dict[str, Any], name: str, sync: bool, has_cluster: bool
         timing = "asynchronous"
     kind = schedule.setdefault("kind", possible[0])
     if kind not in possible:
-        errors.add(("schedule", "kind"), f"got {kind!r}, but {name} is {timing}. Use {possible[0]}")
+        errors.add(("schedule", "kind"), f"got {kind!r}, but {method} is {timing}. Use {possible[0]}")
     return kind
 
 
-def _refuse_keys_of_other_clocks(sections: dict[str, Any], kind: str, errors: ValidationErrors) -> None:
+def _check_keys_of_other_schedules(sections: dict[str, Any], kind: str, errors: ValidationErrors) -> None:
     """Add an error for each key of `schedule` and `engine` that a schedule of this kind does not use."""
     schedule = sections["schedule"]
     if schedule.get("node_rates") is not None and kind != "poisson":
@@ -122,7 +125,7 @@ def _refuse_keys_of_other_clocks(sections: dict[str, Any], kind: str, errors: Va
             errors.add(("engine", key), f"{why}. Remove it, or use schedule.kind: live")
 
 
-def instead_of_mixing(cls: type[Algorithm]) -> str | None:
+def reason_for_no_mixing(cls: type[Algorithm]) -> str | None:
     """Return the reason why a synchronous method needs no mixing matrix, or None if it may need one."""
     if "laplacian" in cls.needs:
         return "uses the graph's Laplacian"
@@ -133,26 +136,28 @@ def instead_of_mixing(cls: type[Algorithm]) -> str | None:
 
 def needs_server(cls: type[Algorithm]) -> bool:
     """Return whether a method communicates with a server or with all nodes, and not with neighbours."""
-    ours = cls.__module__.startswith("fedsim.")  # Custom methods may lack traits.
+    # Missing traits only say something about built-in methods, since custom ones need not declare any.
+    is_built_in_without_traits = cls.__module__.startswith("fedsim.") and cls.traits is None
     selects_clients = issubclass(cls, SyncAlgorithm) and cls.cohort is not SyncAlgorithm.cohort
-    return selects_clients or (ours and cls.traits is None)
+    return selects_clients or is_built_in_without_traits
 
 
 def _algorithm_class(sections: dict[str, Any], base: Path, provided: ProvidedObjects) -> type[Algorithm] | None:
     """Return the algorithm's class, or None if there is none, which has already been reported."""
-    cls: Any
-    if provided.algorithm is None:
-        cls = None
-    else:
+    if provided.algorithm is not None:
         cls = type(provided.algorithm)
-    with suppress(InputError):
-        cls = cls or registry.find("algorithm", str(sections.get("algorithm", {}).get("kind")), base)
+    else:
+        kind = str(sections.get("algorithm", {}).get("kind"))
+        try:
+            cls = registry.find("algorithm", kind, base)
+        except InputError:
+            return None
     if isinstance(cls, type) and issubclass(cls, Algorithm):
         return cls
     return None
 
 
-def _refuse_fractional_rounds(sections: dict[str, Any], errors: ValidationErrors) -> None:
+def _check_whole_rounds(sections: dict[str, Any], errors: ValidationErrors) -> None:
     """Add an error for each number of rounds that is not whole."""
     for section, key in (("schedule", "horizon"), ("record", "every"), ("checkpoint", "every"), ("stop", "round")):
         count = (sections.get(section) or {}).get(key)

@@ -10,20 +10,20 @@ from typing import Any
 from fedsim.components import registry
 from fedsim.errors import InputError, few
 from fedsim.scenario.provided_objects import Provided
-from fedsim.scenario.reported import Part
+from fedsim.scenario.reported import Variant
 
 
-def default_weights(parts: Sequence[Part], base: Path) -> str:
+def default_weights(parts: Sequence[Variant], base: Path) -> str:
     """Return `samples` if all variants are federated averaging, in which all records have the same weight.
 
     Otherwise, all nodes have the same weight (`uniform`), so that all variants minimise the same objective.
     """
-    if all(weighs_samples(part.merged, base) for part in parts):
+    if all(weighs_samples(part.sections, base) for part in parts):
         return "samples"
     return "uniform"
 
 
-def changed_weights(parts: Sequence[Part], base: Path) -> Iterator[str]:
+def warnings_on_changed_weights(parts: Sequence[Variant], base: Path) -> Iterator[str]:
     """Yield a warning if variants lose their default `problem.weights: samples` because of other variants.
 
     All variants must minimise the same objective, so one method that prefers uniform weights makes them the default
@@ -32,21 +32,22 @@ def changed_weights(parts: Sequence[Part], base: Path) -> Iterator[str]:
     prefer_uniform = []
     prefer_samples = []
     for part in parts:
-        if weighs_samples(part.merged, base):
+        if weighs_samples(part.sections, base):
             prefer_samples.append(part)
         else:
             prefer_uniform.append(part)
     affected = [part for part in prefer_samples if _uses_default_weights(part, base)]
     if prefer_uniform and affected:
         yield (
-            f"problem.weights: the default is uniform because of {_names(prefer_uniform)}. Alone, {_names(affected)}"
-            " would have samples. Set problem.weights to choose the objective of all variants"
+            f"problem.weights: the default is uniform because of {_method_names(prefer_uniform)}."
+            f" Alone, {_method_names(affected)} would have samples."
+            " Set problem.weights to choose the objective of all variants"
         )
 
 
-def _uses_default_weights(part: Part, base: Path) -> bool:
+def _uses_default_weights(part: Variant, base: Path) -> bool:
     """Return whether the problem of a variant has weights, and leaves them to the default."""
-    problem = part.merged.get("problem")
+    problem = part.sections.get("problem")
     if isinstance(problem, Provided):
         # A `Network` stores None if the script gave no weights. Objects without this attribute take no default.
         return hasattr(problem.value, "_weights") and problem.value._weights is None
@@ -56,8 +57,8 @@ def _uses_default_weights(part: Part, base: Path) -> bool:
     return with_weights(problem, "uniform", base).keys() != problem.keys()
 
 
-def _names(parts: Sequence[Part]) -> str:
-    return few([*dict.fromkeys(part.method or part.variant or "the method" for part in parts)])
+def _method_names(parts: Sequence[Variant]) -> str:
+    return few([*dict.fromkeys(part.method_name or "the method" for part in parts)])
 
 
 def with_weights(section: Mapping[str, Any], weights: str | None, base: Path) -> dict[str, Any]:
@@ -70,7 +71,7 @@ def with_weights(section: Mapping[str, Any], weights: str | None, base: Path) ->
     kind = str(section.get("kind"))
     if ":" in kind or "weights" in problem or weights is None:
         return problem
-    cls = _found("problem", kind, base)
+    cls = _class_or_none("problem", kind, base)
     has_weights = is_dataclass(cls) and "weights" in {field.name for field in fields(cls)}
     return {**problem, "weights": weights} if has_weights else problem
 
@@ -86,10 +87,10 @@ def weighs_samples(sections: Mapping[str, Any], base: Path) -> bool:
         kind = section
     if isinstance(section, Mapping) and section.get("robust"):  # Robust aggregation gives all clients the same weight.
         return False
-    return getattr(_found("algorithm", str(kind), base), "weighs_samples", False)
+    return getattr(_class_or_none("algorithm", str(kind), base), "weighs_samples", False)
 
 
-def _found(section: str, kind: str, base: Path) -> Any:
+def _class_or_none(section: str, kind: str, base: Path) -> Any:
     """Return the class of a kind, or None if it is unknown."""
     try:
         return registry.find(section, kind, base)

@@ -39,13 +39,13 @@ def fingerprint(value: Any) -> str:
     # The pickler writes into the hash, so that the pickle is never held in memory.
     file: Any = SimpleNamespace(write=sha256.update)
     try:
-        _Content(file, protocol=5).dump(value)
+        _HashingPickler(file, protocol=5).dump(value)
     except (pickle.PicklingError, TypeError, AttributeError, ValueError, RuntimeError):
         return uuid.uuid4().hex
     return sha256.hexdigest()
 
 
-class _Content(pickle.Pickler):
+class _HashingPickler(pickle.Pickler):
     """Writes objects for a hash. The output cannot be loaded."""
 
     def persistent_id(self, obj: Any) -> Any:
@@ -78,7 +78,7 @@ def _function_content(function: FunctionType) -> Any:
         wrapped_functions = [value for value in closure if isinstance(value, FunctionType)]
         return function.__module__, function.__qualname__, wrapped_functions
     global_values = function.__globals__
-    used_globals = {name: global_values[name] for name in _names(function.__code__) if name in global_values}
+    used_globals = {name: global_values[name] for name in _used_names(function.__code__) if name in global_values}
     return function.__code__, function.__defaults__, function.__kwdefaults__, closure, used_globals
 
 
@@ -93,7 +93,7 @@ def _values_to_hash(obj: Any) -> Any:
         data = obj.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
         return str(obj.dtype), tuple(obj.shape), obj.requires_grad, data
     if isinstance(obj, ModuleType):
-        file_hashes = _own_modules([obj.__name__]) or None  # Only the user's own modules have any.
+        file_hashes = _hashes_of_user_modules([obj.__name__]) or None
         return obj.__name__, file_hashes
     if isinstance(obj, CodeType):
         return _of_code(obj)
@@ -107,7 +107,7 @@ def _values_to_hash(obj: Any) -> Any:
 def _of_code(code: CodeType) -> tuple[Any, ...]:
     """Return the instructions, constants and names of some code, and the hashes of the user's modules it imports."""
     parts = (code.co_code, code.co_consts, code.co_names)
-    imported = _own_modules(_imported_by(code))
+    imported = _hashes_of_user_modules(_imported_by(code))
     return (*parts, imported) if imported else parts
 
 
@@ -140,7 +140,7 @@ def _without_caches(obj: Any) -> tuple[Any, ...] | None:
     return type(obj), {name: value for name, value in vars(obj).items() if name not in cached}
 
 
-def _own_modules(names: Iterable[str]) -> dict[str, str]:
+def _hashes_of_user_modules(names: Iterable[str]) -> dict[str, str]:
     return user_code.hashes_of(names, Path.cwd())
 
 
@@ -155,12 +155,12 @@ def _imported_by(code: CodeType) -> Iterator[str]:
             yield f"{module}.{instruction.argval}"
 
 
-def _names(code: CodeType) -> Iterator[str]:
+def _used_names(code: CodeType) -> Iterator[str]:
     """Yield the global names and attributes that some code uses, including those of its inner functions."""
     yield from code.co_names
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _names(constant)
+            yield from _used_names(constant)
 
 
 @cache
@@ -170,4 +170,5 @@ def _cached_names(cls: type) -> set[str]:
 
 
 def _is_installed(module: str | None) -> bool:
+    """Return whether a module is imported, and is neither the main script nor a file of the user."""
     return module is not None and module != "__main__" and module in sys.modules and user_code.own_file(module) is None

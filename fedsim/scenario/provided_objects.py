@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 YAML_TYPES = Mapping, str, int, float, list, tuple, type(None)  # types that values from a file can have
 
-OF_SCRIPT = "function of a script"  # stands for a Python function in a saved scenario
+SCRIPT_FUNCTION_PREFIX = "function of a script"  # stands for a Python function in a saved scenario
 
 
 @dataclass(frozen=True, eq=False)
@@ -108,7 +108,7 @@ def extract_score_functions(sections: dict[str, Any]) -> dict[str, Any]:
         function = score.get("function") if isinstance(score, Mapping) else score
         if isinstance(function, Provided):  # a script's function, rather than the name of one
             functions[name] = function.value
-            text = f"{OF_SCRIPT} {function.fingerprint[:16]}"
+            text = f"{SCRIPT_FUNCTION_PREFIX} {function.fingerprint[:16]}"
             texts[name] = {**score, "function": text} if isinstance(score, Mapping) else text
     sections["record"] = {**sections["record"], "scores": texts}
     return functions
@@ -142,14 +142,14 @@ def plain_section(value: Any) -> Any:
     if not is_dataclass(value):
         return value
     keys = {}
-    for one in fields(value):
-        if one.init and getattr(value, one.name) != one.default:
-            keys[one.name] = plain_section(getattr(value, one.name))
+    for member in fields(value):
+        if member.init and getattr(value, member.name) != member.default:
+            keys[member.name] = plain_section(getattr(value, member.name))
     kind = getattr(value, "kind", None)
     return {"kind": kind, **keys} if kind else keys
 
 
-def with_names(sections: Mapping[str, Any]) -> dict[str, Any]:
+def with_objects_as_names(sections: Mapping[str, Any]) -> dict[str, Any]:
     """Return sections as plain data, with names in place of the functions and custom objects inside of them."""
     named = as_data(_unwrapped(sections), lambda value: fingerprint(value)[:16])
     # Runs share the sections that they do not change, which `SharedSections` recognises by their identity.
@@ -165,7 +165,7 @@ def _unwrapped(section: Any) -> Any:
     return [_unwrapped(value) for value in section] if isinstance(section, list) else section
 
 
-def provided(name: str, given: Any) -> Provided | None:
+def wrap_if_object(name: str, given: Any) -> Provided | None:
     """Mark the value of the key `name` as a Python object that must be kept as it is, or return None for plain data.
 
     Such objects are a topology, a problem or an algorithm in place of its section, and the arrays of a key `data`.
@@ -199,7 +199,7 @@ def _problem_on_arrays(section: Mapping[str, Any]) -> ProblemSpec:
     return OnArrays(section)
 
 
-def _topology(given: Any) -> Topology:
+def _as_topology(given: Any) -> Topology:
     from fedsim.topology.topology import Topology
 
     if isinstance(given, Topology):
@@ -207,7 +207,7 @@ def _topology(given: Any) -> Topology:
     return Topology.from_networkx(given)
 
 
-def _problem(given: Any) -> Problem | ProblemSpec:
+def _as_problem(given: Any) -> Problem | ProblemSpec:
     from fedsim.api.problem import Problem, ProblemSpec
 
     if isinstance(given, Problem | ProblemSpec):
@@ -216,10 +216,12 @@ def _problem(given: Any) -> Problem | ProblemSpec:
         hint = ". For a module, use fedsim.Network(module, train)"
     else:
         hint = ""
-    raise InputError(f"problem: got {_named(given)}. Give a section (a dictionary) or a Problem object{hint}")
+    raise InputError(
+        f"problem: got {_type_description(given)}. Give a section (a dictionary) or a Problem object{hint}"
+    )
 
 
-def _algorithm(given: Any) -> Algorithm:
+def _as_algorithm(given: Any) -> Algorithm:
     """Return a script's algorithm object, after building its components that are still plain data.
 
     For example, `compress={"kind": "top_k", ...}` becomes a compressor, in a copy of the algorithm.
@@ -229,13 +231,13 @@ def _algorithm(given: Any) -> Algorithm:
     if isinstance(given, Algorithm):
         built_components = build_described_fields(given, ("algorithm",))
         return given.derived(**built_components) if built_components else given
-    raise InputError(f"algorithm: got {_named(given)}. Give a section (a dictionary) or an Algorithm object")
+    raise InputError(f"algorithm: got {_type_description(given)}. Give a section (a dictionary) or an Algorithm object")
 
 
-def _named(given: Any) -> str:
+def _type_description(given: Any) -> str:
     if not isinstance(given, type):
         return type(given).__name__
     return f"the class {given.__name__}"
 
 
-_CONVERTER_BY_SECTION = {"topology": _topology, "problem": _problem, "algorithm": _algorithm}
+_CONVERTER_BY_SECTION = {"topology": _as_topology, "problem": _as_problem, "algorithm": _as_algorithm}

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.algorithms.spaces import step_key
-from fedsim.scenario.learning_rate import class_of, has_key, resolve_lr_key
+from fedsim.scenario.learning_rate import algorithm_class, has_key, resolve_lr_key
 from fedsim.scenario.validate import Origin
 
 
@@ -25,7 +25,7 @@ def settings_worth_warning(old_section: Mapping[str, Any], new_section: Any, bas
 
     A setting is returned if the new method has the same key, and its default differs from the old value.
     """
-    cls = class_of(new_section, base)
+    cls = algorithm_class(new_section, base)
     new_defaults = {field.name: field.default for field in fields(cls)} if cls else {}
     lost = {"kind": old_section.get("kind")}
     for key, old_value in old_section.items():
@@ -62,8 +62,8 @@ def _obsolete_step_keys(old_section: Mapping[str, Any], new_section: Mapping[str
 
     These are `lr`, the old method's own name for it, and a section `optimiser` that says no more than the step of SGD.
     """
-    old_class = class_of(old_section, base)
-    new_class = class_of(new_section, base)
+    old_class = algorithm_class(old_section, base)
+    new_class = algorithm_class(new_section, base)
     if old_class is None or new_class is None:
         return set()
     new_step_key = step_key(new_class)
@@ -79,17 +79,17 @@ def _obsolete_step_keys(old_section: Mapping[str, Any], new_section: Mapping[str
     return keys
 
 
-def replaced_by_axes(merged: Mapping[str, Any], origin: Origin, axes: Mapping[str, Any]) -> Iterator[str]:
+def warnings_on_swept_overrides(merged: Mapping[str, Any], origin: Origin, axes: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning for each override that has no effect, because the sweep replaces its value."""
-    for path, (block, _) in origin.changed.items():  # A block of overrides is, for example, ("variants", "fast").
+    for path, change in origin.changed.items():
         changed_key = ".".join(path)
         for swept_key, swept_values in axes.items():
             is_inside_swept_section = changed_key.startswith(f"{swept_key}.")
             if is_inside_swept_section:
                 reason = f"since the sweep replaces {swept_key}"
-                yield f"{'.'.join(block)}: {changed_key} has no effect, {reason}. Set it on that axis"
+                yield f"{'.'.join(change.block)}: {changed_key} has no effect, {reason}. Set it on that axis"
             # Other overrides of a swept key are handled elsewhere: they narrow the axis, or get the variant's warning.
-            elif changed_key == swept_key and block == ("short",):
+            elif changed_key == swept_key and change.block == ("short",):
                 yield from _replaced_in_short(merged, path, swept_values)
 
 
@@ -103,24 +103,24 @@ def _replaced_in_short(merged: Mapping[str, Any], path: tuple[str, ...], swept_v
 
 
 def warnings_on_sweep_losses(
-    variant: str, changes: Mapping[str, Any], common: Any, merged: Mapping[str, Any], base: Path
+    variant: str, changes: Mapping[str, Any], common_axes: Any, merged: Mapping[str, Any], base: Path
 ) -> Iterator[str]:
     """Yield warnings if a variant's sweep replaces common axes, or a common axis replaces a variant's value.
 
     Args:
         variant: name of the variant.
         changes: its overrides.
-        common: the section `sweep` of the file.
+        common_axes: the section `sweep` of the file.
         merged: all sections of the variant.
         base: folder for relative file names.
     """
     variant_axes = merged.get("sweep")
-    if not isinstance(common, Mapping) or not isinstance(variant_axes, Mapping) or not variant_axes:
+    if not isinstance(common_axes, Mapping) or not isinstance(variant_axes, Mapping) or not variant_axes:
         return
     algorithm = merged.get("algorithm")
     has_own_sweep = "sweep" in changes
     if has_own_sweep:
-        status_of_file_axes = _is_swept_by_key(common, variant_axes, algorithm, base)
+        status_of_file_axes = _is_swept_by_key(common_axes, variant_axes, algorithm, base)
         lost_axes = [key for key, is_still_swept in status_of_file_axes.items() if not is_still_swept]
         yield from _warning_on_lost_axes(variant, lost_axes, variant_axes)
     else:

@@ -15,27 +15,27 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.errors import InputError, printable, quoted
-from fedsim.scenario.grid import RANGES, axes_of, written
+from fedsim.scenario.grid import RANGES, axes_of, value_as_text
 from fedsim.scenario.learning_rate import LR, resolve_lr_key
-from fedsim.scenario.overrides import apply
+from fedsim.scenario.overrides import apply_in_place
 from fedsim.scenario.provided_objects import Provided
 from fedsim.scenario.selection import MOST_RUNS
 from fedsim.scenario.validate import Origin, ValidationErrors
 
-NO_AXES = ("name", "claim", "seed", "seeds", "variants", "baselines", "sweep", "report", "select", "short")
-NOT_REPORTED = (*NO_AXES, "data_seed")
+UNSWEEPABLE_KEYS = ("name", "claim", "seed", "seeds", "variants", "baselines", "sweep", "report", "select", "short")
+NOT_REPORTED = (*UNSWEEPABLE_KEYS, "data_seed")
 
 
 @dataclass(frozen=True)
-class Part:
+class Variant:
     """The merged sections of one variant, for one value of the reported axis.
 
     Attributes:
         variant: its name, with the value.
-        merged: its sections, overrides applied.
+        sections: its sections, overrides applied.
         origin: position of each key in the scenario.
-        method: its name in the file, if there is a reported axis.
-        value: the reported value as text, which is the title of panels and columns.
+        name_in_file: its name in the file, if there is a reported axis.
+        reported_title: the reported value as text, which is the title of panels and columns.
         reported: the reported keys with their values.
         baseline: its name in `baselines`, if it is one.
         warnings: sentences about settings that it has lost.
@@ -43,33 +43,38 @@ class Part:
     """
 
     variant: str | None
-    merged: dict[str, Any]
+    sections: dict[str, Any]
     origin: Origin
-    method: str | None = None
-    value: str = ""
+    name_in_file: str | None = None
+    reported_title: str = ""
     reported: Mapping[str, Any] = field(default_factory=dict)
     baseline: str = ""
     warnings: tuple[str, ...] = ()
     common_key_names: tuple[str, ...] = ()
 
+    @property
+    def method_name(self) -> str | None:
+        """The name without a reported value: `fedavg` for the variant `fedavg, n = 8`."""
+        return self.name_in_file or self.variant
 
-def reported_keys(parts: Sequence[Part]) -> str:
+
+def reported_keys(parts: Sequence[Variant]) -> str:
     """Return the keys of the reported axis, with commas between them; empty if there is none."""
-    section = parts[0].merged.get("report")
+    section = parts[0].sections.get("report")
     if not isinstance(section, Mapping):
         return ""
     return ",".join(map(str, section))
 
 
-def for_each_value(parts: Sequence[Part], errors: ValidationErrors, base: Path) -> list[Part]:
+def repeat_for_reported_values(parts: Sequence[Variant], errors: ValidationErrors, base: Path) -> list[Variant]:
     """Repeat every variant in `parts` for each combination of the values that the section `report` lists.
 
     For example, `report: {topology.n: [8, 16]}` doubles the variants. If the section is empty or invalid, they are
     returned unchanged.
     """
     variants = list(parts)
-    section = variants[0].merged.get("report")
-    if any(variant.merged.get("report") != section for variant in variants):
+    section = variants[0].sections.get("report")
+    if any(variant.sections.get("report") != section for variant in variants):
         errors.add(("variants",), "report is for all variants. Give it once, outside of the variants")
         return variants
     if not section:
@@ -80,20 +85,20 @@ def for_each_value(parts: Sequence[Part], errors: ValidationErrors, base: Path) 
 
 
 def _expanded(
-    variants: list[Part], axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path
-) -> list[Part]:
+    variants: list[Variant], axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path
+) -> list[Variant]:
     """Return each variant once for each combination of reported values, or unchanged if a reported key is invalid."""
     are_keys_valid = _check_reported_keys(variants, [*axes], errors, base)
     if not are_keys_valid:
         return variants
-    expanded = []
+    repeated = []
     for variant in variants:
-        expanded += _for_each_combination(variant, axes, replace(errors, origin=variant.origin), base)
-    return expanded
+        repeated += _for_each_combination(variant, axes, replace(errors, origin=variant.origin), base)
+    return repeated
 
 
-def _axes(section: Any, parts: Sequence[Part], base: Path) -> dict[str, dict[str, Any]]:
-    """Read the section `report`, which lists values for which all variants (`parts`) are repeated.
+def _axes(section: Any, parts: Sequence[Variant], base: Path) -> dict[str, dict[str, Any]]:
+    """Read the section `report`, which lists values for which all variants are repeated.
 
     Each value gets a title for figures: `{topology.n: [8, 16]}` gives {"topology.n": {"n = 8": 8, "n = 16": 16}}.
     """
@@ -111,8 +116,8 @@ def _axes(section: Any, parts: Sequence[Part], base: Path) -> dict[str, dict[str
 
 
 def _for_each_combination(
-    part: Part, axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path
-) -> Iterator[Part]:
+    part: Variant, axes: Mapping[str, dict[str, Any]], errors: ValidationErrors, base: Path
+) -> Iterator[Variant]:
     """Yield a variant once for each combination of the values in the section `report`.
 
     `axes` looks like {"topology.n": {"n = 8": 8, "n = 16": 16}}. The variant `fedavg` then first gives `fedavg, n = 8`.
@@ -122,28 +127,28 @@ def _for_each_combination(
     is_axis_shown = [len(axis) > 1 or are_all_single for axis in axes.values()]
     for labels in itertools.product(*axes.values()):
         changes = {key: axes[key][label] for key, label in zip(axes, labels, strict=True)}
-        sections = dict(part.merged)
-        origin = apply(sections, changes, ("report",), errors, base).origin  # This changes `sections` in place.
+        sections = dict(part.sections)
+        origin = apply_in_place(sections, changes, ("report",), errors, base).origin
         joined_labels = ", ".join(itertools.compress(labels, is_axis_shown))
         name = f"{part.variant}, {joined_labels}" if part.variant else joined_labels
         yield replace(
             part,
             variant=name,
-            merged=sections,
+            sections=sections,
             origin=origin,
-            method=part.variant,  # the name without the labels, such as `fedavg`
-            value=joined_labels,  # such as `n = 8`
+            name_in_file=part.variant,
+            reported_title=joined_labels,
             reported=changes,  # such as {"topology.n": 8}
         )
 
 
-def _check_reported_keys(parts: Sequence[Part], keys: Sequence[str], errors: ValidationErrors, base: Path) -> bool:
+def _check_reported_keys(parts: Sequence[Variant], keys: Sequence[str], errors: ValidationErrors, base: Path) -> bool:
     """Return whether all `keys` of the section `report` are valid, and add an error for each one that is not.
 
     A key must belong to a section of a run, must not replace the methods of baselines, and must not also be overridden
-    or swept in one of the variants (`parts`).
+    or swept in one of the variants.
     """
-    n_earlier_errors = len(errors.found)
+    n_earlier_errors = len(errors.hint_by_error)
     for key in keys:
         if key.partition(".")[0] in NOT_REPORTED:
             errors.add(("report", key), "cannot be reported. Choose a key of a section, such as topology.n")
@@ -152,45 +157,45 @@ def _check_reported_keys(parts: Sequence[Part], keys: Sequence[str], errors: Val
         else:
             for part in parts:
                 _check_key(key, part, errors, base)
-    return len(errors.found) == n_earlier_errors
+    return len(errors.hint_by_error) == n_earlier_errors
 
 
-def _check_key(key: str, part: Part, errors: ValidationErrors, base: Path) -> None:
+def _check_key(key: str, part: Variant, errors: ValidationErrors, base: Path) -> None:
     """Add an error for each override and each swept key of a variant that conflicts with a key of `report`."""
     _check_not_overridden(key, part, errors, base)
     _check_not_swept(key, part, errors, base)
 
 
-def _check_not_overridden(reported_key: str, variant: Part, errors: ValidationErrors, base: Path) -> None:
+def _check_not_overridden(reported_key: str, variant: Variant, errors: ValidationErrors, base: Path) -> None:
     """Add an error for each override that a key of the section `report` would replace.
 
     For example, `report` lists values for `topology`, and an override sets `topology.n`.
     """
-    path = _own_path(reported_key, variant, base)
+    path = _resolved_path(reported_key, variant, base)
     # A key such as `topology.kind` replaces its whole section.
     replaced_path = path[:-1] if len(path) > 1 and path[-1] == "kind" else path
-    for changed_path, (source_of_override, place_of_override) in variant.origin.changed.items():
+    for changed_path, change in variant.origin.changed.items():
         if _lies_in(changed_path, replaced_path):
-            is_from_command_or_script = source_of_override == ("override",)
+            is_from_command_or_script = change.block == ("override",)
             advice = f"Use report.{reported_key}=..." if is_from_command_or_script else "Remove it here, or from report"
-            errors.add(place_of_override, f"{reported_key} is in report, which gives its values. {advice}")
+            errors.add(change.path_in_file, f"{reported_key} is in report, which gives its values. {advice}")
 
 
-def _check_not_swept(reported_key: str, variant: Part, errors: ValidationErrors, base: Path) -> None:
+def _check_not_swept(reported_key: str, variant: Variant, errors: ValidationErrors, base: Path) -> None:
     """Add an error if a key of the section `report`, such as `topology.n`, is swept or lies in a swept section."""
-    axes = variant.merged.get("sweep")
+    axes = variant.sections.get("sweep")
     if not isinstance(axes, Mapping):
         return
-    reported_path = _own_path(reported_key, variant, base)  # such as ("topology", "n")
+    reported_path = _resolved_path(reported_key, variant, base)  # such as ("topology", "n")
     for swept_key in axes:
-        swept_path = _own_path(str(swept_key), variant, base)
+        swept_path = _resolved_path(str(swept_key), variant, base)
         if _lies_in(reported_path, outer=swept_path):
             errors.add(("report", reported_key), "is in sweep as well. Tune over it, or report each value")
 
 
-def _own_path(key: str, part: Part, base: Path) -> tuple[str, ...]:
+def _resolved_path(key: str, part: Variant, base: Path) -> tuple[str, ...]:
     """Return the parts of a dotted key, with the name that the variant's method has for `lr`."""
-    name = resolve_lr_key(key, part.merged.get("algorithm"), base) or key
+    name = resolve_lr_key(key, part.sections.get("algorithm"), base) or key
     return tuple(name.split("."))
 
 
@@ -198,7 +203,7 @@ def _lies_in(path: tuple[str, ...], outer: tuple[str, ...]) -> bool:
     return path[: len(outer)] == outer
 
 
-def _without_swept_keys(key: str, variants: Sequence[Part], base: Path, value: Any) -> Any:
+def _without_swept_keys(key: str, variants: Sequence[Variant], base: Path, value: Any) -> Any:
     """Return one of the values that `report` lists for `key`, without the inner keys that a sweep replaces.
 
     For example, if `key` is `topology` and a variant sweeps `topology.n`, `{kind: ring, n: 8}` becomes `{kind: ring}`.
@@ -206,19 +211,19 @@ def _without_swept_keys(key: str, variants: Sequence[Part], base: Path, value: A
     """
     for variant in variants:
         # The method decides which parameter a swept `lr` means. If `report` lists methods, `value` is that method.
-        algorithm = value if key == "algorithm" else variant.merged.get("algorithm")
+        algorithm = value if key == "algorithm" else variant.sections.get("algorithm")
         for swept_key in _swept_keys(variant, algorithm, base):
             if swept_key == f"{key}.kind":
                 return None
             replaced_key = swept_key.removesuffix(".kind")  # An inner section is replaced whole by its kind, too.
             if replaced_key.startswith(f"{key}."):
-                value = _without(value, replaced_key.removeprefix(f"{key}."))
+                value = _without_key(value, replaced_key.removeprefix(f"{key}."))
     return value
 
 
-def _swept_keys(part: Part, algorithm: Any, base: Path) -> list[str]:
+def _swept_keys(part: Variant, algorithm: Any, base: Path) -> list[str]:
     """Return the keys that a variant sweeps. The step size of `algorithm` is listed under both of its names."""
-    axes = part.merged.get("sweep")
+    axes = part.sections.get("sweep")
     if not isinstance(axes, Mapping):
         return []
     keys = [str(key) for key in axes]
@@ -228,13 +233,13 @@ def _swept_keys(part: Part, algorithm: Any, base: Path) -> list[str]:
     return keys
 
 
-def _without(section: Any, key: str) -> Any:
+def _without_key(section: Any, key: str) -> Any:
     """Return a copy of a section without a dotted key."""
     outer, _, inner = key.partition(".")
     if not isinstance(section, Mapping) or outer not in section:
         return section
     if inner:
-        return {**section, outer: _without(section[outer], inner)}
+        return {**section, outer: _without_key(section[outer], inner)}
     return {name: value for name, value in section.items() if name != outer}
 
 
@@ -306,7 +311,9 @@ def _title_of(leaves: Mapping[str, Any], shown: Sequence[str], fallback: str) ->
     `leaves`, or else `fallback`.
     """
     present = {key: leaves[key] for key in shown if leaves.get(key) is not None}
-    title = ", ".join(leaf if isinstance(leaf, str) else f"{key} = {written(leaf)}" for key, leaf in present.items())
+    title = ", ".join(
+        leaf if isinstance(leaf, str) else f"{key} = {value_as_text(leaf)}" for key, leaf in present.items()
+    )
     if title:
         return title
     return next((leaf for leaf in leaves.values() if isinstance(leaf, str)), fallback)

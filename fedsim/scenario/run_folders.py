@@ -35,10 +35,15 @@ def _slugs(variants: Iterable[str | None]) -> dict[str | None, str]:
     return slugs
 
 
-def _folder(run: Scenario, slug: str, sweep: bool) -> str:
-    parts = [*([slug] if slug else []), f"seed{run.seed}"]
-    return "-".join([*parts, run.key()[:12]] if sweep else parts)
+def _folder(run: Scenario, slug: str, is_sweep: bool) -> str:
+    """Return a name such as `fedavg-seed0`. In a sweep, a hash of the run's content follows."""
+    name = f"{slug}-seed{run.seed}" if slug else f"seed{run.seed}"
+    return f"{name}-{run.key()[:12]}" if is_sweep else name
 
 
 def _slug(text: str) -> str:
-    return re.sub(r"[^A-Za-z0-9.]+", "-", text.replace("e+", "e")).strip("-.").lower()[:100] or "variant"
+    """Turn a variant's name into a part of a folder's name: "FedAvg, lr=0.1" becomes "fedavg-lr-0.1"."""
+    # Otherwise, 1e+06 would become 1e-06.
+    without_plus_in_exponents = text.replace("e+", "e")
+    hyphenated = re.sub(r"[^A-Za-z0-9.]+", "-", without_plus_in_exponents)
+    return hyphenated.strip("-.").lower()[:100] or "variant"

@@ -168,10 +168,10 @@ class Scenario:
         return entries
 
     def resume_fingerprints(self) -> dict[str, Any]:
-        """Return the marks that a resumed run must keep: hashes of files, the digest, and recorded metrics."""
-        marks = {"files": self._hashes(), "scenario_digest": self.digest(), "record": dict(self.record or {})}
+        """Return the entries of `run.json` that must be unchanged for a run to resume, such as its files' hashes."""
+        required = {"files": self._file_hashes(), "scenario_digest": self.digest(), "record": dict(self.record or {})}
         optional = {"cluster": self.cluster, "modules": self.modules}
-        return marks | {name: dict(value) for name, value in optional.items() if value}
+        return required | {name: dict(value) for name, value in optional.items() if value}
 
     def loaded_code(self) -> dict[str, Any]:
         """Return the entry of `run.json` for the files that the user's code has loaded dynamically, as by `importlib`.
@@ -191,7 +191,7 @@ class Scenario:
         This is more than `digest` covers, since the files also depend on what is recorded and saved.
         """
         engine_options = {name: value for name, value in (self.engine or {}).items() if name not in NOT_IN_KEY}
-        parts = [self.digest(), dict(self.record or {}), engine_options, self._hashes(), __version__]
+        parts = [self.digest(), dict(self.record or {}), engine_options, self._file_hashes(), __version__]
         # The metric that the run is tuned on only counts if it is a score, such as an accuracy.
         tuned_score = self.tuned_on if score_in(self.tuned_on) else None
         optional_parts = [self.cluster, tuned_score, self.keep, dict(self.modules), self.app_code()]
@@ -208,9 +208,9 @@ class Scenario:
 
     def files(self) -> dict[str, Path]:
         """Return the paths of the files that the sections refer to: data and custom code."""
-        return {name: _place(name, self.base) for name in self.named_files}
+        return {name: _path_of(name, self.base) for name in self.named_files}
 
-    def _hashes(self) -> dict[str, str]:
+    def _file_hashes(self) -> dict[str, str]:
         """Return the hash of each file that the scenario uses."""
         try:
             return {name: user_code.hash_of(place) for name, place in self.files().items()}
@@ -317,19 +317,19 @@ def _existing_file(value: Any, base: Path) -> str | None:
     names_code = ".py:" in str(value)
     name = str(value).rpartition(":")[0] if names_code else value
     is_plausible = isinstance(name, str) and 0 < len(name) < 1000
-    return name if is_plausible and user_code.exists(_place(name, base)) else None
+    return name if is_plausible and user_code.exists(_path_of(name, base)) else None
 
 
 def _files_in_folder(name: str, pattern: str, base: Path) -> Iterator[str]:
     """Yield the files of a folder of data, or nothing if this is no folder."""
-    folder = _place(name, base)
+    folder = _path_of(name, base)
     for file in sorted(folder.glob(pattern)):
         # Hugging Face's library writes caches of `map` and `shuffle` next to the data.
         if file.is_file() and not file.name.startswith("cache-"):
             yield (Path(name) / file.relative_to(folder)).as_posix()
 
 
-def _place(name: str, base: Path) -> Path:
+def _path_of(name: str, base: Path) -> Path:
     """Return the path of a file in a scenario. `~` is the home folder, as for the readers of data."""
     # Unlike `Path.expanduser`, this accepts any text that starts with a tilde.
     return base / os.path.expanduser(name)

@@ -30,7 +30,7 @@ FILE = Path(__file__).parents[1] / "schema.json"
 def schema() -> dict[str, Any]:
     """Return the schema: every section, every registered kind with its keys."""
     definitions: dict[str, Any] = {}
-    properties = {**_names_and_seeds(), "topology": _topology(), "stop": _stop(), **_keys_of_study()}
+    properties = {**_names_and_seeds(), "topology": _topology_schema(), "stop": _stop_schema(), **_keys_of_study()}
     properties |= _sections_of_components(definitions)
     assert set(properties) == set(TOP_LEVEL_KEYS), set(properties) ^ set(TOP_LEVEL_KEYS)
     return {
@@ -67,7 +67,7 @@ def _names_and_seeds() -> dict[str, Any]:
     }
 
 
-def _stop() -> dict[str, Any]:
+def _stop_schema() -> dict[str, Any]:
     """Return the schema of the section `stop`, which has a positive bound for each condition."""
     return {
         "type": "object",
@@ -82,7 +82,7 @@ def _keys_of_study() -> dict[str, Any]:
         "variants": {
             "type": "object",
             "description": "sets of dotted overrides, by name",
-            "additionalProperties": {**_overrides(), "type": ["object", "null"]},
+            "additionalProperties": {**_overrides_schema(), "type": ["object", "null"]},
         },
         "baselines": {
             "anyOf": [{"const": "all"}, {"type": "array", "items": {"enum": known_baselines()}}],
@@ -92,15 +92,23 @@ def _keys_of_study() -> dict[str, Any]:
             "type": "object",
             "description": "dotted keys and their values: every variant is run for every point of the grid",
             "additionalProperties": {
-                "anyOf": [{"type": "array", "minItems": 1}, _log_range(), _search_range(), _around_schema()]
+                "anyOf": [
+                    {"type": "array", "minItems": 1},
+                    _log_range_schema(),
+                    _search_range_schema(),
+                    _around_schema(),
+                ]
             },
         },
         "report": {
             "type": "object",
             "description": "dotted keys and their values: every variant is run, tuned and shown for each of them",
-            "additionalProperties": {"anyOf": [{"type": "array", "minItems": 1}, _log_range(), _named_values()]},
+            "additionalProperties": {"anyOf": [{"type": "array", "minItems": 1}, _log_range_schema(), _named_values()]},
         },
-        "short": {**_overrides(), "description": "dotted overrides for the short version (`fedsim run --short`)"},
+        "short": {
+            **_overrides_schema(),
+            "description": "dotted overrides for the short version (`fedsim run --short`)",
+        },
     }
 
 
@@ -109,18 +117,18 @@ def _sections_of_components(definitions: dict[str, Any]) -> dict[str, Any]:
     classes = {**CLASS_BY_SECTION, "rates": Rates, "mixing": Mixing, "select": Select}
     properties = {name: _schema_of_class(cls, definitions) for name, cls in classes.items()}
     for section in registry.MODULES:
-        definitions[section] = _component(section, definitions)
-    properties["problem"] = _problem(definitions)
-    properties["algorithm"] = _component("algorithm", definitions)
+        definitions[section] = _component_schema(section, definitions)
+    properties["problem"] = _problem_schema(definitions)
+    properties["algorithm"] = _component_schema("algorithm", definitions)
     properties["algorithm"]["anyOf"] += _for_all_methods()
     return properties
 
 
-def _problem(definitions: dict[str, Any]) -> dict[str, Any]:
+def _problem_schema(definitions: dict[str, Any]) -> dict[str, Any]:
     """Return the schema of the section `problem`, and add the schemas that it refers to to `definitions`."""
-    model_name_schema, argument_schemas = _models()
+    model_name_schema, argument_schemas = _model_schemas()
     definitions["model"] = model_name_schema
-    problem = _component("problem", definitions)
+    problem = _component_schema("problem", definitions)
     alternatives = problem["anyOf"]  # one for each kind of problem
     (module_alternative,) = (choice for choice in alternatives if choice.get("title") == "module")
     module_alternative["allOf"] = argument_schemas
@@ -131,7 +139,7 @@ def _problem(definitions: dict[str, Any]) -> dict[str, Any]:
 def _flower_app_schema(definitions: dict[str, Any]) -> dict[str, Any]:
     """Return the schema of a section `problem` that names a Flower app."""
     class_with_keys = registry.find("problem", apps.KEYS_CLASS, Path())
-    return _kind_schema(apps.APP_KIND, class_with_keys, _summary(class_with_keys), definitions)
+    return _kind_schema(apps.APP_KIND, class_with_keys, _docstring_summary(class_with_keys), definitions)
 
 
 def _for_all_methods() -> list[dict[str, Any]]:
@@ -148,7 +156,7 @@ def _for_all_methods() -> list[dict[str, Any]]:
     return [any_method_with_lr, only_shared_keys]
 
 
-def _log_range() -> dict[str, Any]:
+def _log_range_schema() -> dict[str, Any]:
     numbers = {"type": "array", "items": {"type": "number", "exclusiveMinimum": 0}, "minItems": 3, "maxItems": 3}
     return {
         "type": "object",
@@ -159,7 +167,7 @@ def _log_range() -> dict[str, Any]:
     }
 
 
-def _search_range() -> dict[str, Any]:
+def _search_range_schema() -> dict[str, Any]:
     ends = {"type": "array", "items": {"type": "number"}, "minItems": 2, "maxItems": 2}
     return {
         "type": "object",
@@ -191,12 +199,12 @@ def _named_values() -> dict[str, Any]:
     return {"type": "object", "description": "values by their names", "not": {"required": ["log"]}, "minProperties": 1}
 
 
-def _overrides() -> dict[str, Any]:
-    tops = "|".join(key for key in TOP_LEVEL_KEYS if key not in STUDY_ONLY_KEYS)
-    return {"type": "object", "propertyNames": {"pattern": rf"^({tops})(\..+)?$"}}
+def _overrides_schema() -> dict[str, Any]:
+    any_section = "|".join(key for key in TOP_LEVEL_KEYS if key not in STUDY_ONLY_KEYS)
+    return {"type": "object", "propertyNames": {"pattern": rf"^({any_section})(\..+)?$"}}
 
 
-def _topology() -> dict[str, Any]:
+def _topology_schema() -> dict[str, Any]:
     """Return the schema of a topology: a kind with its parameters, a file, or a generator of networkx.
 
     fedsim's own kinds are the graphs with a short form such as `ring:8`, and `server`. Each is described by the
@@ -207,7 +215,8 @@ def _topology() -> dict[str, Any]:
 
     names = [*BUILT_IN_GENERATORS, "server"]
     choices = [
-        _kind_schema(kind, keys_of_kind(kind), _summary(generator_of_kind(kind)), definitions={}) for kind in names
+        _kind_schema(kind, keys_of_kind(kind), _docstring_summary(generator_of_kind(kind)), definitions={})
+        for kind in names
     ]
     any_other_name = {"type": "string", "not": {"enum": names}}
     networkx_generator = {"properties": {"kind": any_other_name}, "required": ["kind"]}
@@ -215,7 +224,7 @@ def _topology() -> dict[str, Any]:
     return {"type": "object", "anyOf": [*choices, graph_file, networkx_generator]}
 
 
-def _summary(documented: Any) -> str:
+def _docstring_summary(documented: Any) -> str:
     return str(inspect.getdoc(documented)).partition("\n")[0].rstrip(".")
 
 
@@ -229,7 +238,7 @@ def _kind_schema(kind: str, cls: type, summary: str, definitions: dict[str, Any]
     return {"title": kind, "description": summary, **more, **of_class, **keys}
 
 
-def _component(section: str, definitions: dict[str, Any]) -> dict[str, Any]:
+def _component_schema(section: str, definitions: dict[str, Any]) -> dict[str, Any]:
     """Return the schema of a section with a `kind`: a registered one, an alias, or custom code (`module:name`).
 
     The sections in `registry.LISTS` may instead be written as a list of lists.
@@ -251,7 +260,7 @@ def _registered_choice(section: str, kind: str, definitions: dict[str, Any]) -> 
     cls = registry.find(section, kind, Path())
     traits = getattr(cls, "traits", None)
     trait_keys = {"x-traits": traits.columns()} if traits else {}
-    return _kind_schema(kind, cls, _summary(cls), definitions, **trait_keys)
+    return _kind_schema(kind, cls, _docstring_summary(cls), definitions, **trait_keys)
 
 
 def _alias_choice(section: str, name: str, choices: list[dict[str, Any]]) -> dict[str, Any]:
@@ -262,18 +271,18 @@ def _alias_choice(section: str, name: str, choices: list[dict[str, Any]]) -> dic
     return {
         **original,
         "title": name,
-        "description": registry.in_full(section, name),
+        "description": registry.describe_alias(section, name),
         "required": [key for key in original["required"] if key not in alias.keys],
         "properties": {**properties, "kind": {"const": name}},
     }
 
 
-def _models() -> tuple[dict[str, Any], list[dict[str, Any]]]:
+def _model_schemas() -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Return the schema of a model's name, and the schemas of the `arguments` of each model."""
     name_schemas, argument_schemas = [], []
     for kind in registry.kinds("model"):
         model = registry.find("model", kind, Path())
-        name_schemas.append({"const": kind, "title": kind, "description": _summary(model)})
+        name_schemas.append({"const": kind, "title": kind, "description": _docstring_summary(model)})
         if kind in PERCEPTRONS:
             arguments_schema = {"maxProperties": 0}
         else:
@@ -296,7 +305,7 @@ class _KeysOnly(GenerateJsonSchema):
 
 def _schema_of_class(cls: type, definitions: dict[str, Any]) -> dict[str, Any]:
     """Return the schema of a dataclass. Schemas of nested dataclasses are added to the definitions."""
-    whole = _linked(adapter(cls).json_schema(ref_template="#/$defs/{model}", schema_generator=_KeysOnly))
+    whole = _with_references(adapter(cls).json_schema(ref_template="#/$defs/{model}", schema_generator=_KeysOnly))
     nested = whole["$defs"]
     # The adapter describes a tuple, whose only item refers to the class.
     name = whole["prefixItems"][0]["$ref"].rpartition("/")[2]
@@ -305,7 +314,7 @@ def _schema_of_class(cls: type, definitions: dict[str, Any]) -> dict[str, Any]:
     return {key: of_class[key] for key in ("type", "properties", "required", "additionalProperties") if key in of_class}
 
 
-def _linked(schema: Any) -> Any:
+def _with_references(schema: Any) -> Any:
     """Return a schema in which each placeholder `{"registered": SECTION}` refers to that section's definition.
 
     The factory of components writes such a placeholder for a field that holds a component of a registered kind.
@@ -313,10 +322,10 @@ def _linked(schema: Any) -> Any:
     if isinstance(schema, dict) and "registered" in schema:
         return {"$ref": f"#/$defs/{schema['registered']}"}
     if isinstance(schema, dict):
-        return {key: _linked(value) for key, value in schema.items()}
+        return {key: _with_references(value) for key, value in schema.items()}
     if not isinstance(schema, list):
         return schema
-    return [_linked(value) for value in schema]
+    return [_with_references(value) for value in schema]
 
 
 def text() -> str:

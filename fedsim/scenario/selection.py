@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
 from pydantic import Field
 
@@ -23,6 +23,13 @@ COSTS_OF_SELECTION = (*_TOTALS, *(f"{count}_per_node" for count in COUNTS))
 KNOWN_COSTS = f"{', '.join(_TOTALS)}, or a count per node, such as communications_per_node"
 DEFAULT_TRIALS = 64  # cells of each variant in an open search, by default
 SEARCH_ONLY_KEYS = ("trials", "generation", "sampler", "halving", "search_seed")
+
+
+class Goal(NamedTuple):
+    """A value that a metric shall reach."""
+
+    metric: str
+    value: float
 
 
 @dataclass(frozen=True)
@@ -99,8 +106,7 @@ class Select:
 
     def _check_search(self) -> None:
         """Raise an error if the keys of a search do not fit each other."""
-        is_search = self.trials is not None
-        if not is_search:
+        if self.trials is None:
             for key in SEARCH_ONLY_KEYS:
                 default = vars(Select)[key]
                 if vars(self)[key] != default:
@@ -130,7 +136,9 @@ class Select:
     @property
     def compares_seconds(self) -> bool:
         """Whether the selection depends on real time."""
-        return "seconds" in (self.cost, *(self.halving or ()), *(() if self.at == "end" else self.at))
+        budget = {} if self.at == "end" else self.at
+        halving = self.halving or {}
+        return self.cost == "seconds" or "seconds" in budget or "seconds" in halving
 
     @property
     def budgets(self) -> list[tuple[str, float]]:
@@ -144,7 +152,7 @@ class Select:
         `metric` is compared at the end or at a budget (`at`), and `best` is its better direction. With a target such as
         `distance=1e-6` (`to`), the `cost` to reach it is compared instead.
         """
-        facts = {"metric": self.judged, "best": "highest" if self.highest else "lowest", "at": self.at}
+        facts = {"metric": self.compared_metric, "best": "highest" if self.highest else "lowest", "at": self.at}
         if self.goal is None:
             return facts
         metric, target_value = self.goal
@@ -167,7 +175,7 @@ class Select:
         if self.goal is None:
             text = f"got {self.to!r}. Give one metric and its value, such as distance=1e-10"
             raise refusal([(("to",), text)])
-        name, _ = self.goal
+        name = self.goal.metric
         if name in COSTS_OF_SELECTION:
             raise refusal([(("to",), f"{name} is a cost. Name a metric here, and the cost under cost")])
         if self.cost not in COSTS_OF_SELECTION:
@@ -178,7 +186,7 @@ class Select:
             raise refusal([(("cost",), f"{what}. Choose one of {KNOWN_COSTS}")])
 
     @property
-    def goal(self) -> tuple[str, float] | None:
+    def goal(self) -> Goal | None:
         """The metric and the value of `to`; None if it is missing, or is not one metric with a finite number."""
         if isinstance(self.to, str):
             metric, _, value = self.to.partition("=")
@@ -191,19 +199,19 @@ class Select:
             target = float(value)
         except ValueError:
             return None
-        return (metric, target) if metric and math.isfinite(target) else None
+        return Goal(metric, target) if metric and math.isfinite(target) else None
 
     @property
-    def judged(self) -> str:
+    def compared_metric(self) -> str:
         """The metric that is compared, or the one in `to`."""
-        return self.goal[0] if self.goal else str(self.metric)
+        return self.goal.metric if self.goal else str(self.metric)
 
     @property
     def highest(self) -> bool:
         """Whether higher values are better."""
         if self.best:
             return self.best == "highest"
-        return higher_is_better(self.judged, self._directions)
+        return higher_is_better(self.compared_metric, self._directions)
 
     def with_scores(self, record: Any) -> Select:
         """Return a copy that knows the directions of the custom scores in the section `record`."""
@@ -237,17 +245,14 @@ def higher_is_better(name: str, declared: Mapping[str, str | None]) -> bool:
     return column_of(name).higher_is_better
 
 
-def overlap_note(metric: str, problem: Mapping[str, Any], data_seeds: int = 1) -> str | None:
-    """Return a note if tuning by this metric sees the test records.
-
-    `problem` has the facts of the problem, and `data_seeds` is the number of different seeds of the study's data.
-    """
+def overlap_note(metric: str, problem_facts: Mapping[str, Any], n_data_seeds: int = 1) -> str | None:
+    """Return a note if tuning by this metric sees the test records, directly or through other seeds of the data."""
     score = score_in(metric)
-    if score is None or not problem.get("held_out"):
+    if score is None or not problem_facts.get("held_out"):
         return None
     if score["records"] == "test":
         validation_metric = metric.replace("test_perplexity", "test_loss").replace("test_", "validation_", 1)
-        if problem.get("validation"):
+        if problem_facts.get("validation"):
             missing_key = ""
         else:
             missing_key = "problem.partition.validation: 0.2 and "
@@ -255,7 +260,7 @@ def overlap_note(metric: str, problem: Mapping[str, Any], data_seeds: int = 1) -
             f"select tunes on {metric}, which uses the test records that the study reports, so its results are too "
             f"optimistic. Set {missing_key}select.metric: {validation_metric}"
         )
-    if problem.get("tests_follow_seed") and data_seeds > 1:
+    if problem_facts.get("tests_follow_seed") and n_data_seeds > 1:
         return (
             "every seed holds out other records, so the tuning seeds have seen the test records of the reported ones. "
             "Set problem.partition.seed"

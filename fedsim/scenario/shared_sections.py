@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -40,10 +41,10 @@ class SharedSections:
 
     def once(self, name: str, inputs: tuple[Any, ...], make: Callable[[], T]) -> T:
         """Return the result of `make`, or the cached one if the section's last `inputs` were the very same objects."""
-        last_inputs, result = self._last.get(name, ((), None))  # A new section has no inputs and no result yet.
-        has_same_length = len(last_inputs) == len(inputs)
-        is_cached = has_same_length and all(old is new for old, new in zip(last_inputs, inputs, strict=True))
-        if not is_cached:
-            result = make()
-            self._last[name] = inputs, result
-        return result  # pyright: ignore[reportReturnType]
+        if name in self._last:
+            last_inputs, last_result = self._last[name]
+            if len(last_inputs) == len(inputs) and all(map(operator.is_, last_inputs, inputs)):
+                return last_result
+        result = make()
+        self._last[name] = inputs, result
+        return result

@@ -48,19 +48,16 @@ def located(scenario: str | PathLike[str]) -> Path:
     holds_results = any((file / name).exists() for name in ("run.json", "study.json"))
     if holds_results or (file.exists() and not file.is_dir()):
         return file
-    known = shipped()
+    shipped_by_name = shipped()
     # `scenarios/quickstart.yaml` is the path in a checkout, and works outside it, too.
-    if file.suffix in SUFFIXES:
-        name = file.with_suffix("")
-    else:
-        name = file
+    name = file.with_suffix("") if file.suffix in SUFFIXES else file
     for candidate in (name.as_posix(), name.as_posix().removeprefix("scenarios/")):
-        if candidate in known:
-            return known[candidate]
+        if candidate in shipped_by_name:
+            return shipped_by_name[candidate]
     if file.is_dir():
         return file
-    close = did_you_mean(name.name, known)
+    hint = did_you_mean(name.name, shipped_by_name)
     raise InputError(
-        f"{scenario}: there is no such file, and no scenario of this name comes with fedsim{close}. Give the path of a"
+        f"{scenario}: there is no such file, and no scenario of this name comes with fedsim{hint}. Give the path of a"
         " scenario (.yaml), or a name from `fedsim list scenario`"
     )

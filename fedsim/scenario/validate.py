@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedsim.algorithms.spaces import space_of, step_key
 from fedsim.api.search import Around, Scales
@@ -15,9 +15,9 @@ from fedsim.cluster.files import cluster_of
 from fedsim.cluster.sections import Cluster
 from fedsim.columns import CONDITIONS, score_in
 from fedsim.components.factory import MISSING, build, make
-from fedsim.components.parse import Lines
+from fedsim.components.parse import KeyLines
 from fedsim.errors import InputError, did_you_mean, printable, quoted, refusal
-from fedsim.scenario.learning_rate import class_of
+from fedsim.scenario.learning_rate import algorithm_class
 from fedsim.topology.build import check as check_topology
 from fedsim.topology.sections import Mixing, Rates
 
@@ -30,17 +30,29 @@ TOO_LARGE_PHRASES = (  # parts of the messages of NumPy and torch about impossib
 )
 
 
+class Change(NamedTuple):
+    """The override that has set a key.
+
+    Attributes:
+        block: the block of overrides, such as `("variants", "fast")`, `("short",)` or `("override",)`.
+        path_in_file: the block, followed by the dotted key as it is written there.
+    """
+
+    block: KeyPath
+    path_in_file: KeyPath
+
+
 @dataclass(frozen=True)
 class Origin:
     """The position of each key: its line in the file, or the variant, `short` block or override that changed it.
 
-    `changed` maps the path of a key to the part that set it, such as `("variants", "fast")` or `("override",)`, and to
-    its path in that part. `dropped` maps the path of a section with a new kind to the keys that it had before.
+    `changed` maps the path of a key to the override that set it. `dropped` maps the path of a section with a new kind
+    to the keys that it had before.
     """
 
     file: str = "scenario"
-    lines: Lines = field(default_factory=Lines)
-    changed: Mapping[KeyPath, tuple[KeyPath, KeyPath]] = field(default_factory=dict)
+    lines: KeyLines = field(default_factory=KeyLines)
+    changed: Mapping[KeyPath, Change] = field(default_factory=dict)
     dropped: Mapping[KeyPath, Mapping[str, Any]] = field(default_factory=dict)
 
     def of(self, path: Sequence[str]) -> tuple[str, str]:
@@ -49,36 +61,36 @@ class Origin:
         For example, a key that the variant `fast` sets gives ("study.yaml:12", "variants.fast.algorithm.gamma").
         """
         key_path = tuple(str(p) for p in path)
-        # The layer is the block that has set the key, such as ("variants", "fast"). It is empty for an unchanged key.
-        layer, path_in_file = self._layer_and_file_path(key_path)
-        if layer == ("override",):
+        block, path_in_file = self._block_and_file_path(key_path)
+        if block == ("override",):
             # The command line or the script has set the key, so it has no line in the file.
             return "override", ".".join(key_path)
         line = self.lines.nearest(path_in_file)
         position = f"{self.file}:{line}" if line else self.file
-        return position, ".".join((*layer, *key_path))
+        return position, ".".join((*block, *key_path))
 
     def has_new_kind(self, section: Sequence[str]) -> bool:
         """Return whether an override changed the kind of a section."""
-        _, source = self.changed.get(tuple(section), ((), ("",)))
-        return source[-1].endswith(".kind")
+        return self._overriding_key(section).endswith(".kind")
 
     def is_replaced(self, section: Sequence[str]) -> bool:
         """Return whether an override replaced the whole section."""
-        return self.changed.get(tuple(section), ((), ("",)))[1][-1] == ".".join(section)
+        return self._overriding_key(section) == ".".join(section)
 
-    def _layer_and_file_path(self, parts: KeyPath) -> tuple[KeyPath, KeyPath]:
+    def _overriding_key(self, section: Sequence[str]) -> str:
+        """Return the dotted key of the override that has replaced a section, or an empty text if none has."""
+        change = self.changed.get(tuple(section))
+        return change.path_in_file[-1] if change else ""
+
+    def _block_and_file_path(self, key_path: KeyPath) -> tuple[KeyPath, KeyPath]:
         """Return the block of overrides that has set a key, and the chain of keys under which it was written.
 
-        `parts` is the key, split at its dots. The block (layer) is, for example, `("variants", "fast")` or
-        `("override",)`, and is empty for an unchanged key. The innermost overridden section that contains the key
-        decides.
+        The innermost overridden section around the key decides. For an unchanged key, the block is empty.
         """
-        for length in range(len(parts), 0, -1):
-            if parts[:length] in self.changed:
-                layer, path_of_override = self.changed[parts[:length]]
-                return layer, (*path_of_override, *parts[length:])
-        return (), parts
+        for length in range(len(key_path), 0, -1):
+            if change := self.changed.get(key_path[:length]):
+                return change.block, (*change.path_in_file, *key_path[length:])
+        return (), key_path
 
     @contextmanager
     def with_source_location(self, *section: str) -> Iterator[None]:
@@ -116,7 +128,7 @@ class ValidationErrors:
     """Collects all errors of a scenario with their positions for one report."""
 
     origin: Origin = field(default_factory=Origin)
-    found: dict[str, str] = field(default_factory=dict)  # messages, each with an addition
+    hint_by_error: dict[str, str] = field(default_factory=dict)  # The report prints each hint after its error.
     enormous_paths: list[KeyPath] = field(default_factory=list)
 
     def add(self, path: Sequence[str], message: str, line: int | None = None) -> None:
@@ -139,14 +151,11 @@ class ValidationErrors:
         return ""
 
     def add_text(self, text: str) -> None:
-        """Add an error. Very long messages are shortened in the middle."""
+        """Add an error, without a hint. Very long messages are shortened in the middle."""
         text = printable(text)
-        self.found.setdefault(
-            text
-            if len(text) < MOST_CHARACTERS
-            else f"{text[: MOST_CHARACTERS // 2]} ... {text[-MOST_CHARACTERS // 4 :]}",
-            "",
-        )
+        if len(text) >= MOST_CHARACTERS:
+            text = f"{text[: MOST_CHARACTERS // 2]} ... {text[-MOST_CHARACTERS // 4 :]}"
+        self.hint_by_error.setdefault(text, "")
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
@@ -175,25 +184,24 @@ class ValidationErrors:
 
         An override such as `algorithm.gamma=1` applies to all variants, and may suit the others.
         """
-        hint_by_error = self.found  # The report prints each error directly followed by its hint.
-        n_earlier_errors = len(hint_by_error)
+        n_earlier_errors = len(self.hint_by_error)
         yield
         if not variant:
             return
-        new_errors = list(hint_by_error)[n_earlier_errors:]
+        new_errors = list(self.hint_by_error)[n_earlier_errors:]
         for text in new_errors:
             # Errors are only stored as texts, so they are recognised by their wording.
             is_unknown_override = text.startswith("override: ") and ": unknown key" in text
             if is_unknown_override:
-                hint_by_error[text] = f". Overrides apply to all variants, and {variant!r} lacks this key"
+                self.hint_by_error[text] = f". Overrides apply to all variants, and {variant!r} lacks this key"
 
     def raise_if_any(self) -> None:
         """Raise one `InputError` that lists the first `MOST_MESSAGES` errors, if there are any."""
-        count = len(self.found)
+        count = len(self.hint_by_error)
         if count == 0:
             return
         heading = "1 error" if count == 1 else f"{count} errors"
-        lines = [f"  {text}{hint}" for text, hint in list(self.found.items())[:MOST_MESSAGES]]
+        lines = [f"  {text}{hint}" for text, hint in list(self.hint_by_error.items())[:MOST_MESSAGES]]
         if count > MOST_MESSAGES:
             lines.append(f"  ... and {count - MOST_MESSAGES:,} more")
         error = InputError(f"{heading}, nothing was run:\n" + "\n".join(lines))
@@ -250,7 +258,7 @@ def checked_component(section: str, values: Mapping[str, Any], base: Path, error
     """
     with errors.collecting():
         if section == "algorithm":
-            return _algorithm(values, base)
+            return _build_algorithm(values, base)
         if section == "problem":
             from fedsim.problems.build import checked
 
@@ -261,12 +269,12 @@ def checked_component(section: str, values: Mapping[str, Any], base: Path, error
     return None  # `collecting` has caught an error.
 
 
-def _algorithm(values: Mapping[str, Any], base: Path) -> Any:
+def _build_algorithm(values: Mapping[str, Any], base: Path) -> Any:
     """Build an algorithm. The error about a missing key suggests a value, if the method's search begins with one."""
     try:
         return build("algorithm", values, base)
     except InputError as error:
-        cls = class_of(values, base)
+        cls = algorithm_class(values, base)
         if cls is None or not any(text == MISSING for _, text in error.mistakes):
             raise
         mistakes = []

@@ -13,8 +13,8 @@ from fedsim.certify.answer import try_quick_proof
 from fedsim.errors import InputError, few
 from fedsim.parallel.machine import prepare as prepare_machine
 from fedsim.privacy.joint_spending import refuse_mixtures
-from fedsim.runtime.previews.cluster_forecast import cluster_lines, on_cluster
-from fedsim.runtime.previews.rank_costs import as_lines, spread
+from fedsim.runtime.previews.cluster_forecast import cluster_lines, forecast_on_cluster
+from fedsim.runtime.previews.rank_costs import costs_by_rank, rank_cost_lines
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.run_json import guarantee_of, provenance
 from fedsim.runtime.runners import node_rates_of
@@ -79,9 +79,9 @@ def _rehearse_and_describe(prepared: Prepared, precision: float, ranks: int | No
     facts = _basic_facts(prepared) | _communication_facts(prepared)
     is_flower_app = not prepared.kind.has_models  # It hides its models, which the two forecasts need.
     if ranks is not None and not is_flower_app:
-        facts["spread"] = spread(prepared, ranks)  # the nodes and traffic of each process
+        facts["spread"] = costs_by_rank(prepared, ranks)
     if prepared.platform is not None and not is_flower_app:
-        facts["cluster"] = on_cluster(prepared)
+        facts["cluster"] = forecast_on_cluster(prepared)
     quick_certificate = try_quick_proof(prepared)  # fedsim's own attempt to prove a rate, if that takes little time
     if quick_certificate is not None:
         scope = quick_certificate.scope_text(which="every")
@@ -239,7 +239,7 @@ def as_text(facts: dict[str, Any]) -> str:
     if "guarantee" in facts:
         lines += _guarantee_lines(facts["guarantee"], facts.get("expected"))
     if "spread" in facts:
-        lines += as_lines(facts["spread"])
+        lines += rank_cost_lines(facts["spread"])
     if "cluster" in facts:
         lines += cluster_lines(facts["cluster"])
     lines += [f"  note: {text}" for text in facts["warnings"]]

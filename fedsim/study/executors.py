@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fedsim import __version__
-from fedsim.components.trust import UNTRUSTED
+from fedsim.components.trust import RESTRICTIONS_VARIABLE
 from fedsim.errors import InputError, RunError, Stopped
 from fedsim.parallel.collectives import connected
 from fedsim.parallel.machine import prepare
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 DEFAULT_JOBS = 100
 MOST_AT_ONCE = 100_000
 # These tell a worker the user's hooks, and which code a copied folder may run.
-FORWARDED_VARIABLES = (HOOKS_ENV_VARIABLE, UNTRUSTED)
+FORWARDED_VARIABLES = (HOOKS_ENV_VARIABLE, RESTRICTIONS_VARIABLE)
 # Runs share global random generators, so the threads of one worker take turns.
 _ONE_AT_A_TIME = threading.Lock()
 # The problems, topologies and rates that a worker keeps for the next tasks of a sweep, by the sweep's token.

@@ -18,7 +18,7 @@ from fedsim.results.comparison.curves import broke_off
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tuning import Choice, choose, score_of
 from fedsim.results.result import Result
-from fedsim.scenario.grid import UNSETTLED_CAVEAT, Axes, Cell, count_values, written
+from fedsim.scenario.grid import UNSETTLED_CAVEAT, Axes, Cell, count_values, value_as_text
 from fedsim.scenario.load import Study, load_study
 from fedsim.study.plan import STEP_SAFETY_FACTOR, say, step_keys_to_reduce
 from fedsim.study.rank_agreement import on_root
@@ -135,7 +135,7 @@ class _Search:
         n_unused_trials = n_allowed_trials - len(tuning.history)
         self.on_unused_trials(n_unused_trials)
         best_values = ", ".join(
-            f"{key.removeprefix('algorithm.')}={written(value)}" for key, value in choice.cell.items()
+            f"{key.removeprefix('algorithm.')}={value_as_text(value)}" for key, value in choice.cell.items()
         )
         progress = f"{len(self.choices)} of {len(self.tunings)}"
         say("tuned", f"{progress}: {name} in {choice.cells} cells: {best_values or 'no keys'}")
@@ -203,7 +203,15 @@ def _first_cell_as_choice(select: Select, name: str, runs: Sequence[tuple[Cell, 
     first_cell, _ = runs[0]
     n_failed = sum(broke_off(run) for _, run in runs)
     return Choice(
-        name, first_cell, math.nan, cells=n_cells, failed=n_failed, edges=[], ties=[], decided="", judged=select.judged
+        name,
+        first_cell,
+        math.nan,
+        cells=n_cells,
+        failed=n_failed,
+        edges=[],
+        ties=[],
+        decided="",
+        judged=select.compared_metric,
     )
 
 

@@ -17,9 +17,9 @@ from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare, prepare_problem
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.setting import RunSetting
-from fedsim.scenario.baselines import as_facts, by_reason, reason_without_location, refuse_left_out
+from fedsim.scenario.baselines import by_reason, reason_without_location, refuse_left_out, scales_as_facts
 from fedsim.scenario.combinations import needs_server
-from fedsim.scenario.grid import Axis, Range, written
+from fedsim.scenario.grid import Axis, Range, value_as_text
 from fedsim.scenario.learning_rate import LR
 from fedsim.scenario.load import Study, load_study
 from fedsim.study.variants import check_question_is_recorded
@@ -47,7 +47,9 @@ def fitted_to_problem(study: Study) -> Study:
     if not study.baselines or is_fitted_already:
         return study
     object_cache: dict[str, Any] = {}
-    constants = {variant: as_facts(_problem_scales(run, object_cache)) for variant, run in _first_runs(study).items()}
+    constants = {
+        variant: scales_as_facts(_problem_scales(run, object_cache)) for variant, run in _first_runs(study).items()
+    }
     left_out = dict(study.baselines["left_out"])
     # Baselines can only be tried with their search spaces, which depend on the constants of the problems.
     with_spaces = _reloaded(study, constants, left_out)
@@ -271,8 +273,8 @@ def _axis_as_text(axis: Axis) -> str:
     if isinstance(axis, Around):
         return f"around {axis.start:.3g}"
     if isinstance(axis, Range):
-        return f"from {written(axis.low)} to {written(axis.high)}"
-    return f"in [{few(map(written, axis), 6)}]"
+        return f"from {value_as_text(axis.low)} to {value_as_text(axis.high)}"
+    return f"in [{few(map(value_as_text, axis), 6)}]"
 
 
 def announce(study: Study, prints_plan: bool, notes: Sequence[str] = ()) -> None:

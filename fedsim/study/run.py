@@ -33,7 +33,7 @@ from fedsim.results.ownership import (
 from fedsim.results.result import STUDY, Result, StudyResult, load
 from fedsim.runtime.play import Progress
 from fedsim.scenario.load import Study, load_study
-from fedsim.scenario.overrides import parsed, plain
+from fedsim.scenario.overrides import as_plain_data, parsed
 from fedsim.scenario.shipped import located
 from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate
 from fedsim.study.extend import extend_run, finish_swaps, longer_scenario
@@ -272,8 +272,8 @@ def resume(
     prepare_machine()
     on_root(lambda: _repair_and_check_folder(folder, trust))
     common_objects = {"topology": topology, "problem": problem, "algorithm": algorithm}
-    common_objects = plain({name: value for name, value in common_objects.items() if value is not None})
-    variant_objects = plain(variants or {})
+    common_objects = as_plain_data({name: value for name, value in common_objects.items() if value is not None})
+    variant_objects = as_plain_data(variants or {})
     changes = parsed(overrides)
     with _restricting_custom_code(folder, changes):
         return _resume(Path(folder), changes, common_objects, variant_objects, progress)

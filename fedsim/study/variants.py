@@ -191,7 +191,7 @@ def _warning_on_number_of_processes(p: Prepared) -> str | None:
 def _meaning_of_alias(p: Prepared) -> list[str]:
     """Return a note with the method and keys that the algorithm's kind stands for, if it is an alias."""
     kind = str((p.scenario.algorithm or {}).get("kind"))
-    meaning = registry.in_full("algorithm", kind)
+    meaning = registry.describe_alias("algorithm", kind)
     return [f"{kind} is {meaning}"] if meaning else []
 
 

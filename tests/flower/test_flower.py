@@ -309,10 +309,10 @@ def test_an_error_in_any_process_reaches_rank_0():
     def play(transport, failing):
         ranks = Ranks(transport, Failing() if transport.rank == failing else Working())
         if transport.rank > 0:
-            return str(ranks.follow())
+            return str(ranks.serve_until_broadcast())
         with pytest.raises(RunError) as caught:
             ranks.replies([Call(client, "train", 0, {}, b"", b"") for client in range(4)], [])
-        ranks.tell(caught.value)
+        ranks.broadcast(caught.value)
         return str(caught.value)
 
     for failing in range(2):

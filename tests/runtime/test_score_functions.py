@@ -107,7 +107,7 @@ def test_a_custom_score_needs_a_new_name_and_a_function(custom):
 def test_only_scores_of_nodes_have_summaries_and_numbers():
     """The number of a node must exist."""
     known = {"own_test_f1.2": True, "node_test_f1.worst": True, "own_test_f1.3": False, "test_f1.worst": False}
-    assert {name: scorer().knows(name) for name in known} == known
+    assert {name: scorer().register_if_score(name) for name in known} == known
 
 
 @pytest.mark.parametrize(
@@ -121,15 +121,15 @@ def test_only_scores_of_nodes_have_summaries_and_numbers():
 def test_missing_records_are_named_by_their_key(name, key):
     """Only the common test records can come from the data."""
     with pytest.raises(fedsim.InputError, match=rf"Set problem\.{key}: 0\.2"):
-        scorer(has_records=False).knows(name)
+        scorer(has_records=False).register_if_score(name)
 
 
 def test_a_further_test_set_is_part_of_the_name():
     """It has no validation records."""
     scores = scorer(test_sets=("night",))
-    assert scores.knows("test_night_f1")
+    assert scores.register_if_score("test_night_f1")
     with pytest.raises(fedsim.InputError, match="the score night_f1"):
-        scores.knows("validation_night_f1")
+        scores.register_if_score("validation_night_f1")
 
 
 def test_summaries_cover_the_clients_of_all_ranks():

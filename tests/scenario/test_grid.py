@@ -8,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from fedsim.errors import InputError
-from fedsim.scenario.grid import axes_of, cells_of, edges, from_command_line
+from fedsim.scenario.grid import axes_of, cells_of, edge_descriptions, from_command_line
 
 VALUES = st.one_of(st.integers(-100, 100), st.floats(-1e9, 1e9), st.text("abc", min_size=1, max_size=3))
 AXES = st.dictionaries(
@@ -69,7 +69,7 @@ def test_a_range_of_decades_is_written_as_one_writes_it():
 def test_edges_of_a_grid_are_noticed():
     """A cell at an end of an axis of numbers is said to be there; words, and axes of one value, have no ends."""
     axes = axes_of({"a.eta": [1.0, 0.1, 10.0], "a.kind": ["x", "y"], "a.one": [5]})
-    at = lambda eta: edges({"a.eta": eta, "a.kind": "x", "a.one": 5}, axes)
+    at = lambda eta: edge_descriptions({"a.eta": eta, "a.kind": "x", "a.one": 5}, axes)
     assert at(1.0) == []
     assert at(0.1) == ["a.eta at its lower end 0.1"]
     assert at(10.0) == ["a.eta at its upper end 10"]

@@ -12,7 +12,7 @@ from forked import interpreter
 
 import fedsim
 from fedsim.errors import InputError
-from fedsim.scenario.grid import Range, edges, from_command_line
+from fedsim.scenario.grid import Range, edge_descriptions, from_command_line
 from fedsim.scenario.load import load_study
 
 SEARCH = {
@@ -114,7 +114,7 @@ def test_a_small_space_is_tried_completely_and_once(tmp_path):
 def test_values_near_the_end_of_a_range_are_marked():
     """The outer 5 % count, on the scale of the range. Narrow ranges keep more digits."""
     axes = {"eta": Range("log_uniform", 0.001, 10)}
-    assert [edges({"eta": eta}, axes) for eta in (0.0015, 0.002, 7.0)] == [
+    assert [edge_descriptions({"eta": eta}, axes) for eta in (0.0015, 0.002, 7.0)] == [
         ["eta near its lower end 0.001"], [], ["eta near its upper end 10"]
     ]  # fmt: skip
     assert Range("uniform", 0.999, 0.9999).rounded(0.99912345) == 0.999123

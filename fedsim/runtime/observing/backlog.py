@@ -61,7 +61,7 @@ class Backlog:
         """
         self._observer = observer
         self._largest_group = MOST_WAITING_NUMBERS // max(size, 1)
-        self.names = tuple(names) if self._largest_group > 1 else ()
+        self.postponed_metrics = tuple(names) if self._largest_group > 1 else ()
         self._waiting: list[_Waiting] = []
         self._group_size = 1
         self._group_started_at = time.perf_counter()
@@ -79,9 +79,9 @@ class Backlog:
             # NumPy copies small arrays faster than torch.
             copy = torch.from_numpy(models.numpy().copy())
         if skipped:
-            names = [name for name in self.names if name not in skipped]
+            names = [name for name in self.postponed_metrics if name not in skipped]
         else:
-            names = self.names
+            names = self.postponed_metrics
         self._waiting.append(_Waiting(observation._replace(models=copy), names))
 
     @property
@@ -91,7 +91,7 @@ class Backlog:
             len(self._waiting) >= self._group_size or time.perf_counter() - self._group_started_at > MOST_WAIT_SECONDS
         )
 
-    def take(self) -> list[Observation]:
+    def complete_and_take(self) -> list[Observation]:
         """Remove the waiting observations, and return them with all their metrics."""
         waiting = self._waiting
         self._waiting = []
@@ -107,9 +107,8 @@ class Backlog:
     def _fill_in_metrics(self, observations: Sequence[Observation], names: Sequence[str]) -> None:
         """Compute these metrics for all observations in one call, and add them to their rows."""
         models = [as_tensor(observation.models) for observation in observations]
-        for observation, metrics in zip(
-            observations, self._observer.metrics_of_observations(models, names), strict=True
-        ):
+        metrics_by_observation = self._observer.metrics_of_observations(models, names)
+        for observation, metrics in zip(observations, metrics_by_observation, strict=True):
             observation.row.update(metrics)
 
     def _adapt_group_size(self, last_size: int) -> None:

@@ -41,7 +41,7 @@ class CustomScore:
         If it does, it is called again with labels `[N, 1]`. Operations in NumPy cannot be watched, so they get a note.
         """
         labels_copy = labels.clone()
-        with _Broadcasts(labels_copy) as detector:
+        with _BroadcastDetector(labels_copy) as detector:
             value = self._value(outputs.clone(), labels_copy)
         if detector.has_broadcast:
             return self._value(outputs.clone(), labels[:, None].clone())
@@ -63,12 +63,12 @@ class CustomScore:
             ) from error
 
 
-class _Broadcasts(TorchFunctionMode):
+class _BroadcastDetector(TorchFunctionMode):
     """Notices operations that combine a column `[m, 1]` of outputs with values `[m]` that depend on the labels."""
 
     def __init__(self, labels: torch.Tensor) -> None:
         super().__init__()
-        self._count = len(labels)
+        self._n_records = len(labels)
         # Tensors that are computed from the labels are added later. All are kept, so that no other one gets their ids.
         self._label_tensors_by_id = {id(labels): labels}
         self.has_broadcast = False  # whether an operation has paired every output with every label
@@ -81,7 +81,7 @@ class _Broadcasts(TorchFunctionMode):
         """
         result = func(*args, **(kwargs or {}))
         name = getattr(func, "__name__", "")
-        vector_shape, column_shape = (self._count,), (self._count, 1)
+        vector_shape, column_shape = (self._n_records,), (self._n_records, 1)
         label_shapes, other_shapes = self._shapes_of_labels_and_others((args, kwargs))
         result_shape = result.shape if isinstance(result, torch.Tensor) else None
 
@@ -106,4 +106,4 @@ class _Broadcasts(TorchFunctionMode):
     def _pairs_all_records(self, function_name: str, result_shape: torch.Size | None) -> bool:
         """Return whether an operation on a column and a vector has combined every record with every other one."""
         # A loss such as `mse_loss` reduces all pairs to one number, so the shape of its result does not show them.
-        return result_shape == (self._count, self._count) or function_name.endswith("_loss")
+        return result_shape == (self._n_records, self._n_records) or function_name.endswith("_loss")

@@ -46,7 +46,7 @@ class DivergenceTracker:
         self._last_clock = 0.0
         self._growth_sentence = ""
 
-    def observed(self, x: Models, row: Mapping[str, Any]) -> None:
+    def update(self, x: Models, row: Mapping[str, Any]) -> None:
         """Follow the metric through an observation, and describe the models when it first grows clearly.
 
         The description is a sentence with the layer and the node of the largest parameter. It is dropped if the metric
@@ -102,7 +102,7 @@ class DivergenceTracker:
             )
         elif math.isfinite(self._lowest_value):
             history = f"Up to {clock} {self._last_clock:g}, {self._metric} did not grow (see record.every)."
-        advice = _advice(self._prepared) + _hint_for_authors(self._prepared)
+        advice = _step_size_advice(self._prepared) + _hint_for_authors(self._prepared)
         return " ".join(filter(None, (history, self._growth_sentence, advice)))
 
 
@@ -154,7 +154,7 @@ def _hint_for_authors(p: Prepared) -> str:
     )
 
 
-def _advice(p: Prepared) -> str:
+def _step_size_advice(p: Prepared) -> str:
     """Return a step size to try: the algorithm's default from theory, or else 1/L, or else a tenth."""
     as_given = p.scenario.provided.algorithm or p.scenario.make_algorithm()
     for key in ("eta", "gamma"):

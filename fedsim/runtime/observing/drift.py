@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from fedsim.runtime.build import Prepared
     from fedsim.runtime.observing.metrics import Observer
 
-WORSE = 2.0  # If the nodes' own loss exceeds this multiple of the initial one, training has failed.
+FAILED_LOSS_FACTOR = 2.0  # If the nodes' own loss exceeds this multiple of the initial one, training has failed.
 
 
 def drift_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
@@ -54,27 +54,29 @@ def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
     start_spread = observer.mean_square(start, observer.mean_of(start))
     if spread <= start_spread:
         return []
-    at_end = observer.own_loss(x)
-    at_start = observer.own_loss(x, parameters=start)  # x only provides the buffers
-    tolerated = at_start + (WORSE - 1) * abs(at_start)  # `WORSE * at_start`, in a form that suits negative losses
-    if math.isfinite(at_end) and at_end <= tolerated:
+    final_loss = observer.own_loss(x)
+    initial_loss = observer.own_loss(x, parameters=start)  # x only provides the buffers
+    tolerated = initial_loss + (FAILED_LOSS_FACTOR - 1) * abs(initial_loss)  # This form also suits negative losses.
+    if math.isfinite(final_loss) and final_loss <= tolerated:
         return []
-    return [
+    note = (
         "the nodes' models have drifted apart: their mean squared distance from the mean model grew from"
         f" {start_spread:.3g} to {spread:.3g}, and on average they are worse than at the start. Metrics of the mean"
         " model may not show it."
-        + _sentence_on_compressor(p, " The likely cause is a compressor that is too coarse for gamma and alpha: {}")
-    ]
+    )
+    if compressor := _describe_compressor(p):
+        note += f" The likely cause is a compressor that is too coarse for gamma and alpha: {compressor}"
+    return [note]
 
 
-def _sentence_on_compressor(p: Prepared, sentence: str) -> str:
-    """Return a sentence with the method's compressor in place of `{}`; empty if it has none."""
+def _describe_compressor(p: Prepared) -> str:
+    """Return the kind and the constants of the method's compressor, or an empty text if it has none."""
     compress = next((value for value in vars(p.algorithm).values() if isinstance(value, Compressor)), None)
     if compress is None:
         return ""
     quality = compress.quality(p.setting.tensor_sizes)._asdict()
     constants = ", ".join(f"{name} = {value:.3g}" for name, value in quality.items() if value is not None)
-    return sentence.format(f"{compress.kind} with {constants}")
+    return f"{compress.kind} with {constants}"
 
 
 def _infeasible_note(p: Prepared, runner: Runner, observer: Observer) -> list[str]:
@@ -95,7 +97,7 @@ def naming_the_compressor(p: Prepared) -> Iterator[None]:
     try:
         yield
     except Diverged as error:
-        # The compressor's description replaces `{}`. Without a compressor, the addition is empty.
-        addition = _sentence_on_compressor(p, ". Or the compressor is too coarse: {}")
+        compressor = _describe_compressor(p)
+        addition = f". Or the compressor is too coarse: {compressor}" if compressor else ""
         error.args = (f"{error}{addition}",)
         raise

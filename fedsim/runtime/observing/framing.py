@@ -60,7 +60,7 @@ def _planned_observations(p: Prepared, every: float) -> float:
 class Frame(NamedTuple):
     """The errors of the nodes and the traffic of the edges at an observation, with the stride at that time."""
 
-    row: int
+    observation: int
     stride: int
     clock: float
     log_error: NDArray[np.float16]
@@ -75,26 +75,28 @@ class Framer:
     because most of the frames before would be removed again.
 
     Args:
-        done: for a resumed run, the number of earlier observations.
+        n_observed: for a resumed run, the number of earlier observations.
         traffic: for a resumed run, the array `TRAFFIC` of its checkpoint. Without it, the run gets no more frames.
     """
 
     def __init__(
-        self, p: Prepared, observer: Observer, runner: Runner, folder: Path, done: int, traffic: NDArray | None
+        self, p: Prepared, observer: Observer, runner: Runner, folder: Path, n_observed: int, traffic: NDArray | None
     ) -> None:
         """Prepare to take frames, which are snapshots of each node's error and each edge's traffic in bytes.
 
-        A resumed run has `done` earlier observations, and the `traffic` of its checkpoint.
+        A resumed run has `n_observed` earlier observations, and the `traffic` of its checkpoint.
         """
-        self._p = p
+        self._prepared = p
         self._observer = observer
         self._runner = runner
         self._folder = folder
-        has_lost_traffic = done > 0 and traffic is None  # A checkpoint without the traffic cannot continue the frames.
+        has_lost_traffic = (
+            n_observed > 0 and traffic is None
+        )  # A checkpoint without the traffic cannot continue the frames.
         self._max_frames = 0 if has_lost_traffic else most_frames(p)
         every = float(p.scenario.record.get("every", 1.0))
-        self._n_observed = done
-        self._last_clock = (done - 1) * every  # the round or time of the latest observation
+        self._n_observed = n_observed
+        self._last_clock = (n_observed - 1) * every  # the round or time of the latest observation
         self._stride = 1  # observations between two frames that are taken now
         self._written_at = time.monotonic()
         # By the number of the observation: its round or time, the logarithms of the errors, and the traffic.
@@ -103,13 +105,13 @@ class Framer:
         self._last_stored_stride = 0  # the stride of the last stored frame, which may lag behind `_stride`
         self._n_planned = _planned_observations(p, every)
         if self._max_frames and traffic is not None:
-            self._resume(done, traffic)
+            self._resume(n_observed, traffic)
 
     def _resume(self, n_observed: int, traffic: NDArray) -> None:
         """Continue from a checkpoint: take over its traffic, and the snapshots (frames) taken before it."""
         # This offset makes `_traffic()` continue from the saved totals, whatever the runner has counted so far.
         self._traffic_offset = traffic - self._traffic()
-        saved = read_frames(self._folder) if self._p.layout.rank == 0 else None
+        saved = read_frames(self._folder) if self._prepared.layout.rank == 0 else None
         if not saved:
             return
         observation_numbers = saved.rows
@@ -141,37 +143,36 @@ class Framer:
         return self._frame_of(x) if observation % self._stride == 0 else None
 
     def keep(self, frame: Frame | None) -> None:
-        """Store the snapshot (frame) of a recorded observation, and rewrite the file from time to time.
-
-        `frame.row` is the number of the observation, and `frame.stride` the number of observations between two frames.
-        """
+        """Store the snapshot (frame) of a recorded observation, and rewrite the file from time to time."""
         if frame is None:
             return
         if frame.stride != self._last_stored_stride:
             # The stride has grown, so drop the earlier frames that lie between its multiples.
             self._frame_by_observation = {
-                row: kept for row, kept in self._frame_by_observation.items() if row % frame.stride == 0
+                observation: kept
+                for observation, kept in self._frame_by_observation.items()
+                if observation % frame.stride == 0
             }
-        self._frame_by_observation[frame.row] = (frame.clock, frame.log_error, frame.traffic)
+        self._frame_by_observation[frame.observation] = (frame.clock, frame.log_error, frame.traffic)
         self._last_stored_stride = frame.stride
         if time.monotonic() - self._written_at > SECONDS_BETWEEN_WRITES:
             self.write()
 
-    def ended(self) -> None:
+    def add_final_frame(self) -> None:
         """Add the frame of the last observation, if it is missing."""
         if self._max_frames and (self._n_observed - 1) % self._stride:
             self.keep(self._frame_of(self._runner.models()))
 
-    def saved(self) -> dict[str, NDArray[Any]]:
+    def write_and_get_state(self) -> dict[str, NDArray[Any]]:
         """Write the frames, and return what a checkpoint needs to continue them."""
         self.write()
         return {TRAFFIC: self._traffic()} if self._max_frames else {}
 
     def _traffic(self) -> NDArray[np.float64]:
         """Return the bytes that each edge has carried since the run first started, summed over the ranks."""
-        if self._p.layout.size == 1:
+        if self._prepared.layout.size == 1:
             return self._traffic_offset + self._runner.traffic()
-        parts = self._p.layout.transport.all_gather(as_bytes(self._runner.traffic()))
+        parts = self._prepared.layout.transport.all_gather(as_bytes(self._runner.traffic()))
         return sum((part.view(np.float64) for part in parts), self._traffic_offset)
 
     def _frame_of(self, x: Models) -> Frame | None:
@@ -180,16 +181,16 @@ class Framer:
         Both are stored with little precision, to keep the file small. Indexing by `position` sorts the rows by node
         number.
         """
-        errors = gather_rows(self._observer.errors(x), self._p.layout)
+        errors = gather_rows(self._observer.errors(x), self._prepared.layout)
         traffic = self._traffic()
         if errors is None:
             return None
         with np.errstate(all="ignore"):
-            log_error = np.log10(errors[self._p.topology.position]).astype(np.float16)
+            log_error = np.log10(errors[self._prepared.topology.position]).astype(np.float16)
             short_traffic = traffic.astype(np.float32)
         return Frame(
-            row=self._n_observed - 1,  # the number of the observation
-            stride=self._stride,  # the observations between two frames
+            observation=self._n_observed - 1,
+            stride=self._stride,
             clock=self._last_clock,  # the round or time
             log_error=log_error,
             traffic=short_traffic,
@@ -201,8 +202,8 @@ class Framer:
         Frames are optional, so a failure is ignored. A full disk is reported when the results are written.
         """
         self._written_at = time.monotonic()
-        topology = self._p.topology
-        attack = self._p.setting.adversary
+        topology = self._prepared.topology
+        attack = self._prepared.setting.adversary
         if not self._frame_by_observation:
             return
         clocks, log_errors, traffic = zip(*self._frame_by_observation.values(), strict=True)

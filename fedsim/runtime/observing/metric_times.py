@@ -59,28 +59,31 @@ class MetricTimes:
 
     def timed(self, name: str, compute: Callable[..., Value], *arguments: Any) -> Value:
         """Return `compute(*arguments)`, and add its time, without compilation, to that of the metric."""
-        begun = time.perf_counter() - COMPILATION.seconds
+        start_time = time.perf_counter() - COMPILATION.seconds
         value = compute(*arguments)
-        self.seconds[name] += time.perf_counter() - COMPILATION.seconds - begun
+        self.seconds[name] += time.perf_counter() - COMPILATION.seconds - start_time
         return value
 
-    def advise(self, computing: float) -> None:
-        """Print advice if the metrics have taken longer than the optimisation, which took `computing` seconds.
+    def advise(self, optimisation_seconds: float) -> None:
+        """Print advice if the metrics have taken longer than the optimisation.
 
         The advice is a tenfold interval for each slow metric. A process prints it only once, even for many runs.
         """
-        observing = sum(self.seconds.values())
+        metric_seconds = sum(self.seconds.values())
         # The first observation comes before the first round, so it says nothing about the share of the metrics.
         if self._is_first:
             self._is_first = False
             return
-        if observing < max(computing, NOTICEABLE_SECONDS) or MetricTimes.has_advised:
+        if metric_seconds < max(optimisation_seconds, NOTICEABLE_SECONDS) or MetricTimes.has_advised:
             return
         MetricTimes.has_advised = True
-        rarer = ", ".join(f"{name}: {10 * self._intervals.get(name, self._every):g}" for name in self._slow_metrics())
+        longer_intervals = ", ".join(
+            f"{name}: {10 * self._intervals.get(name, self._every):g}" for name in self._slow_metrics()
+        )
+        share = metric_seconds / (metric_seconds + optimisation_seconds)
         print(
-            f"fedsim: metrics take {observing / (observing + computing):.0%} of the time of this run. To compute the"
-            f" slow ones less often, set record.intervals: {{{rarer}}}, or list fewer in record.metrics",
+            f"fedsim: metrics take {share:.0%} of the time of this run. To compute the"
+            f" slow ones less often, set record.intervals: {{{longer_intervals}}}, or list fewer in record.metrics",
             file=sys.stderr,
         )
 

@@ -38,7 +38,7 @@ from fedsim.errors import InputError, did_you_mean, few
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.held_out import TestScore
 from fedsim.problems.minimiser import minimiser
-from fedsim.runtime.long_waits import explained
+from fedsim.runtime.long_waits import announced_if_slow
 from fedsim.runtime.observing.metric_times import MetricTimes
 from fedsim.runtime.observing.scores import PREDICTION, Cache, Scores
 from fedsim.system.generators import seeded
@@ -55,7 +55,7 @@ MEANINGLESS_BY_GOAL = {"minimum": (), "equilibrium": ("suboptimality",), "bileve
 METRICS_NEEDING_OPTIMUM = ("distance", "relative_error", "suboptimality")
 SMALL_PROBLEM_SIZE = 1 << 22  # records times dim up to which frames always show the distance to the optimum
 ROUNDING = 1000  # rounding error of an objective, in units of its last place
-MOST_NATS = 700  # the exponential of a larger loss has no float64
+MAX_LOSS_FOR_PERPLEXITY = 700  # the exponential of a larger loss has no float64
 USUAL_MODEL = ""  # the name of the model that each node trains, as opposed to the algorithm's further models
 
 
@@ -137,7 +137,7 @@ class Observer:
         self._collect_metrics(of_algorithm=own)
         self.names = self._recorded_names(names, tuned_on)
         self._note_unrecorded_scores()
-        self._step = self._checked_step(step)
+        self._stationarity_step = self._checked_step(step)
         self._optimal_loss: float | None = None  # objective at the optimum
         self._refuse_unknown()
         self._refuse_undefined()
@@ -152,14 +152,14 @@ class Observer:
         n_unseen = self._problem.unseen_clients
         is_unseen = np.arange(n) >= n - n_unseen
         # The objective is divided by this number, so that the weights of the training clients have the mean 1.
-        self._mean_scale = float(self._problem.scale[~is_unseen].mean()) if n_unseen else 1.0
+        self._mean_weight_of_training_clients = float(self._problem.scale[~is_unseen].mean()) if n_unseen else 1.0
 
-        self._left_out = is_unseen if attack is None else is_unseen | attack.bad(n)  # a mask of all n nodes
-        self._n_counted = int((~self._left_out).sum())
+        self._is_uncounted = is_unseen if attack is None else is_unseen | attack.bad(n)  # a mask of all n nodes
+        self._n_counted = int((~self._is_uncounted).sum())
         self._is_row_left_out = None  # a mask `[rows, 1]` of this rank's nodes, or None if all nodes count
         if attack is not None or n_unseen:
-            self._is_row_left_out = torch.from_numpy(self._left_out[self._layout.nodes])[:, None]
-            self.optimum = self._optimum_without(self._left_out)
+            self._is_row_left_out = torch.from_numpy(self._is_uncounted[self._layout.nodes])[:, None]
+            self.optimum = self._optimum_without(self._is_uncounted)
 
     def _collect_metrics(self, of_algorithm: Mapping[str, Callable[[torch.Tensor], float | None]] | None) -> None:
         """Store the functions of the problem's metrics, or those of the algorithm, which replace them all."""
@@ -313,8 +313,8 @@ class Observer:
     def facts(self) -> dict[str, Any]:
         """Facts for interpreting the metrics: directions of scores, and what `stationarity` and `suboptimality` use."""
         facts: dict[str, Any] = {"scores": self._scores.directions} if self._scores.custom_names else {}
-        if "stationarity" in self.names and self._step is not None:
-            facts["stationarity_step"] = self._step
+        if "stationarity" in self.names and self._stationarity_step is not None:
+            facts["stationarity_step"] = self._stationarity_step
         if self._optimal_loss is not None:
             facts["optimal_loss"] = self._optimal_loss
         return facts
@@ -330,11 +330,11 @@ class Observer:
             self._problem.node_states.share(self._layout)
         names = [name for name in self.names if name not in skipped]
         if names:
-            server_or_mean_model = self.common(x)
-            values |= self._values(names, x, server_or_mean_model)
+            values |= self._compute_metrics(names, x, self.server_or_mean_model(x))
         return values
 
-    def _values(self, names: Sequence[str], x: Models, common: torch.Tensor) -> dict[str, float | None]:
+    def _compute_metrics(self, names: Sequence[str], x: Models, common: torch.Tensor) -> dict[str, float | None]:
+        """Return these metrics of the nodes' models x, and time each. `common` is the server's or the mean model."""
         models = {USUAL_MODEL: _Models(x, common, self._new_cache())}
         with self._repeatable():
             return {name: self.times.timed(name, self._evaluate_named_metric, name, models) for name in names}
@@ -401,7 +401,7 @@ class Observer:
         remaining = [name for name in names if name not in batched]
         if remaining:
             for result, x, mean in zip(results, xs, means, strict=True):
-                result.update(self._values(remaining, x, mean[None]))
+                result.update(self._compute_metrics(remaining, x, mean[None]))
         return results
 
     def _batched_metrics(
@@ -419,7 +419,7 @@ class Observer:
         }
         return {name: self.times.timed(name, compute[name]).tolist() for name in names if name in compute}
 
-    def common(self, x: Models) -> torch.Tensor:
+    def server_or_mean_model(self, x: Models) -> torch.Tensor:
         """Return the server's model if the algorithm names one, and otherwise the mean of x, `[1, dim + buffers]`."""
         return self.mean_of(self._rows_of("server") if "server" in self._model_names else x)
 
@@ -467,8 +467,7 @@ class Observer:
         x = model.rows
         common = model.common
         if self._is_score_of_predictions(metric):
-            uncounted_nodes = self._left_out  # Byzantine nodes, and clients that never train
-            return self._scores(metric, x, common, uncounted_nodes, model.predictions)
+            return self._scores(metric, x, common, self._is_uncounted, model.predictions)
         # `common` may be the server's model, but consensus refers to the mean of these models.
         algorithm_names_models = bool(self._model_names)
         if metric == "consensus" and algorithm_names_models:
@@ -478,7 +477,7 @@ class Observer:
     def _test_loss(self, model: _Models) -> float | None:
         """Return the test loss of the common model, from `Scores` or from the function of the problem or algorithm."""
         if "test_loss" in self._delegated_to_scores:
-            return self._scores("test_loss", model.rows, model.common, self._left_out, model.predictions)
+            return self._scores("test_loss", model.rows, model.common, self._is_uncounted, model.predictions)
         return self._mean_model_metrics["test_loss"](model.common)
 
     def _is_score_of_predictions(self, name: str) -> bool:
@@ -526,7 +525,7 @@ class Observer:
             if column in columns:
                 continue
             if not models_by_name:  # The common model is only computed if some score needs to be added.
-                models_by_name[USUAL_MODEL] = _Models(x, self.common(x), cache)
+                models_by_name[USUAL_MODEL] = _Models(x, self.server_or_mean_model(x), cache)
             node_models = self._cached_model(model_name, models_by_name)
             columns[column] = self._scores.of_nodes(score, node_models.rows, node_models.predictions)
 
@@ -557,7 +556,7 @@ class Observer:
         base_name, _, suffix = name.partition(".")
         evaluates_each_node = base_name in self._node_model_metrics
         if evaluates_each_node:
-            return self._local_metric(base_name, suffix, x)
+            return self._metric_of_node_models(base_name, suffix, x)
         function_of_mean = self._mean_model_metrics[name]
         value = function_of_mean(mean)
         return None if value is None else float(value)
@@ -582,7 +581,7 @@ class Observer:
         private = as_tensor(rows)[:, -self._private_dim :]
         return torch.cat([mean[:, : -self._private_dim].expand(len(rows), -1), private], dim=1)
 
-    def _local_metric(self, name: str, suffix: str, x: Models) -> float | None:
+    def _metric_of_node_models(self, name: str, suffix: str, x: Models) -> float | None:
         """Evaluate a metric on each node's model, and reduce the values to one number.
 
         An empty `suffix` gives their mean. The suffixes "worst" and "spread" (`OVER_NODES`) give these summaries. A
@@ -590,7 +589,7 @@ class Observer:
         """
         values = self._node_model_metrics[name](as_tensor(x)).double()
         if suffix in OVER_NODES:
-            counted = ~self._left_out  # all nodes but the Byzantine ones and those that never train
+            counted = ~self._is_uncounted  # all nodes but the Byzantine ones and those that never train
             return self._scores.summary(f"{name}.{suffix}", suffix, values, counted)
         if not suffix:
             one_row_per_node = values[:, None]
@@ -642,12 +641,11 @@ class Observer:
             tiled_points = torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
             losses = self._problem.loss(tiled_points, nodes.repeat(count))
         losses_by_node = losses.numpy(force=True).reshape(-1, count)
-        mean_losses = self._mean_row(losses_by_node)
+        mean_losses = self._mean_of_counted_rows(losses_by_node)
         if not self._problem.unseen_clients:
             return mean_losses
         # Each loss includes its node's weight. Without the clients that never train, their mean is no longer 1.
-        mean_weight_of_training_clients = self._mean_scale
-        return mean_losses / mean_weight_of_training_clients
+        return mean_losses / self._mean_weight_of_training_clients
 
     def own_loss(self, x: Models, parameters: torch.Tensor | None = None) -> float:
         """Return the mean over honest nodes of `f_i(x_i)`, the loss of every node's own model on its own data.
@@ -698,9 +696,11 @@ class Observer:
         """
         gradients = self._problem.gradient(mean.expand(self._layout.rows, -1).contiguous(), self._layout.nodes)
         mean_gradient = self._with_private_variables(self.mean_of(gradients), gradients)
-        assert self._step is not None
+        assert self._stationarity_step is not None
         point = mean[:, : self._problem.dim]  # without the buffers
-        mapping = (point - self._problem.prox(point - self._step * mean_gradient, self._step)) / self._step
+        mapping = (
+            point - self._problem.prox(point - self._stationarity_step * mean_gradient, self._stationarity_step)
+        ) / self._stationarity_step
         if self._private_dim:
             squared_norm_by_node = squares(mapping)
             return self._mean_over_nodes(squared_norm_by_node)
@@ -720,10 +720,9 @@ class Observer:
         if alike(values):
             # Summing and dividing gives the same rounding as if every row were stored.
             return (total_of_equal(values[0], self._n_counted) / self._n_counted)[None]
-        mean_of_counted = self._mean_row(values.numpy(force=True))  # `_mean_row` applies the mask itself.
-        return torch.from_numpy(mean_of_counted[None])
+        return torch.from_numpy(self._mean_of_counted_rows(values.numpy(force=True))[None])
 
-    def _mean_row(self, values: NDArray) -> NDArray:
+    def _mean_of_counted_rows(self, values: NDArray) -> NDArray:
         """Return the mean over honest nodes `[d]`. For small arrays, NumPy needs a fraction of the time of torch."""
         if self._is_row_left_out is None:
             honest = values
@@ -734,7 +733,7 @@ class Observer:
     def mean_square(self, x: Models, point: torch.Tensor) -> float:
         """Return `(1/n) sum_i ||x_i - point||^2`, buffers of models aside."""
         if self._private_dim or isinstance(x, RowBlocks):
-            return float(self._mean_row(self._row_squared_distances(x, point)[:, None])[0])
+            return float(self._mean_of_counted_rows(self._row_squared_distances(x, point)[:, None])[0])
         return float(self._mean_squares(x[:, None], point)[0])
 
     def _mean_squares(self, stack: torch.Tensor, points: torch.Tensor) -> NDArray[np.float64]:
@@ -750,7 +749,7 @@ class Observer:
         # The flattened rows repeat the observations for each node, and `squared_distances` repeats the centres alike.
         flat_distances = squared_distances(rows.reshape(-1, width), centres)
         distances_by_node = flat_distances.reshape(len(rows), -1)  # `[nodes, observations]`
-        return self._mean_row(distances_by_node)
+        return self._mean_of_counted_rows(distances_by_node)
 
     def errors(self, x: Models) -> NDArray[np.float64]:
         """Return the squared distance `[rows]` of each node's model from the optimum.
@@ -794,8 +793,8 @@ class Observer:
         allowed = [name for name in self._available_metrics() if name not in meaningless]
         for full_name in self.names:
             _, name = self._model_and_metric(full_name)
-            # A score of predictions, such as `test_f1`, is not in `allowed`. `Scores.knows` checks it instead.
-            if self._is_score_of_predictions(name) and self._scores.knows(name):
+            # A score of predictions, such as `test_f1`, is not in `allowed`. `Scores` checks it instead.
+            if self._is_score_of_predictions(name) and self._scores.register_if_score(name):
                 continue
             self._check_metric(name, allowed, meaningless)
 
@@ -850,10 +849,10 @@ class Observer:
             )
         if "relative_error" in metrics and self.optimum is not None and not self.optimum.any():
             raise InputError("record.metrics: 'relative_error' is relative to ||x*||, which is 0 here. Use 'distance'")
-        if "stationarity" in metrics and self._step is None:
+        if "stationarity" in metrics and self._stationarity_step is None:
             raise InputError("record.metrics: 'stationarity' needs record.step, because L is unknown for this problem")
-        if "stationarity" in metrics and self._step is not None:
-            refuse_step(self._problem, self._step, "record.step")
+        if "stationarity" in metrics and self._stationarity_step is not None:
+            refuse_step(self._problem, self._stationarity_step, "record.step")
 
 
 def _models_of_prediction(prediction: Callable[..., Any] | None, models: Sequence[str]) -> tuple[str, ...]:
@@ -883,7 +882,7 @@ def _optimum_for(problem: Problem, names: Sequence[str] | None) -> torch.Tensor 
     needs_optimum = names is None or any(name.rpartition(".")[2] in METRICS_NEEDING_OPTIMUM for name in names)
     if not needs_optimum:
         return None
-    with explained("the optimum, for the metric distance", "set record.metrics: [loss, consensus]"):
+    with announced_if_slow("the optimum, for the metric distance", "set record.metrics: [loss, consensus]"):
         return problem.optimum()
 
 
@@ -920,7 +919,7 @@ def _squares_from(point: torch.Tensor, rows: torch.Tensor) -> NDArray[np.float64
 def _perplexity(loss: float | None) -> float | None:
     if loss is None:
         return None
-    return math.exp(loss) if loss < MOST_NATS else math.inf
+    return math.exp(loss) if loss < MAX_LOSS_FOR_PERPLEXITY else math.inf
 
 
 def _of_nodes(metric: Callable[..., torch.Tensor], nodes: NDArray[np.int64], x: torch.Tensor) -> torch.Tensor:
@@ -941,6 +940,7 @@ def _expanded(names: Sequence[str], available: Sequence[str]) -> list[str]:
 
 
 def _default_step(problem: Problem) -> float | None:
+    """Return the default step size of `stationarity`: 1/L. If L is unknown, it is 1 for an equilibrium, else None."""
     if problem.largest_L is None:
         return 1.0 if goal_of(problem) == "equilibrium" else None
     return 1.0 / problem.largest_L

@@ -35,13 +35,13 @@ class ModelSaver:
         prepared: the objects of the run.
         observer: computes the metrics and the mean model.
         folder: the folder of the run.
-        observed: for a resumed run, the number of earlier observations.
+        n_observed: for a resumed run, the number of earlier observations.
     """
 
-    def __init__(self, prepared: Prepared, observer: Observer, folder: Path, observed: int) -> None:
+    def __init__(self, prepared: Prepared, observer: Observer, folder: Path, n_observed: int) -> None:
         """Prepare to save the best model by the metric `keep.best`, if the scenario names one.
 
-        A resumed run has `observed` earlier observations.
+        A resumed run has `n_observed` earlier observations.
         """
         self._prepared = prepared
         self._observer = observer
@@ -51,7 +51,7 @@ class ModelSaver:
         self._sign = 1.0 if prepared.scenario.higher_is_better(str(self._metric)) else -1.0
         # Only rank 0 reads the recorded values. But all ranks must agree when a model is better, since they then
         # compute its mean together.
-        self._best = broadcast_scalar(self._best_recorded(observed), prepared.layout)
+        self._best_score = broadcast_scalar(self._best_recorded(n_observed), prepared.layout)
 
     def _best_recorded(self, n_observed: int) -> float:
         """Return on rank 0 the best value of the metric before the run was resumed, or NaN if there is none.
@@ -64,20 +64,20 @@ class ModelSaver:
         values = read_metrics(self._folder)[self._metric].to_pylist()[:n_observed]
         return max((self._sign * value for value in values if value is not None), default=math.nan)
 
-    def observed(self, x: Models, row: dict[str, Any]) -> None:
+    def save_if_best(self, x: Models, row: dict[str, Any]) -> None:
         """Save the mean of the models x if they are the best so far. `row` has their metrics by name."""
         value = None if self._metric is None else row.get(self._metric)
         if value is None:
             return
         score = self._sign * value  # The sign makes higher scores better.
-        if score <= self._best:
+        if score <= self._best_score:
             return
-        self._best = score
-        mean = self._observer.common(x)
+        self._best_score = score
+        mean = self._observer.server_or_mean_model(x)
         if self._prepared.layout.rank == 0:
             write_rows(self._folder / BEST_FILE, self._without_private_variables(mean[0].numpy()))
 
-    def ended(self, runner: Runner) -> None:
+    def save_final(self, runner: Runner) -> None:
         """Write the final models and the clients' metrics, unless the user's code holds the models, as in Flower.
 
         A problem with a box may work in scaled coordinates, so its points are also written in the user's units.
@@ -93,7 +93,7 @@ class ModelSaver:
     def _write_final_models(self, models: Models) -> None:
         """Write the common model, which is the server's or else the mean, and the nodes' models if they differ."""
         p = self._prepared
-        common = self._observer.common(models)[0].numpy()
+        common = self._observer.server_or_mean_model(models)[0].numpy()
         are_equal = self._all_equal_server_model(models)
         self._save_common_model(common, is_used_by_all_nodes=are_equal)
         if self._wants_node_models() and not are_equal and p.layout.n * common.nbytes <= MOST_NODE_MODEL_BYTES:

@@ -28,7 +28,7 @@ from fedsim.errors import InputError, did_you_mean
 from fedsim.parallel.transport import as_bytes
 from fedsim.problems.held_out import accuracy_of, loss_of
 from fedsim.runtime.observing.custom_scores import CustomScore
-from fedsim.scenario.provided_objects import OF_SCRIPT
+from fedsim.scenario.provided_objects import SCRIPT_FUNCTION_PREFIX
 from fedsim.scenario.selection import higher_is_better, score_directions
 
 if TYPE_CHECKING:
@@ -49,11 +49,11 @@ def _sklearn_score(name: str, *arguments: torch.Tensor, **options: Any) -> float
         return float(getattr(metrics, name)(*(v.numpy() for v in arguments), **options))
 
 
-def _labelled(p: Predictions) -> tuple[torch.Tensor, torch.Tensor]:
+def _true_and_predicted_classes(p: Predictions) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the labels and the predicted classes of all positions that have a label."""
     assert p.classes is not None
-    counts = p.labels != IGNORED
-    return p.labels[counts].long(), p.classes[counts]
+    has_label = p.labels != IGNORED
+    return p.labels[has_label].long(), p.classes[has_label]
 
 
 def _has_several_labels(p: Predictions) -> bool:
@@ -69,7 +69,7 @@ def _f1(p: Predictions) -> float:
         is_positive = p.labels == 1
         is_predicted_positive = (predicted_classes == 1) & (p.labels != IGNORED)
         return _sklearn_score("f1_score", is_positive, is_predicted_positive, average="macro")
-    return _sklearn_score("f1_score", *_labelled(p), average="macro")
+    return _sklearn_score("f1_score", *_true_and_predicted_classes(p), average="macro")
 
 
 def _has_diverged(p: Predictions) -> bool:
@@ -104,13 +104,13 @@ def _auc(p: Predictions) -> float:
     return float(np.mean(values)) if values else math.nan
 
 
-def _targets(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor]]:
+def _true_and_predicted_numbers(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor]]:
     """Return pairs of true and predicted numbers for a regression score, without the missing labels.
 
     A missing label is nan, or an integer -100. If none is missing, there is one pair `[records, columns]`. Otherwise
     each column that has any label gives its own pair of vectors, because their lengths differ.
     """
-    labels, outputs = (v.reshape(len(v), -1).double() for v in (p.labels, _outputs(name, p)))
+    labels, outputs = (v.reshape(len(v), -1).double() for v in (p.labels, _required_outputs(name, p)))
     if not p.labels.is_floating_point():
         labels = labels.masked_fill(labels == IGNORED, math.nan)
     if not labels.isnan().any():
@@ -120,17 +120,17 @@ def _targets(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor
 
 
 def _regression_score(name: str, p: Predictions) -> float:
-    values = [_sklearn_score(name, *pair) for pair in _targets(name, p)]
+    values = [_sklearn_score(name, *pair) for pair in _true_and_predicted_numbers(name, p)]
     return float(np.mean(values)) if values else math.nan
 
 
 def _r2(p: Predictions) -> float:
     """Return the coefficient of determination, or nan if a target is constant, and thus has no variance."""
-    is_constant = any((labels == labels[0]).all(dim=0).any() for labels, _ in _targets("r2", p))
+    is_constant = any((labels == labels[0]).all(dim=0).any() for labels, _ in _true_and_predicted_numbers("r2", p))
     return math.nan if is_constant else _regression_score("r2_score", p)
 
 
-def _outputs(name: str, p: Predictions) -> torch.Tensor:
+def _required_outputs(name: str, p: Predictions) -> torch.Tensor:
     if p.outputs is None:
         raise InputError(
             f"record.metrics: the score {name} needs outputs and labels as tensors. Return them from step, as "
@@ -142,7 +142,10 @@ def _outputs(name: str, p: Predictions) -> torch.Tensor:
 BUILT_IN: dict[str, tuple[str, Callable[[Predictions], float]]] = {
     "loss": ("", loss_of),
     "accuracy": ("classes", accuracy_of),
-    "balanced_accuracy": ("classes", lambda p: _sklearn_score("balanced_accuracy_score", *_labelled(p))),
+    "balanced_accuracy": (
+        "classes",
+        lambda p: _sklearn_score("balanced_accuracy_score", *_true_and_predicted_classes(p)),
+    ),
     "f1": ("classes", _f1),
     "auc": ("scores", _auc),
     "mae": ("numbers", partial(_regression_score, "mean_absolute_error")),
@@ -150,7 +153,7 @@ BUILT_IN: dict[str, tuple[str, Callable[[Predictions], float]]] = {
 }
 """For each score, the kind of answers that it needs (`Problem.answer_kinds`), and its function."""
 SCORES_WITHOUT_OUTPUTS = ("loss", "accuracy", "balanced_accuracy")
-SCORES_FROM_0_TO_1 = ("accuracy", "balanced_accuracy", "f1", "auc")  # scores from 0 to 1
+SCORES_FROM_0_TO_1 = ("accuracy", "balanced_accuracy", "f1", "auc")
 
 
 class _ScoreName(NamedTuple):
@@ -167,6 +170,11 @@ class _ScoreName(NamedTuple):
     split: str
     function: str
     suffix: str
+
+    @property
+    def has_value_per_node(self) -> bool:
+        """Whether each node's model is scored, on its own records (`own_`) or on the common ones (`node_`)."""
+        return self.scope in ("own_", "node_")
 
 
 class Scores:
@@ -213,17 +221,24 @@ class Scores:
         for name, entry in custom.items():
             score = _load_custom_score(name, entry, base, objects or {})
             self._custom_scores.append(score)
-            self._functions[name] = partial(_of_user, name, score)
-        self.custom_names = tuple(custom)  # only the names
+            self._functions[name] = partial(_apply_custom_score, name, score)
+        self.custom_names = tuple(custom)
         self._needs_outputs = False  # whether predictions must keep the model's raw outputs for some score
-        self._undefined: dict[str, str] = {}  # for each metric, a note on the clients for which it is undefined
+        self._notes_on_undefined: dict[
+            str, str
+        ] = {}  # for each metric, a note on the clients for which it is undefined
         self._notes_on_definitions: dict[str, str] = {}  # for each score, a note on how it averages several labels
 
     @property
     def notes(self) -> list[str]:
         """Notes on guessed directions and definitions, and on the scores that were last undefined."""
         on_shapes = [score.note for score in self._custom_scores if score.note]
-        return [*self._notes_on_guesses, *on_shapes, *self._notes_on_definitions.values(), *self._undefined.values()]
+        return [
+            *self._notes_on_guesses,
+            *on_shapes,
+            *self._notes_on_definitions.values(),
+            *self._notes_on_undefined.values(),
+        ]
 
     def note_guesses(self, deciding: Sequence[str]) -> None:
         """Add a note for each custom score for which fedsim has to guess whether high or low values are better.
@@ -242,31 +257,26 @@ class Scores:
                     f"{{function: ..., best: {best}}}"
                 )
 
-    def knows(self, name: str) -> bool:
+    def register_if_score(self, name: str) -> bool:
         """Return whether a name such as `own_test_accuracy.worst` is that of a score.
 
-        As a side effect, later predictions keep the model's outputs if this score needs them.
+        If it is, later predictions keep the model's outputs in case the score needs them.
 
         Raises:
             InputError: the name has the form of a score, but the run lacks its records, clients or kind of labels.
         """
         if not SCORED.fullmatch(name) or not self._problem.answer_kinds():
             return False
-        parts = self._parts(name)
+        parts = self._parse_name(name)
         self._check_computable(name, parts)
         if parts.function not in SCORES_WITHOUT_OUTPUTS:
             self._needs_outputs = True
         return not parts.suffix or self._is_suffix_valid(parts)
 
     def _is_suffix_valid(self, parts: _ScoreName) -> bool:
-        """Return whether a score may have its suffix, such as `.worst` or the number of a node.
-
-        A suffix summarises the nodes or selects some, so it needs a value for each node. Only scores whose names start
-        with `own_` or `node_` have these.
-        """
-        has_value_per_node = parts.scope in ("own_", "node_")
+        """Return whether a score may have its suffix, which summarises the nodes (`.worst`) or selects some (`.3`)."""
         names_unknown_node = parts.suffix.isdigit() and int(parts.suffix) >= self._problem.n
-        return has_value_per_node and not names_unknown_node
+        return parts.has_value_per_node and not names_unknown_node
 
     def _check_computable(self, name: str, parts: _ScoreName) -> None:
         """Raise an error if the run lacks the function, the records or the clients that a score's name asks for."""
@@ -315,9 +325,8 @@ class Scores:
             left_out: mask `[n]` of the nodes that do not count.
             cache: the predictions of these models so far.
         """
-        parts = self._parts(name)
-        if parts.scope in ("own_", "node_"):
-            # Each node's model is scored on its own records (`own_`) or on the common ones (`node_`).
+        parts = self._parse_name(name)
+        if parts.has_value_per_node:
             counted = self._counted_nodes(parts.suffix, left_out)
             return self.summary(name, parts.suffix, self.of_nodes(name, x, cache), counted)
         if parts.scope == "pooled_":
@@ -339,34 +348,34 @@ class Scores:
             return numbers == int(suffix)
         return ~left_out
 
-    def summary(self, name: str, over: str, own: torch.Tensor, counted: NDArray[np.bool_]) -> float | None:
+    def summary(self, name: str, suffix: str, values_of_rank: torch.Tensor, counted: NDArray[np.bool_]) -> float | None:
         """Summarise a metric over the nodes in the mask `counted`. Return None if it is undefined for all of them.
 
         Args:
             name: the name of the metric.
-            over: the suffix of this name. "spread" gives the standard deviation, "worst" the mean of the worst tenth,
+            suffix: the end of this name. "spread" gives the standard deviation, "worst" the mean of the worst tenth,
                 and anything else the mean. For a number, such as "3", `counted` has only that node.
-            own: the values `[rows]` of this rank's nodes.
+            values_of_rank: the values `[rows]` of this rank's nodes.
             counted: a mask `[n]` of all nodes.
         """
-        values = self._values_of_all_ranks(own, counted)
+        values = self._values_of_all_ranks(values_of_rank, counted)
         ranked = np.sort(values[~np.isnan(values)])
-        is_single_node = over.isdigit()  # Its undefined value needs no note.
+        is_single_node = suffix.isdigit()  # Its undefined value needs no note.
         n_undefined = 0 if is_single_node else len(values) - len(ranked)
         self._note_undefined(name, n_undefined=n_undefined, n_clients=len(values))
         if len(ranked) == 0:
             return None
-        if over == "spread":
+        if suffix == "spread":
             with np.errstate(over="ignore"):
                 return float(ranked.std()) if np.isfinite(ranked).all() else math.inf
-        if over == "worst":
+        if suffix == "worst":
             worst_first = ranked if higher_is_better(name, self.directions) else ranked[::-1]
             return float(worst_first[: math.ceil(len(ranked) / 10)].mean())
         return float(ranked.mean())
 
-    def _values_of_all_ranks(self, own: torch.Tensor, counted: NDArray[np.bool_]) -> NDArray[np.float64]:
+    def _values_of_all_ranks(self, values_of_rank: torch.Tensor, counted: NDArray[np.bool_]) -> NDArray[np.float64]:
         """Gather the values of the nodes in the mask `counted`, given the values `[rows]` of this rank's nodes."""
-        values = own.numpy()[counted[self._layout.nodes]]
+        values = values_of_rank.numpy()[counted[self._layout.nodes]]
         if self._layout.size > 1:
             return np.concatenate(self._layout.transport.all_gather(as_bytes(values))).view(np.float64)
         return values
@@ -374,15 +383,15 @@ class Scores:
     def _note_undefined(self, name: str, n_undefined: int, n_clients: int) -> None:
         """Replace the note on the clients for which a metric is undefined, or remove it if there are none."""
         family = name.removesuffix(".worst").removesuffix(".spread")
-        self._undefined.pop(family, None)
+        self._notes_on_undefined.pop(family, None)
         if n_undefined > 0:
-            self._undefined[family] = (
+            self._notes_on_undefined[family] = (
                 f"{family} is undefined for {n_undefined} of {n_clients} clients, which its summaries leave out"
             )
 
     def of_nodes(self, name: str, x: Models, cache: Cache) -> torch.Tensor:
         """Return a score such as `own_test_f1` for each of this rank's nodes, `[rows]`, with nan where undefined."""
-        parts = self._parts(name)  # for example the scope "own_", the split "test" and the function "f1"
+        parts = self._parse_name(name)  # for example the scope "own_", the split "test" and the function "f1"
         key = (parts.scope, parts.split, parts.function)
         if key not in cache:
             predictions_by_node = self._predictions(parts.scope, parts.split, x, cache)
@@ -390,7 +399,7 @@ class Scores:
             cache[key] = torch.from_numpy(np.array(values, np.float64))
         return cache[key]
 
-    def _parts(self, name: str) -> _ScoreName:
+    def _parse_name(self, name: str) -> _ScoreName:
         """Split the name of a score into its parts.
 
         With a further test set `noisy`, `test_noisy_f1` has the split "test_noisy" and the function "f1".
@@ -485,12 +494,12 @@ class Scores:
     def _gathered(self, rows: torch.Tensor, owners: NDArray[np.int64], counted: NDArray[np.bool_]) -> torch.Tensor:
         """Return the rows of all ranks whose owners are in the mask `counted`, in the order of the node numbers."""
 
-        def of_all(array: NDArray[Any]) -> NDArray[Any]:
+        def from_all_ranks(array: NDArray[Any]) -> NDArray[Any]:
             parts = self._layout.transport.all_gather(as_bytes(array))
             return np.concatenate(parts).view(array.dtype).reshape(-1, *array.shape[1:])
 
-        all_owners = of_all(owners)
-        values = of_all(rows.numpy())
+        all_owners = from_all_ranks(owners)
+        values = from_all_ranks(rows.numpy())
         order = np.argsort(all_owners, kind="stable")
         is_counted = counted[all_owners[order]]
         return torch.from_numpy(values[order[is_counted]])
@@ -512,7 +521,7 @@ def _load_custom_score(name: str, entry: Any, base: Path, objects: Mapping[str, 
 def _resolve_score_function(score_name: str, function_or_name: Any, base: Path) -> Any:
     """Load the function that a text such as `file.py:function` names. Any other value is returned unchanged."""
     # A saved scenario only has a placeholder for a function that a script has passed as an object.
-    is_placeholder = str(function_or_name).startswith(OF_SCRIPT)
+    is_placeholder = str(function_or_name).startswith(SCRIPT_FUNCTION_PREFIX)
     if is_placeholder:
         raise InputError(
             f"record.scores.{score_name}: it was a function of a script, which the folder does not contain. Run the "
@@ -523,5 +532,5 @@ def _resolve_score_function(score_name: str, function_or_name: Any, base: Path) 
     return function_or_name
 
 
-def _of_user(name: str, score: CustomScore, p: Predictions) -> float:
-    return score(_outputs(name, p), p.labels)
+def _apply_custom_score(name: str, score: CustomScore, p: Predictions) -> float:
+    return score(_required_outputs(name, p), p.labels)

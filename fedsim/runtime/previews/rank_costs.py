@@ -19,7 +19,7 @@ SECONDS_PER_MESSAGE = 20e-6  # minimum time in seconds of a message between two 
 MIXED_BYTES_PER_SECOND = 5e9  # bytes of rows that one process can mix or update per second
 
 
-def spread(p: Prepared, ranks: int) -> dict[str, Any]:
+def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
     """Return how the nodes and the traffic are split over `ranks` processes, and whether this is faster.
 
     Returns:
@@ -41,7 +41,7 @@ def spread(p: Prepared, ranks: int) -> dict[str, Any]:
         models_sent = np.bincount(routes[:, 0], minlength=ranks)
         traffic, work = models_sent, nodes_per_rank
     else:
-        traffic, work = _exchanges(p, edge_ranks, is_cut, nodes_per_rank)  # exchanges with other ranks, and all events
+        traffic, work = _cut_exchanges_and_all_events(p, edge_ranks, is_cut, nodes_per_rank)
     largest_traffic_per_work = float(np.max(traffic / np.maximum(work, 1e-300)))
     float64_bytes = 8
     model_bytes = int(nodes_per_rank.max()) * p.problem.dim * float64_bytes
@@ -70,20 +70,20 @@ def _routes_between_ranks(ends: np.ndarray, owners: np.ndarray) -> np.ndarray:
     return distinct[:, 1:]
 
 
-def _exchanges(
-    p: Prepared, owner: np.ndarray, is_cut: np.ndarray, nodes_per_rank: np.ndarray
+def _cut_exchanges_and_all_events(
+    p: Prepared, edge_ranks: np.ndarray, is_cut: np.ndarray, nodes_per_rank: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return each rank's exchanges with other ranks, and all its events, per unit of time.
 
-    `owner [m, 2]` has the ranks of both ends of each edge, and `is_cut [m]` marks the edges on which they differ.
+    `edge_ranks [m, 2]` has the ranks of both ends of each edge, and `is_cut [m]` marks the edges on which they differ.
     """
     assert p.rates is not None
     edge_rates = p.rates.rates
-    ranks = len(nodes_per_rank)
-    at_first_end = np.bincount(owner[is_cut, 0], weights=edge_rates[is_cut], minlength=ranks)
-    at_second_end = np.bincount(owner[is_cut, 1], weights=edge_rates[is_cut], minlength=ranks)
+    n_ranks = len(nodes_per_rank)
+    at_first_end = np.bincount(edge_ranks[is_cut, 0], weights=edge_rates[is_cut], minlength=n_ranks)
+    at_second_end = np.bincount(edge_ranks[is_cut, 1], weights=edge_rates[is_cut], minlength=n_ranks)
     with_other_ranks = at_first_end + at_second_end
-    within_rank = np.bincount(owner[~is_cut, 0], weights=edge_rates[~is_cut], minlength=ranks)
+    within_rank = np.bincount(edge_ranks[~is_cut, 0], weights=edge_rates[~is_cut], minlength=n_ranks)
     gradients = nodes_per_rank  # Each node counts as one gradient event per unit of time.
     return with_other_ranks, gradients + within_rank + with_other_ranks
 
@@ -125,8 +125,8 @@ def _verdict_for_events(share: float) -> str:
     return f"probably not faster: {100 * share:.3g} % of a process's events involve another process"
 
 
-def as_lines(facts: dict[str, Any]) -> list[str]:
-    """Return a table of the nodes, neighbours and traffic of each process, from the result of `spread`.
+def rank_cost_lines(facts: dict[str, Any]) -> list[str]:
+    """Return a table of the nodes, neighbours and traffic of each process, from the result of `costs_by_rank`.
 
     `facts["per"]` is the period in which traffic is counted: "mixing" in a run with rounds, or else "unit of time".
     """

@@ -30,7 +30,7 @@ MOST_NUMBERS = 10**8
 MOST_ROUNDS = 10  # that are tried while no node takes part
 
 
-class _Queried(BaseException):
+class _BlackBoxQueried(BaseException):
     """The method has asked for a value of a black box, which may be expensive."""
 
 
@@ -38,14 +38,13 @@ def rehearse(p: Prepared) -> None:
     """Try the start of a run without saving anything, to raise the errors that the real run would raise.
 
     Large runs are skipped, because a check should take seconds. So are Flower apps, which keep their models to
-    themselves. A black box may be expensive, so its first evaluation deliberately ends the trial with `_Queried`.
+    themselves. A black box may be expensive, so its first evaluation deliberately ends the trial.
     Divergence ends it too, and is no error in the setup.
     """
-    is_flower_app = not p.kind.has_models
-    if _is_too_large(p) or is_flower_app:
+    if _is_too_large(p) or not p.kind.has_models:
         return
     p = replace(p, problem=_aborting_if_black_box(p.problem))
-    with suppress(Diverged, _Queried):
+    with suppress(Diverged, _BlackBoxQueried):
         if p.kind.in_rounds:
             _try_until_first_active_round(p)
         else:
@@ -62,14 +61,14 @@ def _is_too_large(p: Prepared) -> bool:
 def _try_until_first_active_round(p: Prepared) -> None:
     """Simulate rounds until some node has computed or sent something, but at most `MOST_ROUNDS`.
 
-    The first rounds may have no participants, and then test nothing. `activity` counts gradients, queries and messages.
+    The first rounds may have no participants, and then test nothing.
     """
     runner = p.runner()
     runner.start()
-    at_start = activity(runner, p.layout)
+    at_start = work_count(runner, p.layout)
     for k in range(min(MOST_ROUNDS, p.setting.rounds)):
         runner.advance(k + 1)
-        if activity(runner, p.layout) > at_start:
+        if work_count(runner, p.layout) > at_start:
             return
 
 
@@ -91,21 +90,21 @@ def _try_first_gradient(p: Prepared) -> None:
         p.problem.loss(x, nodes)  # The default metrics include the loss.
 
 
-def activity(runner: Runner, layout: Layout) -> int:
+def work_count(runner: Runner, layout: Layout) -> int:
     """Return a number that grows whenever a node of any rank computes or sends. All ranks call this."""
     counts = reduce_counts(runner.counts.as_dict(), layout)
     return counts["gradients"] + counts["queries"] + counts["messages"]
 
 
 def _aborting_if_black_box(problem: Problem) -> Problem:
-    """Return a copy of a black box that raises `_Queried` when it is evaluated. Other problems stay the same."""
+    """Return a copy of a black box that raises `_BlackBoxQueried` when it is evaluated. Others stay the same."""
     if isinstance(problem, Regularised):
         return Regularised(_aborting_if_black_box(problem.smooth), problem.term)
     if not isinstance(problem, BlackBox):
         return problem
 
     def end(*_: Any) -> NoReturn:
-        raise _Queried
+        raise _BlackBoxQueried
 
     stub: Any = copy(problem)
     stub.answers = end

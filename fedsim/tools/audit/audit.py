@@ -145,9 +145,9 @@ def _read_ledger(file: Path) -> tuple[Ledger, int]:
 
 def _ledger_error(prepared: Prepared, ledger: Ledger, reported_epsilon: float) -> str | None:
     """Compare a run's recorded list of noisy releases with a newly built mechanism. Return the first error or None."""
-    from fedsim.runtime.run_features import guard_of
+    from fedsim.runtime.run_features import privacy_guard_of
 
-    mechanism = guard_of(prepared)
+    mechanism = privacy_guard_of(prepared)
     plan = {kind.name: kind for kind in _plan(prepared)}
     assert mechanism is not None
     assert mechanism.ledger is not None
