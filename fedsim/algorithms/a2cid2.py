@@ -54,8 +54,8 @@ class A2CiD2(AcceleratedGossip):
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return the dynamics of x, xt and, with momentum, of the buffer b."""
         gossip = super().dynamics(setting)
-        table = replace(gossip, gradient_jump=np.array([-self.step, -self.step]), node_clocks=True)
-        return with_momentum(table, self.step, self.momentum)
+        with_gradients = replace(gossip, gradient_jump=np.array([-self.step, -self.step]), node_clocks=True)
+        return with_momentum(with_gradients, self.step, self.momentum)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return chi1, chi2, the gossip constants, the step, and `1/L` for comparison."""
@@ -94,8 +94,10 @@ class GossipSGD(DynamicsAlgorithm):
 
     def dynamics(self, setting: Setting) -> Dynamics:
         """Return the dynamics of x and, with momentum, of the buffer b."""
-        table = replace(RandomisedGossip().dynamics(setting), gradient_jump=np.array([-self.step]), node_clocks=True)
-        return with_momentum(table, self.step, self.momentum)
+        with_gradients = replace(
+            RandomisedGossip().dynamics(setting), gradient_jump=np.array([-self.step]), node_clocks=True
+        )
+        return with_momentum(with_gradients, self.step, self.momentum)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return chi1, the step, and `1/L` for comparison."""

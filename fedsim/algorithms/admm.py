@@ -232,7 +232,7 @@ class LTADMM(GradientMethod):
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> EdgeState:
         zero = torch.zeros_like(x0)
-        return EdgeState(x0, zero, zero, self.estimator.start(f, x0))
+        return EdgeState(x=x0, s=zero, t=zero, memory=self.estimator.start(f, x0))
 
     async def round(self, s: EdgeState, k: int, f: Oracle, rng: Draws) -> EdgeState:
         """Take `local_steps` gradient steps, exchange the models, and update the variables of the edges.

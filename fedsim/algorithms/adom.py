@@ -204,7 +204,7 @@ class ADOMPlus(SyncAlgorithm):
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ADOMState:
         """Start from x0 with y = z = m = 0."""
         zero = torch.zeros_like(x0)
-        return ADOMState(x0, x0, zero, zero, zero, zero, zero)
+        return ADOMState(x=x0, x_f=x0, y=zero, y_f=zero, z=zero, z_f=zero, m=zero)
 
     async def round(self, s: ADOMState, k: int, f: Oracle, rng: Draws) -> ADOMState:
         """Run one iteration of Algorithm 1 of Kovalev et al. (NeurIPS 2021): one gradient and one gossip.

@@ -142,8 +142,8 @@ class FedAsync(Asynchronous):
         self, s: Model, given: torch.Tensor, made: torch.Tensor, staleness: int, weight: float, client: int = 0
     ) -> Model:
         """Mix a client's model into the server's model."""
-        a = self.mixing * self.share(staleness, weight)
-        return Model((1.0 - a) * s.x + a * made, s.version + 1)
+        client_share = self.mixing * self.share(staleness, weight)
+        return Model((1.0 - client_share) * s.x + client_share * made, s.version + 1)
 
 
 @dataclass
@@ -210,7 +210,8 @@ class FedBuff(Asynchronous):
         """Start from the common point with an empty buffer."""
         if self.robust is None:
             return Buffered(x, version=0, changes=torch.zeros_like(x))
-        return RobustlyBuffered(x, version=0, changes=x[:0], count=0, last=torch.zeros_like(x))
+        no_changes = x[:0]
+        return RobustlyBuffered(x, version=0, changes=no_changes, count=0, last=torch.zeros_like(x))
 
     def _with_robust_change(self, s: RobustlyBuffered, change: torch.Tensor, rng: Draws | None) -> RobustlyBuffered:
         """Store a client's change `[1, dim]`. Once enough are stored, move the model by their robust mean."""

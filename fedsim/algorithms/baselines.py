@@ -68,8 +68,8 @@ class LocalOnly(OnGradients):
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the number of gradients in a round. There is no communication to report."""
-        steps = float(self.steps(setting.records).mean())
-        return (Constant("gradients per client and round", steps, "local steps, mean over clients"),)
+        mean_steps = float(self.steps(setting.records).mean())
+        return (Constant("gradients per client and round", mean_steps, "local steps, mean over clients"),)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> LocalState:
         """Start every client at its own point, with a new optimiser."""
@@ -112,5 +112,6 @@ class Centralised(LocalOnly):
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the number of gradients in a round."""
-        steps = float(self.steps(np.array([setting.records.sum()]))[0])
-        return (Constant("gradients per round", steps, "steps on the records of all clients"),)
+        pooled_records = np.array([setting.records.sum()])
+        n_steps = float(self.steps(pooled_records)[0])
+        return (Constant("gradients per round", n_steps, "steps on the records of all clients"),)

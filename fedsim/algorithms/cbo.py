@@ -81,9 +81,9 @@ class CBO(SyncAlgorithm):
 
     def models(self) -> Mapping[str, Any]:
         """Return the consensus point in place of the plain mean, which exploring particles would dominate."""
-        return {"server": self._output}
+        return {"server": self._consensus_of_all}
 
-    async def _output(self, s: State, f: Oracle) -> torch.Tensor:
+    async def _consensus_of_all(self, s: State, f: Oracle) -> torch.Tensor:
         """Return the consensus point of all particles, repeated for each node."""
         # This only observes the run. Asking the problem instead of the oracle `f` keeps it out of the costs.
         values = self._problem.values(s.x[:, None].cpu(), f.nodes).to(s.x)
@@ -106,8 +106,9 @@ class CBO(SyncAlgorithm):
 
     def consensus(self, particles: torch.Tensor) -> torch.Tensor:
         """Return the weighted mean of particles, whose last column has their values. Failed ones have no weight."""
-        weights = torch.softmax(-self.alpha * particles[:, -1].nan_to_num(torch.inf), dim=0)
-        return (weights[:, None] * particles[:, :-1]).sum(dim=0)
+        positions, values = particles[:, :-1], particles[:, -1]
+        weights = torch.softmax(-self.alpha * values.nan_to_num(torch.inf), dim=0)
+        return (weights[:, None] * positions).sum(dim=0)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Move each particle towards the consensus point, with noise that grows with its distance from that point."""

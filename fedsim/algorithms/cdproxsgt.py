@@ -151,14 +151,14 @@ class Compressed(WithUpdateRule):
         return (*quality_constants(quality_x, " of x"), *quality_constants(quality_y, " of y"))
 
     async def _update_and_mix_copies(
-        self, who: Compressor, v: torch.Tensor, copy: torch.Tensor, rng: Draws, name: str
+        self, compressor: Compressor, v: torch.Tensor, copy: torch.Tensor, rng: Draws, name: str
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Send `Q(v - copy)`. Return the updated public copy, and the weighted sum of the neighbours' copies.
 
         fedsim mixes the copies themselves. If it added up the received messages, rounding errors would accumulate, and
         the mean of the trackers would drift away from the mean of the gradients.
         """
-        packet = compressed(who, torch.sub(v, copy, out=empty_rows(v)), rng, name, self._sizes)
+        packet = compressed(compressor, torch.sub(v, copy, out=empty_rows(v)), rng, name, self._sizes)
         copy = torch.add(copy, packet.dense, out=empty_rows(v))
         return copy, await Mix(packet, copies=copy, name=name)
 
@@ -384,7 +384,7 @@ class ChocoSGD(Compressed):
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> ChocoState:
         """Start the copies at 0."""
-        return ChocoState(x0, torch.zeros_like(x0), x0, self.optimiser.start(x0))
+        return ChocoState(x=x0, x_hat=torch.zeros_like(x0), half=x0, moments=self.optimiser.start(x0))
 
     async def round(self, s: ChocoState, k: int, f: Oracle, rng: Draws) -> ChocoState:
         """Take a proximal gradient step, then a gossip step with one compressed exchange.
@@ -489,4 +489,4 @@ class BEER(Compressed):
         g = clipped(f.gradient(x, self.batch, rng), self.clip)
         v = s.v + float(self.gamma) * (s.v_sum - s.v_hat) + g - s.g
         v_hat, mixed_v_hat = await self._update_and_mix_copies(self.compress, v, s.v_hat, rng, "compress v")
-        return BEERState(x, v, g, x_hat, v_hat, mixed_x_hat, mixed_v_hat, moments)
+        return BEERState(x=x, v=v, g=g, x_hat=x_hat, v_hat=v_hat, x_sum=mixed_x_hat, v_sum=mixed_v_hat, moments=moments)

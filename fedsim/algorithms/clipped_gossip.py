@@ -62,11 +62,11 @@ class ClippedGossip(GradientMethod):
     async def round(self, s: ClippedState, k: int, f: Oracle, rng: Draws) -> ClippedState:
         """Run one round: one gradient, one exchange."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
-        h = s.x - self.step * g
-        received = await Gather(h)
+        stepped = s.x - self.step * g
+        received = await Gather(stepped)
         # `received.values` has one row per message, grouped by receiver.
         messages_per_node = np.diff(received.offsets)
-        receivers = torch.from_numpy(np.repeat(np.arange(len(h)), messages_per_node)).to(h.device)
-        weights = torch.from_numpy(received.weights).to(h)[:, None]
-        pulls = weights * clipped(received.values - h[receivers], self.radius)
-        return ClippedState(h.index_add(0, receivers, pulls), memory)
+        receivers = torch.from_numpy(np.repeat(np.arange(len(stepped)), messages_per_node)).to(stepped.device)
+        weights = torch.from_numpy(received.weights).to(stepped)[:, None]
+        pulls = weights * clipped(received.values - stepped[receivers], self.radius)
+        return ClippedState(stepped.index_add(0, receivers, pulls), memory)

@@ -106,7 +106,7 @@ class EF21(CompressedGradients):
         """Start with the clients' uncompressed gradients."""
         x = await self.begin(x0, f)
         g = f.own(f.gradient(x, self.batch, rng))
-        return KnownState(x, g, await self.mean(g, f))
+        return KnownState(x=x, known=g, mean=await self.mean(g, f))
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Take the server's step, then correct its estimates of the clients' gradients by compressed changes."""
@@ -167,8 +167,8 @@ class DIANA(CompressedGradients):
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> KnownState:
         """Start with estimates of 0."""
-        nothing = torch.zeros_like(x0[:1])
-        return KnownState(await self.begin(x0, f), nothing.expand_as(x0), nothing)
+        zero = torch.zeros_like(x0[:1])
+        return KnownState(x=await self.begin(x0, f), known=zero.expand_as(x0), mean=zero)
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Take the server's step, and correct its estimates of the clients' gradients by compressed differences."""

@@ -156,20 +156,22 @@ class DADAO(DynamicsAlgorithm):
             # An exchange adds these multiples of the difference of two nodes' `y + z` to z and zt.
             message=_only("y") + _only("z"),
             gossip_jump=_coefficients(z=-p["beta"], zt=-p["beta_t"]),
-            start=_start(self.init, p["nu"]),
+            start=_starting_coefficients(self.init, p["nu"]),
             output=_only("x"),
         )
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return chi1, chi2, c, and every constant with its formula."""
         c = slowdown(setting)
-        head = (
+        network_constants = (
             Constant("chi1", setting.chi1, "1 / lambda_2(Lam), Lam the Laplacian of the rates"),
             Constant("chi2", setting.chi2, "half the largest effective resistance over edges"),
             Constant("c", c, "max(1, sqrt(2 chi1 chi2))"),
         )
         values = field_values(self)
-        return head + tuple(Constant(name, float(values[name]), self._formula(name, setting)) for name in FORMULAS)
+        return network_constants + tuple(
+            Constant(name, float(values[name]), self._formula(name, setting)) for name in FORMULAS
+        )
 
     def _formula(self, name: str, setting: Setting) -> str:
         if self._is_derived(name, setting):
@@ -285,7 +287,7 @@ def _only(variable: str) -> np.ndarray:
     return np.eye(len(_VARIABLES))[_VARIABLES.index(variable)]
 
 
-def _start(init: str, nu: float) -> np.ndarray:
+def _starting_coefficients(init: str, nu: float) -> np.ndarray:
     """Return the starting values of the six variables, `[6, 3]`, for the option `init`.
 
     The rows are x, xt, y, yt, z, zt, where xt is the momentum partner of x, and so on. A row `[a, b, c]` stands for `a

@@ -91,11 +91,12 @@ class DeComFL(SyncAlgorithm):
         return rng.shared("clients").permutation(n)[: self.participants]
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
-        return State(x0[:1], torch.zeros(1, f.n, dtype=torch.int64))
+        return State(x=x0[:1], missed=torch.zeros(1, f.n, dtype=torch.int64))
 
     def step(self, x: torch.Tensor, slopes: torch.Tensor, z: torch.Tensor, f: Oracle) -> torch.Tensor:
         """Return the models after one step with `slopes [rows, P]` along the directions `z [P, dim]`."""
-        return f.inside(x - self.eta * sum(slopes[:, p, None] * z[p] for p in range(len(z))) / len(z))
+        slopes_times_directions = (slopes[:, p, None] * z[p] for p in range(len(z)))
+        return f.inside(x - self.eta * sum(slopes_times_directions) / len(z))
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Send the slopes along shared directions, and repeat the local steps with their means."""

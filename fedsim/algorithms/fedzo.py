@@ -183,5 +183,5 @@ class FiniteDifferenceSGD(FedZO):
         return super().resolve(setting).derived(optimiser=SGD("sgd", self.step))
 
     def in_round(self, k: int) -> Self:
-        made = super().in_round(k)
-        return made.derived(optimiser=SGD("sgd", made.step))
+        scheduled = super().in_round(k)
+        return scheduled.derived(optimiser=SGD("sgd", scheduled.step))

@@ -35,10 +35,10 @@ def trusted_mean(changes: torch.Tensor, _: Any) -> tuple[torch.Tensor, None]:
     changes = changes.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
     tiny = torch.finfo(changes.dtype).tiny
     norms = changes.norm(dim=1, keepdim=True)
-    units = changes / norms.clamp(min=tiny)
+    unit_changes = changes / norms.clamp(min=tiny)
     # A client's trust is the cosine between its change and the server's, or 0 if that is negative.
-    trust = (units[1:] * units[0]).sum(dim=1, keepdim=True).relu()
-    weighted_sum = (trust * units[1:]).sum(dim=0, keepdim=True)
+    trust = (unit_changes[1:] * unit_changes[0]).sum(dim=1, keepdim=True).relu()
+    weighted_sum = (trust * unit_changes[1:]).sum(dim=0, keepdim=True)
     total_trust = trust.sum().clamp(min=tiny)
     return norms[0] * weighted_sum / total_trust, None
 

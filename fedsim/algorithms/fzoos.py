@@ -291,7 +291,7 @@ class FZooS(Federated):
         """Return new clients that have queried random points around the start `centre [rows, dim]`."""
         n_random_points = self.initial
         uniform = rng.uniform("initial", n_random_points * centre.shape[1], dtype=torch.float64)
-        points = self._around(centre, self.radius, uniform, f)
+        points = self._points_around(centre, self.radius, uniform, f)
         # With `repeat_query`, the first round will query the start itself. Otherwise, that must happen here.
         if not self.repeat_query:
             points = torch.cat([centre[:, None], points], dim=1)
@@ -306,7 +306,7 @@ class FZooS(Federated):
         no_values = centre.new_zeros((rows, 0))
         no_counts = np.zeros(f.n, np.int64)  # the stored queries of all clients, also of those without a row here
         return Clients(
-            f, no_points, no_values, no_counts, n_new_queries=capacity, memory=None, make_history=self._history
+            f, no_points, no_values, no_counts, n_new_queries=capacity, memory=None, make_history=self._new_history
         )
 
     async def _first_scale(self, centre: torch.Tensor, clients: Clients, f: Oracle) -> torch.Tensor:
@@ -331,7 +331,7 @@ class FZooS(Federated):
             n_stored_queries,
             n_new_queries=self.per_round,
             memory=self.memory,
-            make_history=self._history,
+            make_history=self._new_history,
         )
         for row, history in enumerate(clients.histories):
             history.kernel = Kernel(self.kernel, float(s.scale[row]))
@@ -374,13 +374,13 @@ class FZooS(Federated):
         """
         n_queries_around_mean = self.server_active
         if n_queries_around_mean == 0:
-            feature_weights, feature_scales = self._weights(x, s, s.scale, clients)
+            feature_weights, feature_scales = self._fit_feature_weights(x, s, s.scale, clients)
             return await self._average(x, feature_weights, s, clients, f), feature_weights, feature_scales
         no_weights = x[:, :0]  # without columns, so that nothing is sent for them
         averages = await self._average(x, no_weights, s, clients, f)
         self._evaluate_around_server(averages.point, x, clients, f, rng)
         centre = averages.point.double().expand(len(x), -1)
-        feature_weights, feature_scales = self._weights(centre, s, averages.surrogate_scales, clients)
+        feature_weights, feature_scales = self._fit_feature_weights(centre, s, averages.surrogate_scales, clients)
         return averages._replace(mean_weights=await self.mean(feature_weights, f)), feature_weights, feature_scales
 
     async def _count_download_of_returning_clients(self, s: FZooSState, f: Oracle) -> None:
@@ -400,7 +400,7 @@ class FZooS(Federated):
         if self.repeat_query:
             clients.evaluate(x[:, None])
         is_corrected = k > 0 and self.gamma != 0.0  # the correction needs the weights of an earlier round
-        random_features = self._features(s, x.shape[1]) if is_corrected else None
+        random_features = self._random_features(s, x.shape[1]) if is_corrected else None
         n_nearby_queries = self.active
         for t in range(self.local_steps):
             g = self._surrogate_gradients(x, clients)
@@ -502,8 +502,8 @@ class FZooS(Federated):
         centre = server_point.double().expand(len(x), -1)
         half_drift = 0.5 * (centre - x).abs().mean(dim=1)[:, None]
         radius = torch.where(half_drift > 0.0, half_drift, self.radius)  # a single client has no drift
-        near = self._points_to_query(centre, radius, "server candidates", clients, f, rng, is_at_server=True)
-        clients.evaluate(torch.cat([centre[:, None], near], dim=1))
+        nearby_points = self._points_to_query(centre, radius, "server candidates", clients, f, rng, is_at_server=True)
+        clients.evaluate(torch.cat([centre[:, None], nearby_points], dim=1))
 
     def _points_to_query(
         self,
@@ -524,7 +524,7 @@ class FZooS(Federated):
 
         def random_points(count: int) -> torch.Tensor:
             uniform = rng.uniform(purpose, count * centre.shape[1], dtype=torch.float64)
-            return self._around(centre, radius, uniform, f)
+            return self._points_around(centre, radius, uniform, f)
 
         n_chosen = self.server_active if is_at_server else self.active
         if self.selection == "random":
@@ -532,7 +532,7 @@ class FZooS(Federated):
         n_candidates = self.server_candidates if is_at_server else self.candidates
         return clients.most_uncertain(centre, random_points(n_candidates), n_chosen)
 
-    def _around(
+    def _points_around(
         self, centre: torch.Tensor, radius: torch.Tensor | float, uniform: torch.Tensor, f: Oracle
     ) -> torch.Tensor:
         """Return random points `[rows, n_points, dim]` in the cubes around `centre [rows, dim]`.
@@ -546,7 +546,7 @@ class FZooS(Federated):
         points = centre[:, None] + offsets.view(rows, n_points, dim)
         return f.inside(points) if self.clip else points
 
-    def _weights(
+    def _fit_feature_weights(
         self, centre: torch.Tensor, s: FZooSState, surrogate_scales: torch.Tensor, clients: Clients
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Fit random features to each client's queries near `centre`. Return the weights `[rows, M]` and length scales.
@@ -557,16 +557,16 @@ class FZooS(Federated):
             feature_scales = surrogate_scales
         else:
             feature_scales = torch.full_like(surrogate_scales, self.feature_scale)
-        random_features = self._features(s, centre.shape[1])
+        random_features = self._random_features(s, centre.shape[1])
 
         def fit_client(row: int, history: History) -> torch.Tensor:
-            return self._fit_weights(random_features, history, centre[row], float(feature_scales[row]))
+            return self._fit_weights_of_client(random_features, history, centre[row], float(feature_scales[row]))
 
         template = s.delta  # only gives the shape and the type of the result
         weights = clients.per_row(fit_client, like=template)
         return weights.to(s.x.dtype), feature_scales
 
-    def _fit_weights(
+    def _fit_weights_of_client(
         self, random_features: Features, history: History, centre: torch.Tensor, length_scale: float
     ) -> torch.Tensor:
         """Return the feature weights `[M]` that fit one client's queries near `centre`.
@@ -581,8 +581,8 @@ class FZooS(Federated):
         history.n_noise_increases += n_noise_increases
         return unit_weights * value_range
 
-    def _features(self, s: FZooSState, dim: int) -> Features:
+    def _random_features(self, s: FZooSState, dim: int) -> Features:
         return features(self.feature_kernel or self.kernel, self.features, dim, int(s.seed))
 
-    def _history(self, points: torch.Tensor, values: torch.Tensor, count: int) -> History:
+    def _new_history(self, points: torch.Tensor, values: torch.Tensor, count: int) -> History:
         return History(points, values, count, self.window, self.noise, self.noise_level)

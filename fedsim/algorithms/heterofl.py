@@ -291,10 +291,10 @@ class HeteroFL(WithEta):
 
         def combine(uploads: torch.Tensor, nodes: NDArray[np.int64]) -> tuple[None, torch.Tensor]:
             """Return None, since the server sends no reply here, and the mean for the server's memory."""
-            trained = self.factors_of(nodes, s.x) > 0  # the factor is 0 outside a client's submodel
+            is_trained = self.factors_of(nodes, s.x) > 0  # the factor is 0 outside a client's submodel
             if self.robust is not None:
-                return None, self._robust_mean(uploads, trained, s, f)
-            weights = trained * self._weights[nodes, None].to(s.x)
+                return None, self._robust_mean(uploads, is_trained, s, f)
+            weights = is_trained * self._weights[nodes, None].to(s.x)
             return None, self._weighted_mean(uploads, weights, s)
 
         models_or_changes = message[0]
@@ -318,21 +318,21 @@ class HeteroFL(WithEta):
         unchanged = 0 * s.x if self._sends_changes else s.x
         return torch.where(weights.any(dim=0), mean, unchanged)
 
-    def _robust_mean(self, changes: torch.Tensor, trained: torch.Tensor, s: ServerState, f: Oracle) -> torch.Tensor:
+    def _robust_mean(self, changes: torch.Tensor, is_trained: torch.Tensor, s: ServerState, f: Oracle) -> torch.Tensor:
         """Apply the robust rule to each parameter, over the clients that have trained it.
 
-        `changes` and the mask `trained` are `[clients, dim]`. Parameters with too few clients get the change 0.
+        `changes` and the mask `is_trained` are `[clients, dim]`. Parameters with too few clients get the change 0.
         """
         assert self.robust is not None
         assert s.change is not None
         changes = changes.cpu()
-        trained = trained.cpu()
+        is_trained = is_trained.cpu()
         mean = torch.zeros_like(changes[:1])
         # The submodels are nested, so parameters with the same number of clients have the same clients.
-        counts = trained.sum(dim=0)
-        for count in counts[counts >= self.min_clients].unique().tolist():
-            group = counts == count
-            is_member = trained[:, group][:, 0]
-            rows = changes[is_member][:, group]
-            mean[0, group] = applied(self.robust, rows, s.change[0].cpu()[group], f.rng)
+        n_clients_by_parameter = is_trained.sum(dim=0)
+        for n_clients in n_clients_by_parameter[n_clients_by_parameter >= self.min_clients].unique().tolist():
+            has_these_clients = n_clients_by_parameter == n_clients
+            is_member = is_trained[:, has_these_clients][:, 0]
+            rows = changes[is_member][:, has_these_clients]
+            mean[0, has_these_clients] = applied(self.robust, rows, s.change[0].cpu()[has_these_clients], f.rng)
         return mean.to(s.x.device)

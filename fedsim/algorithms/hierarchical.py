@@ -185,7 +185,7 @@ class HierarchicalFedAvg(WithEta):
         group_size = self.group
         edge_servers = f.nodes - f.nodes % group_size  # the first node of each group
         receivers = edge_servers[rows]
-        at_edge = await Route(_weighted(models_or_changes, f, rows), receivers, rows)
+        at_edge = await Route(_weighted_messages(models_or_changes, f, rows), receivers, rows)
         total_weights = self._weights_of_senders(at_edge, s, f)
         if self.robust is not None:
             mean_changes = self._robust_changes(at_edge, s, f)
@@ -250,7 +250,7 @@ class HierarchicalFedAvg(WithEta):
         if is_cloud_round:
             group_models = group_models.clone()
             group_models[edge_server_rows] = await self._mean_at_cloud(weighted_models, edge_server_rows)
-        x = await self._sent_to_groups(group_models, edge_server_rows, f)
+        x = await self._send_to_groups(group_models, edge_server_rows, f)
         if is_cloud_round and s.cloud is not None:  # the cloud only keeps a model if it has an optimiser
             return await self._step_of_cloud(ServerState(s.cloud, s.moments), k // self.every, x, f)
         return {"x": x}
@@ -272,7 +272,7 @@ class HierarchicalFedAvg(WithEta):
         mean = totals(at_cloud) / float(self._group_weights.sum())
         return await answered(at_cloud, mean)
 
-    async def _sent_to_groups(self, models: torch.Tensor, server_rows: NDArray[np.int64], f: Oracle) -> torch.Tensor:
+    async def _send_to_groups(self, models: torch.Tensor, server_rows: NDArray[np.int64], f: Oracle) -> torch.Tensor:
         """Return the model of each node's edge server. As in FedAvg, only the participants' downloads count.
 
         A server is the first node of its group. `server_rows` index `models`, and `f.nodes` turns them into node
@@ -294,7 +294,7 @@ class HierarchicalFedAvg(WithEta):
         return (await Route(items, receivers, sender_rows)).values
 
 
-def _weighted(sent: torch.Tensor | Packet, f: Oracle, rows: NDArray[np.int64]) -> torch.Tensor | Packet:
+def _weighted_messages(sent: torch.Tensor | Packet, f: Oracle, rows: NDArray[np.int64]) -> torch.Tensor | Packet:
     """Return the messages of some rows, multiplied by the weights of their nodes."""
     if isinstance(sent, torch.Tensor):
         return (sent * f.scale.to(sent))[rows]

@@ -121,9 +121,10 @@ class IFCA(Personalised):
 
     def train_clients(self, s: ClusterState, k: int, f: Oracle, rng: Draws) -> Update:
         """Let every client train the model of its cluster. It also sends its running statistics and this number."""
-        chosen = self.chosen(s, f)
-        x = self.with_loss(s, f).train(s.models[0, chosen], k, f, rng).x
-        return Update(x[:, : f.dim], (x[:, f.dim :], chosen.to(x)))
+        clusters = self.chosen(s, f)
+        trained = self.with_loss(s, f).train(s.models[0, clusters], k, f, rng).x
+        parameters, running_statistics = trained[:, : f.dim], trained[:, f.dim :]
+        return Update(parameters, extra=(running_statistics, clusters.to(trained)))
 
     def message(self, s: ClusterState, update: Update, f: Oracle) -> Parts:
         """Return the clients' messages, whose changes refer to the models of their clusters."""

@@ -198,8 +198,8 @@ def count_nonzeros(x: torch.Tensor) -> torch.Tensor:
 
     Coordinates below a millionth of the largest one in their row count as 0, because averaging leaves tiny residues.
     """
-    size = x.abs()
-    return (size > 1e-6 * size.amax(dim=1, keepdim=True)).sum(dim=1)
+    magnitudes = x.abs()
+    return (magnitudes > 1e-6 * magnitudes.amax(dim=1, keepdim=True)).sum(dim=1)
 
 
 LARGE = 1 << 14  # number of elements above which the compiled function is faster than torch

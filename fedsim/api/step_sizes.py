@@ -42,10 +42,10 @@ class Schedule(ABC):
         warm_up_rounds = math.ceil(_as_round_number(self.warm_up, rounds))
         if k < warm_up_rounds:
             return self.first * (k + 1) / warm_up_rounds
-        return self._after(k, warm_up_rounds, rounds)
+        return self._value_after_warm_up(k, warm_up_rounds, rounds)
 
     @abstractmethod
-    def _after(self, k: int, begin: int, end: int) -> float:
+    def _value_after_warm_up(self, k: int, begin: int, end: int) -> float:
         """Return the value of round `k`, if the warm-up ends at round `begin` and the run at round `end`."""
 
 
@@ -55,7 +55,7 @@ class Constant(Schedule):
 
     kind: Literal["constant"] = "constant"
 
-    def _after(self, k: int, begin: int, end: int) -> float:
+    def _value_after_warm_up(self, k: int, begin: int, end: int) -> float:
         return self.first
 
 
@@ -70,8 +70,9 @@ class Cosine(Schedule):
     kind: Literal["cosine"] = "cosine"
     to: NonNegativeFloat = 0.0
 
-    def _after(self, k: int, begin: int, end: int) -> float:
-        return self.to + (self.first - self.to) * (1.0 + math.cos(math.pi * (k - begin) / (end - begin))) / 2.0
+    def _value_after_warm_up(self, k: int, begin: int, end: int) -> float:
+        angle = math.pi * (k - begin) / (end - begin)
+        return self.to + (self.first - self.to) * (1.0 + math.cos(angle)) / 2.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,8 +88,9 @@ class Polynomial(Schedule):
     to: NonNegativeFloat = 0.0
     power: Positive = 1.0
 
-    def _after(self, k: int, begin: int, end: int) -> float:
-        return self.to + (self.first - self.to) * (1.0 - (k - begin) / (end - begin)) ** self.power
+    def _value_after_warm_up(self, k: int, begin: int, end: int) -> float:
+        progress = (k - begin) / (end - begin)
+        return self.to + (self.first - self.to) * (1.0 - progress) ** self.power
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,8 +106,9 @@ class Step(Schedule):
     at: Annotated[list[Positive], Field(min_length=1)]
     factor: Positive = 0.1
 
-    def _after(self, k: int, begin: int, end: int) -> float:
-        return self.first * self.factor ** sum(k >= _as_round_number(place, end) for place in self.at)
+    def _value_after_warm_up(self, k: int, begin: int, end: int) -> float:
+        n_milestones_passed = sum(k >= _as_round_number(milestone, end) for milestone in self.at)
+        return self.first * self.factor**n_milestones_passed
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,7 +124,7 @@ class Inverse(Schedule):
     offset: Positive = 1.0
     power: Positive = 0.5
 
-    def _after(self, k: int, begin: int, end: int) -> float:
+    def _value_after_warm_up(self, k: int, begin: int, end: int) -> float:
         return self.first * (1.0 + (k - begin) / self.offset) ** -self.power
 
 
@@ -136,10 +139,10 @@ class Listed:
         return self.values[min(k, len(self.values) - 1)]
 
 
-def _as_round_number(place: float, rounds: int) -> float:
+def _as_round_number(rounds_or_share: float, rounds: int) -> float:
     """Return the round for a number of rounds, or for a share of the run."""
     # Without rounding, 0.07 * 100 would be above 7.
-    return round(place * rounds, 7) if place < 1 else place
+    return round(rounds_or_share * rounds, 7) if rounds_or_share < 1 else rounds_or_share
 
 
 def _form(given: Any) -> str:
@@ -188,8 +191,9 @@ def by_round(part: Any, rounds: int) -> dict[str, Callable[[int], Any]]:
     return functions
 
 
-def _in_round(part: Any, changing: dict[str, Callable[[int], Any]], k: int) -> Any:
-    return replace(part, **{name: value(k) for name, value in changing.items()})
+def _in_round(component: Any, schedules: dict[str, Callable[[int], Any]], k: int) -> Any:
+    """Return a copy of a dataclass whose scheduled fields have their values of round k."""
+    return replace(component, **{name: schedule(k) for name, schedule in schedules.items()})
 
 
 def largest(part: Any, rounds: int) -> dict[str, Any]:

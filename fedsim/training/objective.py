@@ -162,7 +162,7 @@ class LoopProblem(Problem):
     def local_prox(self, v: torch.Tensor, step: torch.Tensor, nodes: Nodes) -> NoReturn:
         raise cannot_give(SECOND_ORDER)
 
-    def _without_network(self, key: str) -> Unsupported:
+    def _needs_network_error(self, key: str) -> Unsupported:
         return cannot_give(OTHER_LOSSES)
 
 
