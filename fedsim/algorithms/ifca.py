@@ -119,6 +119,10 @@ class IFCA(Personalised):
         """Return the cluster of each client, `[rows]`."""
         return torch.stack([f.statistic(total_loss, model[None]) for model in s.models[0]]).argmin(0)
 
+    @property
+    def _model_choice(self) -> Model:
+        return self.chosen
+
     def train_clients(self, s: ClusterState, k: int, f: Oracle, rng: Draws) -> Update:
         """Let every client train the model of its cluster. It also sends its running statistics and this number."""
         clusters = self.chosen(s, f)

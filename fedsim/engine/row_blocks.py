@@ -7,16 +7,17 @@ follow the tree of `sums.py`, so on the CPU they have the bits that one tensor o
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate, pairwise
+from itertools import accumulate, groupby, pairwise, repeat
 from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.rows import alike, empty_rows, joined, moved, repeated, separate
+from fedsim.api.rows import alike, empty_rows, joined, repeated, separate
 from fedsim.engine.sums import finish, intervals, over_ranks, total_of_equal, tree_sum
 
 if TYPE_CHECKING:
@@ -93,6 +94,10 @@ class RowBlocks:
     def _parts(self, begin: int, end: int) -> list[Block]:
         numbers = range(bisect_right(self.ends, begin) - 1, bisect_right(self.ends, end - 1))
         return [self._blocks[k][max(begin - self.ends[k], 0) : end - self.ends[k]] for k in numbers]
+
+    def uses_of_shared_rows(self) -> Counter[int]:
+        """Return the number of stored blocks that repeat each row, by the memory address of that row."""
+        return Counter(block.data_ptr() for block in self._blocks if isinstance(block, torch.Tensor) and alike(block))
 
     def pieces(self) -> Iterator[tuple[slice, torch.Tensor]]:
         """Yield each block with the range of its rows."""
@@ -213,16 +218,32 @@ def in_blocks(models: Models) -> RowBlocks:
     return models if isinstance(models, RowBlocks) else RowBlocks([models])
 
 
+def selected(candidates: torch.Tensor, choices: Iterable[int]) -> RowBlocks:
+    """Return `candidates[choices]` without a copy."""
+    runs = groupby(choices)
+    return RowBlocks([repeated(candidates[choice][None], len(list(run))) for choice, run in runs])
+
+
 def each_model(models: Models, device_of_shared: str) -> Iterator[torch.Tensor]:
     """Yield the model of one node after another.
 
-    A model that consecutive nodes share is copied to `device_of_shared`, once for all of them. The others stay where
-    they are, because that device may not have room for a whole block.
+    A model that several nodes share is copied to `device_of_shared` once, and is freed after the last of them. The
+    others stay where they are, because that device may not have room for a whole block.
     """
-    for block in in_blocks(models).blocks:
-        rows = moved(block, device_of_shared) if alike(block) else block
-        for row in range(len(rows)):
-            yield rows[row]
+    rows = in_blocks(models)
+    remaining_uses = rows.uses_of_shared_rows()
+    copy_by_address: dict[int, torch.Tensor] = {}
+    for block in rows.blocks:
+        if not alike(block):
+            yield from block
+            continue
+        address = block.data_ptr()
+        if address not in copy_by_address:
+            copy_by_address[address] = block[0].to(device_of_shared)
+        yield from repeat(copy_by_address[address], len(block))
+        remaining_uses[address] -= 1
+        if remaining_uses[address] <= 0:
+            del copy_by_address[address]
 
 
 def as_tensor(models: Models) -> torch.Tensor:

@@ -84,6 +84,7 @@ def test_models_stay_on_the_device_and_doctor_finds_a_fault(tmp_path):
     assert observations["fedavg"]["uploaded"] < 2
     assert observations["fedproto"]["downloaded"] < 7
     assert observations["ifca"]["downloaded"] < 7
+    assert observations["ifca"]["uploaded"] < 7
     assert observations["fedavg_ft"]["peak"] < 18
     assert [problem.partition(":")[0] for problem in results["doctor"]] == ["frozen"]
     assert results["moe_training"] == ""

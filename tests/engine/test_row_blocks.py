@@ -119,3 +119,13 @@ def test_sums_of_blocks_follow_the_tree():
         blocks = [repeated(shared, m) if m % 3 else torch.from_numpy(generator.normal(size=(m, 5))) for m in sizes]
         layout = SimpleNamespace(n=sum(sizes), ranges=[0, sum(sizes)], lo=0, rank=0, size=1)
         np.testing.assert_array_equal(RowBlocks(blocks).total(layout), tree_sum(torch.cat(blocks)))
+
+
+def test_nodes_with_the_same_model_get_one_copy_on_a_device():
+    """This also holds if other nodes are between them."""
+    candidates = torch.arange(6.0).view(3, 2)
+    choices = [2, 2, 0, 2, 1, 0]
+    models = row_blocks.selected(candidates, choices)
+    assert torch.equal(torch.stack(list(row_blocks.each_model(models, "cpu"))), candidates[choices])
+    copies = list(row_blocks.each_model(models, "meta"))
+    assert len(set(map(id, copies))) == 3

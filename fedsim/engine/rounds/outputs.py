@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from copy import copy
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any
@@ -22,7 +21,7 @@ from fedsim.engine.features.order import STANDALONE, Features
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.coroutines import drive
 from fedsim.engine.rounds.state_blocks import pieces_of_clients
-from fedsim.engine.row_blocks import Models, RowBlocks, are_large, deferred, in_blocks
+from fedsim.engine.row_blocks import Models, RowBlocks, are_large, in_blocks, selected
 from fedsim.engine.sums import total
 from fedsim.errors import RunError
 
@@ -76,13 +75,12 @@ class Outputs:
             k: the latest round, whose step sizes apply.
             name: which of the algorithm's named models, if it has any; None: the one that each node uses.
         """
-        with self._networks_unchanged():
-            return self._models(blocks, self._run.algorithm._for_output_models(k), name)
+        models = self._models(blocks, self._run.algorithm._for_output_models(k), name)
+        self._restore_networks()
+        return models
 
-    @contextmanager
-    def _networks_unchanged(self) -> Iterator[None]:
-        """Restore the Python attributes of the nodes' networks afterwards, which a gradient may change."""
-        yield
+    def _restore_networks(self) -> None:
+        """Undo the changes that an observation's gradients have made to the Python attributes of the networks."""
         node_states = self._run.problem.node_states
         if node_states is not None:
             node_states.undo()
@@ -99,7 +97,7 @@ class Outputs:
             return self._computed_models(blocks, algorithm.local_model)
         # Large models are read from the state, which saves a copy.
         stored_models = getattr(blocks[0], field)
-        choose = getattr(algorithm, "chosen", None)
+        choose = getattr(algorithm, "_model_choice", None)
         if choose is not None:
             return self._chosen_models(blocks, stored_models[0], choose)
         return self._models_in_field(stored_models)
@@ -113,15 +111,12 @@ class Outputs:
     def _chosen_models(self, blocks: Sequence[Any], candidates: torch.Tensor, choose: Model) -> Models:
         """Return the models of clients that each use one of the server's models, such as that of their cluster.
 
-        Only the choices are stored. The models of a range of clients are built when they are read.
-
         Args:
             candidates: the server's models, `[models, dim + buffers]`.
             choose: returns the number of each client's model, `[rows]`.
         """
         choices = [choose(state, oracle) for _, state, oracle in self._states_by_range(blocks)]
-        candidates_on_cpu = candidates.cpu()
-        return deferred(choices, lambda numbers: candidates_on_cpu[numbers], self._row_bytes)
+        return selected(candidates.cpu(), torch.cat(choices).tolist())
 
     def _computed_models(self, blocks: Sequence[Any], compute: Model) -> Models:
         """Return the models that a function of the algorithm computes from the state. It may communicate, or train."""
@@ -292,8 +287,8 @@ class Outputs:
             return {}
         algorithm = self._run.algorithm.in_round(k)
         pairs = zip(self._readable_states(blocks), self._oracles, strict=True)
-        with self._networks_unchanged():
-            by_block = [algorithm.state_metrics(s, f) for s, f in pairs]
+        by_block = [algorithm.state_metrics(s, f) for s, f in pairs]
+        self._restore_networks()
         return {name: self._mean_over_nodes([metrics[name] for metrics in by_block]) for name in by_block[0]}
 
     def _mean_over_nodes(self, by_block: Sequence[torch.Tensor | None]) -> float | None:
