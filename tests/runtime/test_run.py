@@ -406,8 +406,11 @@ def test_the_partition_is_drawn_beside_the_metrics(tmp_path):
     }
     with_data = fedsim.run(given, folder=tmp_path / "data")
     assert preview(with_data)[-1].name == "partition.png"
-    (drawn,) = draw_partition(with_data, tmp_path / "partition.svg")
-    assert "setosa" in drawn.read_text()
+    drawing = draw_partition(with_data, tmp_path / "partition.svg")
+    assert "setosa" in drawing[0].read_text()
+    # The 50 records of the second class fill node 1 after 12 of the first class, and begin node 2.
+    bars = [path.get_extents() for path in drawing.figure.axes[0].collections[1].get_paths()]
+    assert [(bar.y0, bar.y1) for bar in bars] == [(38, 38), (12, 38), (0, 24), (0, 0)]
     without = fedsim.run({**given, "problem": {"kind": "quadratic"}}, folder=tmp_path / "none")
     assert draw_partition(without, tmp_path / "none.svg") is None
 

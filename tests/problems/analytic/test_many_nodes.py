@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from scipy.sparse import csr_array
 
 from fedsim.api.rows import alike, repeated, separate
 from fedsim.data.draws import fill_with_normals, generators
@@ -166,3 +168,17 @@ def test_fast_shuffle(length: int) -> None:
         shuffle(row, ours)
     assert np.array_equal(values, expected)
     assert ours.bit_generator.state == numpys.bit_generator.state
+
+
+@pytest.mark.parametrize("matrix_of", [np.array, csr_array])
+def test_shuffled_records_are_stored_once(matrix_of):
+    """The matrix that was read is freed, and `data.features` still has its values in their order."""
+    generator = np.random.default_rng(0)
+    values = generator.normal(size=(12, 5)).clip(min=0)
+    data = Data(matrix_of(values), np.arange(12) % 2, {}, "toy", "binary", ("a", "b"))
+    original = weakref.ref(data.features)
+    problem = Logistic(data, RecordLists.evenly(generator.permutation(12), 3))
+    del data
+    assert original() is None
+    assert np.array_equal(compiled.dense_array(problem.data.features), values)
+    assert np.array_equal(compiled.dense_array(replace(problem.data, name="copy").features), values)
