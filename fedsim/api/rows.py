@@ -5,7 +5,7 @@ Library kernels may change the order of summation, and thereby the rounding.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 import torch
@@ -54,6 +54,31 @@ def empty_rows(like: torch.Tensor) -> torch.Tensor:
     if not like.is_cpu or like.numel() < PART:
         return torch.empty_like(like, memory_format=torch.contiguous_format)
     return torch.from_numpy(np.empty(like.nbytes, np.uint8)).view(like.dtype).view(like.shape)
+
+
+def elementwise(operation: Callable[..., torch.Tensor], a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
+    """Return `operation(a, b)` for a function such as `torch.add`. A large result has the memory of `empty_rows`."""
+    if a.numel() < PART or not _can_use_out((a, b)):
+        return operation(a, b)
+    like_result, _ = torch.broadcast_tensors(a, b)
+    return operation(a, b, out=empty_rows(like_result))
+
+
+def concatenated(blocks: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return a copy of the rows of all blocks. A large result has the memory of `empty_rows`."""
+    if blocks[0].numel() * len(blocks) < PART or not _can_use_out(blocks):
+        return torch.cat(list(blocks))
+    like_result = repeated(blocks[0][:1], sum(map(len, blocks)))
+    return torch.cat(list(blocks), out=empty_rows(like_result))
+
+
+def _can_use_out(operands: Sequence[torch.Tensor]) -> bool:
+    """Return whether a result needs no autograd, and has the type of the first operand, as torch's `out` requires."""
+    dtype = operands[0].dtype
+    return dtype.is_floating_point and all(
+        isinstance(operand, torch.Tensor) and operand.dtype == dtype and not operand.requires_grad
+        for operand in operands
+    )
 
 
 PART = 1 << 17  # numbers of rows that are computed at a time, so that intermediate results fit into a cache

@@ -15,6 +15,7 @@ from fedsim.api.rows import cloned, moved
 from fedsim.engine import states
 from fedsim.engine.client_rows import ClientRows, Kept
 from fedsim.engine.row_blocks import RowBlocks, are_large, rows_of_piece
+from fedsim.system.memory import release_free_memory
 
 
 def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Kept | RowBlocks]:
@@ -30,7 +31,8 @@ def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Ke
     large: dict[str, RowBlocks] = {}
     for name, value, is_per_node in states.parts_of(blocks[0]):
         if isinstance(value, ClientRows) and are_large(rows, value.row_bytes):
-            # A run with a server has a single state, in which this field stores the rows of all clients.
+            # The last round's rows are stored now, and would come on top of the memory that the round has freed.
+            release_free_memory()
             large[name] = RowBlocks(value.blocks())
         elif is_per_node and isinstance(value, torch.Tensor) and are_large(rows, value[:1].nbytes):
             # Each block's state has a tensor with its own rows.
