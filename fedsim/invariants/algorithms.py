@@ -19,8 +19,8 @@ from fedsim.api.requests import Gathered, Request, Routed
 from fedsim.certify.answer import try_quick_proof
 from fedsim.engine.events.run import start_gradient_names
 from fedsim.engine.rounds.run import Rounds
-from fedsim.engine.run import parts_of
 from fedsim.engine.runner import Runner
+from fedsim.engine.states import parts_of
 from fedsim.engine.streams import START, RoundDraws, Streams
 from fedsim.errors import BrokenRule, Diverged, InputError, RunError
 from fedsim.invariants.report import Report, no_global_generators, no_own_generators

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim.system.no_global_generators import seeded, states
+from fedsim.system.generators import seeded, states
 
 
 @dataclass

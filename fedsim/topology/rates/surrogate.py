@@ -16,8 +16,8 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from fedsim.topology.constraints.affordable_sets import RateSet
-from fedsim.topology.constraints.certificate import lower_bound, weighted_laplacian
+from fedsim.topology.rates.affordable_sets import RateSet
+from fedsim.topology.rates.certificate import lower_bound, weighted_laplacian
 from fedsim.topology.spectral import edge_quadratic_forms
 from fedsim.topology.topology import Topology
 

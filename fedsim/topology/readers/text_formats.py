@@ -263,7 +263,7 @@ def _read_pajek_lines(file: str, text: str) -> _Pajek:
         if not content or content.startswith("%"):
             continue
         where = f"{file}:{number}"
-        fields = split_row(where, content, between=None)
+        fields = split_row(where, content, delimiter=None)
         if not fields:
             continue
         if fields[0].startswith("*"):
