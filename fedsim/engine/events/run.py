@@ -257,7 +257,7 @@ class Events(Runner):
         n_rows = self._layout.rows
         # Each node uploads its gradient, and downloads a mean of the same size. These are two exchanges.
         n_messages_each_way = n_rows
-        bytes_each_way = gradient.nbytes
+        bytes_each_way = gradient[:, : self._n_sent_coordinates].nbytes
         self.counts.charge_sum(n_messages_each_way, n_messages_each_way, bytes_each_way, bytes_each_way)
         self.counts.exchanges += 2
 

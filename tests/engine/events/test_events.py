@@ -274,6 +274,24 @@ def test_a_start_costs_the_gradients_that_it_takes():
         functions(WithWhat(), problem, topology)
 
 
+def test_the_mean_gradient_of_a_start_leaves_personal_layers_out(tmp_path):
+    """Each of 5 nodes sends and receives the 15 doubles of the first layer, and not the 12 of its personal head."""
+
+    class WithMean(ClippedMomentum):
+        def start(self, x0, mean_gradient):
+            return {"x": x0 - mean_gradient, "b": x0}
+
+    data = {"kind": "synthetic_classification", "samples": 8, "dim": 4, "classes": 3}
+    result = fedsim.run(
+        topology={"kind": "ring", "n": 5},
+        problem={"kind": "module", "hidden": [3], "local": ["2"], "data": data},
+        algorithm=WithMean(),
+        schedule={"horizon": 1},
+        folder=tmp_path / "run",
+    )
+    assert result.metrics["bytes"][0] == 5 * 2 * 15 * 8
+
+
 def test_messages_that_are_not_charged_are_refused():
     """What is charged is dim numbers: a message of more is rejected."""
 
