@@ -1,5 +1,6 @@
 """The computations of a block's oracle, and their costs, compared with closed forms."""
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -161,3 +162,15 @@ def test_all_blocks_count_the_same_draws(has_dropout, batch):
         f.draws = 0
         f.gradient(start(problem, 1), batch, rows=only_first, loss=plain_loss)
         assert f.draws == 1
+
+
+@pytest.mark.parametrize("loss", [None, lambda model, inputs, labels: model.loss(model(inputs), labels)])
+@pytest.mark.parametrize(("mask", "n_computing"), [(None, 3), (np.array([True, False, True]), 2)])
+def test_features_see_every_gradient_being_computed(loss, mask, n_computing):
+    """`engine.slow` relies on this, also with a custom loss and with absent nodes."""
+    problem = network()
+    f = oracle(problem, [0, 1, 2])
+    counts = []
+    f.hooks.computing = (lambda count: nullcontext(counts.append(count)),)
+    f.gradient(start(problem, 3), rows=mask, loss=loss)
+    assert counts == [n_computing]
