@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from scipy.sparse import eye_array
 
 from fedsim.errors import InputError
 from fedsim.topology import spectral
@@ -239,3 +240,11 @@ def test_a_mixing_matrix_from_a_file_is_checked(tmp_path, change, words: str):
     assert (build_mixing({"matrix": good.tolist()}, topology).at(0).W.toarray() == good).all()
     with pytest.raises(InputError, match=f"{topology.n} rows of {topology.n} numbers are needed"):
         build_mixing({"matrix": good[:2].tolist()}, topology)
+
+
+def test_equal_weights_on_some_edges_do_not_get_the_gap_of_the_whole_graph(monkeypatch):
+    """A ring without one edge mixes like a path, also above the size up to which dense matrices are used."""
+    monkeypatch.setattr(spectral, "DENSE", 5)
+    ring = build("ring:12")
+    path_matrix = eye_array(12, format="csr") - 0.3 * spectral.laplacian(build("path:12"))
+    assert mixing_gap(path_matrix, ring) == pytest.approx(0.3 * (2 - 2 * np.cos(np.pi / 12)))
