@@ -173,12 +173,11 @@ class Pooled(Problem):
         return nodes, node_weights, _padded_minibatch(indices_in_node, weights_in_node, counts)
 
     def _sorted_without_padding(self, indices: Any, weights: Any) -> tuple[Any, Any]:
-        """Return the records of a batch in ascending order and their weights, without the padding of weight 0.
+        """Return the records of a batch in ascending order and their weights, without those of weight 0.
 
         Each weight in the batch is multiplied by the record's relative weight in the objective.
         """
+        weights = weights * self._relative_weights[indices]
         used = np.flatnonzero(weights)
-        indices = indices[used]
-        weights = weights[used] * self._relative_weights[indices]
-        order = np.argsort(indices, kind="stable")
+        order = used[np.argsort(indices[used], kind="stable")]
         return indices[order], weights[order]
