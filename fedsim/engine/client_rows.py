@@ -46,7 +46,8 @@ class Kept(NamedTuple):
     """The rows of clients as they are saved.
 
     Attributes:
-        at: int64, ascending, numbers of the rows that were ever written. rows: `[written, ...]`.
+        at: int64, ascending, numbers of the rows that were ever written.
+        rows: their values, `[written, ...]`.
         others: `[1, ...]`, the row that all others share.
     """
 
@@ -233,7 +234,8 @@ class Store:
     """Rows that take memory only after they are written.
 
     Args:
-        nodes: number of rows. first: `[1, ...]`, the value of every row before it is written.
+        nodes: number of rows.
+        first: `[1, ...]`, the value of every row before it is written.
     """
 
     def __init__(self, nodes: int, first: torch.Tensor) -> None:
@@ -286,7 +288,7 @@ class Store:
         begin = 0
         for part in parts:
             rows_of_part = rows[begin : begin + len(part)]
-            destination = (rows_of_part, *self._used_part_of_row)  # The array may have spare room for rows to grow.
+            destination = (rows_of_part, *self._without_spare_capacity)
             self._space.array[destination] = part.detach().cpu().numpy()
             begin += len(part)
         self._is_written[rows] = True
@@ -297,7 +299,7 @@ class Store:
         if row_shape != self._shape:
             self._reshape(row_shape)
         numpy_type = part[:0].detach().cpu().numpy().dtype
-        self._widen(numpy_type)
+        self._widen_type(numpy_type)
 
     def take(self, rows: Ints) -> torch.Tensor:
         """Return copies of the rows with these numbers. Rows that were never written equal the initial row.
@@ -307,14 +309,12 @@ class Store:
         if len(rows) and not self._is_written.any():
             return repeated(torch.from_numpy(self._initial_row).to(self.device), len(rows))
         is_written = self._is_written[rows]
-        # The array may have spare room for rows to grow. These slices, one for each axis of a row, leave it out.
-        without_spare_capacity = self._used_part_of_row
         if is_written.all():
-            values = self._space.array[(rows, *without_spare_capacity)]
+            values = self._space.array[(rows, *self._without_spare_capacity)]
         else:
             # The array may map a sparse file, in which even reading an unwritten row could allocate disk space.
             values = np.repeat(self._initial_row, len(rows), axis=0)
-            values[is_written] = self._space.array[(rows[is_written], *without_spare_capacity)]
+            values[is_written] = self._space.array[(rows[is_written], *self._without_spare_capacity)]
         return torch.from_numpy(values).to(self.device)
 
     def as_saved(self) -> Kept:
@@ -346,7 +346,7 @@ class Store:
     @property
     def _all_rows(self) -> NDArray:
         """A view of all rows, without the spare capacity at their ends."""
-        return self._space.array[(slice(None), *self._used_part_of_row)]
+        return self._space.array[(slice(None), *self._without_spare_capacity)]
 
     def blocks(self) -> list[torch.Tensor]:
         """Return views of all rows on the CPU. Consecutive rows that were never written are one expanded row."""
@@ -359,10 +359,11 @@ class Store:
         return blocks
 
     @property
-    def _used_part_of_row(self) -> tuple[slice, ...]:
+    def _without_spare_capacity(self) -> tuple[slice, ...]:
+        """A slice for each axis of a row, which leaves out the room that the row has to grow."""
         return tuple(slice(0, size) for size in self._shape)
 
-    def _widen(self, dtype: np.dtype) -> None:
+    def _widen_type(self, dtype: np.dtype) -> None:
         """Convert the stored rows to `dtype`, unless their current type can hold numbers of `dtype` already."""
         stored_type = self._initial_row.dtype
         already_fits = np.can_cast(dtype, stored_type, "same_kind") and dtype.itemsize <= stored_type.itemsize
@@ -391,7 +392,7 @@ class Store:
         self._space = Space((len(old_array), *capacity), old_array.dtype)
         rows = np.flatnonzero(self._is_written)
         self._space.reserve(rows)
-        self._space.array[(rows, *self._used_part_of_row)] = old_array[(rows, *self._used_part_of_row)]
+        self._space.array[(rows, *self._without_spare_capacity)] = old_array[(rows, *self._without_spare_capacity)]
 
     def _resized_initial_row(self, shape: tuple[int, ...]) -> NDArray:
         longer = [(0, max(0, new - old)) for new, old in zip(shape, self._shape, strict=True)]
@@ -440,7 +441,7 @@ class Space:
         """Return `size` bytes of zeros in an unnamed file. Its descriptor stays open, to reserve disk space later."""
         on_disk = "/var/tmp" if Path("/var/tmp").is_dir() else None
         self._folder = os.environ.get("TMPDIR") or on_disk
-        with self._reporting(size), tempfile.TemporaryFile(dir=self._folder) as file:
+        with self._reporting_disk_errors(size), tempfile.TemporaryFile(dir=self._folder) as file:
             file.truncate(size)
             pages = mmap.mmap(file.fileno(), size)
             self._file_descriptor = os.dup(file.fileno())
@@ -459,11 +460,11 @@ class Space:
         for row_range in row_ranges:
             size = len(row_range) * self._row_bytes
             if size:
-                with self._reporting(size):
+                with self._reporting_disk_errors(size):
                     os.posix_fallocate(self._file_descriptor, int(row_range[0]) * self._row_bytes, size)
 
     @contextmanager
-    def _reporting(self, size: int) -> Iterator[None]:
+    def _reporting_disk_errors(self, size: int) -> Iterator[None]:
         """Turn a failure to get `size` bytes on disk into a `RunError` that says what to do."""
         try:
             yield

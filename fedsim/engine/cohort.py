@@ -114,7 +114,6 @@ class Cohort:
             self._position_ranges = _boundaries_of_equal_work(self._member_positions, sorted_work, layout)
         self._stored_member_bounds = np.searchsorted(self._member_positions, layout.ranges)
         self._running_member_bounds = np.searchsorted(self._member_positions, self._position_ranges)
-        # This says whether some client runs on another rank than the one that stores it.
         self.has_moved_clients = not np.array_equal(self._stored_member_bounds, self._running_member_bounds)
 
     def _rows_of_stored_members(self) -> Ints:
@@ -127,8 +126,7 @@ class Cohort:
         stored_here = slice(self._stored_member_bounds[rank], self._stored_member_bounds[rank + 1])
         first_position_here = self._layout.lo
         ascending_rows = self._member_positions[stored_here] - first_position_here
-        clients_change_rank = self.has_moved_clients
-        if clients_change_rank:
+        if self.has_moved_clients:
             return ascending_rows  # Rows are sent to other ranks in this order.
         return ascending_rows[self._work_order]  # Clients run in this order, most work first.
 
@@ -151,7 +149,7 @@ class Cohort:
         `parts` are consecutive pieces of this rank's results, with a row for each client that ran here. The returned
         pieces have a row for each client that is stored here.
         """
-        if not self.has_moved_clients:  # Every client ran on the rank that stores it.
+        if not self.has_moved_clients:
             return parts
         # Clients ran in the order of descending work, but rows are sent in the order in which they are stored.
         undo_work_order = torch.from_numpy(np.argsort(self._work_order))
@@ -216,8 +214,7 @@ class Cohort:
         # `begin` and `end` are indices into the sorted list of participating clients.
         n_clients_by_tile = [tile.end - tile.begin for tile in tiles]
         tile_height_of_client = np.repeat([tile.height for tile in tiles], n_clients_by_tile)
-        levels, roots = _additions_by_level(row_of_client, position_of_client, tile_height_of_client)
-        return _Additions(levels, roots)
+        return _additions_by_level(row_of_client, position_of_client, tile_height_of_client)
 
     def total(self, values: torch.Tensor) -> torch.Tensor:
         """Return the sum `[d]` of the rows of all participating clients, on all ranks.
@@ -250,7 +247,7 @@ class Cohort:
         return values[rows_with_sums]
 
     def whole(self, sums: torch.Tensor) -> torch.Tensor:
-        """Return the sum `[d]`, given the sums of such tiles of all ranks, `[tiles, d]`."""
+        """Return the sum `[d]`, given the sums of all ranks' tiles that have clients, `[tiles, d]`."""
         if not len(self.members):
             return sums.new_zeros(sums.shape[1])
         return self._total_of_tile_sums(sums)
@@ -273,7 +270,7 @@ class Cohort:
         return total
 
     def counts(self) -> list[int]:
-        """Return the number of such tiles of each rank."""
+        """Return for each rank the number of its tiles that have participating clients."""
         return [sum(tile.end > tile.begin for tile in tiles) for tiles in self._tiles]
 
 
@@ -291,7 +288,7 @@ def _overlaps(bounds: Ints, rank: int, other_bounds: Ints) -> Ints:
     return np.maximum(high - low, 0)
 
 
-def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> tuple[list[tuple[Ints, Ints]], Ints]:
+def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> _Additions:
     """Plan how to sum clients' rows in a binary tree whose leaves are the positions of all nodes.
 
     Summing stops at the root of each tile, which is a complete subtree that lies on this rank.
@@ -300,9 +297,6 @@ def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> tuple[lis
         rows: for each client, the index of its row in the array that will be summed.
         positions: for each client, its leaf in the tree, ascending.
         heights: for each client, the number of levels in its tile.
-
-    Returns:
-        For each level, the rows to add to and the rows to add. Then the rows that finally hold the tiles' sums.
     """
     levels = []
     # `remaining` are the clients whose rows still hold a partial sum. The left row of a pair receives the sum.
@@ -318,7 +312,7 @@ def _additions_by_level(rows: Ints, positions: Ints, heights: Ints) -> tuple[lis
             right_clients = remaining[left + 1]
             levels.append((rows[left_clients], rows[right_clients]))
             remaining = np.delete(remaining, left + 1)
-    return levels, rows[remaining]
+    return _Additions(levels, roots=rows[remaining])
 
 
 def _boundaries_of_equal_work(positions: Ints, work: Ints, layout: Layout) -> Ints:

@@ -88,10 +88,10 @@ class RowBlocks:
 
     def between(self, begin: int, end: int) -> torch.Tensor:
         """Return a range of rows. It is a view if they lie in one stored block."""
-        parts = [_computed(part) for part in self._parts(begin, end)]
+        parts = [_computed(part) for part in self._parts_between(begin, end)]
         return parts[0] if len(parts) == 1 else torch.cat(parts)
 
-    def _parts(self, begin: int, end: int) -> list[Block]:
+    def _parts_between(self, begin: int, end: int) -> list[Block]:
         numbers = range(bisect_right(self.ends, begin) - 1, bisect_right(self.ends, end - 1))
         return [self._blocks[k][max(begin - self.ends[k], 0) : end - self.ends[k]] for k in numbers]
 
@@ -105,15 +105,15 @@ class RowBlocks:
 
     def of_each_row(self, function: Callable[[torch.Tensor], NDArray]) -> NDArray:
         """Return the results `[rows, ...]` of a function of blocks. A row that many nodes share is computed once."""
-        of_shared: dict[int, NDArray] = {}
+        result_by_address: dict[int, NDArray] = {}
         results = []
         for block in self.blocks:
             if not alike(block):
                 results.append(function(block))
                 continue
-            if block.data_ptr() not in of_shared:
-                of_shared[block.data_ptr()] = function(block[:1])
-            results.append(of_shared[block.data_ptr()].repeat(len(block), axis=0))
+            if block.data_ptr() not in result_by_address:
+                result_by_address[block.data_ptr()] = function(block[:1])
+            results.append(result_by_address[block.data_ptr()].repeat(len(block), axis=0))
         return np.concatenate(results)
 
     def without(self, is_left_out: NDArray[np.bool_]) -> RowBlocks:
@@ -127,7 +127,7 @@ class RowBlocks:
             if is_left_out[begin]:
                 parts.append(repeated(zeros, end - begin))
             else:
-                only_part = self._parts(begin, end)[0]
+                only_part = self._parts_between(begin, end)[0]
                 parts.append(only_part)
         return RowBlocks(parts)
 

@@ -37,7 +37,7 @@ NON_FINITE_TEXTS = ("inf", "-inf", "nan")
 MODELS = ("model.npz", "nodes.npy", "best.npy", "frozen.npz", "points.npz")
 CLIENTS = "clients.npz"  # final metrics of each client on its own held-out records
 FRAMES = "frames.npz"  # errors of nodes and traffic of edges
-NAMES = ("name", "variant", "folder", "claim")
+KEYS_OF_NAMES = ("name", "variant", "folder", "claim")
 WRITTEN = (  # what runs and studies write into their folder
     *(RUN, SCENARIO, CHECKPOINT, *MODELS, "study.json", "ledger.jsonl", "metrics.arrows", "metrics.parquet"),
     *("queries.parquet", "activity.npz", REPLIES, CLIENTS, FRAMES, "trace", "plots"),
@@ -290,7 +290,7 @@ def to_json(facts: Any, indent: str = "") -> str:
 
 def from_json(text: str) -> Any:
     """Read the output of `to_json`. Texts such as `inf` become numbers again, except in names."""
-    return json.loads(text, object_hook=lambda found: {k: _as_number(k, v) for k, v in found.items()})
+    return json.loads(text, object_hook=lambda found: {k: _non_finite_from_text(k, v) for k, v in found.items()})
 
 
 def _non_finite_as_text(value: Any) -> Any:
@@ -304,14 +304,14 @@ def _non_finite_as_text(value: Any) -> Any:
     return value
 
 
-def _as_number(key: str, value: Any) -> Any:
-    """Turn the texts "inf", "-inf" and "nan" (`NON_FINITE_TEXTS`) in a JSON value back into numbers.
+def _non_finite_from_text(key: str, value: Any) -> Any:
+    """Turn the texts "inf", "-inf" and "nan" in a JSON value back into numbers.
 
-    They stay texts under keys that hold names (`NAMES`), since a variant may be called "nan".
+    They stay texts under keys that hold names, since a variant may be called "nan".
     """
     if isinstance(value, list):
-        return [_as_number(key, inner) for inner in value]
-    if isinstance(value, str) and value in NON_FINITE_TEXTS and key not in NAMES:
+        return [_non_finite_from_text(key, inner) for inner in value]
+    if isinstance(value, str) and value in NON_FINITE_TEXTS and key not in KEYS_OF_NAMES:
         return float(value)
     return value
 

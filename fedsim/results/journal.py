@@ -46,12 +46,12 @@ class Journal:
         `again` is true if an interrupted run continues in its folder. `inputs` has the hashes of further inputs, which
         a checkpoint must match.
         """
-        self._inputs = {"scenario": scenario.digest(), **inputs}
+        self._input_hashes = {"scenario": scenario.digest(), **inputs}
         self._files = _create_folder(root)
         self._ended = False
         self._status_lock = threading.Lock()
         self._recorder: Recorder | None = None
-        self._parameters: dict[str, Any] = {}
+        self._version_and_parameters: dict[str, Any] = {}
         self._scaling_hint = _scaling_hint(scenario)
         # Checkpoints that the scenario has not asked for are removed at the end. A sweep may have thousands of runs.
         self._drops_checkpoints = scenario.checkpoint is None
@@ -68,7 +68,7 @@ class Journal:
 
     def read_checkpoint(self) -> dict[str, NDArray] | None:
         """Return the arrays of the last intact checkpoint, with `journal.rows` and `journal.wall_seconds`, or None."""
-        checkpoint = self._files.load_checkpoint(self._inputs)
+        checkpoint = self._files.load_checkpoint(self._input_hashes)
         if checkpoint is None:
             return None
         arrays, facts = checkpoint
@@ -92,8 +92,7 @@ class Journal:
 
         The caller has set the status in `facts` to "running".
         """
-        # Every checkpoint will store the version and the parameters of the run.
-        self._parameters = {"version": facts["versions"]["fedsim"], "parameters": facts["parameters"]}
+        self._version_and_parameters = {"version": facts["versions"]["fedsim"], "parameters": facts["parameters"]}
         with self._reporting_write_errors():
             self._recorder = Recorder(self._files.path, keep=rows)
             self._files.write_run(facts)
@@ -125,7 +124,7 @@ class Journal:
             # With the number of rows and their hash, a resumed run can check that the recorded metrics are intact.
             hash_of_rows = self._recorder.seal
             progress = {"rows": len(self._recorder), "metrics": hash_of_rows, "wall_seconds": wall}
-            self._files.save_checkpoint(arrays, {**progress, **self._inputs, **self._parameters})
+            self._files.save_checkpoint(arrays, {**progress, **self._input_hashes, **self._version_and_parameters})
 
     def divergence_note(self) -> list[str]:
         """Return a note if the final distance or loss of a finished run is much larger than at the start."""

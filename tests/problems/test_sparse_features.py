@@ -27,8 +27,8 @@ def records(dim=DIM, has_unused=True):
 @pytest.fixture(autouse=True)
 def always_sparse(monkeypatch):
     monkeypatch.setattr(sparse_features, "MAX_ENTRIES_KEPT_DENSE", 0)
-    monkeypatch.setattr(sparse_features, "NARROW", 0)
-    monkeypatch.setattr(sparse_features, "DENSITY", 1.0)
+    monkeypatch.setattr(sparse_features, "MAX_FEATURES_KEPT_DENSE", 0)
+    monkeypatch.setattr(sparse_features, "MAX_SPARSE_DENSITY", 1.0)
 
 
 def scenario(problem, features, labels, algorithm=None, n=4, topology="ring"):

@@ -70,7 +70,6 @@ class Clients:
         self._cohort_needs_state = "s" in signature(run.algorithm.cohort).parameters
         self._rows_per_block: int | Literal["auto"] = block
         self.idle: bool | None = None  # whether all rounds so far had no client; None before the first round
-        # The states that the blocks of clients returned in the last round, with their node numbers. It starts empty.
         self.played = _Played()
 
     def start(self, algorithm: SyncAlgorithm, step: int) -> Any:

@@ -55,10 +55,9 @@ class Outputs:
         self._has_no_custom_code = comes_with_fedsim(run.problem) and not self._has_custom_algorithm
         self._has_state_metrics = type(run.algorithm).state_metrics is not SyncAlgorithm.state_metrics
         self._row_bytes = run.problem.dim * run.start.element_size()
-        # Observing must not add to the run's costs. So each block of nodes gets a second oracle, which is not counted.
-        self._oracles = [self._oracle_of(oracle.nodes) for oracle in run.oracles]
+        self._uncounted_oracles = [self._uncounted_oracle(oracle.nodes) for oracle in run.oracles]
 
-    def _oracle_of(self, nodes: NDArray[np.int64]) -> BlockOracle:
+    def _uncounted_oracle(self, nodes: NDArray[np.int64]) -> BlockOracle:
         """Return an oracle that does not add to the counts of the run."""
         f = BlockOracle(self._run.problem, nodes, self._streams, Counts())
         f.hooks = STANDALONE
@@ -158,7 +157,7 @@ class Outputs:
         stored = self._stored_layers_and_buffers()
         for rows, state, block_oracle in self._states_by_range(blocks):
             stored_rows = stored.between(rows.start, rows.stop)
-            oracle = self._observing_oracle(block_oracle.nodes, stored_rows)
+            oracle = self._fine_tuning_oracle(block_oracle.nodes, stored_rows)
             x = compute_models(state, oracle).detach()
             self._check_model_shape(x, stored_rows)
             if _is_servers_model(x, blocks[0]):
@@ -184,7 +183,7 @@ class Outputs:
         zeros = repeated(torch.zeros(1, problem.dim, dtype=problem.dtype), self._run.layout.rows)
         return in_blocks(self._features.complete(zeros))
 
-    def _observing_oracle(self, nodes: NDArray[np.int64], whole_models: torch.Tensor) -> BlockOracle:
+    def _fine_tuning_oracle(self, nodes: NDArray[np.int64], whole_models: torch.Tensor) -> BlockOracle:
         """Return an oracle whose work is not counted, with the buffers from these nodes' `whole_models`.
 
         A whole model has the common parameters, then the personal layers (`local_dim` of the `dim` parameters), then
@@ -193,7 +192,7 @@ class Outputs:
         """
         problem = self._run.problem
         device = self._run.start.device
-        oracle = self._oracle_of(nodes)
+        oracle = self._uncounted_oracle(nodes)
         # The counter `draws` determines the next minibatch. Every observation starts it at the same number, which
         # training never reaches.
         oracle.draws = FIRST_OBSERVATION_BATCH
@@ -225,10 +224,10 @@ class Outputs:
         if run.algorithm.plays_in_cohorts and are_large(run.layout.rows, self._row_bytes):
             copies = self._has_custom_algorithm  # It could change the rows in place.
             for rows, s in pieces_of_clients(blocks[0], run.layout.rows, self._row_bytes, copies):
-                yield rows, s, self._oracle_of(run.layout.nodes[rows])
+                yield rows, s, self._uncounted_oracle(run.layout.nodes[rows])
             return
         begin = 0
-        for s, f in zip(self._readable_states(blocks), self._oracles, strict=True):
+        for s, f in zip(self._readable_states(blocks), self._uncounted_oracles, strict=True):
             yield slice(begin, begin + len(f.nodes)), s, f
             begin += len(f.nodes)
 
@@ -275,7 +274,7 @@ class Outputs:
         The messages only serve the observation, so they must neither be counted nor take simulated time.
         """
         run = self._run
-        pairs = zip(self._readable_states(blocks), self._oracles, strict=True)
+        pairs = zip(self._readable_states(blocks), self._uncounted_oracles, strict=True)
         with run.costs.only(()):  # The messages are charged to no count.
             models = drive([model(s, f) for s, f in pairs], run.network)
         self._features.call("discard_steps")  # Features forget the messages that they have just recorded.
@@ -286,14 +285,14 @@ class Outputs:
         if not self._has_state_metrics:
             return {}
         algorithm = self._run.algorithm.in_round(k)
-        pairs = zip(self._readable_states(blocks), self._oracles, strict=True)
+        pairs = zip(self._readable_states(blocks), self._uncounted_oracles, strict=True)
         by_block = [algorithm.state_metrics(s, f) for s, f in pairs]
         self._restore_networks()
         return {name: self._mean_over_nodes([metrics[name] for metrics in by_block]) for name in by_block[0]}
 
     def _mean_over_nodes(self, by_block: Sequence[torch.Tensor | None]) -> float | None:
         """Return the mean of a metric over the nodes of all ranks, or None if no block has a value."""
-        pairs = zip(by_block, self._oracles, strict=True)
+        pairs = zip(by_block, self._uncounted_oracles, strict=True)
         # A shared quantity has one number for all rows.
         values = [value.reshape(-1).expand(len(oracle.nodes)) for value, oracle in pairs if value is not None]
         if not values:

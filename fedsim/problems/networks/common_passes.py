@@ -18,37 +18,32 @@ from fedsim.problems.held_out import count_hits
 from fedsim.problems.networks.row_gradients import RowGradients
 from fedsim.problems.networks.tasks import Task
 
-RECORDS_PER_PASS = 1024  # records of a pass
+RECORDS_PER_PASS = 1024
 
 
 class CommonPasses:
     """The passes of one model. Each one is computed on first use, and serves both loss and accuracy.
 
     Args:
-        rows: computes the network.
+        evaluator: computes the network.
         task: defines the right answers.
         lists: the records of all nodes.
         x, buffers: the model, on the device of the network.
     """
 
     def __init__(
-        self, rows: RowGradients, task: Task, lists: RecordLists, x: torch.Tensor, buffers: torch.Tensor
+        self, evaluator: RowGradients, task: Task, lists: RecordLists, x: torch.Tensor, buffers: torch.Tensor
     ) -> None:
-        """Prepare to evaluate one model on the records of all nodes, in chunks of one forward pass each.
-
-        `rows` runs the network, whose parameters are `x`. `lists` has the record numbers of each node. `_is_known`
-        marks the passes that are already computed.
-        """
-        self._evaluator = rows
+        self._evaluator = evaluator
         self._task = task
         self._node_records = lists
         self._parameters = x.clone()
         self._buffers = buffers.clone()
         # The records of all nodes are cut into passes of `_pass_size` records, which start at `_pass_begins`.
-        self._pass_size = min(rows.evaluation_size, RECORDS_PER_PASS)
+        self._pass_size = min(evaluator.evaluation_size, RECORDS_PER_PASS)
         self._record_losses = np.zeros(len(lists.records))
         self._pass_begins = np.arange(0, len(lists.records), self._pass_size)
-        self._is_known = np.zeros(len(self._pass_begins), bool)
+        self._is_pass_done = np.zeros(len(self._pass_begins), bool)
         # The numbers of right answers and of all labels, added up over the passes that are computed so far.
         self._n_correct = 0
         self._n_labels = 0
@@ -68,24 +63,20 @@ class CommonPasses:
         is_node_wanted[nodes] = True
         is_record_wanted = is_node_wanted.repeat(node_records.sizes)
         is_pass_wanted = np.logical_or.reduceat(is_record_wanted, self._pass_begins)
-        self._compute(is_pass_wanted)
+        self._run_passes(is_pass_wanted)
         node_begins = node_records.ends[:-1]  # `ends` starts with 0
         sums_by_node = np.add.reduceat(self._record_losses, node_begins)
         return (sums_by_node / node_records.sizes)[nodes]
 
     def hits(self) -> tuple[int, int]:
         """Return the number of right answers on the records of all nodes, and that of all labels."""
-        self._compute(np.ones_like(self._is_known))
+        self._run_passes(np.ones_like(self._is_pass_done))
         return int(self._n_correct), int(self._n_labels)
 
     @torch.no_grad()
-    def _compute(self, is_wanted: NDArray[np.bool_]) -> None:
-        """Evaluate the chunks of records that the mask `is_wanted` selects, unless they are known already.
-
-        A chunk has `_pass_size` records, and takes one forward pass. Their losses are stored, and the correct
-        predictions are counted.
-        """
-        for k in np.flatnonzero(is_wanted & ~self._is_known):
+    def _run_passes(self, is_wanted: NDArray[np.bool_]) -> None:
+        """Run the wanted passes that have not run yet, store their losses, and count their correct predictions."""
+        for k in np.flatnonzero(is_wanted & ~self._is_pass_done):
             chunk = slice(k * self._pass_size, (k + 1) * self._pass_size)
             with self._evaluator.evaluating(self._parameters, self._buffers, None):
                 records = torch.from_numpy(self._node_records.records[chunk]).to(self._parameters.device)
@@ -93,10 +84,10 @@ class CommonPasses:
             self._record_losses[chunk] = losses.numpy(force=True)
             if self._task.has_accuracy:
                 self._count_correct(losses, outputs, labels)
-            self._is_known[k] = True
+            self._is_pass_done[k] = True
 
     def _count_correct(self, losses: torch.Tensor, outputs: Any, labels: Any) -> None:
-        """Add the correct predictions and the labels of one chunk of records to the running totals."""
+        """Add the correct predictions and the labels of one pass to the running totals."""
         assert self._task.rule is not None
         outputs, labels = self._task.compared(outputs, labels)
         classes = self._task.rule(outputs, labels)
