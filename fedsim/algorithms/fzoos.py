@@ -22,7 +22,7 @@ from fedsim.surrogate.correction import best_gamma, theoretical_gamma
 from fedsim.surrogate.features import Features, features
 from fedsim.surrogate.history import History
 from fedsim.surrogate.kernels import Kernel, Name
-from fedsim.surrogate.length_scale import N_LENGTH_SCALES, best
+from fedsim.surrogate.length_scale import N_LENGTH_SCALES, most_likely_scale
 
 Scale = Annotated[float, Field(ge=1e-50, le=1e50)]  # the fourth power must not overflow or become 0
 
@@ -314,7 +314,7 @@ class FZooS(Federated):
         rows, dim = centre.shape
         if self.length_scale == "fit":
             joint_likelihood = await Mean(self._likelihoods(clients, centre), self.weight(f))
-            scale = best(joint_likelihood[0], dim)  # the length scale with the highest likelihood
+            scale = most_likely_scale(joint_likelihood[0], dim)
         elif isinstance(self.length_scale, str):  # `fit_each_call`
             scale = 1.0  # the surrogate replaces this value before every gradient
         else:
@@ -477,8 +477,8 @@ class FZooS(Federated):
         """Return the clients' length scales: the most likely one with `length_scale: fit`, otherwise the old ones."""
         if self.length_scale != "fit":
             return old_scales
-        most_likely_scale = best(joint_likelihoods[0].double(), dim)
-        return torch.full_like(old_scales, most_likely_scale)
+        scale = most_likely_scale(joint_likelihoods[0].double(), dim)
+        return torch.full_like(old_scales, scale)
 
     def _likelihoods(self, clients: Clients, x: torch.Tensor) -> torch.Tensor:
         """Return each client's likelihoods of the candidate length scales near its point, `[rows, N_LENGTH_SCALES]`.

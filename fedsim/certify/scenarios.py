@@ -21,7 +21,7 @@ DIM = 1000  # dimension of problems without a scenario, so that compressors can 
 
 
 @dataclass(frozen=True)
-class Numbers:
+class Constants:
     """The constants for a certificate without a scenario.
 
     If neither `sigma` nor `eigenvalues` is given, the nodes communicate through a server.
@@ -42,7 +42,7 @@ class Numbers:
 
 
 def cases(
-    what: Sequence[str], numbers: Numbers, changing: bool = False, short: bool = False, free: str = ""
+    what: Sequence[str], numbers: Constants, changing: bool = False, short: bool = False, free: str = ""
 ) -> list[Case]:
     """Return the cases that the command line asks to certify: each a method, with a class of problems and networks.
 
@@ -60,7 +60,7 @@ def cases(
     settings = [word for word in what if "=" in word]
     is_scenario = len(names) == 1 and names[0].endswith((".yaml", ".yml"))
     if is_scenario:
-        has_given_constants = numbers != Numbers()  # The defaults mean that no option was given.
+        has_given_constants = numbers != Constants()  # The defaults mean that no option was given.
         if has_given_constants:
             raise InputError("certify: a scenario contains L, mu and eigenvalues. Remove these options")
         return _cases_of_scenario(names[0], settings, changing=changing, short=short)
@@ -80,7 +80,7 @@ def _cases_of_scenario(file: str, overrides: list[str], *, changing: bool, short
 
 
 def _case_of_method(
-    name: str, settings: Sequence[str], constants: Numbers, matrix_may_change: bool, optimised_step: str
+    name: str, settings: Sequence[str], constants: Constants, matrix_may_change: bool, optimised_step: str
 ) -> Case:
     """Return the case to certify for a named method, on a small made-up problem with these constants.
 
@@ -123,7 +123,7 @@ def quadratics(
     }
 
 
-def from_numbers(algorithm: Mapping[str, Any], numbers: Numbers) -> dict[str, Any]:
+def from_numbers(algorithm: Mapping[str, Any], numbers: Constants) -> dict[str, Any]:
     """Return a scenario with three nodes, whose problem and mixing matrix have the constants in `numbers`.
 
     The nodes' quadratic functions have the curvatures mu, L and L, so both extremes occur. With three nodes, the mixing

@@ -73,12 +73,12 @@ def certify(
     """Prove a convergence rate for all problems and networks of a class, or find an instance where the method fails."""
     import fedsim.certify.answer
     from fedsim.certify.answer import write
-    from fedsim.certify.scenarios import Numbers, cases
+    from fedsim.certify.scenarios import Constants, cases
     from fedsim.certify.tuning import tuned
 
     step_size_key = "eta"
     varied_key = tune or (step_size_key if plot else "")  # the parameter that is tuned or plotted, if any
-    all_cases = cases(what, Numbers(L, mu, sigma, eigenvalues, composite), changing, short, varied_key)
+    all_cases = cases(what, Constants(L, mu, sigma, eigenvalues, composite), changing, short, varied_key)
     for case in all_cases:
         tuned_case = case
         if tune:

@@ -183,10 +183,10 @@ def _slurm_executor_for(
 def _sweep_overrides(arguments: Sequence[str]) -> dict[str, Any]:
     """Convert `KEY=VALUE` arguments to overrides of the scenario. An axis, such as `KEY=a,b`, sets `sweep.KEY`."""
     from fedsim.scenario.grid import from_command_line
-    from fedsim.scenario.overrides import parsed
+    from fedsim.scenario.overrides import parse_overrides
 
     single_values, axes = from_command_line(arguments)
-    return parsed(single_values) | {f"sweep.{key}": axis for key, axis in axes.items()}
+    return parse_overrides(single_values) | {f"sweep.{key}": axis for key, axis in axes.items()}
 
 
 def _print_single_cell(result: Any, cell: int, as_json: bool) -> None:

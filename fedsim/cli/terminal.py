@@ -160,7 +160,7 @@ def _table_with_selected_parameters(study_answer: Answer, heads: list[str], rows
     if not choices:
         return table(heads, table_rows)
     selected_by_variant = {choice["variant"]: swept_values_text(choice["cell"]) for choice in choices}
-    runs_by_name = study_answer.views[0].runs_by_variant
+    runs_by_name = study_answer.views[0].lines
     for row, (name, _) in zip(table_rows, rows, strict=True):
         first_run = runs_by_name[name][0]
         row.insert(1, selected_by_variant[first_run.variant])

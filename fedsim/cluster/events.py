@@ -131,12 +131,12 @@ class ClusterEvents(Events):
     def advance(self, until: float) -> None:
         """Simulate the scheduled events up to the time `until`, unless a limit ends the run earlier.
 
-        The limit may be on seconds or on a count, such as gradients. `self.spent` then gets its name.
+        The limit may be on seconds or on a count, such as gradients. `self.reached_limit` then gets its name.
         """
         # Convert the limit from seconds to the time of events, which is 0 when the initialisation has ended.
         time_limit = (self._limit_seconds - self._setup_seconds) / self._time.unit
         end = min(until, time_limit)
-        while self._now < end and not self.spent:
+        while self._now < end and not self.reached_limit:
             events = self._gossip.until(end)
             if not len(events.time):
                 self._now = end
@@ -144,13 +144,13 @@ class ClusterEvents(Events):
             events, time_reached = self._cut_to_budget(events)
             self._play_entries(events)
             self._now = max(self._now, time_reached)
-        if end == time_limit and not self.spent:
-            self.spent = "cluster_seconds"
+        if end == time_limit and not self.reached_limit:
+            self.reached_limit = "cluster_seconds"
 
     def _cut_to_budget(self, events: Entries) -> tuple[Entries, float]:
         """Return the first events that the limits on counts allow, and the time up to which the run then gets.
 
-        If a limit is reached, `_within_budget` stores its name in `self.spent`.
+        If a limit is reached, `_within_budget` stores its name in `self.reached_limit`.
         """
         last_time = float(events.time[-1])
         if not self._budget:
@@ -426,7 +426,7 @@ class GossipTime:
         """Return a new simulation of the protocol, at its start. Without `gradients`, nodes only exchange messages."""
         ends = self.layout.topology.edges
         if gradients:
-            seconds_per_gradient = self.platform.gradients(self.records)
+            seconds_per_gradient = self.platform.seconds_of_gradients(self.records)
         else:
             seconds_per_gradient = None
         starting_end = starts(self.layout, ends)  # 0 or 1 for each edge

@@ -68,7 +68,7 @@ def build(section: str, spec: Any, base: Path = Path(), at: Key = ()) -> Any:
     if _names_script_instance(section, kind, base) and not values:
         return registry.find(section, str(kind), base)
     values |= _keys_of_alias(section, str(kind), values, at)
-    component_class = chosen(section, kind, base, at)
+    component_class = class_of_kind(section, kind, base, at)
     return make(component_class, values, base, at)
 
 
@@ -129,12 +129,12 @@ def as_data(value: Any, mark: Callable[[Any], str] = lambda value: str(id(value)
     if isinstance(value, list | tuple):
         return [as_data(inner, mark) for inner in value]
     if isinstance(value, type) or not is_dataclass(value):
-        return registry.name_of(value, mark(value)) if callable(value) else value
+        return registry.register_script_object(value, mark(value)) if callable(value) else value
     # A user's dataclass is a component if it extends a class of fedsim or can be called. Others only hold settings.
     extends_fedsim = any(cls.__module__.startswith("fedsim.") for cls in type(value).__mro__)
     is_custom_component = not registry.comes_with_fedsim(value) and (extends_fedsim or callable(value))
     if is_custom_component:
-        return {"kind": registry.name_of(value, mark(value))}
+        return {"kind": registry.register_script_object(value, mark(value))}
     return _as_section(value, mark)
 
 
@@ -156,7 +156,7 @@ def _as_section(value: Any, suffix_of: Callable[[Any], str]) -> dict[str, Any]:
     return section
 
 
-def chosen(section: str, kind: Any, base: Path, at: Key = ()) -> Any:
+def class_of_kind(section: str, kind: Any, base: Path, at: Key = ()) -> Any:
     """Return the class of a kind. For a custom class, check that it can be used in this section.
 
     Raises:

@@ -17,7 +17,7 @@ from fedsim.components import registry
 from fedsim.data.draws import generator
 from fedsim.data.record_lists import Parts
 from fedsim.data.records import Data
-from fedsim.data.table import IGNORED, part
+from fedsim.data.table import IGNORED, select_records
 from fedsim.errors import InputError, own_line
 
 Records = tuple[NDArray[Any], NDArray[Any]]  # inputs and labels
@@ -72,7 +72,7 @@ def changing(changes: Changes | None) -> Iterator[None]:
         )
 
 
-def has_changes() -> bool:
+def scenario_changes_records() -> bool:
     """Return whether `changing` asks for changes of the records."""
     return _CURRENT_CHANGES.get() is not None
 
@@ -114,7 +114,7 @@ def _attacked_records(data: Data, parts: Parts, changes: Changes, seed: int) -> 
     for node in changes.nodes:
         indices = parts[node]
         rng = generator(seed, f"records of node {node}")
-        node_data = part(data, indices)
+        node_data = select_records(data, indices)
         features[indices], labels[indices] = _change_random_share(
             data, node_data, changes.attack, changes.base, rng, key="adversary.records", is_test_set=False
         )
@@ -135,7 +135,7 @@ def _changed_test_set(data: Data, name: str, change: RecordChange, base: Path, s
         records = _outside_target_class(table.labels, records, change)
         if not change.share:  # By default, every test record gets the trigger.
             change = replace(change, share=1.0)
-    test_records = part(table, records)
+    test_records = select_records(table, records)
     rng = generator(seed, f"test set {name}")
     features, labels = _change_random_share(data, test_records, change, base, rng, key=key, is_test_set=True)
     return _with_other_records(test_records, features, labels)

@@ -17,7 +17,7 @@ from fedsim.data.conversion import Inputs, Labels, as_inputs, as_labels, stacked
 from fedsim.data.record_keys import Keys
 from fedsim.errors import InputError
 from fedsim.system.attributes import GENERATORS, Attributes
-from fedsim.system.generators import seeded, states
+from fedsim.system.generators import generator_states, seeded
 from fedsim.system.memory import memory
 
 SHARE = 0.25  # share of the memory up to which all inputs of a Dataset are loaded at once
@@ -274,11 +274,11 @@ class _ChangeDetector:
 
     def __init__(self, dataset: Any) -> None:
         self._attributes = Attributes({"dataset": dataset}, largest_array=0)
-        self._initial_generator_states = states()
+        self._initial_generator_states = generator_states()
 
     def why_records_may_change(self) -> str | None:
         """Return why the records that were read so far may differ next time, or None."""
-        if states() != self._initial_generator_states or self.has_own_generator():
+        if generator_states() != self._initial_generator_states or self.has_own_generator():
             return RANDOM
         return "its Dataset changes its attributes" if self._attributes.changed() else None
 

@@ -128,7 +128,7 @@ class ClientRows:
     def device(self) -> torch.device:
         return self._store.device
 
-    def after(self, rows: Ints, latest: Sequence[torch.Tensor]) -> ClientRows:
+    def with_rows(self, rows: Ints, latest: Sequence[torch.Tensor]) -> ClientRows:
         """Return the clients' rows after a round that set the rows `rows` to `latest` (a tensor per block).
 
         Successive states share one store, whose version counts the rounds written to it. The new rows are only written

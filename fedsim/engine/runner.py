@@ -23,7 +23,7 @@ class Runner(Protocol):
 
     Attributes:
         counts: the costs of this rank's nodes.
-        spent: the condition of `stop` that the next round or event would exceed; None: the run can continue.
+        reached_limit: the condition of `stop` that the next round or event would exceed; None: the run can continue.
         reason: why the run ends, if that is more than the name of this condition.
         seconds_per_unit: seconds of real time in one unit of time; None: time is simulated.
         start_seconds: real time of the work that `open` has done before the first round.
@@ -32,7 +32,7 @@ class Runner(Protocol):
     """
 
     counts: Counts
-    spent: str | None = None
+    reached_limit: str | None = None
     reason: str | None = None
     seconds_per_unit: float | None = None
     start_seconds: float = 0.0

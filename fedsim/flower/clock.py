@@ -41,8 +41,7 @@ class AppClock:
 
     def __init__(self, platform: Platform, seed: int) -> None:
         self._clocks = NodeClocks(platform, seed)
-        seconds_per_sample = platform.record  # `[n]`
-        self._charges_per_sample = bool(seconds_per_sample.any())
+        self._charges_per_sample = bool(platform.record_seconds.any())
         self.n_late_replies = 0
         self.has_trained_in_no_time = False
         self.has_held_back_replies = False

@@ -41,7 +41,7 @@ SECONDS = 2.0  # time limit for checking a problem
 MAX_STATE_SIZE = 100_000  # in numbers. With a larger problem, an algorithm is checked on the default problem.
 
 
-def broken_bits(prepared: Prepared) -> str | None:
+def block_dependence_warning(prepared: Prepared) -> str | None:
     """Return a warning if the results of a run may depend on how many nodes are computed together, or None.
 
     That number changes with `engine.block` and with the number of processes. Even a difference in the last bits counts.

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim.system.generators import seeded, states
+from fedsim.system.generators import generator_states, seeded
 
 
 @dataclass
@@ -40,9 +40,9 @@ class Report:
 def no_global_generators(seed: int) -> Iterator[None]:
     """Seed the global generators of Python, NumPy and torch, check that they are not used, and restore them."""
     with seeded(seed):
-        seeded_states = states()
+        seeded_states = generator_states()
         yield
-        for name, state in states().items():
+        for name, state in generator_states().items():
             if state != seeded_states[name]:
                 raise AssertionError(
                     f"the global generator of {name} was used. Use `rng` (or `Streams`), which has a seed for each node"

@@ -15,7 +15,7 @@ MPI_SIZES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MV2_COMM_WORLD_SIZE")
 TORCH = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 
-def found(environment: Mapping[str, str] | None = None) -> dict[str, int]:
+def launcher_sizes(environment: Mapping[str, str] | None = None) -> dict[str, int]:
     """Return the launchers that the environment variables name, with their numbers of processes (0: unknown).
 
     If both are present, mpirun has started torchrun. So torchrun is the inner launcher, and comes first.
@@ -53,7 +53,7 @@ def choose(wanted: str = "auto", environment: Mapping[str, str] | None = None) -
     Raises:
         InputError: the wanted launcher did not start this process.
     """
-    launchers = found(environment)
+    launchers = launcher_sizes(environment)
     if wanted == "auto":
         # A single process needs no MPI, even under its launcher.
         usable = [kind for kind, size in launchers.items() if (kind, size) != ("mpi", 1)]
@@ -113,7 +113,7 @@ def connect(wanted: str = "auto", timeout: float = 120.0) -> Transport:
     if kind == "torch" and wanted == "auto":
         _refuse_stale_variables()
     transport = _transport_of(kind, timeout)
-    if len(found()) > 1 and transport.rank == 0:
+    if len(launcher_sizes()) > 1 and transport.rank == 0:
         launcher = {"torch": "torchrun", "mpi": "MPI"}.get(kind, "neither")
         print(
             f"fedsim: both torchrun and MPI are present. fedsim uses {launcher}. Set engine.transport to choose",
@@ -132,6 +132,6 @@ def _transport_of(kind: str, timeout: float) -> Transport:
         from fedsim.parallel.mpi import MpiTransport
 
         transport = MpiTransport()
-        _refuse_unconnected_processes(transport.size, started=found()["mpi"])
+        _refuse_unconnected_processes(transport.size, started=launcher_sizes()["mpi"])
         return transport
     return LocalTransport()

@@ -54,8 +54,8 @@ class Layer:
 class LayerSignals:
     """One layer's inputs `a [m, inputs]` and output gradients `s [m, outputs]`."""
 
-    a: torch.Tensor
-    s: torch.Tensor
+    inputs: torch.Tensor
+    output_gradients: torch.Tensor
 
 
 class DenseSignals(Gradients):
@@ -68,7 +68,9 @@ class DenseSignals(Gradients):
     def squared_norms(self) -> torch.Tensor:
         """Return the squared norms `[records, layers]`, as `|s a'|^2 = |s|^2 |a|^2`. A bias is a further input of 1."""
         pairs = zip(self.layers, self.parts, strict=True)
-        return torch.stack([_squared_norms(p.s) * (_squared_norms(p.a) + layer.bias) for layer, p in pairs], dim=1)
+        return torch.stack(
+            [_squared_norms(p.output_gradients) * (_squared_norms(p.inputs) + layer.bias) for layer, p in pairs], dim=1
+        )
 
     def sum(self, weights: torch.Tensor) -> torch.Tensor:
         """Return the sum `[dim]` of the records' gradients, with `weights [records, layers]`.
@@ -78,10 +80,9 @@ class DenseSignals(Gradients):
         """
         sums = []
         for layer_index, (layer, signals) in enumerate(zip(self.layers, self.parts, strict=True)):
-            inputs = signals.a  # [records, inputs]
-            output_gradients = signals.s  # [records, outputs]
-            weighted_gradients = output_gradients * weights[:, layer_index, None].to(output_gradients.dtype)
-            sums.append((weighted_gradients.T @ inputs).reshape(-1))
+            record_weights = weights[:, layer_index, None].to(signals.output_gradients.dtype)
+            weighted_gradients = signals.output_gradients * record_weights
+            sums.append((weighted_gradients.T @ signals.inputs).reshape(-1))
             if layer.bias:
                 sums.append(weighted_gradients.sum(dim=0))
         return torch.cat(sums)
@@ -90,8 +91,8 @@ class DenseSignals(Gradients):
         """Return the gradients multiplied by `factors [records, layers]`."""
         scaled = []
         for layer_index, signals in enumerate(self.parts):
-            record_factors = factors[:, layer_index, None].to(signals.s.dtype)
-            scaled.append(LayerSignals(signals.a, signals.s * record_factors))
+            record_factors = factors[:, layer_index, None].to(signals.output_gradients.dtype)
+            scaled.append(LayerSignals(signals.inputs, signals.output_gradients * record_factors))
         return DenseSignals(self.layers, scaled)
 
     def minus(self, other: DenseSignals) -> DenseDifference:
@@ -143,9 +144,12 @@ class DenseDifference(Signals):
         self._parts: list[_LayerDifference] = []
         for place, (after, before) in enumerate(zip(new.parts, old.parts, strict=True)):
             # The first layer's input is the record itself, which does not change.
-            input_change = None if place == 0 else after.a - before.a
+            input_change = None if place == 0 else after.inputs - before.inputs
             difference = _LayerDifference(
-                signal_change=after.s - before.s, new_input=after.a, old_signal=before.s, input_change=input_change
+                signal_change=after.output_gradients - before.output_gradients,
+                new_input=after.inputs,
+                old_signal=before.output_gradients,
+                input_change=input_change,
             )
             self._parts.append(difference)
 

@@ -109,13 +109,13 @@ class _Content:
         To keep the page small, only the first variants get the metrics of their clients and a drawing of their graph.
         """
         variants = []
-        for place, (name, runs) in enumerate(view.runs_by_variant.items()):
+        for place, (name, runs) in enumerate(view.lines.items()):
             variant = self._variant(view, name, place)
             shows_clients = place < N_COLOURS  # as many variants as there are colours
             variant["clients"] = _client_data(runs, self.pool) if shows_clients else None
             variant["graph"] = self._take_graph(runs, place)
             variants.append(variant)
-        return {"title": view.title, "level": view.target, "variants": variants}
+        return {"title": view.title, "level": view.level, "variants": variants}
 
     def _variant(self, view: View, name: str, place: int) -> dict[str, Any]:
         """Return the numbers and curves of a variant, which has this `place` in the ranking of its panel (`view`).
@@ -123,7 +123,7 @@ class _Content:
         Only the first `N_COLOURS` methods have a colour, and the others are grey. A grey variant that is ranked low
         only gets the main metric and the main cost, which come first in their lists.
         """
-        runs = view.runs_by_variant[name]
+        runs = view.lines[name]
         method = _colour_key(name, runs)
         colour_number = self.colour_number_by_method[method]
         has_own_colour = colour_number < N_COLOURS
@@ -136,7 +136,7 @@ class _Content:
 
     def _curves_by_cost(self, runs: Sequence[Result], metric: str, costs: Sequence[str]) -> dict[str, Any]:
         """Return the curves of a metric, with a variant's share of the points that the page may have."""
-        n_variants = sum(len(view.runs_by_variant) for view in self.answer.views)
+        n_variants = sum(len(view.lines) for view in self.answer.views)
         points = max(20, min(MAX_CURVE_POINTS, ALL_POINTS // n_variants))
         return dict(_curves(runs, metric, costs, self.columns[metric]["log"], points, self.pool))
 
@@ -192,9 +192,7 @@ class _Curve(NamedTuple):
 def _colour_numbers(answer: Answer) -> dict[str, int]:
     """Number the methods from 0. The first `N_COLOURS` get a colour of their own, and the others are grey."""
     # Each view lists its best curve first.
-    curves = [
-        _Curve(_colour_key(name, runs), runs[0]) for view in answer.views for name, runs in view.runs_by_variant.items()
-    ]
+    curves = [_Curve(_colour_key(name, runs), runs[0]) for view in answer.views for name, runs in view.lines.items()]
     n_methods = len({curve.method for curve in curves})
     order_methods = _in_scenario_order if n_methods <= N_COLOURS else _own_methods_first
     distinct_methods = dict.fromkeys(order_methods(curves, answer.result))
@@ -261,9 +259,9 @@ def _table_cells(
 
     question = answer.question
     cells = {"final": {name: cell(final_quartiles(runs, name)) for name in (*metrics, *costs)}, "toLevel": {}}
-    if view.target is not None:
+    if view.level is not None:
         for cost in costs:
-            cost_to_target = replace(question, cost=cost, target=view.target)
+            cost_to_target = replace(question, cost=cost, target=view.level)
             cells["toLevel"][cost] = cell(cost_to_target.spread(runs))
     if question.budget is not None:
         cells["atBudget"] = {name: cell(replace(question, metric=name).spread(runs)) for name in metrics}

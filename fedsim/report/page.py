@@ -249,7 +249,7 @@ def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> l
             headlines.append(_Headline(panel.title, sentence, second_sentence))
         elif has_ended:
             # A verdict compares variants. After the end, only a panel with a single variant has none.
-            variant, its_runs = next(iter(panel.runs_by_variant.items()))
+            variant, its_runs = next(iter(panel.lines.items()))
             headlines.append(_Headline(panel.title, f"{_single_answer(study_answer, variant, its_runs)}."))
     if headlines:
         return headlines

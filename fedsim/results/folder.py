@@ -18,7 +18,7 @@ from fedsim.components.trust import is_distrusting
 from fedsim.errors import InputError, shell_word
 from fedsim.files import REPLIES, patiently, sha256_of, temporary, whole
 from fedsim.results import growing_arrays
-from fedsim.results.recorder import read_metrics, seal_of
+from fedsim.results.recorder import read_metrics, rows_hash_of
 from fedsim.system.memory import without_garbage_collection
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ class RunFolder:
             state_file = self.path / CHECKPOINT / facts["file"]
             _refuse_other_inputs(state_file, facts, inputs)
             try:
-                if seal_of(metrics.slice(0, facts["rows"]).to_pylist()) != facts["metrics"]:
+                if rows_hash_of(metrics.slice(0, facts["rows"]).to_pylist()) != facts["metrics"]:
                     damages.append(f"{self.path}: its metrics are damaged (within the first {facts['rows']} rows)")
                     continue
                 arrays = _read_arrays(state_file, facts)

@@ -105,8 +105,7 @@ class Journal:
         """
         assert self._recorder is not None
         try:
-            has_new_columns = self._recorder.lacks(row)
-            if has_new_columns:
+            if self._recorder.needs_new_columns(row):
                 # Checkpoints are only valid together with the table that they belong to.
                 self._files.remove_checkpoints()
                 self._recorder.add_columns(row)
@@ -122,8 +121,7 @@ class Journal:
         assert self._recorder is not None
         with self._reporting_write_errors():
             # With the number of rows and their hash, a resumed run can check that the recorded metrics are intact.
-            hash_of_rows = self._recorder.seal
-            progress = {"rows": len(self._recorder), "metrics": hash_of_rows, "wall_seconds": wall}
+            progress = {"rows": len(self._recorder), "metrics": self._recorder.rows_hash, "wall_seconds": wall}
             self._files.save_checkpoint(arrays, {**progress, **self._input_hashes, **self._version_and_parameters})
 
     def divergence_note(self) -> list[str]:

@@ -37,7 +37,7 @@ class RunKind:
         name: its name in messages and documentation.
         applies: returns whether a scenario with this algorithm is of this kind. The first row that applies is used.
         build: returns the runner, given the starting points `[rows, dim]`.
-        clock: the column of the metrics that measures its progress.
+        time_column: the column of the metrics that measures its progress.
         has_models: whether fedsim knows the models and calls the training. Otherwise, the user's code does both.
         gossips: whether neighbours exchange messages at random times, so that the run needs gossip rates.
     """
@@ -45,14 +45,14 @@ class RunKind:
     name: str
     applies: Callable[[Algorithm, Scenario], bool]
     build: Callable[[Prepared, torch.Tensor], Runner]
-    clock: Literal["round", "time"]
+    time_column: Literal["round", "time"]
     has_models: bool = True
     gossips: bool = False
 
     @property
     def in_rounds(self) -> bool:
         """Whether the run is synchronous."""
-        return self.clock == "round"
+        return self.time_column == "round"
 
 
 @dataclass(frozen=True, eq=False)

@@ -8,7 +8,7 @@ from typing import Any
 
 from fedsim.flower.app_folder import flat, read, read_toml
 from fedsim.scenario.apps import APP_KIND
-from fedsim.scenario.overrides import parsed
+from fedsim.scenario.overrides import parse_overrides
 
 CLIENTS = 10  # if neither the user nor the app gives a number
 
@@ -21,7 +21,7 @@ def _read_config(texts: Sequence[str]) -> dict[str, Any]:
         if is_file:
             changes |= flat(read_toml(Path(text), "problem.config"))
         else:
-            changes |= parsed([text])
+            changes |= parse_overrides([text])
     return changes
 
 

@@ -59,8 +59,8 @@ def _table(runner: Events, end: float, nodes: np.ndarray) -> pd.DataFrame:
     import pandas as pd
 
     batch = runner.clocks().until(end)
-    node_rows = batch.a
-    peer_rows = batch.b
+    node_rows = batch.first_row
+    peer_rows = batch.second_row
     is_gossip = peer_rows != NO_PEER
     return pd.DataFrame(
         {

@@ -11,7 +11,7 @@ from fedsim.errors import InputError
 from fedsim.results.folder import RUN, SCENARIO
 from fedsim.results.result import Result
 from fedsim.scenario.load import Study, load_study
-from fedsim.scenario.overrides import parsed
+from fedsim.scenario.overrides import parse_overrides
 from fedsim.scenario.shipped import located
 
 Source = str | PathLike[str] | Mapping[str, Any] | Study | None
@@ -44,7 +44,7 @@ def _study_of_file(
 ) -> Study:
     """Load a scenario file. `sections` replace those of the file, and `overrides` take precedence over both."""
     if sections:
-        overrides = {**sections, **parsed(overrides)}
+        overrides = {**sections, **parse_overrides(overrides)}
     return load_study(file, overrides=overrides, short=short, base=_base_of(located(file)))
 
 

@@ -201,8 +201,8 @@ def _reason_cost_ignores_work(prepared: Prepared, method: str, cost: str) -> str
         return f"{cost} do not count its work, which are {unit_of_method}"
     if cost in TRAFFIC and not prepared.algorithm.communicates:
         return f"it spends no {cost}"
-    if cost in CLOCKS and cost != prepared.kind.clock:
-        return f"its clock is {prepared.kind.clock}, and not {cost}"
+    if cost in CLOCKS and cost != prepared.kind.time_column:
+        return f"its clock is {prepared.kind.time_column}, and not {cost}"
     return ""
 
 

@@ -33,7 +33,7 @@ from fedsim.results.ownership import (
 from fedsim.results.result import STUDY, Result, StudyResult, load
 from fedsim.runtime.play import Progress
 from fedsim.scenario.load import Study, load_study
-from fedsim.scenario.overrides import as_plain_data, parsed
+from fedsim.scenario.overrides import as_plain_data, parse_overrides
 from fedsim.scenario.shipped import located
 from fedsim.study.driver import end_study, final_row_reporter, run_study, simulate
 from fedsim.study.extend import extend_run, finish_swaps, longer_scenario
@@ -94,7 +94,7 @@ def run(
     if isinstance(scenario, str | PathLike):
         scenario = located(scenario)
     if isinstance(scenario, Path) and scenario.is_dir():
-        changes = {**sections, **parsed(overrides)}
+        changes = {**sections, **parse_overrides(overrides)}
         with _restricting_custom_code(scenario, changes):
             study, earlier = _changed_study_and_old_runs(scenario, changes, short)
             return _run(study, folder, progress, earlier)
@@ -274,7 +274,7 @@ def resume(
     common_objects = {"topology": topology, "problem": problem, "algorithm": algorithm}
     common_objects = as_plain_data({name: value for name, value in common_objects.items() if value is not None})
     variant_objects = as_plain_data(variants or {})
-    changes = parsed(overrides)
+    changes = parse_overrides(overrides)
     with _restricting_custom_code(folder, changes):
         return _resume(Path(folder), changes, common_objects, variant_objects, progress)
 

@@ -18,7 +18,7 @@ from fedsim.results.folder import RUN
 from fedsim.results.ownership import guarded, is_own, named_by_user, refuse_unsafe_folder
 from fedsim.results.result import STUDY, StudyResult, load
 from fedsim.scenario.load import Study, load_study
-from fedsim.scenario.overrides import parsed
+from fedsim.scenario.overrides import parse_overrides
 from fedsim.study.driver import numbered, run_study
 from fedsim.study.executors import Executor, Workers
 from fedsim.study.folder import attach_folder_to_errors, refuse_unwritable
@@ -90,11 +90,11 @@ def _load_as_sweep(
         scenario = {**(scenario or {}), **sections}
     elif sections:
         # The scenario is a file, so only overrides can change its sections.
-        overrides = {**sections, **parsed(overrides)}
+        overrides = {**sections, **parse_overrides(overrides)}
     study = load_study(scenario, overrides=overrides, short=short)
     if len(study.runs) > 1 and not study.is_sweep:
         # An empty `sweep` section turns the variants and seeds into cells.
-        return load_study(scenario, overrides={**parsed(overrides), "sweep": {}}, short=short)
+        return load_study(scenario, overrides={**parse_overrides(overrides), "sweep": {}}, short=short)
     return study
 
 

@@ -12,7 +12,7 @@ from fedsim.api.traits import Traits
 from fedsim.columns import column_of, score_in
 from fedsim.components import registry
 from fedsim.errors import InputError, few
-from fedsim.invariants.own_classes import broken_bits
+from fedsim.invariants.own_classes import block_dependence_warning
 from fedsim.results.comparison.question import Question
 from fedsim.runtime.build import prepare
 from fedsim.runtime.play import observer_of
@@ -185,7 +185,7 @@ def _warning_on_number_of_processes(p: Prepared) -> str | None:
     """Return a warning if the results may depend on the number of processes, even in their last bits."""
     # The classes of fedsim are tested, so only custom classes are checked.
     is_built_in = all(type(part).__module__.startswith("fedsim.") for part in (p.problem, p.algorithm))
-    return None if is_built_in else broken_bits(p)
+    return None if is_built_in else block_dependence_warning(p)
 
 
 def _meaning_of_alias(p: Prepared) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from fedsim.surrogate.kernels import Kernel, Name
-from fedsim.surrogate.length_scale import N_LENGTH_SCALES, best, likelihoods
+from fedsim.surrogate.length_scale import N_LENGTH_SCALES, likelihoods, most_likely_scale
 from fedsim.surrogate.posterior import Posterior
 
 MISSING_VALUE = torch.finfo(torch.float64).max  # replaces nan, because states must contain finite numbers
@@ -128,7 +128,7 @@ class History:
 
     def fit(self, name: Name, x: torch.Tensor) -> None:
         """Fit this client's length scale to the window around x."""
-        self.kernel = Kernel(name, best(self.likelihoods(name, x), len(x)))
+        self.kernel = Kernel(name, most_likely_scale(self.likelihoods(name, x), len(x)))
 
     def normalised(self, x: torch.Tensor, count: int | None) -> tuple[torch.Tensor, torch.Tensor, float, float]:
         """Return points, values in [0, 1], their range and their noise for the `count` queries nearest to x."""

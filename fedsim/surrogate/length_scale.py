@@ -38,7 +38,7 @@ def _peak_of_parabola(left: float, middle: float, right: float) -> float:
     return 0.0
 
 
-def best(likelihood: torch.Tensor, dim: int) -> float:
+def most_likely_scale(likelihood: torch.Tensor, dim: int) -> float:
     """Return the length scale with the highest likelihood, refined by a parabola through the neighbouring grid points.
 
     To obtain the joint fit of several clients, add up their likelihoods on the grid first.

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-def follow(seed: int, *, with_torch: bool = True) -> None:
+def seed_global_generators(seed: int, *, with_torch: bool = True) -> None:
     """Make the global generators of Python, NumPy and torch follow a seed, including those of GPUs.
 
     Their earlier states are lost. To get them back afterwards, call this function inside the context `seeded`.
@@ -39,12 +39,12 @@ def seeded(seed: int | None = None, *, with_torch: bool = True) -> Iterator[None
 
     Args:
         seed: it must depend only on the run's seed and on the computation, not on the process. With None, the caller
-            seeds the generators later with `follow`.
+            seeds the generators later with `seed_global_generators`.
         with_torch: whether to include torch's generators.
     """
     restore = _restorer(with_torch)
     if seed is not None:
-        follow(seed, with_torch=with_torch)
+        seed_global_generators(seed, with_torch=with_torch)
     try:
         yield
     finally:
@@ -84,7 +84,7 @@ def _restorer(with_torch: bool) -> Callable[[], None]:
     return restore
 
 
-def states() -> dict[str, Any]:
+def generator_states() -> dict[str, Any]:
     """Return the states of the generators by library, so that they can be compared."""
     numpy_state: Any = np.random.get_state()  # noqa: NPY002
     return {

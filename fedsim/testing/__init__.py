@@ -31,7 +31,7 @@ from fedsim.invariants.problems import DEFAULT_PROBLEM, NODES, check_problem, de
 from fedsim.invariants.report import Report
 from fedsim.parallel.machine import prepare
 from fedsim.runtime import build
-from fedsim.scenario.overrides import parsed
+from fedsim.scenario.overrides import parse_overrides
 from fedsim.scenario.scenario import Scenario
 from fedsim.study.loading import study_of
 from fedsim.system.debuggers import unseen
@@ -87,11 +87,11 @@ def check(
             return check_problem(_problem(all_sections), seed or 0)
         if file is not None:
             # A scenario file determines the initial models, so no others are tried.
-            return _check_variants(file, all_sections, parsed(overrides), short, length, has_start=True)
+            return _check_variants(file, all_sections, parse_overrides(overrides), short, length, has_start=True)
         # If the user has not chosen the initial models, the check tries several kinds.
         has_start = "start" in all_sections
         completed_sections = _with_default_sections(all_sections, length)
-        return _check_variants(None, completed_sections, parsed(overrides), short, length, has_start)
+        return _check_variants(None, completed_sections, parse_overrides(overrides), short, length, has_start)
 
 
 def _file_and_sections(candidate: Any, role: str, sections: dict[str, Any]) -> tuple[Any, dict[str, Any]]:

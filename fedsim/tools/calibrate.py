@@ -118,7 +118,9 @@ def _predicted_seconds(
 ) -> float:
     """Return how long a cluster with these speeds `[n]` takes if each source sends `size` bytes to its target."""
     zeros = np.zeros(len(upload))
-    wiring = Wiring(Platform(gradient=zeros, record=zeros, upload=upload, download=download, latency=zeros))
+    wiring = Wiring(
+        Platform(gradient_seconds=zeros, record_seconds=zeros, upload=upload, download=download, latency=zeros)
+    )
     links = wiring.between(source, target)
     message_bytes = np.full(len(source), size)
     # All nodes are ready at time 0, and no link is busy.

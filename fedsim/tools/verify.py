@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError
-from fedsim.parallel.detect import found as launchers_around
+from fedsim.parallel.detect import launcher_sizes
 from fedsim.parallel.launchers import command, finished
 from fedsim.parallel.signals import stopped_on_sigterm
 
@@ -132,7 +132,7 @@ def _refuse_unverifiable(scenario: Path, overrides: Sequence[str], short: bool) 
     """Raise an InputError if this process belongs to a job, or if the runs cannot be equal bit for bit."""
     from fedsim.scenario.load import load_study
 
-    enclosing_launchers = launchers_around()
+    enclosing_launchers = launcher_sizes()
     if enclosing_launchers:
         raise InputError(
             f"verify starts jobs itself. Run it without {'torchrun' if 'torch' in enclosing_launchers else 'mpirun'}"

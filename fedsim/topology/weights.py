@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -82,14 +82,13 @@ class Weights:
         Args:
             used: function that gets the receivers and senders of all edges, and returns which edges are used.
         """
-        at_receiver, at_sender = 0, 1
-        new_row_matrix = None if self.row is None else without(self.row, used, side=at_receiver)
+        new_row_matrix = None if self.row is None else without_edges(self.row, used, weight_goes_to="receiver")
         if self.is_doubly_stochastic:
             single_matrix = Weights.of(new_row_matrix)
             columns_still_sum_to_one = single_matrix.column is not None
             if columns_still_sum_to_one:
                 return single_matrix
-        new_column_matrix = None if self.column is None else without(self.column, used, side=at_sender)
+        new_column_matrix = None if self.column is None else without_edges(self.column, used, weight_goes_to="sender")
         return Weights(new_row_matrix, new_column_matrix)
 
     def lazy(self) -> Weights:
@@ -111,21 +110,22 @@ def _not_stochastic_error(matrix: Any, worst_row: int) -> InputError:
     return InputError(f"the matrix is {asymmetry}not doubly stochastic: row {worst_row} sums to {total:.9g}")
 
 
-def without(matrix: Any, used: Callable[[Ints, Ints], Mask], side: int) -> csr_array:
+def without_edges(
+    matrix: Any, used: Callable[[Ints, Ints], Mask], weight_goes_to: Literal["receiver", "sender"]
+) -> csr_array:
     """Return a mixing matrix without its unused edges, whose weights are added to the diagonal.
 
     Args:
         matrix: sparse matrix whose rows are the receivers, and whose columns are the senders.
         used: function that gets the receivers and senders of all entries, and returns which of them are used.
-        side: who gets the weight: 0 for the receiver, which keeps the row sums, or 1 for the sender, which keeps the
-            column sums.
+        weight_goes_to: "receiver" keeps the row sums, and "sender" keeps the column sums.
     """
     from scipy.sparse import coo_array
 
     entries = matrix.tocoo()
     receivers, senders = entries.row.astype(np.int64), entries.col.astype(np.int64)
     is_moved = (receivers != senders) & ~used(receivers, senders)
-    new_owners = receivers if side == 0 else senders
+    new_owners = receivers if weight_goes_to == "receiver" else senders
     rows = np.where(is_moved, new_owners, receivers)
     columns = np.where(is_moved, new_owners, senders)
     return coo_array((entries.data, (rows, columns)), shape=matrix.shape).tocsr()

@@ -24,7 +24,7 @@ from fedsim.errors import Diverged, InputError
 from fedsim.problems.black_boxes.base import BlackBox
 from fedsim.problems.build import build
 from fedsim.problems.composite import Box
-from fedsim.problems.regularised import with_term
+from fedsim.problems.regularised import with_composite_term
 from fedsim.runtime.setting import RunSetting
 from fedsim.topology.build import build as topology
 from fedsim.topology.topology import Topology
@@ -458,7 +458,7 @@ def test_a_custom_problem_may_keep_the_points_that_it_receives(term):
             return ((x - 1.0) ** 2).sum(1) / 2
 
     algorithm = FedAvg(local_steps=3, optimiser=Adam(step=0.1))
-    run = player(algorithm, Topology.server(3), problem=with_term(Logging(), term))
+    run = player(algorithm, Topology.server(3), problem=with_composite_term(Logging(), term))
     run.advance(2)
     assert len(points) == 6
     assert all(torch.equal(kept, then) for kept, then in points)

@@ -11,7 +11,7 @@ from fedsim import Mix, Rows, SyncAlgorithm
 from fedsim.certify.answer import certify, write
 from fedsim.certify.case import read
 from fedsim.certify.certificate import proves
-from fedsim.certify.scenarios import Numbers, cases, from_numbers
+from fedsim.certify.scenarios import Constants, cases, from_numbers
 from fedsim.certify.tuning import tuned
 from fedsim.errors import InputError
 from fedsim.runtime.build import prepare
@@ -67,7 +67,7 @@ def by_numbers(kind, numbers, **keys):
 def case(kind, L=10, mu=1, span=(-0.8, 0.8), changing=False, composite=False, **keys):
     """Return the case of a method by numbers; without a span the nodes have a server."""
     name = kind if isinstance(kind, str) else f"{__file__}:{kind.__name__}"
-    content = by_numbers(name, Numbers(L, mu, None, span, composite), **keys)
+    content = by_numbers(name, Constants(L, mu, None, span, composite), **keys)
     return read(prepare(load_study(content).runs[0]), changing)
 
 
@@ -248,12 +248,12 @@ def test_numbers_stand_for_a_network_only_where_it_is_a_mixing_matrix():
         ("msda", "Laplacian of a graph. Give a scenario"),
     ):
         with pytest.raises(InputError, match=why):
-            cases([kind], Numbers(10, 1, 0.5))
+            cases([kind], Constants(10, 1, 0.5))
 
 
 def test_admm_is_as_slow_as_proved():
     """ADMM's solves are implicit gradients: a run on the flattest functions is as slow as its certificate."""
-    player = prepare(load_study(by_numbers("admm", Numbers(1, 1, 0.5))).runs[0]).runner()
+    player = prepare(load_study(by_numbers("admm", Constants(1, 1, 0.5))).runs[0]).runner()
     player.start()
     player.advance(30)
     early = player.outputs().mean().clone()
@@ -277,9 +277,9 @@ def test_command(tmp_path, monkeypatch, capsys):
     assert {place.name for place in tmp_path.iterdir()} == {f"worst-{n}.yaml" for n in ("extra", "extra-2", "nids")}
     assert (tmp_path / "worst-extra.yaml").read_text() == "mine"
     with pytest.raises(InputError, match="give a scenario, or a method with --L"):
-        cases(["extra"], Numbers(), False)
+        cases(["extra"], Constants(), False)
     with pytest.raises(InputError, match="Remove these options"):
-        cases(["scenario.yaml"], Numbers(L=1), False)
+        cases(["scenario.yaml"], Constants(L=1), False)
 
 
 def test_the_best_step_is_found():

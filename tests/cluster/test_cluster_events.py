@@ -116,7 +116,7 @@ def test_a_run_by_events_stops_within_its_budget():
         made = player(cluster=CLUSTER, stop=stop)
         made.advance(12.0)
         (name, bound), spent = *stop.items(), {**made.counts.as_dict(), **made.state_metrics()}
-        assert made.spent == name
+        assert made.reached_limit == name
         assert spent[name] == pytest.approx(bound)
 
 

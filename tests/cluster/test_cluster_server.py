@@ -115,7 +115,7 @@ def test_a_server_stops_within_its_budget():
     made = prepared(stop={"bytes": 1000}).runner()
     made.start()
     made.advance(100.0)
-    assert (made.spent, made.counts.bytes, made.counts.bytes_up) == ("bytes", 1000, 7 * 40)
+    assert (made.reached_limit, made.counts.bytes, made.counts.bytes_up) == ("bytes", 1000, 7 * 40)
 
 
 def weighted(**algorithm):

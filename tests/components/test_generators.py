@@ -9,7 +9,7 @@ import torch
 from launching import launch, needs_mpi
 
 import fedsim
-from fedsim.system.generators import states
+from fedsim.system.generators import generator_states
 
 OWN = """
 import random
@@ -122,9 +122,9 @@ def test_draws_of_users_functions_follow_the_seed(folder):
     """Clients, participants, augmentations, losses and black boxes: one seed gives one digest and the same metrics."""
     first = played(folder, "first")
     random.seed(5), np.random.seed(5), torch.manual_seed(5)  # noqa: NPY002
-    before = states()
+    before = generator_states()
     assert played(folder, "again", **{"engine.block": 1}) == first
-    assert states() == before, "the user's own draws go on from where they were"
+    assert generator_states() == before, "the user's own draws go on from where they were"
 
 
 def test_rounds_without_any_client_are_noted(folder):

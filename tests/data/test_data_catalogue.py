@@ -48,7 +48,7 @@ def add_set(monkeypatch: pytest.MonkeyPatch, sha256: str = SUM, **more: str) -> 
     files = {"table.csv.gz" if more else INSIDE: sha256}
     origin = Origin("MIT", files=files, **(more or {"package": "fedsim-tiny-set", "version": "1.0"}))
     own = type("Tiny", (PackagedTable,), {"__doc__": "Tiny: two records.", "kind": "tiny", "origin": origin})
-    monkeypatch.setitem(registry._classes("data"), "tiny", own)
+    monkeypatch.setitem(registry._classes_by_kind("data"), "tiny", own)
 
 
 @pytest.mark.parametrize("name", ["adult", "california_housing", "mnist"])

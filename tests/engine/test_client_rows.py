@@ -10,12 +10,12 @@ from fedsim.engine.client_rows import ClientRows
 def test_rows_are_kept_and_a_round_can_be_taken_back():
     """A round's rows are read back, the others hold the start; a state that was not read yet can be dropped."""
     start = ClientRows.of([torch.full((1, 2), 7.0).expand(5, -1)])
-    first = start.after(np.array([3, 1]), [torch.ones(1, 2), torch.zeros(1, 2)])
+    first = start.with_rows(np.array([3, 1]), [torch.ones(1, 2), torch.zeros(1, 2)])
     assert first.as_saved().whole(5).tolist() == [[7, 7], [0, 0], [7, 7], [1, 1], [7, 7]]
-    dropped = first.after(np.array([0]), [torch.ones(1, 2)])
+    dropped = first.with_rows(np.array([0]), [torch.ones(1, 2)])
     assert dropped.latest[0].tolist() == [[1, 1]]
     assert first.take(np.array([0, 3])).tolist() == [[7, 7], [1, 1]]
-    assert first.after(np.array([4]), [torch.ones(1, 2)]).take(np.array([0, 4])).tolist() == [[7, 7], [1, 1]]
+    assert first.with_rows(np.array([4]), [torch.ones(1, 2)]).take(np.array([0, 4])).tolist() == [[7, 7], [1, 1]]
 
 
 def test_the_row_of_a_rank_with_one_client_is_always_saved():
@@ -26,7 +26,7 @@ def test_the_row_of_a_rank_with_one_client_is_always_saved():
 
 def test_rows_may_grow():
     """Longer rows (a client's queries so far) leave the others filled up with zeros."""
-    kept = ClientRows.of([torch.ones(3, 2, 1)]).after(np.array([2]), [torch.full((1, 3, 1), 2.0)])
+    kept = ClientRows.of([torch.ones(3, 2, 1)]).with_rows(np.array([2]), [torch.full((1, 3, 1), 2.0)])
     assert kept.as_saved().whole(3)[..., 0].tolist() == [[1, 1, 0], [1, 1, 0], [2, 2, 2]]
 
 
@@ -37,7 +37,7 @@ def test_more_than_memory_holds_lies_on_disk_and_only_what_is_written(monkeypatc
     made = []
     monkeypatch.setattr(client_rows.mmap, "mmap", lambda *a, of=client_rows.mmap.mmap: made.append(a) or of(*a))
     kept = ClientRows.of([torch.zeros(1, 100_000).expand(10_000, -1)])
-    kept = kept.after(np.array([9_999]), [torch.ones(1, 100_000)])
+    kept = kept.with_rows(np.array([9_999]), [torch.ones(1, 100_000)])
     assert kept.take(np.array([9_999, 5])).sum(dim=1).tolist() == [100_000, 0]
     assert made[0][0] > 0  # a file's number, not -1
     assert made[0][1] == 4_000_000_000

@@ -42,5 +42,5 @@ def test_trials_do_not_take_a_problem_off_its_gpu(monkeypatch, device, moves):
 
     monkeypatch.setattr(type(prepared.problem), "use", use)
     monkeypatch.setattr(own_classes, "_is_cheap", lambda _: True)  # The real answer depends on the machine's speed.
-    assert own_classes.broken_bits(replace(prepared, device=Device(device))) is None
+    assert own_classes.block_dependence_warning(replace(prepared, device=Device(device))) is None
     assert devices == moves

@@ -9,7 +9,13 @@ import pytest
 
 from fedsim.errors import InputError, Stopped
 from fedsim.parallel import launchers
-from fedsim.parallel.detect import _refuse_stale_variables, _refuse_unconnected_processes, choose, connect, found
+from fedsim.parallel.detect import (
+    _refuse_stale_variables,
+    _refuse_unconnected_processes,
+    choose,
+    connect,
+    launcher_sizes,
+)
 from fedsim.parallel.heartbeat import Watch
 from fedsim.parallel.launchers import probe
 from fedsim.parallel.sockets import _addresses_of_network_cards
@@ -37,7 +43,7 @@ ENVIRONMENTS = [
 )
 def test_launchers_are_found(environment, sizes, kind):
     """Each launcher is known by what it sets; torchrun, the innermost, comes before MPI."""
-    assert found(environment) == sizes
+    assert launcher_sizes(environment) == sizes
     assert choose("auto", environment) == kind
 
 

@@ -157,7 +157,9 @@ def test_single_records_on_another_device_are_refused():
 
 
 def in_double(signals):
-    return DenseSignals(signals.layers, [LayerSignals(p.a.double(), p.s.double()) for p in signals.parts])
+    return DenseSignals(
+        signals.layers, [LayerSignals(p.inputs.double(), p.output_gradients.double()) for p in signals.parts]
+    )
 
 
 @pytest.mark.parametrize("before", [False, True])

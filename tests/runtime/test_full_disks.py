@@ -94,7 +94,7 @@ def test_clients_without_space_on_disk_are_an_error_and_no_signal(tmp_path, disk
     def all_take_part(clients):
         for first in range(0, 1000, 50):
             rows = torch.arange(first, first + 50).numpy()
-            clients = clients.after(rows, [torch.ones(50, 1000)])
+            clients = clients.with_rows(rows, [torch.ones(50, 1000)])
             assert clients.take(rows).sum() == 50_000
 
     with pytest.raises(RunError, match=r"no space for .* MB .*\(No space left on device\)\. Set TMPDIR"):

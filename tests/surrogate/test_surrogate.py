@@ -12,7 +12,7 @@ from fedsim.parallel.machine import prepare
 from fedsim.surrogate.features import Features, features
 from fedsim.surrogate.history import MISSING_VALUE, History
 from fedsim.surrogate.kernels import Kernel, squared_distances
-from fedsim.surrogate.length_scale import N_LENGTH_SCALES, best, grid, likelihoods
+from fedsim.surrogate.length_scale import N_LENGTH_SCALES, grid, likelihoods, most_likely_scale
 from fedsim.surrogate.posterior import Posterior
 
 prepare()
@@ -321,9 +321,9 @@ def test_the_length_scale_of_a_known_process_is_found():
         )
         drawn = torch.from_numpy(np.random.default_rng(seed).standard_normal(60))
         total += likelihoods("se", points, torch.linalg.cholesky(k) @ drawn, 1e-6)
-    assert 1.2 < best(total, 2) < 1.9
-    assert best(torch.zeros(N_LENGTH_SCALES), 2) == grid(2)[N_LENGTH_SCALES // 2]
-    assert best(torch.arange(N_LENGTH_SCALES).double(), 2) == grid(2)[-1]
+    assert 1.2 < most_likely_scale(total, 2) < 1.9
+    assert most_likely_scale(torch.zeros(N_LENGTH_SCALES), 2) == grid(2)[N_LENGTH_SCALES // 2]
+    assert most_likely_scale(torch.arange(N_LENGTH_SCALES).double(), 2) == grid(2)[-1]
 
 
 def test_no_gradient_of_features_depends_on_the_others_of_a_call():

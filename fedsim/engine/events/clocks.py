@@ -35,24 +35,26 @@ class Batch(NamedTuple):
 
     Attributes:
         time: float64, time of the event.
-        a: int64, row of the gradient, or of the first node of the edge. It may be `REMOTE`.
-        b: int64, row of the second node of the edge, or `NO_PEER` for a gradient. It may be `REMOTE`.
+        first_row: int64, row of the gradient, or of the first node of the edge. It may be `REMOTE`.
+        second_row: int64, row of the second node of the edge, or `NO_PEER` for a gradient. It may be `REMOTE`.
         edge: int64, number of the edge, or -1 for a gradient.
     """
 
     time: Reals
-    a: Ints
-    b: Ints
+    first_row: Ints
+    second_row: Ints
     edge: Ints
 
     def part(self, lo: int, hi: int) -> Batch:
         """Return the events `lo..hi`."""
-        return Batch(self.time[lo:hi], self.a[lo:hi], self.b[lo:hi], self.edge[lo:hi])
+        return Batch(self.time[lo:hi], self.first_row[lo:hi], self.second_row[lo:hi], self.edge[lo:hi])
 
     def counted_here(self) -> Batch:
         """Return the events that count on this rank: gradients of its rows, and exchanges whose first node it has."""
-        is_counted = self.a >= 0
-        return Batch(self.time[is_counted], self.a[is_counted], self.b[is_counted], self.edge[is_counted])
+        is_counted = self.first_row >= 0
+        return Batch(
+            self.time[is_counted], self.first_row[is_counted], self.second_row[is_counted], self.edge[is_counted]
+        )
 
 
 class Clocks:

@@ -135,8 +135,8 @@ class CrossRankExchanges:
 
     def _find_remote_exchanges(self, batch: Batch) -> None:
         """Record which events of a batch are exchanges with another rank (the peer), and with which rank."""
-        is_first_end_remote = batch.a == REMOTE
-        is_second_end_remote = batch.b == REMOTE
+        is_first_end_remote = batch.first_row == REMOTE
+        is_second_end_remote = batch.second_row == REMOTE
         remote_events = np.flatnonzero(is_first_end_remote | is_second_end_remote)
         ranks_of_ends = self._rank_of_ends[batch.edge[remote_events]]
         peers = np.where(is_first_end_remote[remote_events], ranks_of_ends[:, 0], ranks_of_ends[:, 1])

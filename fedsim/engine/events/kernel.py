@@ -837,12 +837,12 @@ def play(gradient, state, table, buffers, data, batch):  # pragma: no cover - co
     Args:
         gradient, data: the compiled gradient of the problem, and its data.
         state, table, buffers: the nodes' variables, the algorithm's coefficients, and working memory.
-        batch: each event is a gradient of the row `a`, or an exchange between the rows `a` and `b`.
+        batch: each event is a gradient of its first row, or an exchange between its two rows.
     """
     n_records = 0
     for event in range(len(batch.time)):
-        i = batch.a[event]
-        j = batch.b[event]
+        i = batch.first_row[event]
+        j = batch.second_row[event]
         t = batch.time[event]
         if j < 0:  # The event has no second row, so it is a gradient.
             is_finite, n_event_records = gradient_event(gradient, state, table, data, buffers, i, t)

@@ -60,7 +60,9 @@ class Rules(Protocol):
 def play(rules: Rules, gradients: RowGradients, state: State, batch: Batch) -> int:
     """Run a batch of events. Return the first one with a value that is not finite, or -1."""
     with np.errstate(all="ignore"):
-        for event, (t, row, peer, edge) in enumerate(zip(batch.time, batch.a, batch.b, batch.edge, strict=True)):
+        for event, (t, row, peer, edge) in enumerate(
+            zip(batch.time, batch.first_row, batch.second_row, batch.edge, strict=True)
+        ):
             if peer == NO_PEER:
                 is_finite = _run_gradient_event(rules, gradients, state, int(row), t)
             else:
@@ -98,7 +100,7 @@ class PlainExecutor:
         first_non_finite = len(batch.time)
         self._started_events = []
         for event in remaining.tolist():
-            ends = int(batch.a[event]), int(batch.b[event])
+            ends = int(batch.first_row[event]), int(batch.second_row[event])
             # Each end of an event is a row of this rank, or `REMOTE` (on another rank), or `NO_PEER` (for a gradient).
             own_rows = [row for row in ends if row not in (REMOTE, NO_PEER)]
             if is_blocked[own_rows].any():
@@ -119,8 +121,8 @@ class PlainExecutor:
 
         The event is a gradient of row i, or an exchange between the rows i and j.
         """
-        i = int(batch.a[event])
-        j = int(batch.b[event])
+        i = int(batch.first_row[event])
+        j = int(batch.second_row[event])
         t = float(batch.time[event])
         with np.errstate(all="ignore"):
             if j == NO_PEER:
@@ -146,8 +148,8 @@ class PlainExecutor:
             the length of its longest chain of exchanges so far.
         """
         events = np.array(self._started_events, np.int64)
-        # `a` and `b` are the rows of an edge's two ends. The one on another rank is negative.
-        rows = np.maximum(batch.a[events], batch.b[events])
+        # The end of an edge that is on another rank has a negative row.
+        rows = np.maximum(batch.first_row[events], batch.second_row[events])
         if len(rows):
             messages = np.stack([self._message_of_row[row] for row in rows.tolist()])
         else:
@@ -162,8 +164,8 @@ class PlainExecutor:
         """
         first_non_finite = len(batch.time)
         for event, slot in zip(events.tolist(), slots.tolist(), strict=True):
-            first_end_is_here = batch.a[event] != REMOTE
-            row = int(batch.a[event] if first_end_is_here else batch.b[event])
+            first_end_is_here = batch.first_row[event] != REMOTE
+            row = int(batch.first_row[event] if first_end_is_here else batch.second_row[event])
             sent = self._message_of_row.pop(row)
             received = inbox.message[slot].copy()
             rules = _rules_of_node(self._rules, self._state, row)

@@ -66,7 +66,7 @@ class Events(Runner):
         node_rates: float64 `[n]`, gradients of each node per unit of time; default 1.
 
     Attributes:
-        spent: the count whose bound ended the run. No further events are run.
+        reached_limit: the count whose bound ended the run. No further events are run.
 
     Raises:
         InputError: the chosen player does not support this run, or a batch needs more records than a node has.
@@ -95,7 +95,7 @@ class Events(Runner):
         self._node_rates = node_rates
         self._n_sent_coordinates = problem.dim - problem.local_dim  # all but the personal layers
         self.counts = Counts()
-        self.spent: str | None = None  # the name of the count whose bound in `stop` has ended the run
+        self.reached_limit: str | None = None
         self._budget = Budget(stop or {}, layout)
         self._algorithm = algorithm
         self._problem = problem
@@ -196,7 +196,7 @@ class Events(Runner):
         self._x0 = self._x0[:1].clone()
         self._player = self._make_player()
         self._budget.refuse_start(self.counts)
-        self.spent = self._budget.first_reached(self.counts)  # the name of a budget that the start has used up, or None
+        self.reached_limit = self._budget.first_reached(self.counts)
 
     def clocks(self) -> Clocks:
         """Return the clocks of this rank's nodes and edges, at time 0."""
@@ -350,7 +350,7 @@ class Events(Runner):
             """Run events up to the first one with a non-finite value. Return its index, or -1 if there is none."""
             # This calls the compiled version of `kernel.play(gradient, ...)`.
             first_non_finite, samples = kernel.with_gradient(kernel.play, gradient, state, table, scratch, data, batch)
-            peers = batch.b
+            peers = batch.second_row
             peers_of_played_events = peers if first_non_finite < 0 else peers[: first_non_finite + 1]
             # An event without a peer is a gradient.
             self.counts.gradients += int(np.count_nonzero(peers_of_played_events == NO_PEER))
@@ -365,7 +365,7 @@ class Events(Runner):
         Raises:
             Diverged: a value is not finite. The message contains the event, time and node.
         """
-        while self._now < until and not self.spent:
+        while self._now < until and not self.reached_limit:
             end = min(self._now + self._clocks.window, until)
             batch = self._clocks.until(end)
             if self._budget:
@@ -376,7 +376,7 @@ class Events(Runner):
     def _within_budget(self, batch: Batch, end: float) -> tuple[Batch, float]:
         """Return the events that the budget allows, and the time at which they end.
 
-        If the budget ends within this batch, its name is stored in `self.spent`, which stops the run.
+        If the budget ends within this batch, its name is stored in `self.reached_limit`, which stops the run.
         """
         counted = batch.counted_here()  # An exchange between two ranks is paid for by only one of them.
         # Exact costs are only computed if their upper bound comes near the budget.
@@ -387,7 +387,7 @@ class Events(Runner):
         if limit is None:
             return batch, end
         last_time, name_of_budget = limit
-        self.spent = name_of_budget
+        self.reached_limit = name_of_budget
         n_allowed = int(np.searchsorted(batch.time, last_time, side="right"))
         return batch.part(0, n_allowed), max(last_time, self._now)
 
@@ -401,7 +401,7 @@ class Events(Runner):
 
         `samples_of(rows)` returns how many data records each gradient uses, given the rows of their nodes.
         """
-        rows, peers = events.a, events.b
+        rows, peers = events.first_row, events.second_row
         is_gradient = peers == NO_PEER
         is_exchange = ~is_gradient
         message_bytes = self._n_sent_coordinates * self.state.v.itemsize
@@ -482,8 +482,8 @@ class Events(Runner):
         """Run the events of a batch, and count those up to the first one that diverges."""
         first_non_finite = self._player(batch)
         played = slice(None) if first_non_finite < 0 else slice(first_non_finite + 1)
-        first_ends = batch.a[played]
-        second_ends = batch.b[played]
+        first_ends = batch.first_row[played]
+        second_ends = batch.second_row[played]
         # Two ranks may share an exchange. To count it once, a rank only counts events whose first node it holds.
         is_counted = first_ends != REMOTE
         is_exchange = second_ends != NO_PEER
@@ -524,7 +524,7 @@ class Events(Runner):
         """Describe the event at `index` in the batch. The index -1 means none, and gives an infinite time."""
         if index < 0:
             return NonFiniteEvent(time=math.inf, node=-1, number=-1)
-        ends = batch.a[index], batch.b[index]
+        ends = batch.first_row[index], batch.second_row[index]
         own_row = max(end for end in ends if end not in (REMOTE, NO_PEER))  # If both are on this rank, take the later.
         node = int(self._layout.nodes[own_row])
         return NonFiniteEvent(time=float(batch.time[index]), node=node, number=self._n_events + index)
@@ -707,7 +707,7 @@ def _start_of_functions(algorithm: EventAlgorithm, x0: torch.Tensor, gradients: 
 
 def _n_events_before(batch: Batch, time: float) -> int:
     """Return the number of events before a time whose first end is on this rank."""
-    return int(np.count_nonzero((batch.a >= 0) & (batch.time < time)))
+    return int(np.count_nonzero((batch.first_row >= 0) & (batch.time < time)))
 
 
 def start_gradient_names(algorithm: EventAlgorithm) -> list[str]:

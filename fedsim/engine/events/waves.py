@@ -177,7 +177,7 @@ class Waves:
         )
 
     def started_exchanges(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
-        rows = np.maximum(batch.a[self._started_events], batch.b[self._started_events])
+        rows = np.maximum(batch.first_row[self._started_events], batch.second_row[self._started_events])
         messages = self._wave.message.reshape(-1, len(self._nodes.buffers.x))
         return self._started_events, messages[rows], self._state.depth[rows]
 
@@ -208,7 +208,7 @@ class Waves:
         """
         rows = self._wave.row[:n_awaited]
         points = torch.from_numpy(self._wave.point[:n_awaited])
-        is_dual = batch.b[self._wave.event[:n_awaited]] != NO_PEER
+        is_dual = batch.second_row[self._wave.event[:n_awaited]] != NO_PEER
         is_primal = ~is_dual
         gradients = np.empty_like(self._wave.point[:n_awaited])
         if is_primal.any():
@@ -250,8 +250,8 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
         wave.is_blocked[row] = wave.awaits_reply[row]
     for place in range(len(remaining)):
         event = remaining[place]
-        first_row = batch.a[event]
-        second_row = batch.b[event]
+        first_row = batch.first_row[event]
+        second_row = batch.second_row[event]
         t = batch.time[event]
         is_finite = True
         blocks_rows = True
@@ -325,12 +325,11 @@ def _apply_awaited_gradients(nodes, batch, wave, n_gradients, gradients):  # pra
         event = wave.event[index]
         row = wave.row[index]
         is_finite = True
-        # `batch.a` and `batch.b` are the event's two rows, or markers for no node and for a node on another rank.
-        if batch.b[event] == NO_PEER:
+        if batch.second_row[event] == NO_PEER:
             # Case 1: a gradient event. The node takes its step.
             buffers.g[:] = gradients[index]
             is_finite = apply(state, table, buffers, row)
-        elif batch.a[event] == REMOTE or batch.b[event] == REMOTE:
+        elif batch.first_row[event] == REMOTE or batch.second_row[event] == REMOTE:
             # Case 2: an exchange with another rank. The gradient is the message. The row then awaits the reply.
             wave.message[row * dim : (row + 1) * dim] = gradients[index]
             wave.awaits_reply[row] = True
@@ -370,8 +369,8 @@ def _complete_remote_exchanges(nodes, batch, events, wave, inbox, depths, slots)
         event = events[place]
         slot = slots[place]
         # The exchange has the ends a and b. The end on this rank is a row, and the other one is negative.
-        is_first = batch.a[event] >= 0
-        row = batch.a[event] if is_first else batch.b[event]
+        is_first = batch.first_row[event] >= 0
+        row = batch.first_row[event] if is_first else batch.second_row[event]
         wave.awaits_reply[row] = False
         # Both nodes use the first node's message minus the second one's, with opposite signs.
         sign = 1.0 if is_first else -1.0

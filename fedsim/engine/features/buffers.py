@@ -411,7 +411,7 @@ class ClientBuffers(_Averaged):
         # If clients ran on other ranks than those that store them, all ranks must send rows back, even unchanged ones.
         if self._have_changed(oracles) or cohort.has_moved_clients:
             states_to_store_here = cohort.returned(self._personal_states(oracles))
-            self._client_rows = self._client_rows.after(rows=cohort.rows, latest=states_to_store_here)
+            self._client_rows = self._client_rows.with_rows(rows=cohort.rows, latest=states_to_store_here)
 
     def _have_changed(self, oracles: Sequence[BlockOracle]) -> bool:
         """Return whether any block has replaced the buffers or layers with which it started the round."""

@@ -12,7 +12,7 @@ from typing import ClassVar
 import numpy as np
 
 from fedsim.engine.feature import Feature, Run
-from fedsim.system.generators import follow, seeded
+from fedsim.system.generators import seed_global_generators, seeded
 
 SEEDS_PER_CALL = 64  # number of seeds that are computed in one call
 
@@ -39,7 +39,7 @@ class GlobalGenerators(Feature):
 
     def playing(self, step: int) -> AbstractContextManager[None]:
         if self.is_active:
-            follow(self._seed_of(step))
+            seed_global_generators(self._seed_of(step))
         return nullcontext()
 
     def _seed_of(self, step: int) -> int:

@@ -86,7 +86,8 @@ class DeviceNetwork(LocalNetwork):
             outer_rows = np.concatenate([rows[: plan.inner.start], rows[plan.inner.stop :]])
             kernel = Fused if can_fuse(self._device) else Passes
             rows_for_peer = {
-                peer: torch.from_numpy(rows).to(self._device) for peer, rows in plan.ghosts.rows_for_peer.items()
+                peer: torch.from_numpy(rows).to(self._device)
+                for peer, rows in plan.ghost_exchange.rows_for_peer.items()
             }
             plan.on_device = _OnDevice(
                 inner=kernel.of(plan.csr, inner_rows, self._device),
@@ -143,7 +144,7 @@ class DeviceNetwork(LocalNetwork):
 
         Ghosts are the rows of other ranks that this rank needs.
         """
-        ghosts = plan.ghosts
+        ghosts = plan.ghost_exchange
         row_bytes = local[:1].nbytes
         ghosts.check_headers(row_bytes)  # raises RunError if a peer makes another request
         all_rows = local.new_empty(len(local) + len(ghosts.positions), local.shape[1])

@@ -332,7 +332,7 @@ class LocalNetwork:
         """
         if self._layout.size == 1:
             return None
-        exchange = plan.ghosts  # It knows which rows each rank needs.
+        exchange = plan.ghost_exchange
         first_block = values[0]
 
         if isinstance(requests[0].v, torch.Tensor):  # The rows are not compressed.
@@ -388,7 +388,7 @@ class LocalNetwork:
         neighbours on other ranks (ghosts). `rows_of` returns the values of the nodes in some of these columns.
         """
         offsets, columns, weights = plan.neighbours
-        node_of_column = np.concatenate([self._layout.nodes, plan.ghosts.nodes])
+        node_of_column = np.concatenate([self._layout.nodes, plan.ghost_exchange.nodes])
         answers = []
         for block in self._blocks:
             entries = slice(offsets[block.start], offsets[block.stop])

@@ -16,9 +16,7 @@ from fedsim.engine.network.halo import Csr, Ghosts, Ints
 from fedsim.engine.network.mixing import by_position
 from fedsim.errors import Unsupported
 from fedsim.parallel.layout import Layout
-from fedsim.topology.weights import NAMES, Weights, WeightSequence, without
-
-_RECEIVER = 0  # the side of an edge, as `without` numbers them
+from fedsim.topology.weights import NAMES, Weights, WeightSequence, without_edges
 
 
 class Plan:
@@ -38,17 +36,17 @@ class Plan:
         self.on_device: Any = None  # a copy of the plan, which a network on an accelerator stores here
         # `csr` has only this rank's rows. Its columns are renumbered: this rank's nodes come first, and then their
         # neighbours on other ranks (ghosts). A single process can use the whole matrix as it is.
-        self.csr = whole if layout.size == 1 else self.ghosts.local(whole)
+        self.csr = whole if layout.size == 1 else self.ghost_exchange.local(whole)
 
     @cached_property
-    def ghosts(self) -> Ghosts:
+    def ghost_exchange(self) -> Ghosts:
         """The rows of other ranks that this rank's rows need."""
         return Ghosts(self._layout, self._global_matrix)
 
     @cached_property
     def inner(self) -> slice:
         """The longest range of rows that need no ghost. They are mixed while messages are on their way."""
-        return self.ghosts.inner(self.csr)
+        return self.ghost_exchange.inner(self.csr)
 
     @cached_property
     def _message_ends(self) -> tuple[Ints, Ints]:
@@ -173,9 +171,8 @@ class Plans:
             raise Unsupported(f"this scenario has no matrix {name!r} for Mix or Gather (it has {available})")
         if participants is None:
             return self._matrices_by_name[name]
-        # `without` drops all other edges, and moves the weight of each to the diagonal entry of its receiver.
         is_edge_kept = _both_ends_participate(participants)
-        return without(self._matrices_by_name[name], is_edge_kept, side=_RECEIVER)
+        return without_edges(self._matrices_by_name[name], is_edge_kept, weight_goes_to="receiver")
 
     def _mixing_matrix(self, normalisation: str, participants: NDArray[np.bool_] | None) -> Any:
         """Return this round's mixing matrix, without the edges of nodes outside the mask `participants`.

@@ -22,7 +22,7 @@ from fedsim.components.registry import comes_with_fedsim
 from fedsim.engine.bounds import TooFewClients
 from fedsim.engine.cohort import Cohort
 from fedsim.engine.rounds.coroutines import Begin, Player, drive_one
-from fedsim.engine.states import blocks_of, copies, merged, share, shared_fields, taken
+from fedsim.engine.states import blocks_of, copies, deduplicate_shared_fields, merged, shared_fields, taken
 from fedsim.engine.streams import RoundDraws, Streams
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ class Clients:
             # A row that is broadcast to several clients is always needed again: all that never took part share it.
             is_broadcast_row = tensor.dim() > 0 and alike(tensor)
             is_needed_again = needs_old_state or is_broadcast_row
-            return self._player.kept_safe(tensor) if is_needed_again else tensor
+            return self._player.cloned_if_custom(tensor) if is_needed_again else tensor
 
         states_by_block = taken(state, cohort, blocks)
         return copies(states_by_block, protected)  # This applies `protected` to the states' tensors.
@@ -194,7 +194,7 @@ class Clients:
     @staticmethod
     def _free_copies_and_old_model(states: list[Any], oracles: Sequence[BlockOracle]) -> None:
         """Let all blocks refer to one copy of each shared field, and drop the server's model from before the round."""
-        share(states)
+        deduplicate_shared_fields(states)
         for oracle in oracles:
             oracle.server = None
 

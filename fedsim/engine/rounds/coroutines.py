@@ -66,7 +66,7 @@ class Player:
     def _draws(self, nodes: NDArray[np.int64], step: int) -> RoundDraws:
         return RoundDraws(self._streams, nodes, step, self._run.start.device, self._run.problem.dtype)
 
-    def kept_safe(self, tensor: torch.Tensor) -> torch.Tensor:
+    def cloned_if_custom(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return a tensor that is needed again, for the algorithm. Built-in methods never change one."""
         return tensor
 

@@ -84,8 +84,8 @@ class PooledRounds(Runner):
         return self._rounds.counts if self._is_first_rank else Counts()
 
     @property
-    def spent(self) -> str | None:  # pyright: ignore
-        return self._rounds.spent
+    def reached_limit(self) -> str | None:  # pyright: ignore
+        return self._rounds.reached_limit
 
     @property
     def reason(self) -> str | None:  # pyright: ignore

@@ -96,7 +96,7 @@ class CheckedPlayer(Player):
                 error.on_all_ranks = True
                 raise error
 
-    def kept_safe(self, tensor: torch.Tensor) -> torch.Tensor:
+    def cloned_if_custom(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.clone()
 
     def play(self, step: int, start_or_round: Begin, inputs: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:

@@ -74,8 +74,8 @@ class Rounds(Runner):
 
     Attributes:
         player: runs the blocks, and checks those of a custom algorithm.
-        spent: the bound that ended the run. The state is that of the last round within it. Function values of the next
-            round stay counted if it had requested some (with earlier messages, as far as other bounds allow).
+        reached_limit: the bound that ended the run. The state is that of the last round within it. Function values of
+            the next round stay counted if it had requested some (with earlier messages, as far as other bounds allow).
     """
 
     def __init__(
@@ -214,7 +214,7 @@ class Rounds(Runner):
             raise exceeded_at_start(interruption.bound, interruption.limit) from None
         self._costs.commit(self.counts)
         self._free_initial_models()
-        states.share(self._states)
+        states.deduplicate_shared_fields(self._states)
         field_names = states.state_fields(type(self._states[0]))
         states.refuse_missing_model(field_names, self._algorithm)
         self._features.call("end_round")
@@ -227,12 +227,12 @@ class Rounds(Runner):
     def _check_bounds_after_start(self) -> None:
         """Raise an InputError if the start has exceeded a bound of `stop`, such as a budget of gradients.
 
-        A bound that is reached exactly is allowed. Its name goes to `self.spent`, so that no round follows.
+        A bound that is reached exactly is allowed. Its name goes to `self.reached_limit`, so that no round follows.
         """
         bound = self._features.reached_bound()
         if bound and bound.exceeded:
             raise exceeded_at_start(bound.name, self._run.stop.get(bound.name))
-        self.spent = None if bound is None else bound.name
+        self.reached_limit = None if bound is None else bound.name
 
     def _start_states(self) -> list[Any]:
         """Run the algorithm's start, and return the first state of each block of nodes.
@@ -246,13 +246,13 @@ class Rounds(Runner):
         return self.player.play(START, algorithm.start, points, self._oracles)
 
     def advance(self, until: float) -> None:
-        """Run rounds up to number `until`, or until a limit of the run is used up (`self.spent`).
+        """Run rounds up to number `until`, or until a limit of the run is used up (`self.reached_limit`).
 
         Raises:
             Diverged: a row is no longer finite.
         """
         with self._features_active():
-            while self._round + 1 <= until and not self.spent:
+            while self._round + 1 <= until and not self.reached_limit:
                 self._next_round()
         # A state that was copied from a joint computation of several runs may already be known to be finite.
         if not self._is_known_finite:
@@ -290,7 +290,7 @@ class Rounds(Runner):
             self._costs.commit(self.counts)
         if not is_within_limits:
             return
-        states.share(self._states)
+        states.deduplicate_shared_fields(self._states)
         self._round += 1
         for accept in hooks.end_round:
             accept()
@@ -317,7 +317,7 @@ class Rounds(Runner):
         self._features.call("discard_steps")
         # The interrupted round may also have exceeded one of the limits that are checked afterwards.
         self._undo_if_exceeded(states_for_undo)
-        self.spent = interruption.bound
+        self.reached_limit = interruption.bound
         self.reason = interruption.reason
 
     def _copy_or_play_round(self, k: int) -> None:
@@ -424,8 +424,7 @@ class Rounds(Runner):
 
     def _copy_states(self) -> list[Any]:
         """Return copies of the states for an algorithm, which may delete their fields to free memory."""
-        clone_for_custom_algorithm = self.player.kept_safe
-        return states.copies(self._states, of_tensor=clone_for_custom_algorithm)
+        return states.copies(self._states, of_tensor=self.player.cloned_if_custom)
 
     def _release_states(self) -> list[Any]:
         """Return the states and forget them, so that they are freed as soon as the algorithm drops them."""
@@ -449,12 +448,12 @@ class Rounds(Runner):
     def _undo_if_exceeded(self, old_states: list[Any]) -> bool:
         """Restore `old_states` if the round has exceeded a limit of the run. Return whether the round was undone.
 
-        A limit that is reached exactly leaves the round valid. `self.spent` gets the name of any reached or exceeded
-        limit, which ends the run.
+        A limit that is reached exactly leaves the round valid. `self.reached_limit` gets the name of any reached or
+        exceeded limit, which ends the run.
         """
-        reached_limit = self._features.reached_bound()
-        self.spent = None if reached_limit is None else reached_limit.name
-        if reached_limit is None or not reached_limit.exceeded:
+        limit = self._features.reached_bound()
+        self.reached_limit = None if limit is None else limit.name
+        if limit is None or not limit.exceeded:
             return False
         # Features drop what they have recorded in this round, and return to their own earlier state.
         self._features.call("discard_steps")
@@ -523,7 +522,7 @@ class Rounds(Runner):
     def notes(self) -> list[str]:
         """Return notes for readers of the result."""
         notes = [note for of_feature in self._hooks.notes for note in of_feature()] + self.player.notes()
-        limit_name = self.spent
+        limit_name = self.reached_limit
         if limit_name and not self._round:
             notes += [f"the run ended before its first round, because of the limit of {limit_name}. Raise this limit"]
         # Private methods have `min_clients` 0. They get no such note, since their sample of clients must stay secret.
@@ -584,9 +583,9 @@ class Rounds(Runner):
         ]
 
     def _stop_if_limit_reached(self) -> None:
-        """If a limit of the run is used up, store its name in `self.spent`, which prevents further rounds.
+        """If a limit of the run is used up, store its name in `self.reached_limit`, which prevents further rounds.
 
         Trying one more round and undoing it would not be harmless: its privacy budget and its queries would stay spent.
         """
-        reached_limit = self._features.reached_bound()
-        self.spent = None if reached_limit is None else reached_limit.name
+        limit = self._features.reached_bound()
+        self.reached_limit = None if limit is None else limit.name

@@ -14,7 +14,7 @@ from fedsim.api.problem import Minibatch, Nodes, Problem
 from fedsim.api.ranges import Finite, NonNegativeInt
 from fedsim.components.registry import comes_with_fedsim
 from fedsim.errors import RunError, Unsupported
-from fedsim.system.generators import follow, seed_at, seeded
+from fedsim.system.generators import seed_at, seed_global_generators, seeded
 
 # After this many failed evaluations without any success, fedsim reports a broken function.
 MAX_FAILURES_WITHOUT_VALUE = 10
@@ -74,13 +74,13 @@ class BlackBox(Problem):
         feasible_points = self.inside(points.double())
         if comes_with_fedsim(self):
             return torch.stack([self._values_or_nan(feasible_points[row], int(node)) for row, node in enumerate(nodes)])
-        # User code may draw from global generators. `follow` seeds them for each node, with the seed of its first
+        # User code may draw from global generators. They are seeded for each node, with the seed of its first
         # point, and `seeded` restores their states afterwards.
         by_node = []
         seeds = self.seeds_of(feasible_points, nodes)
         with seeded():
             for row, node in enumerate(nodes):
-                follow(seeds[row, 0])
+                seed_global_generators(seeds[row, 0])
                 by_node.append(self._values_or_nan(feasible_points[row], int(node)))
         return torch.stack(by_node)
 

@@ -14,7 +14,7 @@ from pydantic import Field
 from fedsim.api.ranges import Finite
 from fedsim.components import registry
 from fedsim.errors import InputError, RunError
-from fedsim.system.generators import follow, seed_at, seeded
+from fedsim.system.generators import seed_at, seed_global_generators, seeded
 
 Reals = NDArray[np.float64]
 ROUNDING = 1e-12  # allowed violation of a constraint, relative to the width of the box
@@ -159,7 +159,7 @@ class OwnProjection:
 
         x and the function's result are in the user's units, but optimisation methods work in the unit cube.
         """
-        follow(seed_at(x))  # seed the global generators from x, so that a random projection is reproducible
+        seed_global_generators(seed_at(x))  # so that a random projection is reproducible
         projected = np.asarray(self._function(x.copy()), dtype=np.float64)
         if projected.shape != x.shape or not np.isfinite(projected).all():
             raise RunError(f"{self._name} returned {projected!r} for x = {x!r}. Return {len(x)} finite numbers")

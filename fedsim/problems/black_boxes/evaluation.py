@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from fedsim.components import registry
 from fedsim.errors import own_line
-from fedsim.system.generators import follow
+from fedsim.system.generators import seed_global_generators
 from fedsim.system.processes import GROUP, Child, end, pipes_to_parent, send
 
 Point = NDArray[np.float64]
@@ -85,13 +85,13 @@ class InThisProcess:
 
         Any error of the function becomes `Failed`, with the file and line of the user's code that raised it.
         """
-        follow(seed)
+        seed_global_generators(seed)
         had_torch = "torch" in sys.modules
         try:
             answer = self._function(x.copy(), node)
             if not had_torch and "torch" in sys.modules:
                 # The function has just imported torch, so its random numbers from torch did not follow the seed.
-                follow(seed)
+                seed_global_generators(seed)
                 answer = self._function(x.copy(), node)
         except (Exception, SystemExit) as error:
             what = traceback.format_exception_only(error)[-1].strip()

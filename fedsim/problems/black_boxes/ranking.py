@@ -15,7 +15,7 @@ from fedsim.errors import InputError, RunError, Unsupported, quoted
 from fedsim.problems.black_boxes.constraints import import_user_function
 from fedsim.problems.black_boxes.evaluation import InThisProcess
 from fedsim.problems.black_boxes.user_functions import OwnBlackBox, OwnFailures, OwnParameters
-from fedsim.system.generators import follow, seeded
+from fedsim.system.generators import seed_global_generators, seeded
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,7 @@ class Ranking(OwnBlackBox):
         point_seeds = self.seeds_of(feasible_points, nodes)
         with seeded():  # restores the global random generators afterwards
             for row, node in enumerate(nodes.tolist()):
-                follow(point_seeds[row, 0])  # seeds them
+                seed_global_generators(point_seeds[row, 0])
                 answer = self._rank(self.to_user_units(feasible_points[row].numpy()), node)
                 best_first = _checked_order(answer, count, node)
                 ranks[row, best_first] = np.arange(len(best_first))

@@ -89,7 +89,7 @@ class CommonPasses:
     def _count_correct(self, losses: torch.Tensor, outputs: Any, labels: Any) -> None:
         """Add the correct predictions and the labels of one pass to the running totals."""
         assert self._task.rule is not None
-        outputs, labels = self._task.compared(outputs, labels)
+        outputs, labels = self._task.prepare_for_scores(outputs, labels)
         classes = self._task.rule(outputs, labels)
         has_diverged = math.isnan(losses.mean())
         n_correct, n_labels = count_hits(classes.numpy(force=True), labels.numpy(force=True), has_diverged)

@@ -19,7 +19,7 @@ from fedsim.problems.networks.comparison import RELATIVE_STEP_LENGTH, close
 from fedsim.problems.networks.loop import Loop
 from fedsim.problems.networks.losses import FAILURES
 from fedsim.problems.networks.node_records import NodeRecords
-from fedsim.system.generators import seeded, states
+from fedsim.system.generators import generator_states, seeded
 
 NOISE_SCALE = 0.1  # noise on the initial parameters, because layers that start at 0 would hide the layers before them
 
@@ -102,9 +102,9 @@ class MappedRecords(PlainRecords):
 def _without_random_numbers() -> Iterator[None]:
     """Raise Unsupported if the code in this context uses random numbers."""
     with seeded(0):
-        before = states()
+        before = generator_states()
         yield
-        if states() != before:
+        if generator_states() != before:
             raise Unsupported(
                 "problem.model: clipping needs gradients of single records, but a step has used random numbers. Remove "
                 "dropout and augmentation"
@@ -121,7 +121,7 @@ def is_mean_of_records(loop: Loop, record_numbers: torch.Tensor) -> bool:
     # The test uses a fixed random point near the initial model.
     noise = torch.randn(layout.dim, generator=torch.Generator().manual_seed(0))
     x = noise.mul_(NOISE_SCALE).to(layout.initial).add_(layout.initial)
-    weights = loop.step.amounts(loop.feed.labels[record_numbers])
+    weights = loop.step.labelled_shares(loop.feed.labels[record_numbers])
     batch_gradient = torch.empty_like(x)
     with seeded(0):
         weighted_sum = sum(

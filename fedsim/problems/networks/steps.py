@@ -76,7 +76,7 @@ class Step(ABC):
     def loss_of(self, outputs: Any, labels: Any) -> torch.Tensor:
         """Return the loss of a batch with these outputs, or that of each record if `is_mean_over_records`."""
 
-    def amounts(self, labels: torch.Tensor) -> torch.Tensor:
+    def labelled_shares(self, labels: torch.Tensor) -> torch.Tensor:
         """Return the weight of each record in a mean, float64 `[m]`, from the labels that are known beforehand."""
         return torch.ones(len(labels), dtype=torch.float64, device=labels.device)
 
@@ -174,7 +174,7 @@ class DefaultStep(Step):
         """
         count = None
         if self.loss.skips_ignored_labels:
-            labelled_share_by_record = self.loss.amounts(labels)
+            labelled_share_by_record = self.loss.labelled_shares(labels)
             count = labelled_share_by_record.sum()
         if self.loss.is_computed_by_model:
             loss, scores = self._models_own_loss(inputs, labels)
@@ -211,15 +211,15 @@ class DefaultStep(Step):
             return self.loss.per_record(outputs, labels)
         return self.loss(outputs, self.loss.targets(labels) if self.loss.shifts_labels else labels)
 
-    def amounts(self, labels: torch.Tensor) -> torch.Tensor:
-        return self.loss.amounts(labels)
+    def labelled_shares(self, labels: torch.Tensor) -> torch.Tensor:
+        return self.loss.labelled_shares(labels)
 
     def weighted(self, inputs: Any, labels: Any, weights: torch.Tensor) -> torch.Tensor:
         """Return the weighted sum of the records' losses, in which records with more labels count more.
 
         The total weight stays that of `weights`.
         """
-        label_weights = weights * self.amounts(labels).to(weights)
+        label_weights = weights * self.labelled_shares(labels).to(weights)
         normalisation = weights.sum() / label_weights.sum().clamp(min=torch.finfo(weights.dtype).eps ** 2)
         return normalisation * (label_weights * self.loss.per_record(self.reader(inputs), labels)).sum()
 
@@ -245,7 +245,7 @@ class DefaultStep(Step):
         labels = torch.cat(labels_by_part)
         del outputs_by_part, labels_by_part  # frees their memory before the loss is computed
         loss = self.loss(outputs, labels)
-        weight_of_batch = self.amounts(labels).sum()
+        weight_of_batch = self.labelled_shares(labels).sum()
         return Outcome(loss, outputs, labels, count=weight_of_batch)
 
 

@@ -23,14 +23,14 @@ class Task:
     """The meaning of outputs and labels.
 
     Attributes:
-        compared: function of the outputs and labels of a step that returns them as scores need them. Labels that do not
-            count become -100.
+        prepare_for_scores: function of the outputs and labels of a step that returns them as scores need them. Labels
+            that do not count become -100.
         rule: how outputs predict classes, or None if they do not.
         has_accuracy: whether runs record the accuracy by default.
         predicts_numbers: whether the outputs predict real numbers.
     """
 
-    compared: Callable[[Any, Any], Pair]
+    prepare_for_scores: Callable[[Any, Any], Pair]
     rule: Classes | None = None
     has_accuracy: bool = False
     predicts_numbers: bool = False
@@ -54,7 +54,7 @@ class Task:
         return tuple(kinds) if kinds else ("loss",)
 
     def has_no_label(self, labels: Any) -> bool:
-        """Return whether all labels that `compared` has returned are missing."""
+        """Return whether all labels that `prepare_for_scores` has returned are missing."""
         if self.rule is not None:
             return bool((labels == IGNORED).all())
         return self.predicts_numbers and bool(labels.isnan().all())
@@ -161,8 +161,7 @@ class Answers:
 
     def add(self, outcome: Outcome) -> None:
         """Add the loss and the predictions of a batch. `outcome.count`, the weight of its loss, must not be None."""
-        prepare_for_scores = self._task.compared
-        outputs, labels = prepare_for_scores(outcome.outputs, outcome.labels)
+        outputs, labels = self._task.prepare_for_scores(outcome.outputs, outcome.labels)
         predicts_classes = self._task.rule is not None
         keeps_predictions = predicts_classes or self._with_outputs
         # Only a tensor with axes can have a label for each record. A custom step may return no labels at all.

@@ -58,7 +58,7 @@ class DivergenceTracker:
         is_first_observation = math.isnan(self._first_value)
         if is_first_observation:
             self._first_value = value
-        time_column = self._prepared.kind.clock  # "round" or "time"
+        time_column = self._prepared.kind.time_column
         self._last_clock = row[time_column]
         has_recovered = value <= self._first_value
         if has_recovered:
@@ -80,7 +80,7 @@ class DivergenceTracker:
         "It" is the metric that is watched for divergence, which the message has named before, and `value` is its value.
         """
         p = self._prepared
-        opening = f"At {p.kind.clock} {self._last_clock:g}, it was {value:.3g}"
+        opening = f"At {p.kind.time_column} {self._last_clock:g}, it was {value:.3g}"
         # The guarantee of a private run does not cover single nodes.
         is_private = p.setting.privacy is not None
         can_name_parameter = not is_private and p.kind.has_models and math.isfinite(value)
@@ -92,7 +92,7 @@ class DivergenceTracker:
 
     def explanation(self) -> str:
         """Return sentences for the message of `Diverged`: when the metric began to grow, where, and what to try."""
-        clock = self._prepared.kind.clock  # the word "round" or "time"
+        clock = self._prepared.kind.time_column
         has_grown = bool(self._growth_sentence) or self._clock_of_lowest < self._last_clock
         history = ""
         if has_grown:

@@ -54,7 +54,7 @@ class RatesTable:
     def best(self) -> str:
         """The recommended scheme: the last one from the SDP, or the best simple rule if there is no SDP."""
         last = list(self.schemes)[-1]
-        return self.best_other() if last in SCHEMES else last
+        return self.best_simple_rule() if last in SCHEMES else last
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that `fedsim rates --json` prints.
@@ -71,8 +71,11 @@ class RatesTable:
             "notes": list(self.topology.notes),
             "set": self.set,
             "schemes": {name: self._row(rates) for name, rates in self.schemes.items()},
-            "saved": {"against_uniform": self.saved("uniform"), "against_best_other": self.saved(self.best_other())},
-            "best_other": self.best_other(),
+            "saved": {
+                "against_uniform": self.saved("uniform"),
+                "against_best_other": self.saved(self.best_simple_rule()),
+            },
+            "best_other": self.best_simple_rule(),
         }
 
     def _row(self, rates: Rates) -> dict[str, Any]:
@@ -93,7 +96,7 @@ class RatesTable:
             row["slowdown"] = rates.slowdown
         return row
 
-    def best_other(self) -> str:
+    def best_simple_rule(self) -> str:
         """Return the simple rule that needs the least communication."""
         return min(SCHEMES, key=lambda name: self.schemes[name].chi.communications)
 
@@ -109,7 +112,7 @@ class RatesTable:
         The SDP (semidefinite program) gives the optimised rates. `measure` names what is saved, such as "cost".
         """
         best = self.best
-        best_non_sdp = self.best_other()
+        best_non_sdp = self.best_simple_rule()
         if best == "uniform":
             return f"uniform needs the least {self.measure} of these"
         saving = f"{best} saves {percent(self.saved('uniform'))} of the {self.measure} against uniform"

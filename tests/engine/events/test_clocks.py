@@ -25,7 +25,7 @@ def clocks(nodes=None, edges=None, rates=RATES, seed=4, node_clocks=True) -> Clo
 
 
 def columns(batch: Batch) -> np.ndarray:
-    return np.stack([batch.time, batch.a, batch.b, batch.edge], axis=1)
+    return np.stack([batch.time, batch.first_row, batch.second_row, batch.edge], axis=1)
 
 
 def test_events_come_in_order_and_name_their_rows():
@@ -33,8 +33,10 @@ def test_events_come_in_order_and_name_their_rows():
     batch = clocks().until(50.0)
     assert (np.diff(batch.time) > 0).all()
     assert batch.time[-1] <= 50.0
-    gossip = batch.b >= 0
-    assert np.array_equal(TORUS.edges[batch.edge[gossip]], np.stack([batch.a, batch.b], axis=1)[gossip])
+    gossip = batch.second_row >= 0
+    assert np.array_equal(
+        TORUS.edges[batch.edge[gossip]], np.stack([batch.first_row, batch.second_row], axis=1)[gossip]
+    )
     assert (batch.edge[~gossip] == -1).all()
 
 
@@ -68,10 +70,10 @@ def test_counts_and_gaps_follow_the_rates():
     """Edges tick in proportion to their rates (chi-square), and the gaps of one clock are exponential."""
     horizon = 400.0
     batch = clocks(seed=11).until(horizon)
-    found = np.bincount(batch.edge[batch.b >= 0], minlength=TORUS.m)
+    found = np.bincount(batch.edge[batch.second_row >= 0], minlength=TORUS.m)
     expected = RATES * horizon
     assert ((found - expected) ** 2 / expected).sum() < chi2.ppf(1 - 1e-4, TORUS.m)
-    assert abs((batch.b < 0).sum() - TORUS.n * horizon) < 4 * np.sqrt(TORUS.n * horizon)
+    assert abs((batch.second_row < 0).sum() - TORUS.n * horizon) < 4 * np.sqrt(TORUS.n * horizon)
     gaps = np.diff(batch.time[batch.edge == 40], prepend=0.0)
     assert kstest(gaps * RATES[40], "expon").pvalue > 1e-4
 

@@ -89,7 +89,7 @@ def test_a_feature_leaves_out_nodes_and_ends_a_run():
     """A node that is left out sends nothing, a round beyond a bound is undone, and checkpoints have what it saves."""
     rest = Rest(last=3)
     player = played(9, rest)
-    assert (player.now, player.spent) == (3, "gradients")
+    assert (player.now, player.reached_limit) == (3, "gradients")
     assert rest.calls[:2] == [True, True]
     assert rest.calls[-1] == "undone"
     assert False in rest.calls

@@ -68,7 +68,7 @@ def test_a_round_can_free_the_old_state():
     limited = player(Sparing(0.05), block=12, stop={"gradients": free.counts.gradients + 1})
     limited.advance(9)
     assert limited.now == 4
-    assert limited.spent == "gradients"
+    assert limited.reached_limit == "gradients"
     assert all((a == limited.final()[name]).all() for name, a in plain.final().items())
 
 

@@ -9,7 +9,7 @@ import torch
 import fedsim
 from fedsim.api.algorithm import Sampling
 from fedsim.api.problem import Minibatch
-from fedsim.data.table import Data, part
+from fedsim.data.table import Data, select_records
 from fedsim.engine.sampling import draw
 from fedsim.errors import InputError, RunError, Unsupported
 from fedsim.problems.analytic.least_squares import LeastSquares
@@ -286,7 +286,7 @@ def test_held_out_records_are_judged_as_if_a_node_had_them(name):
     assert not made(name).local_metrics()
     kept = made(name, partition={"kind": "iid", "held_out": 0.3})
     on_own = kept.own_metrics()["own_test_loss"](x[1:], np.arange(1, N))
-    tests = [part(kept.data, own) for own in kept.data.own_tests]
+    tests = [select_records(kept.data, own) for own in kept.data.own_tests]
     losses = [owner(t, [np.arange(len(t))]).loss(row[None], np.zeros(1, int)) for t, row in zip(tests, x, strict=True)]
     assert torch.allclose(on_own, torch.cat(losses)[1:], rtol=1e-12)
     # Two nodes can have the same model, but they have different test records.

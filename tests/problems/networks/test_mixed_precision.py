@@ -43,7 +43,7 @@ def test_a_large_batch_is_computed_in_parts_that_fit_into_the_memory(monkeypatch
     problem = fedsim.Network(model, (inputs, labels)).problem(1, 0, None)
     x, nodes = problem.initial[None], problem.parts[0]
     whole = plain_gradient(model, {name: value[nodes] for name, value in inputs.items()}, labels[nodes])
-    monkeypatch.setattr(problem._gradient_engine, "size", 5)
+    monkeypatch.setattr(problem._gradient_engine, "max_batch_size", 5)
     step = problem._gradient_engine.step
     monkeypatch.setattr(problem._gradient_engine, "step", Mock(wraps=step, by_records=True, joins_parts=False))
     for large in (1, 1 << 20):

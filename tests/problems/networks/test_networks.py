@@ -15,7 +15,7 @@ import fedsim
 from fedsim.api.problem import Minibatch, Training
 from fedsim.columns import column_of
 from fedsim.errors import InputError
-from fedsim.results.models import _modules
+from fedsim.results.models import _trained_modules
 from fedsim.runtime.build import prepare
 from fedsim.scenario.load import load_study
 
@@ -79,8 +79,8 @@ def test_the_model_that_comes_back_scores_what_the_run_reported(result):
 
 def test_a_model_comes_back_without_its_class(result):
     """Where another process reads the folder, the tensors are there by their names, and computing says what to do."""
-    known, expected = dict(_modules), measured(result.model())
-    _modules.clear()
+    known, expected = dict(_trained_modules), measured(result.model())
+    _trained_modules.clear()
     try:
         found = fedsim.load(result.folder).model()
         own = network()
@@ -89,7 +89,7 @@ def test_a_model_comes_back_without_its_class(result):
         with pytest.raises(InputError, match="load this state_dict"):
             found(torch.zeros(1, 1, 8, 8))
     finally:
-        _modules.update(known)
+        _trained_modules.update(known)
 
 
 @pytest.mark.parametrize("model", [{"model": "mlp", "hidden": [5], "activation": "relu"}, {"model": "simple_cnn"}])
@@ -99,7 +99,7 @@ def test_a_shipped_model_computes_in_another_process(model, tmp_path):
     step = {"kind": "fedavg", "local_steps": 1, "batch": {"size": 8}, "optimiser": AVERAGING["optimiser"]}
     result = play(tmp_path, problem, step, rounds=1)
     records, trained = torch.rand(2, 64), result.model()
-    del _modules[tmp_path.resolve()]
+    del _trained_modules[tmp_path.resolve()]
     assert torch.equal(fedsim.load(tmp_path).model()(records), trained(records))
 
 
