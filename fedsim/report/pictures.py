@@ -36,10 +36,10 @@ def embedded(draw: Callable[[Path], object], alt: str, caption: str, wide: bool 
 def expert_figures(result: Result | StudyResult) -> list[Picture]:
     """Return figures of the loads and biases of a mixture of experts, if they were recorded.
 
-    Each of these metrics is a family of columns, one for each expert: `NAME.0`, `NAME.1` and so on.
+    Each of these metrics is a family of columns, which are called `NAME.LAYER.EXPERT`.
     """
     runs = [run for run in result.runs if run.observations > 1]
-    recorded = [family for family in PER_EXPERT_METRICS if runs and runs[0].has(f"{family}.0")]
+    recorded = [family for family in PER_EXPERT_METRICS if runs and runs[0].has(f"{family}.0.0")]
     if not recorded:
         return []
     from fedsim.results.figures import experts

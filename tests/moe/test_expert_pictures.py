@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 import fedsim
+from fedsim.report.page import write
 from fedsim.results.figures.experts import predicted_regret_curve
 
 
@@ -31,6 +32,13 @@ def test_every_picture_is_drawn(study, metric, tmp_path):
     assert png.stat().st_size > 5000
     assert "sign" in svg.read_text()
     assert "prop" in svg.read_text()
+
+
+def test_the_page_shows_the_recorded_loads_and_biases(study):
+    """Their columns name a layer and an expert."""
+    page = write(study.folder).read_text()
+    assert "load of every expert" in page
+    assert "bias of every expert" in page
 
 
 def test_the_terms_of_the_lagrangian_are_drawn(tmp_path):
