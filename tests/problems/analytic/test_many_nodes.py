@@ -23,6 +23,7 @@ from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.problems.analytic.logistic import Logistic
 from fedsim.problems.analytic.quadratic import Quadratic, random_quadratic, shuffle
 from fedsim.results import models
+from fedsim.scenario.fingerprint import fingerprint
 from fedsim.topology import spectral
 from fedsim.topology.build import build
 
@@ -182,3 +183,4 @@ def test_shuffled_records_are_stored_once(matrix_of):
     assert original() is None
     assert np.array_equal(compiled.dense_array(problem.data.features), values)
     assert np.array_equal(compiled.dense_array(replace(problem.data, name="copy").features), values)
+    assert fingerprint(replace(problem.data, features=values)) != fingerprint(replace(problem.data, features=-values))
