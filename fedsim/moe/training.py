@@ -31,7 +31,7 @@ class TrainingState:
 
     Attributes:
         weights, m, v: common weights and their moments, `[1, common]`, equal on all hosts.
-        experts, m_experts, v_experts: weights of the hosts' experts and their moments, `[rows, per_host]`.
+        experts, m_experts, v_experts: weights of the hosts' experts and their moments, `[rows, n_weights_per_host]`.
         bias, velocity: float64 `[rows, layers, E]`.
         own: selections in the last step, int64 `[rows, layers, E]`.
         sent: the selections that were not dropped, int64 `[rows, layers, E]`.

@@ -496,3 +496,14 @@ def test_sizes_and_nestings_without_end_are_refused(tmp_path, text, said):
         fedsim.check(tmp_path / "s.yaml")
     assert said in str(refusal.value)
     assert len(str(refusal.value)) < 3000
+
+
+def test_a_number_as_the_key_of_a_sweep_is_an_unknown_section(tmp_path):
+    """YAML reads such a key as an integer."""
+    file = tmp_path / "scenario.yaml"
+    file.write_text(
+        "topology: {kind: ring, n: 4}\nproblem: {kind: quadratic}\nalgorithm: {kind: extra}\n"
+        "schedule: {horizon: 2}\nsweep: {1: [2]}\n"
+    )
+    with pytest.raises(InputError, match=r"sweep\.1: no section '1'"):
+        load_study(file)

@@ -45,7 +45,9 @@ def test_a_large_batch_is_computed_in_parts_that_fit_into_the_memory(monkeypatch
     whole = plain_gradient(model, {name: value[nodes] for name, value in inputs.items()}, labels[nodes])
     monkeypatch.setattr(problem._gradient_engine, "max_batch_size", 5)
     step = problem._gradient_engine.step
-    monkeypatch.setattr(problem._gradient_engine, "step", Mock(wraps=step, by_records=True, joins_parts=False))
+    monkeypatch.setattr(
+        problem._gradient_engine, "step", Mock(wraps=step, is_mean_over_records=True, joins_parts=False)
+    )
     for large in (1, 1 << 20):
         monkeypatch.setattr(loop, "MANY_PARAMETERS", large)
         assert torch.allclose(problem.gradient(x, [0])[0], whole, atol=1e-7)
