@@ -247,7 +247,7 @@ class CanaryRun:
         runner.advance(rounds)
 
     def _store_correlation_between_rounds(self) -> None:
-        """Store the totals from which `NoiseStatistics.correlations` estimates the correlation of the noise between rounds.
+        """Store the totals from which `NoiseStatistics.correlations` estimates the correlation between rounds.
 
         Each of the `N_NOISE_COORDINATES` coordinates without a record has a sum of its noise over all releases.
         """
