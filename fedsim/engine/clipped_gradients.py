@@ -61,9 +61,10 @@ def clipped_means(
             node_weights = weights[row]
         used_records = np.flatnonzero(node_weights)
         earlier_point = None if before is None else before[row]
-        means[row] = clipped_sum(
-            gradients, node, used_records, node_weights[used_records], x[row], clip.of_row(row), earlier_point
-        )
+        with oracle.computing(evaluations):
+            means[row] = clipped_sum(
+                gradients, node, used_records, node_weights[used_records], x[row], clip.of_row(row), earlier_point
+            )
         _count_gradients(oracle, row, evaluations, n_records=len(used_records))
     return means
 
