@@ -534,3 +534,16 @@ def test_at_most_all_clients_work_at_the_same_time(tmp_path):
     assert run(3).digest == run(None).digest
     with pytest.raises(fedsim.InputError, match="concurrency: got 4, but there are only 3 clients"):
         run(4)
+
+
+def test_unseen_clients_cannot_be_participants():
+    """Of 5 clients, 2 never train, so a round can have 3."""
+    data = {"kind": "synthetic_classification", "samples": 8, "dim": 3}
+    scenario = {
+        "topology": {"kind": "server", "n": 5},
+        "problem": {"kind": "logistic", "data": data, "partition": {"kind": "iid", "held_out": 0.3, "unseen": 2}},
+        "algorithm": {"kind": "fedavg", "participants": 4, "lr": 0.1},
+        "schedule": {"horizon": 1},
+    }
+    with pytest.raises(fedsim.InputError, match="participants: got 4, but there are only 3 clients"):
+        fedsim.check(scenario)
