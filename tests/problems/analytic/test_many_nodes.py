@@ -173,14 +173,18 @@ def test_fast_shuffle(length: int) -> None:
 
 @pytest.mark.parametrize("matrix_of", [np.array, csr_array])
 def test_shuffled_records_are_stored_once(matrix_of):
-    """The matrix that was read is freed, and `data.features` still has its values in their order."""
+    """The matrix that was read is freed, and `data.features` still has its values, their order and their types."""
     generator = np.random.default_rng(0)
-    values = generator.normal(size=(12, 5)).clip(min=0)
+    values = generator.normal(size=(12, 5)).clip(min=0).astype(np.float32)
     data = Data(matrix_of(values), np.arange(12) % 2, {}, "toy", "binary", ("a", "b"))
     original = weakref.ref(data.features)
     problem = Logistic(data, RecordLists.evenly(generator.permutation(12), 3))
     del data
     assert original() is None
+    again = Logistic(problem.data, RecordLists.evenly(generator.permutation(12), 2))
+    assert np.array_equal(compiled.dense_array(again.data.features), values)
+    assert problem.data.features.dtype == np.float32
+    assert csr_array(problem.data.features).indices.dtype == csr_array(values).indices.dtype
     assert np.array_equal(compiled.dense_array(problem.data.features), values)
     assert np.array_equal(compiled.dense_array(replace(problem.data, name="copy").features), values)
     assert fingerprint(replace(problem.data, features=values)) != fingerprint(replace(problem.data, features=-values))
