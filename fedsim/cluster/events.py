@@ -126,7 +126,7 @@ class ClusterEvents(Events):
         return clocks.latest
 
     def _make_player(self) -> Any:
-        return None  # entries are played here
+        return None  # `_play_entries` simulates the events instead.
 
     def advance(self, until: float) -> None:
         """Simulate the scheduled events up to the time `until`, unless a limit ends the run earlier.
@@ -160,10 +160,13 @@ class ClusterEvents(Events):
         return events.part(slice(n_allowed)), allowed_time
 
     def _as_batch(self, entries: Entries) -> Batch:
-        """Return the work to count: gradients that end, and exchanges that are accepted."""
+        """Return the work to count: gradients that end, and exchanges that are accepted.
+
+        The starter of an exchange is always marked as `REMOTE`, so only the rank of the accepting node counts it.
+        """
         counted = entries.part((entries.kind == APPLY) | (entries.kind == ACCEPT))
-        other = np.where(counted.kind == APPLY, NO_PEER, REMOTE)
-        return Batch(counted.time, self._row_of_node[counted.node], other, counted.edge)
+        second_row = np.where(counted.kind == APPLY, NO_PEER, REMOTE)
+        return Batch(counted.time, self._row_of_node[counted.node], second_row, counted.edge)
 
     def _play_entries(self, events: Entries) -> None:
         """Simulate the scheduled events of this rank's nodes, and count their costs.

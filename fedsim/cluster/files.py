@@ -40,7 +40,10 @@ def table(file: Path, key: str, needed: Collection[str]) -> list[tuple[int, dict
 
 
 def cluster_of(section: Mapping[str, Any], base: Path = Path()) -> Cluster:
-    """Return the cluster that a section describes, together with the file that it names.
+    """Return the `Cluster` that a scenario's section `cluster` describes.
+
+    If the section has the key `file`, that file supplies the keys which the section lacks. `file` is a path relative to
+    the folder `base`, or the name of a cluster that comes with fedsim.
 
     Raises:
         InputError: a key is wrong, or the file does not exist.
@@ -49,7 +52,7 @@ def cluster_of(section: Mapping[str, Any], base: Path = Path()) -> Cluster:
 
 
 def _completed(section: Mapping[str, Any], base: Path) -> dict[str, Any]:
-    """Return a section together with the keys of its `file`. The section's own keys take precedence.
+    """Return a copy of a section in which the keys of its file replace the key `file`. Its own keys take precedence.
 
     Raises:
         InputError: the cluster does not exist.
@@ -75,7 +78,7 @@ def _find_cluster_file(name: str, base: Path) -> Path:
 
 
 def _merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge two sections. Keys of `above` take precedence."""
+    """Merge two sections, and their subsections too. Keys of `above` take precedence."""
     merged = dict(below)
     for key, value in above.items():
         are_sections = isinstance(value, Mapping) and isinstance(merged.get(key), Mapping)

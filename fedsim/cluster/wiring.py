@@ -45,7 +45,7 @@ class Routes(NamedTuple):
 
 
 class Wiring:
-    """All links of a cluster. It has no state that changes, so that copies of clocks can share it.
+    """All links of a cluster. Only its cache of routes changes, so copies of clocks can share it.
 
     Attributes:
         platform: the cluster.
