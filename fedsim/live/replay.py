@@ -203,7 +203,7 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
         n_edges: the number of edges.
     """
     n = len(begins) - 1
-    n_ready = n  # of the nodes on the stack `ready`, which can advance
+    n_ready = n  # of the nodes on `ready_stack`, which can advance
     result = np.empty(len(kind), np.int64)
     n_ordered = 0
     next_entry = begins[:-1].copy()
