@@ -168,6 +168,8 @@ class SimulatedGrid(internals.Grid):
     def send_and_receive(self, messages: Iterable[Any], *, timeout: float | None = None) -> list[Any]:
         """Send messages, and return the replies that come in time.
 
+        `timeout` is in simulated seconds, so without a cluster no reply is late.
+
         The strategies of Flower's older API send each message from a separate thread. Such messages are collected
         into a batch, whose timeout is the time to live of its first message instead of `timeout`.
         """

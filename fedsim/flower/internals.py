@@ -92,7 +92,10 @@ def examples_in(records: Any) -> int:
 
 
 def averaged_metrics(replies: Sequence[Any]) -> dict[str, float]:
-    """Return the metrics of clients, averaged by their numbers of examples, as Flower's strategies do."""
+    """Return the mean of each of the clients' metrics, weighted by their numbers of examples.
+
+    A client that reports no number of examples, or the number 0, has the weight 1.
+    """
     sums: dict[str, float] = {}
     weights: dict[str, float] = {}
     for reply in replies:
@@ -205,9 +208,7 @@ def collected_results(results: list[Any]) -> Iterator[None]:
 
     Strategies collect their metrics in these objects. The older API uses `History`.
     """
-    history_class = _import_first(
-        "flwr.server.history:History", "flwr.server:History"
-    )  # Its module depends on the version.
+    history_class = _import_first("flwr.server.history:History", "flwr.server:History")
     with (
         _recording_instances(history_class, results),
         _recording_instances(_import_first("flwr.serverapp.strategy:Result"), results),

@@ -89,6 +89,7 @@ class ReplyLog:
         An entry has the length of its head, the head as JSON, and then the message and the state of each reply.
         """
         # The head lists the fields of each `Reply` in their order, with lengths in place of the two byte strings.
+        # The last two fields, `late` and `seconds`, are left out.
         fields = [[len(r.message), len(r.state), r.size, r.steps, r.samples, r.error, r.is_unanswered] for r in replies]
         head = json.dumps([request_hash, fields]).encode()
         try:
