@@ -43,8 +43,10 @@ WINDOW_SECONDS = 0.2
 WINDOW_UNITS = 2.0  # A window has at least this length, so that exchanges of large models fit into it.
 IDLE_SECONDS = 0.01  # between two comparisons while the clock stands still
 TIMED_STEPS = 15  # number of last steps whose median is the duration of a rank's step
-FEWEST_PLANNED_EXCHANGES = 30  # that the rates must have planned, so that chance hardly explains a lack of half of them
-LATE_STEPS = 10  # for each rank that may follow the end of the first loop without a warning
+# With fewer planned exchanges, half of them may be missing by chance, so there is no warning.
+FEWEST_PLANNED_EXCHANGES = 30
+# After one rank has left its loop, the ranks may take this mean number of steps without a warning.
+LATE_STEPS = 10
 
 
 class _Progress(NamedTuple):
