@@ -63,7 +63,7 @@ class Attributes:
 
     Args:
         roots: the objects by name.
-        largest_array: the bytes up to which the numbers in other tensors and arrays are watched.
+        largest_array: the numbers in other tensors and arrays are only watched if these have fewer bytes than this.
 
     Attributes:
         objects: all objects that existed at the start, by their paths.
