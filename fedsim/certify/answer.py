@@ -139,9 +139,8 @@ def _slowest_instance(case: Case) -> tuple[float | None, dict[str, Any] | None]:
     if not (isinstance(case, RoundCase) and case.supports_worst_search):
         return None, None
     growth, slowest = worst(case.assumptions, case.mean, case.disagreement)
-    return growth, _scenario_of_instance(
-        case, growth, slowest.curvature[0], slowest.mixing[0]
-    )  # a batch with one instance
+    # `slowest` is a batch with one instance.
+    return growth, _scenario_of_instance(case, growth, slowest.curvature[0], slowest.mixing[0])
 
 
 def try_quick_proof(p: Prepared) -> Answer | None:

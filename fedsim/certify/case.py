@@ -164,7 +164,7 @@ class RoundCase(Case):
         return cls(p, assumptions, mean, disagreement)
 
     def proof_inequalities(self) -> RoundInequalities:
-        """Return the inequalities of the fastest proof."""
+        """Return the inequalities for the first of the `history_lengths`, which are the quickest to solve."""
         return self._inequalities_with_past(self.history_lengths[0])
 
     def _inequalities_with_past(self, rounds: int) -> RoundInequalities:

@@ -245,7 +245,8 @@ class EventInequalities:
     def sizes(self) -> tuple[int, ...]:
         """Sizes of the six matrices.
 
-        The variables are (v, u), (v, u, v / Lam, Lam m), (v, u) and (v, u, v / Lam). The last two are numbers.
+        With the state v, the gradient u and the message m, the first four have the variables (v, u),
+        (v, u, v / Lam, Lam m), (v, u) and (v, u, v / Lam). The other two matrices are single numbers.
         """
         p = len(self.mean.flow)
         q = len(self.disagreement.flow)
@@ -483,7 +484,10 @@ class _Variables:
 
     @classmethod
     def of(cls, table: Table, n_variables: int) -> _Variables:
-        """Return the unit rows of the variables: (v, u), followed by v / Lam and Lam m if the inequality has them."""
+        """Return the unit rows of the variables: (v, u), followed by v / Lam and Lam m if the inequality has them.
+
+        Without Lam m, the last row stands in for it. For the mean, this is harmless because its `gossip_jump` is 0.
+        """
         unit_rows = identity(n_variables).astype(table.flow.dtype)
         p = len(table.flow)
         return cls(

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 Exact = NDArray[Any]  # of Fraction and int
 MAX_DENOMINATOR = 10**6  # largest denominator of the fraction that replaces a float, such as 1/10 for 0.1
-DIGITS = 12
+DIGITS = 12  # significant digits of a short decimal, and decimal places to which other floats are rounded
 ROUNDING_TOLERANCE = Fraction(1, 10**9)
 N_ATTEMPTS = 4  # attempts to prove definiteness
 EIGENVALUE_ACCURACY = 1e-14  # relative accuracy of eigenvalues
