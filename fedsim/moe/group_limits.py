@@ -245,9 +245,9 @@ def _best_choices(biased_scores: Floats, group_sets: NDArray[np.int64], n_groups
     """
     sums = np.empty((len(biased_scores), len(group_sets)))
     smallest = np.empty((len(biased_scores), len(group_sets)))
+    descending = -np.sort(-biased_scores.reshape(len(biased_scores), n_groups, -1), axis=2)
     # A final -inf keeps the merge from running past the end of a group.
-    ordered = -np.sort(-biased_scores.reshape(len(biased_scores), n_groups, -1), axis=2)
-    padded = np.pad(ordered, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf)
+    padded = np.pad(descending, ((0, 0), (0, 0), (0, 1)), constant_values=-np.inf)
     _write_best_by_merging(padded, group_sets, top_k, sums, smallest)
     return Choices(total=sums, kth_score=smallest)
 

@@ -206,6 +206,7 @@ def scores_of(logits: torch.Tensor, score_func: str) -> torch.Tensor:
         return logits.softmax(dim=-1)
     if score_func == "sigmoid":
         return logistic(logits)
+    # The last bit of torch's own softplus may depend on the number of rows in a call (see `fedsim.invariants`).
     return (logits.clamp(min=0) + torch.log1p(torch.exp(-logits.abs()))).sqrt()
 
 

@@ -101,7 +101,8 @@ def _checked_upper_bound(scores: Floats, biases: Floats, top_k: int, value: floa
 
 
 def exact_prices(scores: NDArray, top_k: int) -> Floats:
-    """Return the optimal biases `[E]` for many tokens. A path then takes much less time than a subgradient step."""
+    """Return the optimal biases `[E]` for a large sample of tokens."""
+    # With many tokens, a path takes much less time than a subgradient step, so fewer steps are better.
     return exact_assignment(scores, top_k, rounds=25).prices
 
 

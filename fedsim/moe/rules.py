@@ -152,7 +152,11 @@ def _after_step(rule: Balancing, bias: torch.Tensor, step: torch.Tensor) -> torc
 
 
 def stable_rate(top_k: int, experts: int, largest: float, delay: int = 0) -> float:
-    """Return the u above which `prop` with relative errors oscillates: `u (E/K) lambda_max < 2 sin(pi/(2(2d+1)))`."""
+    """Return the step size u above which the rule `prop` with relative errors oscillates.
+
+    The rule is stable if `u (E/K) largest < 2 sin(pi / (2 (2 delay + 1)))`. `largest` is the largest eigenvalue of the
+    dual function's curvature, and `delay` is the age of the loads in steps.
+    """
     return 2 * math.sin(math.pi / (2 * (2 * delay + 1))) * top_k / (experts * largest)
 
 
@@ -222,9 +226,9 @@ def expert_choice(scores: NDArray, top_k: int) -> NDArray[np.bool_]:
 def forced_assignment(tokens: int, first: int, experts: int, top_k: int, hosts: int = 1) -> NDArray[np.int64]:
     """Assign experts to tokens in a fixed cycle, whatever the scores. Return their numbers, `[tokens, top_k]`.
 
-    `tokens`, `experts` and `hosts` are counts. A slot is one of a token's choices. If the experts do not divide the
-    slots evenly, loads differ by at most 1 per expert and per host. `first` is the index of the first token in the
-    global batch, so that each host continues the cycle of the host before it.
+    `tokens`, `experts` and `hosts` are counts. The loads of the experts differ by at most 1, and so do those of the
+    hosts if all have equally many experts. `first` is the index of the first token in the global batch, so that each
+    host continues the cycle of the host before it.
     """
     expert_cycle = np.arange(experts)
     # If all hosts have equally many experts, the cycle visits the first expert of every host, then the second, and so
