@@ -105,8 +105,8 @@ class Ledger:
         self.sampled = False  # whether any release uses Poisson sampling
 
         # An interrupted process may have made releases after its last checkpoint. Their budget is used, but the resumed
-        # run has not reached them yet. The two totals "so far" leave them out. They are aliases of the full totals
-        # until `merge` finds such releases.
+        # run has not reached them yet. The two totals "so far" leave them out. `merge` sets them if it finds such
+        # releases, and they are only used while `_entries_to_repeat` has entries.
         self._entries_to_repeat: dict[_SchedulePlace, Entry] = {}
         self._counts_so_far = self._counts_by_kind
         self._mu_squared_so_far = self._mu_squared_by_worker
@@ -340,7 +340,6 @@ class Ledger:
                 else:
                     largest_counts[z, rate] = max(count, largest_counts.get((z, rate), 0))
             largest_mu_squared = max(largest_mu_squared, mu_squared)
-        # Releases without sampling compose to a single Gaussian release.
         sampled_events = [(z, rate, count) for (z, rate), count in largest_counts.items()]
         return _as_one_gaussian_event(largest_mu_squared) + sampled_events
 
@@ -462,6 +461,7 @@ class Ledger:
     def _separate_totals_so_far(self) -> None:
         """Keep the totals so far apart from now on: later releases have used the budget, but are not yet reached."""
         self._counts_so_far = self._counts_by_kind.copy()
+        # The array needs no copy, because it is never changed in place.
         self._mu_squared_so_far = self._mu_squared_by_worker
 
     def _check_seal(self, checkpoint_hash: bytes, n_releases: int) -> None:
