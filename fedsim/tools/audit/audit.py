@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from fedsim.runtime.prepared import Prepared
 
 ERROR_PROBABILITY = 0.05  # that the certified lower bound of epsilon is wrong
-LEAST_SLACK = 0.05
+LEAST_SLACK = 0.05  # share by which a measured mu or shift may always exceed the claimed one
 # Tolerance for records of the run's data. Single precision sums up thousands of records before the audit takes the
 # difference of one.
 OWN_SLACK = 0.01
@@ -391,7 +391,8 @@ def _sampled_distance(
 def _distance_findings(name: str, distance: _Distance) -> list[str]:
     """Return a finding if a measured distance exceeds the claimed one by more than its slack."""
     slack = max(LEAST_SLACK * distance.claimed, 4 * distance.error)
-    if not distance.measured > distance.claimed + slack:
+    is_too_large = distance.measured > distance.claimed + slack  # false for NaN, which means that nothing was measured
+    if not is_too_large:
         return []
     times = distance.measured / distance.claimed
     return [f"{name} is {times:.3g} times the claimed value: the noise is too small, or a record's weight too large"]
