@@ -239,7 +239,7 @@ def _report_unchanged_inputs(report: Report) -> None:
 def _completed_length(states: list[State], length: int, unit: str, report: Report) -> int:
     """Return the number of steps that a run has completed. Add a note to the report if it has diverged.
 
-    `run` has the start and one state for each step. A run that diverges has fewer than `length` steps.
+    `states` has the start and one state for each step. A run that diverges has fewer than `length` steps.
 
     Raises:
         Diverged: not even one step can be checked.

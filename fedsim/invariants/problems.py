@@ -298,9 +298,9 @@ def _check_derivative(subject: _Subject) -> str | None:
     all_nodes = subject.all_nodes
     direction = subject.random_vectors / subject.random_vectors.norm(dim=1, keepdim=True)
     step = 1e-5 * (1 + subject.x.norm(dim=1, keepdim=True))
-    loss_change = subject.problem.loss(subject.x + step * direction, all_nodes) - subject.problem.loss(
-        subject.x - step * direction, all_nodes
-    )
+    loss_ahead = subject.problem.loss(subject.x + step * direction, all_nodes)
+    loss_behind = subject.problem.loss(subject.x - step * direction, all_nodes)
+    loss_change = loss_ahead - loss_behind
     measured_slope = loss_change / (2 * step[:, 0])
     expected_slope = (subject.gradients_at_x * direction).sum(dim=1)
     # The tolerance is relative to the gradient's norm. The second term avoids a tolerance of 0 for a zero gradient.
@@ -367,9 +367,9 @@ def _check_compiled_gradient(subject: _Subject) -> str | None:
 
     Return a description of the passed check, or None if the problem has no compiled gradient.
     """
-    nodes = subject.all_nodes[::-1][
-        : max(1, len(subject.all_nodes) - 1)
-    ].copy()  # in another order, and without one of the nodes
+    # Reverse the nodes and leave one out, so that the check notices if a slot is mistaken for a node's number.
+    n_checked = max(1, len(subject.all_nodes) - 1)
+    nodes = subject.all_nodes[::-1][:n_checked].copy()
     objective = subject.problem.compiled(nodes)
     if objective is None:
         return None
