@@ -37,7 +37,7 @@ class Clients:
         make_history: function that creates a `History` from a client's buffers and count.
 
     Attributes:
-        points, values, counts: the same arrays, with space for this round's queries. The next round starts from them.
+        points, values, counts: new arrays that also cover this round's queries. The next round starts from them.
     """
 
     def __init__(

@@ -15,7 +15,8 @@ import torch
 
 from fedsim.surrogate.kernels import Kernel, Name, lower_gram
 
-# Bytes of directions per step, which fit into CPU caches. They are the same everywhere, because sums depend on them.
+# `gradients` reads this many bytes of directions at a time, so that they fit into CPU caches. The number is the same on
+# every machine, because the rounding of the sums depends on it.
 BYTES_PER_STEP = 3 << 18
 
 
