@@ -26,8 +26,8 @@ OPENER_BY_SIGNATURE: dict[bytes, Callable[[BinaryIO], Any]] = {
 }
 """The first bytes of compressed files, and the function that opens them."""
 
-LARGEST = 1 << 30
-RATIO = 200
+LARGEST = 1 << 30  # bytes to which any file may unpack
+RATIO = 200  # A large file may unpack to this multiple of its size.
 MAX_LAYERS = 4
 PIECE = 1 << 24  # bytes that are unpacked at a time
 DAMAGED = (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error)
