@@ -32,9 +32,9 @@ def alike(rows: torch.Tensor) -> bool:
 
 def separate(rows: torch.Tensor) -> torch.Tensor:
     """Return contiguous rows that are all stored, so that each one can change. See `alike`."""
-    # `contiguous` would return a single row unchanged.
     if not alike(rows):
         return rows.contiguous()
+    # `contiguous` would return a tensor with only one row unchanged, and so keep its row stride of 0.
     return rows.clone(memory_format=torch.contiguous_format)
 
 
@@ -81,7 +81,7 @@ def _can_use_out(operands: Sequence[torch.Tensor]) -> bool:
     )
 
 
-PART = 1 << 17  # numbers of rows that are computed at a time, so that intermediate results fit into a cache
+PART = 1 << 17  # number of elements that are computed at a time, so that intermediate results fit into a cache
 PART_ON_GPU = 1 << 25
 
 
@@ -192,7 +192,10 @@ ORIGIN = np.empty((1, 0))
 
 
 def squared_distances(values: NDArray, points: NDArray) -> NDArray[np.float64]:
-    """Return `||v_i - p_i||^2` of each row. The `points [count, dim]` repeat, and columns beyond dim are left out."""
+    """Return `||values[i] - points[i % count]||^2` of each row i, for `points [count, dim]`.
+
+    Columns of `values` beyond dim are left out.
+    """
     return _square_sums(np.ascontiguousarray(values), np.ascontiguousarray(points, dtype=np.float64))
 
 
