@@ -177,7 +177,7 @@ class DIFF2GD(PrivateAlgorithm):
         """Start at the common point, without a gradient estimate."""
         x = await self.begin(x0)
         output_round = 1 + int(rng.shared("returned").integers(max(1, self._rounds)))
-        # A number is shared, too.
+        # A `Shared` field may also hold a plain number, but the type checker only knows it as a tensor.
         return DIFF2State(x=x, x_before=x, v=torch.zeros_like(x), candidate=x, chosen=output_round)  # type: ignore[arg-type]
 
     async def round(self, s: DIFF2State, k: int, f: Oracle, rng: Draws) -> DIFF2State:

@@ -81,7 +81,8 @@ class FLTrust(WithEta):
 
     @property
     def plays_in_cohorts(self) -> bool:
-        return not (self.participants is None and self.epochs is None and self.server is None)
+        """Whether an option needs the state of FedAvg, with one model at the server. Otherwise, each node has a row."""
+        return self.participants is not None or self.epochs is not None or self.server is not None
 
     @property
     def tolerates_faults(self) -> bool:
