@@ -61,7 +61,7 @@ def compare_clients(folders: Folder | Iterable[Folder], metric: str | None = Non
     first_table = next(iter(client_tables[default_baseline].values()))
     _refuse_other_clients(first_table, client_tables)
     metric_name = _client_metric(metric, first_table, results)
-    values = {name: _values_by_seed(tables, metric_name) for name, tables in client_tables.items()}
+    values = {name: _values_by_seed(tables_by_seed, metric_name) for name, tables_by_seed in client_tables.items()}
 
     # Compare each variant with its baseline.
     record_counts: dict[str, Any] = {"records": first_table["records"], "tests": first_table["tests"]}

@@ -206,7 +206,8 @@ def initial_size(run: Result, metric: str) -> float:
     Values that are 0 or not finite are skipped. For example, the consensus error is 0 after a common start.
     """
     values = run.column(metric)
-    return float(np.abs(values[np.isfinite(values) & (values != 0)][:1]).sum())
+    first_usable = values[np.isfinite(values) & (values != 0)][:1]  # If there is none, the empty sum is 0.
+    return float(np.abs(first_usable).sum())
 
 
 def rounding_level(run: Result, metric: str) -> float:

@@ -227,13 +227,13 @@ def with_dashes_for_words(section: Section) -> Section:
 
 def width_of(section: Section) -> float:
     """Estimate the width of a table in points, for a font size of 8 points."""
-    heads = [
+    widest_heading_lines = [
         " ".join(lines) if len(lines) < 2 else max(lines, key=width_in_points) for lines in _wrapped_headings(section)
     ]
-    columns = zip(heads, *section.rows, strict=True)
-    return sum(max(map(width_in_points, column)) for column in columns) + 2 * CELL_PADDING_POINTS * (
-        len(section.head) - 1
-    )
+    columns = zip(widest_heading_lines, *section.rows, strict=True)
+    text_width = sum(max(map(width_in_points, column)) for column in columns)
+    n_gaps = len(section.head) - 1
+    return text_width + 2 * CELL_PADDING_POINTS * n_gaps
 
 
 def width_in_points(text: str) -> float:

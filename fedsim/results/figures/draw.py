@@ -87,13 +87,13 @@ def _draw_stacked_bars(axis: Axes, counts: NDArray[np.int64], node_names: Sequen
     from matplotlib.ticker import MaxNLocator
 
     n_nodes = len(counts)
-    corner_x = np.arange(n_nodes)[:, None] + np.array([-0.45, 0.45, 0.45, -0.45])
+    corner_x = np.arange(n_nodes)[:, None] + np.array([-0.45, 0.45, 0.45, -0.45])  # `[nodes, 4 corners]`
     tops = counts.cumsum(axis=1)
     bottoms = tops - counts
     # `axis.bar` would take a millisecond for each node and class.
     for index, (bottom, top) in enumerate(zip(bottoms.T, tops.T, strict=True)):
         corner_y = np.column_stack([bottom, bottom, top, top])
-        rectangles = list(np.stack([corner_x, corner_y], axis=2))
+        rectangles = list(np.stack([corner_x, corner_y], axis=2))  # `[4 corners, 2]` for each node
         colour = CLASS_COLOURS[index % len(CLASS_COLOURS)]
         axis.add_collection(PolyCollection(rectangles, facecolors=colour, linewidths=0))
     axis.set(xlabel="node", ylabel="records", xlim=(-0.7, n_nodes - 0.3), ylim=(0, 1.05 * max(1, tops.max())))
