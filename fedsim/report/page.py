@@ -248,7 +248,7 @@ def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> l
             sentence, second_sentence = _verdict_sentences(panel.verdict, study_answer.cost)
             headlines.append(_Headline(panel.title, sentence, second_sentence))
         elif has_ended:
-            # A verdict compares variants. After the end, only a panel with a single variant has none.
+            # The panel has a single variant, or its variants cannot be compared (see `verdicts`). The first is shown.
             variant, its_runs = next(iter(panel.lines.items()))
             headlines.append(_Headline(panel.title, f"{_single_answer(study_answer, variant, its_runs)}."))
     if headlines:

@@ -143,7 +143,7 @@ def _total_costs(run: Result) -> dict[str, float]:
     totals = {name: float(amount) for name, amount in run.facts.get("totals", {}).items()}
     names = ["wall_seconds"]
     if "totals" not in run.facts:
-        # A run that has not ended has no totals, so its last observation is used.
+        # A run has no totals while it is active, or if it was killed. Its last observation is used instead.
         names += ["gradients", "communications", "bytes"]
     totals |= {name: run.last(name) for name in names if run.observations and run.has(name)}
     if run.facts.get("wire_bytes"):
