@@ -195,7 +195,7 @@ def _assign_checkpoints_to(scenario: Scenario, checkpoints: list[dict[str, Any]]
 
 
 def _usable_checkpoints(finished: Result, longer: Scenario, files: RunFolder) -> list[dict[str, Any]]:
-    """Return the checkpoints of the finished run `finished` from which the longer run can continue.
+    """Return the checkpoints of the finished run from which the longer run can continue.
 
     The finished run has observed its metrics at its horizon, which the longer run may not do.
     """

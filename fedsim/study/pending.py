@@ -267,7 +267,10 @@ def has_ended(folder: Path, until: Until | None = None) -> bool:
 
 
 def is_settled(folder: Path, until: Until | None = None) -> bool:
-    """Return whether a run has ended, or has failed for a reason of its own. A later command tries such a run again."""
+    """Return whether a run has ended (`has_ended`), or has failed for a reason that is not the machine's.
+
+    In the second case, the current command is done with the run, but a later one tries it again.
+    """
     return has_ended(folder, until) or has_failed_by_own_fault(folder)
 
 

@@ -267,7 +267,8 @@ def _warning_on_restart_phase(p: Prepared) -> list[str]:
     else:
         period = 1
     every = p.scenario.record["every"]
-    if not isinstance(period, int) or period < 2 or every % period:
+    has_restarts = isinstance(period, int) and period >= 2
+    if not has_restarts or every % period != 0:
         return []
     return [
         f"record.every = {every:g} always observes the same phase of a restart period of {period}. Use a value that"
