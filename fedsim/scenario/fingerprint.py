@@ -71,7 +71,8 @@ def _function_content(function: FunctionType) -> Any:
     """Return the values that identify a function in a hash.
 
     A function of an installed package is identified by its name, and by the functions in its closure, because it may
-    wrap the user's code. Any other function is identified by its code and the values that it uses.
+    wrap the user's code. Other values in its closure, such as numbers, do not count. Any other function is identified
+    by its code and the values that it uses.
     """
     closure = [cell.cell_contents for cell in function.__closure__ or ()]
     if _is_installed(function.__module__):

@@ -71,7 +71,7 @@ class Select:
     halving: dict[str, list[Positive]] | None = None
     search_seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
 
-    # The directions of custom scores are no key of this section.
+    # The directions of custom scores, which `with_scores` sets. `ClassVar` keeps them from being a key of this section.
     _directions: ClassVar[Mapping[str, str | None]] = {}
 
     def __post_init__(self) -> None:
