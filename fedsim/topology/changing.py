@@ -151,7 +151,7 @@ def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.b
 
 
 def split_into_matchings(topology: Topology) -> list[NDArray[np.bool_]]:
-    """Divide the edges into matchings `[m]`. Each edge belongs to the first matching in which both nodes are free."""
+    """Return one mask `[m]` for each matching. An edge joins the first matching in which both its nodes are free."""
     busy_nodes: list[set[int]] = []  # of each matching
     matching_of = np.empty(topology.m, np.int64)
     for edge, (u, v) in enumerate(topology.edges.tolist()):

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from fedsim.topology.topology import Topology
 
 Vector = NDArray[np.float64]
-MAX_GRID_SIDE = 4000  # longest side of a grid whose resistances are computed with dense sine tables
+MAX_GRID_SIDE = 4000  # longest side of a grid whose resistances are computed with dense cosine tables
 
 
 def extreme_eigenvalues(topology: Topology) -> tuple[float, float] | None:
@@ -148,7 +148,11 @@ def _along_axis(axis: int, values: Vector, dims: int) -> NDArray[np.float64]:
 
 
 def _grid_resistances(sides: Sequence[int]) -> list[Vector] | None:
-    """Return the resistances of all edges of a grid, computed from its cosine eigenvectors."""
+    """Return the resistances of all edges of a grid, computed from its cosine eigenvectors.
+
+    The result has one array for the vertical and one for the horizontal edges. It is None if the grid is too large, or
+    is not two-dimensional.
+    """
     if len(sides) != 2 or max(sides) > MAX_GRID_SIDE:
         return None
     height, width = sides

@@ -89,8 +89,8 @@ def build_mixing(
 def _directed_weights(topology: Topology, kind: str) -> Weights:
     """Return mixing weights for a directed graph: a row-stochastic matrix and a column-stochastic one.
 
-    The first uses the in-degrees, and the second the out-degrees. A single doubly stochastic matrix serves as both in
-    two cases: with `max_degree` on a balanced graph (in-degree = out-degree at each node), and with metropolis on a
+    The first uses the in-degrees, and the second the out-degrees. If the first is doubly stochastic, it serves as both.
+    This happens with `max_degree` on a balanced graph (in-degree = out-degree at each node), and with metropolis on a
     regular graph (all degrees are the same number).
     """
     assert topology.arcs is not None

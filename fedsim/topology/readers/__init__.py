@@ -2,5 +2,5 @@
 
 `files.py` selects the reader of a file, and `listed.py` turns the edges that it lists into a graph.
 
-Readers may import `components` and `errors`, but nothing else of fedsim.
+Outside of `topology`, readers import only from `api`, `components`, `errors` and `formats`.
 """

@@ -314,7 +314,9 @@ def _has_columns_of_edges(square: matrices.TextMatrix, table: list[Row]) -> bool
 
 
 def _is_rather_matrix(file: str, square: matrices.TextMatrix, table: list[Row], header: bool | None) -> bool:
-    """Return whether the numbers of a square table are a matrix, and not a list of edges. The first rule decides:
+    """Return whether the numbers of a square table are a matrix, and not a list of edges.
+
+    The first of these rules that applies decides:
 
     1. If the first two columns are no valid edges, it is a matrix, unless it is narrow and not typical of one.
     2. If the user has set `header: false`, or it looks like a list and is not typical of a matrix, it is a list.
@@ -414,7 +416,7 @@ def _graph_of_neighbours(file: str, rows: list[list[str]], is_mutual: bool) -> L
     ends = [(node, other) for node, *others in rows for other in others]
     if is_mutual:
         ends = _first_listings(ends)
-    # A loop keeps a node without neighbours in the graph.
+    # A self-loop keeps a node without neighbours in the graph.
     ends += [(node, node) for node, *others in rows if not others]
     directed = False if is_mutual else None  # None: the file does not say whether edges are directed.
     return graph_of_named_edges(file, ends, directed=directed, form="lists of neighbours")

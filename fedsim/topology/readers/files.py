@@ -76,9 +76,9 @@ def listed(path: Path) -> ListedGraph:
     if path.suffix.lower() in (".yaml", ".yml"):
         graph = _topology_of_yaml(path, name=path.stem, order="given")  # The nodes are not reordered.
         return ListedGraph(path.name, graph.names, graph.edges, directed=False)
-    file_name, decompressed = _name_and_content(path)
+    file_name, content = _name_and_content(path)
     default_options = GraphFile(path.name)
-    return _read(file_name, decompressed, default_options)
+    return _read(file_name, content, default_options)
 
 
 def _name_and_content(path: Path) -> tuple[str, bytes]:

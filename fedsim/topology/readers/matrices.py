@@ -24,7 +24,7 @@ WORDS = {
 """Meaning of cells that are not numbers, in lower case. Infinity means "no edge", as in csgraph of scipy."""
 
 TOTALS = ("total", "totals", "sum", "all", "summe", "gesamt", "somme")
-MAX_EDGE_LIST_WIDTH = 6  # a square table with more rows than this cannot be a list of edges
+MAX_EDGE_LIST_WIDTH = 6  # a wider square table counts as a matrix if no other sign decides
 
 
 @dataclass(frozen=True)
@@ -351,7 +351,7 @@ def is_typical(values: NDArray[np.float64]) -> bool:
 
 
 def is_adjacency(values: NDArray[np.float64]) -> bool:
-    """Return whether numbers look like an adjacency matrix: the diagonal is 0, or at least five rows are symmetric."""
+    """Return whether numbers look like an adjacency matrix: a zero diagonal, or symmetry and five or more rows."""
     entries = np.where(np.isfinite(values), values, 0.0)
     return not entries.diagonal().any() or (len(entries) > 4 and np.allclose(entries, entries.T))
 
