@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-NODES_PER_BLOCK = 1024  # nodes whose numbers fit into the cache
+NODES_PER_BLOCK = 1024  # number of nodes whose random numbers fit into the processor's cache
 
 
 def generator(seed: int, purpose: str, node: int = 0) -> np.random.Generator:

@@ -151,7 +151,10 @@ def _tensor_or_batches(inputs: Inputs) -> torch.Tensor | Batches:
 
 
 def _lazy_batches(read: Callable[[list[int]], Any], count: int, first: Inputs, why: str) -> Batches:
-    """Return `count` records that are read on demand, and have the form of `first`. Messages quote `why`."""
+    """Return `count` records that are read on demand. Messages quote `why`.
+
+    `first` is the input of one record, which shows the shape. If it is a dictionary, only its keys are used.
+    """
     if isinstance(first, torch.Tensor):
         return Batches(read, np.arange(count), why, tuple(first.shape))
     return Batches(read, np.arange(count), why, names=tuple(first))

@@ -117,12 +117,12 @@ class Keys:
         by `drawbacks`, and ties keep their order. If no name fits but only one key is usable, that key is the
         candidate.
         """
-        first_argument = argument_names[:1]
+        first_argument = argument_names[:1]  # a tuple, which is empty if the model names no arguments
 
         def drawbacks(key: str) -> tuple[bool, bool, bool]:
             """Return the signs that a key is not the model's main input, the gravest first, for sorting."""
             is_text = isinstance(record[key], str)  # A tokenized data set often still has its texts.
-            is_not_first_argument = key not in first_argument  # a tuple with the name of the model's first argument
+            is_not_first_argument = key not in first_argument
             # A key that the data set's transform has added is more likely the input than a stored column.
             predates_transform = key in self._columns_before_transform
             return is_text, is_not_first_argument, predates_transform

@@ -132,7 +132,7 @@ def _refuse_misread_numbers(key: str, levels: Sequence[str], codes: NDArray[np.i
     most_formatted = _most_formatted([level for level, number in zip(levels, is_number, strict=True) if number])
     word_records = np.flatnonzero((codes >= 0) & ~is_number[codes])
     has_few_words = 0 < len(word_records) <= len(codes) / 10
-    # Plain whole numbers among many words are names, such as 1, 2, 3 and G.
+    # Plain whole numbers are names if many records have words, as in 1, 2, 3 and G, or if none has, as with long ids.
     are_all_plain_integers = most_formatted.isdecimal()  # Even the number with the most formatting has only digits.
     if are_all_plain_integers and not has_few_words:
         return

@@ -116,7 +116,10 @@ def _first_full_row(rows: Sequence[Sequence[str]]) -> int:
 
 
 def _detect_quote(lines: Sequence[str]) -> str:
-    """Return the character around quoted cells: a double quote, unless most lines have cells in single quotes."""
+    """Return the character around quoted cells, which is a double quote by default.
+
+    It is a single quote if at least half of the lines have a cell in single quotes, and no line has a double quote.
+    """
     n_single_quoted = sum(bool(re.search(r"(^|[;\t|,])\s*'[^']*'\s*($|[;\t|,])", line)) for line in lines)
     if 2 * n_single_quoted >= len(lines) and not any('"' in line for line in lines):
         return "'"
@@ -139,7 +142,7 @@ def _detect_separator(lines: Sequence[str], quote: str) -> str:
 
 
 def _has_groups_of_numbers(lines: Sequence[str]) -> bool:
-    """Return whether the text between tabs is often three or more numbers with blanks between them."""
+    """Return whether at least half as many cells as there are lines contain three or more blank-separated numbers."""
     cells = [cell for line in lines for cell in line.split("\t")]
     n_groups = sum(bool(re.fullmatch(r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*", cell)) for cell in cells)
     return 2 * n_groups >= len(lines)

@@ -85,7 +85,7 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
     if ending == ".arff":
         return _of_arff(path, where)
     if ending in EXCEL:
-        # Excel sheets may have titles, empty rows and totals, which the CSV reader handles.
+        # Excel sheets may have titles and empty rows, which the CSV reader handles.
         rows = _read_frame(path, where, "read_excel", {})
         content = rows.to_csv(index=False, header=False).encode()
         return csv_columns(content, name=where, header=header, label=label, drop=drop)
