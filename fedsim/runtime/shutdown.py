@@ -23,7 +23,7 @@ PIECE_SECONDS = 0.4  # seconds of simulation between two checks for signals and 
 FIRST_PIECE_SHARE = 1 / 64  # share of the simulated time to the first stop after which the first check is made
 # Why `GracefulShutdown.advance` returned early.
 SIGNAL, CHECKPOINT = "signal", "checkpoint"
-# The same for live runs, which must pause for a check. Schedulers usually wait 30 s before they kill a job.
+# Seconds between two checks in live runs, which must pause for each. Schedulers usually wait 30 s before killing a job.
 LIVE_PIECE_SECONDS = 10.0
 
 
@@ -41,7 +41,7 @@ class GracefulShutdown:
     `seconds_left` is the rest of the run's `stop.seconds`. The run ends at the next check after that, which is within
     about half a second. `is_checkpoint_due` returns whether a checkpoint is due. Only the clock of rank 0 decides.
     After the first signal, the run ends at the next check. A second Ctrl-C ends this process immediately. Rank 0
-    determines the length of the pieces for all ranks. It does not affect the results.
+    determines the length of the pieces for all ranks. This length does not affect the results.
     """
 
     def __init__(self) -> None:

@@ -70,8 +70,10 @@ class DivergenceTracker:
             self._growth_sentence = self._describe_growth(x, value)
 
     def _has_clearly_grown(self, value: float) -> bool:
-        """Return whether a value is NaN or exceeds the first one and `GROWTH_FACTOR` times the lowest (if positive)."""
-        threshold = max(self._first_value, self._lowest_value + (GROWTH_FACTOR - 1) * abs(self._lowest_value))
+        """Return whether a value is NaN, or exceeds both the first value and `GROWTH_FACTOR` times the lowest one."""
+        # This form also suits negative values. With the factor 10, the lowest value 2 gives 20, and -2 gives 16.
+        grown_lowest = self._lowest_value + (GROWTH_FACTOR - 1) * abs(self._lowest_value)
+        threshold = max(self._first_value, grown_lowest)
         return not value <= threshold
 
     def _describe_growth(self, x: Models, value: float) -> str:
@@ -135,7 +137,7 @@ def _largest_parameter_of_rank(p: Prepared, x: Models) -> tuple[float, int, int]
 
 
 def _describe_place(p: Prepared, node: int, index: int) -> str:
-    """Return words such as `in fc.weight on node 3` for a parameter. They are empty if neither has a name."""
+    """Return words such as `in fc.weight on node 3` for a parameter. Either part may be missing."""
     tensors, _ = p.problem.tensors()
     layers = [tensor["name"] for tensor in tensors if tensor.get("begin", 0) <= index < tensor.get("end", 0)]
     words = [f"in {layers[0]}"] if layers else []

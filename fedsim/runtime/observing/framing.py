@@ -90,9 +90,8 @@ class Framer:
         self._observer = observer
         self._runner = runner
         self._folder = folder
-        has_lost_traffic = (
-            n_observed > 0 and traffic is None
-        )  # A checkpoint without the traffic cannot continue the frames.
+        # A checkpoint without the traffic cannot continue the frames.
+        has_lost_traffic = n_observed > 0 and traffic is None
         self._max_frames = 0 if has_lost_traffic else most_frames(p)
         every = float(p.scenario.record.get("every", 1.0))
         self._n_observed = n_observed

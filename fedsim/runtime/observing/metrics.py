@@ -698,9 +698,8 @@ class Observer:
         mean_gradient = self._with_private_variables(self.mean_of(gradients), gradients)
         assert self._stationarity_step is not None
         point = mean[:, : self._problem.dim]  # without the buffers
-        mapping = (
-            point - self._problem.prox(point - self._stationarity_step * mean_gradient, self._stationarity_step)
-        ) / self._stationarity_step
+        step = self._stationarity_step
+        mapping = (point - self._problem.prox(point - step * mean_gradient, step)) / step
         if self._private_dim:
             squared_norm_by_node = squares(mapping)
             return self._mean_over_nodes(squared_norm_by_node)
@@ -723,12 +722,12 @@ class Observer:
         return torch.from_numpy(self._mean_of_counted_rows(values.numpy(force=True))[None])
 
     def _mean_of_counted_rows(self, values: NDArray) -> NDArray:
-        """Return the mean over honest nodes `[d]`. For small arrays, NumPy needs a fraction of the time of torch."""
+        """Return the mean `[d]` of `values [rows, d]`, as `mean_of` does. NumPy beats torch on small arrays."""
         if self._is_row_left_out is None:
-            honest = values
+            counted = values
         else:
-            honest = np.where(self._is_row_left_out.numpy(), values.dtype.type(0), values)
-        return total_of_array(honest, self._layout) / self._n_counted
+            counted = np.where(self._is_row_left_out.numpy(), values.dtype.type(0), values)
+        return total_of_array(counted, self._layout) / self._n_counted
 
     def mean_square(self, x: Models, point: torch.Tensor) -> float:
         """Return `(1/n) sum_i ||x_i - point||^2`, buffers of models aside."""

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 # Larger runs are not rehearsed, because a check should take seconds. These are nodes, and numbers that a round reads.
 MOST_NODES = 2_000
 MOST_NUMBERS = 10**8
-MOST_ROUNDS = 10  # that are tried while no node takes part
+MOST_ROUNDS = 10  # rounds that are tried while no node participates
 
 
 class _BlackBoxQueried(BaseException):
