@@ -1,8 +1,8 @@
 """Per-record gradients of linear layers, from the inputs and output gradients of each layer ("ghost" norms).
 
 For a single record, the gradient of a layer is `s a'`, where a is the input of the layer (with a 1 for the bias) and s
-the gradient of its output. The difference of two such gradients is `u a' + s_ w'` with `u = s - s_` and `w = a - a_`.
-Its squared norm is
+the gradient of its output. At an older model, the gradient is `s_ a_'`. The difference of the two is `u a' + s_ w'`
+with `u = s - s_` and `w = a - a_`. Its squared norm is
 
     ||u a' + s_ w'||^2 = ||u||^2 ||a||^2 + ||s_||^2 ||w||^2 + 2 (u . s_)(a . w),
 
@@ -251,6 +251,7 @@ def _softplus_slope(z: torch.Tensor, value: torch.Tensor) -> torch.Tensor:
     return 0.5 * (1 + torch.tanh(0.5 * z))
 
 
+# Each activation has a function of z, and its derivative as a function of z and of the value at z.
 ACTIVATIONS: dict[str, tuple[Callable[..., torch.Tensor], Callable[..., torch.Tensor]]] = {
     "tanh": (torch.tanh, lambda z, value: 1 - value * value),
     "softplus": (softplus, _softplus_slope),

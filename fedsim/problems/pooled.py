@@ -19,6 +19,7 @@ GRADIENT_BYTES = 64 << 20  # memory for the gradients of the nodes that are comp
 
 def _relative_record_weights(problem: Problem, shares: np.ndarray) -> np.ndarray:
     """Return the weight of each record divided by the mean weight, for nodes with these shares of the objective."""
+    # A network's `amounts` count a record with ignored labels only in part.
     amounts = problem.amounts if isinstance(problem, ModuleProblem) else problem.records.astype(np.float64)
     weight_by_node = shares * amounts.sum() / np.where(amounts > 0, amounts, 1.0)
     return np.repeat(weight_by_node, problem.records)
@@ -113,11 +114,13 @@ class Pooled(Problem):
     def loss(self, x: torch.Tensor, nodes: Nodes) -> torch.Tensor:
         """Return the objective of the whole problem at each row of x. `nodes` only gives the number of rows."""
         original_nodes = np.arange(self._problem.n)
-        # A node's loss already contains its factor `scale`, which is divided out. The clip avoids a division by 0.
-        factors = torch.from_numpy(self._node_shares / self._problem.scale.clip(min=np.finfo(float).tiny))
+        # The objective is `sum_i share_i f_i`, but the problem returns `scale_i f_i`, so the scales are divided out.
+        # A node of scale 0 also has the share 0. The clip gives it the factor 0 instead of 0 / 0.
+        nonzero_scales = self._problem.scale.clip(min=np.finfo(float).tiny)
+        factors = torch.from_numpy(self._node_shares / nonzero_scales)
         objectives = []
-        for row in x.expand(len(nodes), -1):
-            node_losses = self._problem.loss(row[None], original_nodes).double()
+        for point in x.expand(len(nodes), -1):
+            node_losses = self._problem.loss(point[None], original_nodes).double()  # All nodes use this one point.
             objectives.append((node_losses * factors).sum())
         return torch.stack(objectives)
 

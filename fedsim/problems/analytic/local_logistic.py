@@ -102,10 +102,14 @@ def _softmax_hessian(features: Vector, probabilities: Vector) -> Vector:
     """
     from scipy.linalg import block_diag
 
-    p_kron_a = (probabilities[:, :, None] * features[:, None, :]).reshape(len(features), -1)  # [records, classes * d]
-    # The term with diag(p_j) is block diagonal, with the block `sum_j p_jk a_j a_j'` for each class k.
-    class_blocks = np.split(p_kron_a.T @ features, probabilities.shape[1])
-    return block_diag(*class_blocks) - p_kron_a.T @ p_kron_a  # The second term is that with p_j p_j'.
+    n_records, n_classes = probabilities.shape
+    # Row j of `p_kron_a [records, classes * d]` is `p_j kron a_j`. For two classes, that is `[p_j0 a_j, p_j1 a_j]`.
+    p_kron_a = (probabilities[:, :, None] * features[:, None, :]).reshape(n_records, -1)
+    # `sum_j diag(p_j) kron (a_j a_j')` is block diagonal, with the block `sum_j p_jk a_j a_j'` for each class k.
+    # The product `[classes * d, d]` has these blocks one below the other.
+    class_blocks = np.split(p_kron_a.T @ features, n_classes)
+    # `(p_j p_j') kron (a_j a_j')` is the outer product of row j with itself, so one matrix product sums these terms.
+    return block_diag(*class_blocks) - p_kron_a.T @ p_kron_a
 
 
 def _newton(
@@ -152,8 +156,8 @@ def _halve_until_descent(
     """
     size = 1.0
     g, curvature = gradient_and_curvature(x - step)
-    # x moves along `-step`, so `g @ step < 0` means a positive slope: the step has passed the minimum.
     always_safe_change = 0.5
+    # x moves along `-step`, so `g @ step < 0` means a positive slope: the step has passed the minimum.
     while size * margin_change > always_safe_change and g @ step < 0:
         size /= 2
         g, curvature = gradient_and_curvature(x - size * step)

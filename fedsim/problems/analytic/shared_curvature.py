@@ -116,7 +116,8 @@ class SharedCurvatureRecords:
     def at(self, node: int, records: NDArray[np.int64], x: torch.Tensor) -> ShiftedRecords:
         """Return the gradients `slope(x) - b` of these records b, as an object that stores both terms separately."""
         part = self._problem.parts[node]
-        if len(records) == len(part):  # a request for all records of the node needs no copy
+        # Record numbers are distinct and ascending, so a request of this length is for all records, and needs no copy.
+        if len(records) == len(part):
             chosen = part
         else:
             chosen = part[torch.from_numpy(records)]

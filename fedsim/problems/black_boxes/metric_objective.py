@@ -55,7 +55,7 @@ class MetricOptimisation(BlackBox):
     kind = "metric_optimisation"
 
     def __init__(self, p: MetricParameters, data: Data, parts: Parts) -> None:
-        """Train a common network, whose weights x then changes to improve a metric on each node's records.
+        """Train the common network. A point x describes a change of its weights.
 
         `parts` has the record numbers of each node. Those at even positions train the network, and the others score it.
         """

@@ -16,6 +16,7 @@ class Block(nn.Module):
 
     The second convolution is 0 at the start, so that the block only passes its input on (Fixup, Zhang, Dauphin & Ma,
     ICLR 2019). If the width or the size changes, the skip connection is a strided mean, padded with channels of 0.
+    Here, `depth` is the number of blocks in the whole network.
     """
 
     def __init__(self, in_channels: int, out_channels: int, stride: int, depth: int) -> None:

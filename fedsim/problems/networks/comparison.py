@@ -122,6 +122,9 @@ def difference(expected: Sequence[Summary], actual: Sequence[Summary], tolerance
 
 
 def _any_norm_differs(expected_norms: torch.Tensor, actual_norms: torch.Tensor, tolerance: float) -> bool:
-    """Return whether the norm of one tensor differs. The whole gradient hides errors in tensors with small ones."""
+    """Return whether the gradient norm of any tensor differs.
+
+    A comparison of the whole gradient would miss an error in a tensor whose gradient is small.
+    """
     allowed = tolerance * (expected_norms + 0.1 * expected_norms.norm() + 1e-3)
     return bool(((expected_norms - actual_norms).abs() > allowed).any())

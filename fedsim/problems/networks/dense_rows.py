@@ -20,7 +20,7 @@ from fedsim.system.kernels import njit
 
 # Up to this number of records, a matrix library needs more time to rearrange the weights than to multiply.
 FEW_RECORDS = 16
-ACTIVATIONS = {torch.nn.ReLU: False, torch.nn.Tanh: True}
+ACTIVATIONS = {torch.nn.ReLU: False, torch.nn.Tanh: True}  # with the flag `uses_tanh` of the compiled functions
 
 
 class DenseRows:

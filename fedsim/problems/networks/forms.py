@@ -103,7 +103,7 @@ class Form(ABC):
         """Return the reason why no shortcut is allowed, or None."""
 
     def evaluation_size(self, fitting: int) -> int:
-        """Return the size of the batches of metrics, if `fitting` records need as much memory as a call should."""
+        """Return the batch size for metrics. `fitting` is the number of records that fit into the memory of a call."""
         return EVALUATION_BATCH
 
     def _create_lazy_layers(self, model: torch.nn.Module, call: Callable[[], Any]) -> None:

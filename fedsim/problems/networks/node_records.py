@@ -19,7 +19,7 @@ class NodeRecords:
 
     Args:
         parts: record numbers of each node.
-        shares: the labels of each record of the table, in units of a record. With None, records have equal weights.
+        shares: for each record, the share of its positions that have a label. With None, records have equal weights.
     """
 
     def __init__(self, parts: Parts, shares: NDArray[np.float64] | None = None) -> None:
@@ -44,7 +44,7 @@ class NodeRecords:
         nodes = np.asarray(nodes)
         sizes = self._sizes[nodes, None]
         indices = self._columns if batch is None else batch.indices
-        exists = indices < sizes
+        exists = indices < sizes  # `[rows, width]`
         offsets = self.lists.ends  # Node i has the entries from `offsets[i]` to `offsets[i + 1]`.
         indices_or_first = indices * exists  # Padding gets the index 0 within its node.
         record_numbers = self.lists.records[offsets[nodes, None] + indices_or_first]

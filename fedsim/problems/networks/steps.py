@@ -85,7 +85,7 @@ class Step(ABC):
         raise NotImplementedError
 
     def in_parts(self, fetch: Fetch, parts: Sequence[torch.Tensor]) -> Outcome:
-        """Return the outcome of a batch of which the model reads one part at a time, and the loss all outputs."""
+        """Return the outcome of a batch. The model reads one part at a time, and the loss gets the joined outputs."""
         raise NotImplementedError
 
     def loss_at(self, tensors: Tensors, inputs: Any, labels: Any) -> torch.Tensor:
