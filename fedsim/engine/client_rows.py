@@ -3,8 +3,7 @@
 A state has a row for each client, but most clients may never take part. So all of them share one first row until a
 round writes to theirs. The rows are stored in a large mapping. The operating system only provides memory for its
 written pages. If all rows together might need more than half of the machine's memory, the mapping is an unnamed file on
-disk.
-Checkpoints contain the written rows only (`Kept`), and digests hash one row for all others.
+disk. Checkpoints contain the written rows only (`Kept`), and digests hash one row for all others.
 
 A round may have to be undone because it exceeds a budget. So `ClientRows` does not write the rows of the last round
 into the mapping at once. It keeps them separately until somebody reads them or the next round has ended:
@@ -395,8 +394,10 @@ class Store:
         self._space.array[(rows, *self._without_spare_capacity)] = old_array[(rows, *self._without_spare_capacity)]
 
     def _resized_initial_row(self, shape: tuple[int, ...]) -> NDArray:
-        longer = [(0, max(0, new - old)) for new, old in zip(shape, self._shape, strict=True)]
-        return np.pad(self._initial_row, [(0, 0), *longer])[(slice(None), *(slice(0, size) for size in shape))]
+        """Return the initial row as `[1, *shape]`. Axes that grow are padded with zeros, and the others are cut."""
+        padding = [(0, max(0, new - old)) for new, old in zip(shape, self._shape, strict=True)]
+        padded = np.pad(self._initial_row, [(0, 0), *padding])
+        return padded[(slice(None), *(slice(0, size) for size in shape))]
 
 
 class Space:

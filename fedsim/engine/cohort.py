@@ -3,8 +3,8 @@
 Sums over nodes follow a fixed binary tree over the positions of all nodes (`sums.py`). A round of a few clients uses
 the same tree, without the branches that have no participating client:
 
-        position        0 1   2 3   4 5   6 7        clients 1, 4 and 6 participate:
-    tree            ( ) + ( ) | ( ) + ( )        row 1 + (row 4 + row 6)
+    all 8 positions         ((0 + 1) + (2 + 3)) + ((4 + 5) + (6 + 7))
+    only 1, 4 and 6         1 + (4 + 6)
 
 So the order of additions only depends on the participating clients, and no array is as long as the list of all clients.
 Any rank can run any client without changing the result. If the work of the clients is known, ranks share it evenly.

@@ -5,9 +5,8 @@ separate file. The engine calls the methods of a feature, its *hooks*, at fixed 
 by default, so a feature defines only those that it needs. `fedsim/engine/features/order.py` lists all features.
 
 Several processes (ranks) may share one run. Every rank has its own features, and calls the same hooks in the same
-order.
-A hook can therefore communicate with the other ranks (see `fedsim/parallel/collectives.py`), but all ranks must come to
-the same decision: if one of them ends a round, or leaves out a node, the others must do so, too.
+order. A hook can therefore communicate with the other ranks (see `fedsim/parallel/collectives.py`), but all ranks must
+come to the same decision: if one of them ends a round, or leaves out a node, the others must do so, too.
 """
 
 from __future__ import annotations

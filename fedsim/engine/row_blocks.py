@@ -92,8 +92,13 @@ class RowBlocks:
         return parts[0] if len(parts) == 1 else torch.cat(parts)
 
     def _parts_between(self, begin: int, end: int) -> list[Block]:
-        numbers = range(bisect_right(self.ends, begin) - 1, bisect_right(self.ends, end - 1))
-        return [self._blocks[k][max(begin - self.ends[k], 0) : end - self.ends[k]] for k in numbers]
+        """Return the parts of the stored blocks that hold the rows `begin:end`.
+
+        Block k has the rows `ends[k]:ends[k + 1]`. With `ends = [0, 4, 10]`, the rows 3:6 are the rows 3:4 of block 0
+        and the rows 0:2 of block 1.
+        """
+        block_numbers = range(bisect_right(self.ends, begin) - 1, bisect_right(self.ends, end - 1))
+        return [self._blocks[k][max(begin - self.ends[k], 0) : end - self.ends[k]] for k in block_numbers]
 
     def uses_of_shared_rows(self) -> Counter[int]:
         """Return the number of stored blocks that repeat each row, by the memory address of that row."""

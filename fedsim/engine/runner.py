@@ -27,7 +27,8 @@ class Runner(Protocol):
         reason: why the run ends, if that is more than the name of this condition.
         seconds_per_unit: seconds of real time in one unit of time; None: time is simulated.
         start_seconds: real time of the work that `open` has done before the first round.
-        shared_seconds: its share of the time of work for several runs, minus the time of such work that it has done.
+        shared_seconds: correction of the measured time if a sweep computes several runs together. It is this run's
+            share of the joint work, minus the time that this run has actually used for it.
         ends_alone: whether the run usually ends before its horizon, so that its remaining time is unknown.
     """
 
@@ -51,7 +52,10 @@ class Runner(Protocol):
 
     @property
     def may_run_ahead(self) -> bool:
-        """Whether a run that fails at an earlier observation would keep nothing of later steps but their counts."""
+        """Whether the run may continue before the metrics of an observation have been computed.
+
+        These metrics may still make the run fail. So the later steps must leave nothing in its results but counts.
+        """
         return False
 
     @abstractmethod

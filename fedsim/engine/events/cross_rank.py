@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 Ints = NDArray[np.int64]
-# Number of int64 words at the start: messages of open exchanges of the two ranks, messages that follow, and dim.
+# Number of int64 words in the header that two ranks exchange in each pass; see `_exchange_headers`.
 N_HEADER_WORDS = 3
 
 

@@ -31,7 +31,8 @@ from fedsim.api.pointers import address_of, function_at
 from fedsim.system.kernels import njit
 
 Matrix = NDArray[np.float64]
-Space = tuple[Any, Any, Any]  # of numpy's complex longdouble: it brings no types
+# A basis, its dual basis, and a matrix in that basis. All three are arrays of `np.clongdouble`.
+Space = tuple[Any, Any, Any]
 
 SQUARING_ACCURACY = 1e-9
 """Modes that differ by more from the squared exponential are not used."""
@@ -128,11 +129,11 @@ class Flow:
         balanced, (scale, _) = matrix_balance(matrix, permute=False, separate=True)
         pattern = _nonzero_pattern(matrix)
         # Repeated squaring always works. A sum over the eigenvalues is faster, and is chosen if it is accurate.
-        slow_method = _table_for_squaring(np.ascontiguousarray(balanced), np.ascontiguousarray(scale))
+        squaring_table = _table_for_squaring(np.ascontiguousarray(balanced), np.ascontiguousarray(scale))
         is_still = not matrix.any()
         # If A is 0, nothing changes between events, so a faster method is not needed.
-        method = slow_method if is_still else _best_table(slow_method, pattern)
-        return cls(matrix, is_still, pattern, method)
+        table = squaring_table if is_still else _best_table(squaring_table, pattern)
+        return cls(matrix, is_still, pattern, table)
 
     def at(self, t: float) -> Matrix:
         """Return `exp(A t)`, `[k, k]`, the very numbers that the players use."""

@@ -1,4 +1,4 @@
-"""Gradients of single nodes for events outside the kernel. Each node has a separate number of samples."""
+"""Gradients of single nodes for events outside the kernel. Each node counts its minibatches separately."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ Ints = NDArray[np.int64]
 
 
 class RowGradients:
-    """Gradients of some rows at a time: compiled if the problem supports it, and otherwise batched in torch. All count.
+    """Gradients of some rows at a time: compiled if the problem supports it, and otherwise batched in torch.
+
+    All gradients are added to `counts`.
 
     Args:
         problem: the problem.

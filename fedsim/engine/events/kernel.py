@@ -120,7 +120,8 @@ class State(NamedTuple):
     """The state of a run.
 
     Attributes:
-        v: `[rows, k, dim]`, variables at each row's last event. last: `[rows]`, the time of that event.
+        v: `[rows, k, dim]`, variables at each row's last event.
+        last: `[rows]`, the time of that event.
         gradients: `[rows]`, number of gradients so far.
         depth: `[rows]`, length of the longest chain of exchanges that had to happen one after another.
     """
@@ -613,9 +614,8 @@ def gossip(state, table, buffers, i, j, edge, t):  # pragma: no cover - compiled
         _load_tile(
             tile_j, buffers.running_sum, v, offset_j, dim, flow_matrices, k * k, table.flow_pattern, has_flowed_j, size
         )
-        _write_weighted_sum(
-            difference, NO_OFFSET, table.message, tile_i, NO_OFFSET, TILE, size
-        )  # at first, the message of i
+        # `difference` first gets the message of i, from which that of j is then subtracted.
+        _write_weighted_sum(difference, NO_OFFSET, table.message, tile_i, NO_OFFSET, TILE, size)
         _write_weighted_sum(message_j, NO_OFFSET, table.message, tile_j, NO_OFFSET, TILE, size)
         add_scaled(difference, NO_OFFSET, -1.0, message_j, NO_OFFSET, size)
         # Only the first `n_sent_coordinates` are sent, so the difference is set to 0 in the others.

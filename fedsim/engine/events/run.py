@@ -525,7 +525,8 @@ class Events(Runner):
         if index < 0:
             return NonFiniteEvent(time=math.inf, node=-1, number=-1)
         ends = batch.first_row[index], batch.second_row[index]
-        own_row = max(end for end in ends if end not in (REMOTE, NO_PEER))  # If both are on this rank, take the later.
+        # If both ends are on this rank, the one in the higher row is reported.
+        own_row = max(end for end in ends if end not in (REMOTE, NO_PEER))
         node = int(self._layout.nodes[own_row])
         return NonFiniteEvent(time=float(batch.time[index]), node=node, number=self._n_events + index)
 

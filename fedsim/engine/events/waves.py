@@ -177,6 +177,7 @@ class Waves:
         )
 
     def started_exchanges(self, batch: Batch) -> tuple[Ints, NDArray, Ints]:
+        # `REMOTE` is negative, so the larger row of an exchange is the one on this rank.
         rows = np.maximum(batch.first_row[self._started_events], batch.second_row[self._started_events])
         messages = self._wave.message.reshape(-1, len(self._nodes.buffers.x))
         return self._started_events, messages[rows], self._state.depth[rows]
@@ -368,7 +369,7 @@ def _complete_remote_exchanges(nodes, batch, events, wave, inbox, depths, slots)
     for place in range(len(events)):
         event = events[place]
         slot = slots[place]
-        # The exchange has the ends a and b. The end on this rank is a row, and the other one is negative.
+        # The end on this rank has a row, and the other one has the negative marker `REMOTE`.
         is_first = batch.first_row[event] >= 0
         row = batch.first_row[event] if is_first else batch.second_row[event]
         wave.awaits_reply[row] = False

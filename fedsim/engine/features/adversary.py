@@ -79,11 +79,16 @@ def _check_forged_shape(forged: Any, byzantine: torch.Tensor) -> None:
 
 
 def _places_among(all_senders: Nodes, senders: Nodes) -> NDArray[np.int64]:
-    """Return the place of each item of this rank among those of all ranks, which are sorted by sender."""
-    # The items of a node keep their order. So each one follows its node's first item by the number of earlier ones.
+    """Return the place of each item of this rank among those of all ranks, which are sorted by sender.
+
+    The items of a node keep their order. With `all_senders = [0, 2, 5, 5]`, the `senders = [5, 2, 5]` have the places
+    `[2, 1, 3]`.
+    """
     order = np.argsort(senders, kind="stable")
-    earlier_of_node = np.arange(len(senders)) - senders[order].searchsorted(senders[order])
-    return all_senders.searchsorted(senders) + earlier_of_node[np.argsort(order)]
+    # For each item in sorted order, this is the number of earlier items of the same sender.
+    n_earlier_of_sender = np.arange(len(senders)) - senders[order].searchsorted(senders[order])
+    first_place_of_sender = all_senders.searchsorted(senders)
+    return first_place_of_sender + n_earlier_of_sender[np.argsort(order)]
 
 
 def _requested_facts(custom_attack: Callable[..., torch.Tensor]) -> list[str]:

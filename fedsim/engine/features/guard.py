@@ -335,12 +335,12 @@ class Guard(Feature):
         # Workers with the weight 0 send nothing.
         has_weight = self._worker_weights > 0
         is_sender = has_weight if request.rows is None else has_weight & request.rows
-        present = self._network.participants(is_sender)
+        n_senders = self._network.participants(is_sender)
         n_required = self.privacy.honest or self._layout.n  # By default, the noise of all workers is needed.
-        if present < n_required:
+        if n_senders < n_required:
             raise RunError(
-                f"secure aggregation: only {present} of {self._layout.n} workers take part in round {request.round}, so"
-                " the sum of their noise is too small. Set privacy.honest to the number that always participates"
+                f"secure aggregation: only {n_senders} of {self._layout.n} workers take part in round {request.round},"
+                " so the sum of their noise is too small. Set privacy.honest to the number that always participates"
             )
 
     def _perturb(self, first: Perturb, requests: list[Any]) -> list[torch.Tensor]:

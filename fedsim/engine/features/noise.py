@@ -13,6 +13,7 @@ from fedsim.engine.streams import Streams
 if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
+# Every random stream needs a node number. Numbers that are common to all nodes use that of node 0.
 COMMON = np.zeros(1, np.int64)
 
 

@@ -31,8 +31,11 @@ class UncountedWork(Feature):
 
     def join(self, run: Run) -> None:
         self._run = run
-        # These sets have the costly methods that were called past the oracle, and "charge" if `f.charge` was called.
+        # This set has the names of the costly methods that the algorithm has called directly, without the oracle.
+        # It also has "charge" if the algorithm has called `f.charge`.
         self._calls_on_this_rank = set[str]()
+        # With a single rank, both attributes are the same set on purpose, so that `notes` sees every call at once.
+        # With several ranks, `columns` replaces this one by the union of all ranks' sets.
         self._calls_on_any_rank = self._calls_on_this_rank
 
     def charged(self) -> None:

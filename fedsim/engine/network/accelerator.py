@@ -86,8 +86,8 @@ class DeviceNetwork(LocalNetwork):
             outer_rows = np.concatenate([rows[: plan.inner.start], rows[plan.inner.stop :]])
             kernel = Fused if can_fuse(self._device) else Passes
             rows_for_peer = {
-                peer: torch.from_numpy(rows).to(self._device)
-                for peer, rows in plan.ghost_exchange.rows_for_peer.items()
+                peer: torch.from_numpy(sent_rows).to(self._device)
+                for peer, sent_rows in plan.ghost_exchange.rows_for_peer.items()
             }
             plan.on_device = _OnDevice(
                 inner=kernel.of(plan.csr, inner_rows, self._device),

@@ -404,7 +404,8 @@ class LocalNetwork:
         """Return the neighbours from which the rows of each block receive in a request, without their values."""
         masks = [mask for mask in (request.rows, self.here) if mask is not None]
         rows = np.logical_and.reduce(masks) if masks else None
-        return self._neighbours(self._plans.of(request.matrix or "row", rows), torch.from_numpy)
+        # No values are needed, so the indices of the columns stand in for them.
+        return self._neighbours(self._plans.of(request.matrix or "row", rows), rows_of=torch.from_numpy)
 
     def _sum(self, requests: list[Any]) -> list[Any]:
         """Return the weighted sum or mean `[1, dim]` of the participating rows for each block, and count it."""
@@ -448,9 +449,7 @@ class LocalNetwork:
 
         The sum takes a few columns at a time, so that the weighted copies stay small.
         """
-        contributes = _contributing_rows(
-            weight, mask
-        )  # This also leaves out rows of weight 0, whose values may be NaN.
+        contributes = _contributing_rows(weight, mask)
 
         def sum_chunk(chunk_by_block: Sequence[torch.Tensor]) -> torch.Tensor:
             return self.total(weighted(chunk_by_block, weight, contributes))
@@ -570,6 +569,7 @@ class LocalNetwork:
         return self._cpu_total(terms)
 
     def _cpu_total(self, terms: torch.Tensor) -> torch.Tensor:
+        """Return `total` for terms on the CPU. A `DeviceNetwork` overrides `total`, but sums weights in this way."""
         if self._cohort is not None:
             return self._cohort.total(terms)
         return global_sum(terms, self._layout)
@@ -596,7 +596,7 @@ class LocalNetwork:
             return float(self.participants(mask_of_all_nodes))
         weight = weight.cpu()
         if mask_of_own_rows is None:
-            present_weights = weight.clone()
+            present_weights = weight.clone()  # The sum over a cohort overwrites its terms.
         else:
             present_weights = torch.where(torch.from_numpy(mask_of_own_rows), weight, torch.zeros_like(weight))
         return float(self._cpu_total(present_weights[:, None])[0])
@@ -655,12 +655,17 @@ class LocalNetwork:
             self._counts.charge(exchanges=2)
 
     def _n_receivers_of_sum(self, takes_part: NDArray[np.bool_]) -> int:
-        """Count this rank's nodes that are charged for downloading a sum, given the mask of participants.
+        """Return the number of this rank's nodes that are charged for downloading a sum.
 
-        Sampled clients that have missed a deadline take no part, but download the result before their next round.
+        Usually these are the nodes in the mask `takes_part [rows]`. After a deadline, all clients of the round are
+        charged: late ones are outside the mask, but they download the result before their next round.
         """
-        may_have_late_clients = self._cohort is not None and self.here is not None
-        return len(takes_part) if may_have_late_clients else int(takes_part.sum())
+        # In a round of a server's clients, only a deadline sets `here`.
+        is_after_deadline = self._cohort is not None and self.here is not None
+        if is_after_deadline:
+            n_clients_with_late_ones = len(takes_part)
+            return n_clients_with_late_ones
+        return int(takes_part.sum())
 
     def _bytes_of_shorter_reply(self, bytes_up: int, result_bytes: int) -> int:
         """Return the bytes of the reply of a server that passes on all ranks' packets if their sum would be longer."""

@@ -14,8 +14,8 @@ Every message starts with the number of the request, a hash of its kind, and the
 ranks make different requests, the receiver notices it and ends the job with an error instead of waiting forever.
 
 Compressed methods mix public copies of their neighbours' models. Every rank updates its neighbours' copies with the
-packets that arrive. Whole copies are only sent after the start and after a checkpoint. They are not counted, because
-real nodes would have stored them.
+packets that arrive. Whole copies are only sent when a run starts or is resumed. They are not counted, because real
+nodes would have stored them.
 """
 
 from __future__ import annotations
@@ -318,8 +318,8 @@ class Ghosts:
     ) -> Underway | None:
         """Start to update this rank's copies of the models of other ranks' nodes. Return None for a single rank.
 
-        Compressed methods keep a copy of each neighbour's model, and normally send only packets that change it. At the
-        start and after a checkpoint, this rank has no copies yet, so whole rows are sent instead.
+        Compressed methods keep a copy of each neighbour's model, and normally send only packets that change it. When a
+        run starts or is resumed, this rank has no copies yet, so whole rows are sent instead.
 
         Args:
             name: the algorithm's name for the copies.

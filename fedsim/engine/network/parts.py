@@ -129,9 +129,8 @@ class _TupleServer:
         replies, memory = result
         if not isinstance(replies, tuple):
             return result  # There is nothing to join.
-        self.reply_forms = _forms_of_parts(
-            replies
-        )  # With these shapes and types, the joined replies are split again later.
+        # With these shapes and types, the joined replies are split again later.
+        self.reply_forms = _forms_of_parts(replies)
         # Each tensor has a row for every client, or one row for all. To be joined, they need equally many rows.
         n_rows = max(len(dense(part)) for part in replies)
         broadcast_replies = [_repeated_for_clients(part, n_rows) for part in replies]

@@ -39,7 +39,7 @@ class Routes:
         self._counts = counts
         nodes_by_rank = [layout.topology.order[begin:end] for begin, end in pairwise(layout.ranges)]
         self._sorted_nodes_by_rank = [np.sort(nodes) for nodes in nodes_by_rank]
-        # The inverse of the sorting permutation gives the index of each row in this rank's list.
+        # Sources are indexed by ascending node number. Rows with the nodes 7, 2, 5 have the source indices 2, 0, 1.
         row_of_source = np.argsort(layout.nodes)
         self._source_index_of_row = np.argsort(row_of_source)
 

@@ -35,7 +35,10 @@ def write_sums(
     """Write `out[rows[i]] = sum_e weights[e] values[columns[e]]`, e from `offsets[i]` to `offsets[i + 1]`.
 
     Args:
-        rows, offsets, columns: int64. weights: float64. values: `[m, dim]`. out: `[n, dim]`; all contiguous.
+        rows, offsets, columns: int64, contiguous.
+        weights: float64, contiguous.
+        values: `[m, dim]`, contiguous.
+        out: `[n, dim]`, contiguous.
     """
     dim = values.shape[1]
     block = min(WIDEST, max(NARROWEST, triton.next_power_of_2(dim)))

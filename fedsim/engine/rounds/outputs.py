@@ -98,7 +98,8 @@ class Outputs:
         stored_models = getattr(blocks[0], field)
         choose = getattr(algorithm, "_model_choice", None)
         if choose is not None:
-            return self._chosen_models(blocks, stored_models[0], choose)
+            # The field is shared, `[1, models, dim + buffers]`.
+            return self._chosen_models(blocks, candidates=stored_models[0], choose=choose)
         return self._models_in_field(stored_models)
 
     def _field_to_read_directly(self, algorithm: SyncAlgorithm) -> str | None:

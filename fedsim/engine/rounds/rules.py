@@ -79,6 +79,7 @@ class CheckedPlayer(Player):
         self._download_checker: Downloads | None = None
 
     def for_round(self, k: int) -> SyncAlgorithm:
+        """Return the algorithm of round k. If options are checked, it adds those that it reads to `_options_read`."""
         algorithm = super().for_round(k)
         return algorithm.derived(_read_options=self._options_read) if self._options_to_check else algorithm
 
@@ -260,9 +261,12 @@ class CheckedPlayer(Player):
                 self._watch(f"{type(first).__name__}.{field_name}", by_block=tensors_by_block)
 
     def _watch_weights(self, oracles: Sequence[BlockOracle]) -> None:
-        self._watch("f.scale", [[f.scale] for f in oracles])
-        if oracles[0].weights is not None:
-            self._watch("f.weights", [[f.weights] for f in oracles if f.weights is not None])
+        """Watch the nodes' weights in the objective, which an algorithm reads as `f.scale` and `f.weights`."""
+        self._watch("f.scale", by_block=[[oracle.scale] for oracle in oracles])
+        # Either all blocks have `weights`, or the objective is unweighted and none has them.
+        weights_by_block = [[oracle.weights] for oracle in oracles if oracle.weights is not None]
+        if weights_by_block:
+            self._watch("f.weights", by_block=weights_by_block)
 
     def _watch(self, name: str, by_block: Sequence[Sequence[torch.Tensor]]) -> None:
         """Start to watch tensors for changes in place, which torch counts in each tensor's `_version`.
