@@ -28,6 +28,7 @@ DERIVED_ATTRIBUTES = (
     "__dataclass_fields__",
     "__dataclass_params__",
 )
+CACHED_FUNCTION = type(cache(len))  # the class of the results of `cache` and `lru_cache`, which has no public name
 
 
 def fingerprint(value: Any) -> str:
@@ -71,16 +72,27 @@ def _function_content(function: FunctionType) -> Any:
     """Return the values that identify a function in a hash.
 
     A function of an installed package is identified by its name, and by the functions in its closure, because it may
-    wrap the user's code. Other values in its closure, such as numbers, do not count. Any other function is identified
-    by its code and the values that it uses.
+    wrap the user's code. The results of a call such as `package.make(0.1)` all have the same name, so their other
+    values count, too. Any other function is identified by its code and the values that it uses.
     """
     closure = [cell.cell_contents for cell in function.__closure__ or ()]
     if _is_installed(function.__module__):
+        name = function.__module__, function.__qualname__
+        if not _is_found_by_name(function):
+            return *name, function.__code__, closure, function.__defaults__, function.__kwdefaults__
         wrapped_functions = [value for value in closure if isinstance(value, FunctionType)]
-        return function.__module__, function.__qualname__, wrapped_functions
+        return *name, wrapped_functions
     global_values = function.__globals__
     used_globals = {name: global_values[name] for name in _used_names(function.__code__) if name in global_values}
     return function.__code__, function.__defaults__, function.__kwdefaults__, closure, used_globals
+
+
+def _is_found_by_name(function: FunctionType) -> bool:
+    """Return whether the module of a function has this very function under its qualified name."""
+    named: Any = sys.modules[function.__module__]
+    for part in function.__qualname__.split("."):
+        named = getattr(named, part, None)
+    return named is function
 
 
 def _values_to_hash(obj: Any) -> Any:
@@ -121,7 +133,9 @@ def _of_class(cls: type) -> tuple[Any, ...] | None:
 
 
 def _of_wrapper(obj: Any) -> tuple[Any, ...] | None:
-    """Return what a property, a static or class method, or a read-only mapping wraps; None for other objects."""
+    """Return the content of a property, static or class method, cached function or read-only mapping, or else None."""
+    if isinstance(obj, CACHED_FUNCTION) and not _is_installed(obj.__module__):
+        return (obj.__wrapped__,)
     if isinstance(obj, property):
         return obj.fget, obj.fset
     if isinstance(obj, staticmethod | classmethod):

@@ -7,6 +7,7 @@ import sys
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from types import ModuleType
 
 import numpy as np
 import pytest
@@ -199,3 +200,27 @@ def test_a_job_of_submitit_continues_after_its_time_limit(tmp_path, monkeypatch)
     assert study.digest == fedsim.sweep(scenario, folder="here", executor=Inline()).digest
     assert signal.getsignal(signal.SIGUSR2) == signal.SIG_DFL
     assert "FEDSIM_HOOKS" not in os.environ
+
+
+def test_fingerprints_see_the_values_in_functions_that_a_package_makes(monkeypatch):
+    """Functions with one name differ by the numbers in their closures and defaults."""
+    package = ModuleType("installed_package")
+    monkeypatch.setitem(sys.modules, package.__name__, package)
+    exec("def make(a, b): return lambda x, b=b: a * x + b", vars(package))
+    hashes = [fingerprint(package.make(a, b)) for a, b in [(0.1, 2), (0.1, 2), (0.5, 2), (0.1, 3)]]
+    assert hashes[0] == hashes[1]
+    assert len(set(hashes)) == 3
+
+
+def test_fingerprints_see_the_code_of_cached_functions(monkeypatch):
+    """The hash depends on the body of a script's cached function, and not on the content of its cache."""
+
+    def of(factor, n_calls=0):
+        script = ModuleType("__main__")
+        monkeypatch.setitem(sys.modules, "__main__", script)
+        exec(f"import functools\n@functools.cache\ndef helper(x): return {factor} * x", vars(script))
+        for x in range(n_calls):
+            script.helper(x)
+        return fingerprint(script.helper)
+
+    assert of(2) == of(2, n_calls=3) != of(3)
