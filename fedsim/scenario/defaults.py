@@ -12,6 +12,8 @@ from fedsim.errors import InputError, few
 from fedsim.scenario.provided_objects import Provided
 from fedsim.scenario.reported import Variant
 
+KEYS_AFFECTING_WEIGHTS = ("algorithm", "algorithm.kind", "algorithm.robust", "problem", "problem.weights")
+
 
 def default_weights(parts: Sequence[Variant], base: Path) -> str:
     """Return `samples` if all variants are federated averaging, in which all records have the same weight.
@@ -21,6 +23,11 @@ def default_weights(parts: Sequence[Variant], base: Path) -> str:
     if all(weighs_samples(part.sections, base) for part in parts):
         return "samples"
     return "uniform"
+
+
+def affects_weights(key: str) -> bool:
+    """Return whether the value of a dotted key can change the default weights, or whether they are used."""
+    return key in KEYS_AFFECTING_WEIGHTS or key.startswith("algorithm.robust.")
 
 
 def warnings_on_changed_weights(parts: Sequence[Variant], base: Path) -> Iterator[str]:

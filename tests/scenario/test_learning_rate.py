@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+import yaml
 
 import fedsim
 from fedsim.algorithms.sgd import DecentralizedSGD
@@ -137,3 +138,41 @@ def test_warnings_precede_the_first_run_and_are_stored(tmp_path, capsys):
     (warning,) = study.facts["notes"]
     assert early[0] == f"warning  {warning}\n"
     assert warning in str(fedsim.answer(study))
+
+
+FEDAVG = {"kind": "fedavg", "lr": 0.1}
+
+
+@pytest.mark.parametrize(
+    "axes",
+    [{"algorithm": [FEDAVG, {"kind": "allreduce_sgd", "lr": 0.1}]}, {"algorithm.robust": [None, {"kind": "median"}]}],
+)
+def test_all_cells_of_a_sweep_have_the_same_objective(axes):
+    """A swept method that prefers uniform weights makes them the default of all cells, as a variant does."""
+    sections = {"topology": {"kind": "server", "n": 4}, "problem": TABLE}
+    study = loaded(FEDAVG, sweep=axes, **sections)
+    assert [run.components["problem"].weights for run in study.runs] == ["uniform", "uniform"]
+    assert sum("the default is uniform because of" in warning for warning in study.warnings) == 1
+    with_chosen_weights = loaded(FEDAVG, sweep=axes | {"problem.weights": ["samples"]}, **sections)
+    assert not any("problem.weights" in warning for warning in with_chosen_weights.warnings)
+
+
+@pytest.mark.parametrize(
+    "sections",
+    [
+        {"sweep": {1: [2]}, "baselines": ["extra"], "select": {"metric": "loss"}},
+        {"sweep": {1: [2]}, "variants": {"A": {}, "B": OWN_AXIS}},
+        {"sweep": {"algorithm.lr": [0.1]}, "variants": {"A": {"sweep": {1: [2]}}}},
+    ],
+)
+def test_a_number_as_a_swept_key_is_an_input_error(sections, tmp_path):
+    """Baselines and the sweeps of variants read the keys before they are checked."""
+    file = tmp_path / "study.yaml"
+    file.write_text(yaml.safe_dump(BASE | {"algorithm": SGD} | sections))
+    with pytest.raises(fedsim.InputError, match="sweep.1: no section '1'"):
+        load_study(file)
+
+
+def test_an_empty_data_seed_is_the_default():
+    """The data then follows the key `seed`."""
+    assert loaded(SGD, seed=7, data_seed=None).runs[0].data_seed == 7
