@@ -83,6 +83,20 @@ class _Models(NamedTuple):
     predictions: Cache
 
 
+class _WithScaledTerm:
+    """A problem whose composite term r has a factor, because `f + factor r` has the minimiser of `f / factor + r`."""
+
+    def __init__(self, problem: Problem, factor: float) -> None:
+        self._problem = problem
+        self._factor = factor
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._problem, name)
+
+    def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
+        return self._problem.prox(v, self._factor * step)
+
+
 class Observer:
     """Computes the chosen metrics of `x [rows, dim + buffers]` in position order.
 
@@ -151,13 +165,13 @@ class Observer:
         n = self._layout.n
         n_unseen = self._problem.unseen_clients
         is_unseen = np.arange(n) >= n - n_unseen
-        # The objective is divided by this number, so that the weights of the training clients have the mean 1.
-        self._mean_weight_of_training_clients = float(self._problem.scale[~is_unseen].mean()) if n_unseen else 1.0
-
         self._is_uncounted = is_unseen if attack is None else is_unseen | attack.bad(n)  # a mask of all n nodes
         self._n_counted = int((~self._is_uncounted).sum())
         self._is_row_left_out = None  # a mask `[rows, 1]` of this rank's nodes, or None if all nodes count
+        # Losses and gradients include their node's weight. They are divided by the mean weight of the counted nodes.
+        self._mean_weight = 1.0
         if attack is not None or n_unseen:
+            self._mean_weight = float(self._problem.scale[~self._is_uncounted].mean())
             self._is_row_left_out = torch.from_numpy(self._is_uncounted[self._layout.nodes])[:, None]
             self.optimum = self._optimum_without(self._is_uncounted)
 
@@ -302,7 +316,8 @@ class Observer:
         """
         if self.optimum is None or self._goal != "minimum":
             return None
-        return minimiser(self._problem, np.flatnonzero(~left_out))
+        problem = cast("Problem", _WithScaledTerm(self._problem, self._mean_weight))
+        return minimiser(problem, np.flatnonzero(~left_out))
 
     @property
     def notes(self) -> list[str]:
@@ -641,11 +656,7 @@ class Observer:
             tiled_points = torch.from_numpy(np.tile(points.numpy(), (len(nodes), 1)))
             losses = self._problem.loss(tiled_points, nodes.repeat(count))
         losses_by_node = losses.numpy(force=True).reshape(-1, count)
-        mean_losses = self._mean_of_counted_rows(losses_by_node)
-        if not self._problem.unseen_clients:
-            return mean_losses
-        # Each loss includes its node's weight. Without the clients that never train, their mean is no longer 1.
-        return mean_losses / self._mean_weight_of_training_clients
+        return self._mean_of_counted_rows(losses_by_node) / self._mean_weight
 
     def own_loss(self, x: Models, parameters: torch.Tensor | None = None) -> float:
         """Return the mean over honest nodes of `f_i(x_i)`, the loss of every node's own model on its own data.
@@ -695,7 +706,7 @@ class Observer:
         a row for each node, gradients are not averaged in these coordinates, and the result is the mean over the nodes.
         """
         gradients = self._problem.gradient(mean.expand(self._layout.rows, -1).contiguous(), self._layout.nodes)
-        mean_gradient = self._with_private_variables(self.mean_of(gradients), gradients)
+        mean_gradient = self._with_private_variables(self.mean_of(gradients) / self._mean_weight, gradients)
         assert self._stationarity_step is not None
         point = mean[:, : self._problem.dim]  # without the buffers
         step = self._stationarity_step
