@@ -56,6 +56,13 @@ def known_values(run: Result, column: str) -> NDArray[np.float64]:
     return values[~np.isnan(values)]
 
 
+def last_known_value(run: Result, column: str, row: int) -> float:
+    """Return the last value of a column up to a row, or NaN if there is none. `record.intervals` leaves gaps."""
+    values = run.column(column)[: row + 1]
+    known = values[~np.isnan(values)]
+    return float(known[-1]) if len(known) else math.nan
+
+
 def variants(result: Result | StudyResult) -> dict[str, list[Result]]:
     """Return the runs of each variant, in the scenario's order."""
     groups: dict[str, list[Result]] = {}

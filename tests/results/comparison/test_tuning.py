@@ -1,5 +1,7 @@
 """How the cell of a variant is selected, tested with written results."""
 
+import math
+
 import pytest
 from written_results import run
 
@@ -131,3 +133,10 @@ def test_halving_uses_the_last_value_of_a_rarely_computed_metric(tmp_path):
     assert score_at(select, [Result(tmp_path)], "round", 3) == [4]
     with pytest.raises(InputError, match=r"record\.intervals"):
         score_at(select, [Result(tmp_path)], "round", 1)
+
+
+def test_a_metric_with_gaps_counts_with_its_last_known_value(tmp_path):
+    """The last row within the budget need not have the metric, as with `record.intervals`."""
+    cells = {1: [[9, 4, math.nan, 1]], 2: [[9, 3, math.nan, 2]]}
+    choice = pick(tmp_path, cells, "loss", at={"gradients": 2})
+    assert (choice.cell, choice.value) == ({"algorithm.eta": 2}, 3)
