@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.cli.job import is_rank_zero
+from fedsim.columns import column_of, with_guarantee_kept, without_unused_costs
 from fedsim.errors import InputError, few, shell_word
 from fedsim.files import writing
 from fedsim.results.folder import RUN, to_json
@@ -132,15 +133,20 @@ def _print_for_pipe(result: Any, files: list[Path]) -> None:
     if len(result.runs) > 1:
         conclusion = _print_table_and_get_conclusion(result)
     else:
-        last = result.runs[0].summary()["last"]
-        nonzero_values = {name: value for name, value in last.items() if value}  # Unused costs are 0.
-        print("  ".join(f"{name}={value:.6g}" for name, value in nonzero_values.items()))
+        last = without_unused_costs(result.runs[0].summary()["last"])
+        print("  ".join(f"{name}={_piped_text(name, value)}" for name, value in last.items()))
     _print_notes(result)
     print(f"results  {result.folder}")
     for file in files:
         print(f"{LABEL_BY_SUFFIX.get(file.suffix, 'figure'):<8} {file}")
     if conclusion:
         print(f"\n{conclusion}")
+
+
+def _piped_text(name: str, value: float) -> str:
+    """Return a count with all its digits, and the value of any other column with six."""
+    is_count = column_of(name).kind != "metric" and float(value).is_integer()
+    return str(int(value)) if is_count else f"{with_guarantee_kept(name, value, digits=6):.6g}"
 
 
 def _print_table_and_get_conclusion(result: Any) -> str:

@@ -70,8 +70,7 @@ def swept_values_text(cell: Mapping[str, Any]) -> str:
     texts = []
     for (key, value), last in zip(cell.items(), last_parts, strict=True):
         name = last if last_parts.count(last) == 1 else key.partition(".")[2]
-        text = f"{value:.3g}" if isinstance(value, float) else value_as_text(value)
-        texts.append(f"{name}={text}")
+        texts.append(f"{name}={value_as_text(value)}")
     return ", ".join(texts)
 
 
@@ -180,16 +179,14 @@ def _fitting_cells(rows: Rows, room: int) -> list[list[Cell]]:
 
 def print_last(result: Result) -> None:
     """Print the last observation of a single run: its metrics, and then its costs."""
-    from fedsim.columns import column_of
+    from fedsim.columns import column_of, with_guarantee_kept, without_unused_costs
     from fedsim.report.parts import text_of
 
-    recorded = {name: value for name, value in result.summary()["last"].items() if value is not None}
-    # A count of 0 means that the run has no such cost, whereas a metric of 0 is a result.
-    last = {name: value for name, value in recorded.items() if value or column_of(name).kind == "metric"}
+    last = without_unused_costs(result.summary()["last"])
     outcomes = [name for name in last if column_of(name).kind in ("metric", "budget")]
     costs = [name for name in last if name not in outcomes]
     names = outcomes + costs
-    rows = [[name, text_of(last[name])] for name in names]
+    rows = [[name, text_of(with_guarantee_kept(name, last[name]))] for name in names]
     Console(highlight=False).print(table([result.variant, "final"], rows), "")
 
 

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.columns import CLOCKS, COSTS, MAIN, column_of
-from fedsim.report.parts import text_of
+from fedsim.report.parts import setting_text
 from fedsim.report.sweeps import cell_runs, label_of, method_of
 from fedsim.results.answer import Answer, View
 from fedsim.results.comparison.choices import variants_of_user
@@ -407,7 +407,7 @@ def _cell_entry(
     """Describe one combination of swept parameters, given its runs, with the keys that `page.js` reads."""
     facts = runs[0].facts
     panel_title = facts.get("reported_as", {}).get("value", "")  # A panel shows one value of the reported setting.
-    parameters = {key: v if type(v) in (int, float) else text_of(v) for key, v in facts["cell"].items()}
+    parameters = {key: v if type(v) in (int, float) else setting_text(v) for key, v in facts["cell"].items()}
     return {
         "variant": variant,
         "method": method_of(runs[0]),

@@ -24,6 +24,7 @@ from fedsim.results.answer import Answer, answer
 from fedsim.results.comparison.choices import notes_of, overlap_notes
 from fedsim.results.comparison.conclusion import Verdict
 from fedsim.results.comparison.curves import Spread, final_quartiles, outcome_summary
+from fedsim.results.comparison.grouping import RunsByVariant
 from fedsim.results.comparison.tables import spread_text, texts
 from fedsim.results.folder import write_whole
 from fedsim.results.ownership import refuse_unsafe_folder
@@ -220,18 +221,20 @@ def _overview(study_answer: Answer) -> Table:
     return Table(_with_unicode_signs(str(study_answer.question)), heads, cells)
 
 
-def _single_answer(study_answer: Answer, name: str, its_runs: list[Result]) -> str:
-    """Return the headline for a variant that has nothing to be compared with."""
+def _single_answer(study_answer: Answer, runs_by_variant: RunsByVariant) -> str:
+    """Return the headline for the first variant of a panel without a comparison. With others, it is named."""
+    name, its_runs = next(iter(runs_by_variant.items()))
+    prefix = f"{name}: " if len(runs_by_variant) > 1 else ""
     question = study_answer.question
     if not question.is_final:
-        return f"{_with_unicode_signs(str(question))}: {_median_text(question.spread(its_runs))}"
+        return f"{prefix}{_with_unicode_signs(str(question))}: {_median_text(question.spread(its_runs))}"
     quartiles_or_reason = final_quartiles(its_runs, study_answer.metric)
     if isinstance(quartiles_or_reason, str):
         return f"{name}: {quartiles_or_reason}"
     median_value = _median_text(quartiles_or_reason)
     median_cost = _median_text(final_quartiles(its_runs, study_answer.cost))
     metric_label = column_of(study_answer.metric).label
-    return f"Final {metric_label}: {median_value}, after {median_cost} {column_of(study_answer.cost).label}"
+    return f"{prefix}Final {metric_label}: {median_value}, after {median_cost} {column_of(study_answer.cost).label}"
 
 
 def _median_text(quartiles_or_reason: Spread) -> str:
@@ -249,8 +252,7 @@ def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> l
             headlines.append(_Headline(panel.title, sentence, second_sentence))
         elif has_ended:
             # The panel has a single variant, or its variants cannot be compared (see `verdicts`). The first is shown.
-            variant, its_runs = next(iter(panel.lines.items()))
-            headlines.append(_Headline(panel.title, f"{_single_answer(study_answer, variant, its_runs)}."))
+            headlines.append(_Headline(panel.title, f"{_single_answer(study_answer, panel.lines)}."))
     if headlines:
         return headlines
     sentence = status_sentence if has_ended else "There is no answer until all runs have ended."

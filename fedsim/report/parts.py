@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
 from fedsim.results.comparison.curves import quartiles
+from fedsim.results.comparison.grouping import exact_text
 from fedsim.results.comparison.section import split_columns
 
 PAGE_CHARACTERS = 135  # characters in a row of a table that is as wide as the page
@@ -106,6 +108,20 @@ class Picture:
 
 def text_of(value: Any) -> str:
     """Format a value for readers, such as `1,234`, `1.5e-07`, `yes`, or `a, b` for a list."""
+    return _formatted(value, number)
+
+
+def setting_text(value: Any) -> str:
+    """Format a value of a scenario like `text_of`, but without rounding, so that readers can repeat the run."""
+    return _formatted(value, _exact_number)
+
+
+def _exact_number(value: float) -> str:
+    is_whole = value.is_integer() and abs(value) < 1e15
+    return number(value) if is_whole or not math.isfinite(value) else exact_text(value)
+
+
+def _formatted(value: Any, float_text: Callable[[float], str]) -> str:
     if value is None:
         return "–"
     if isinstance(value, bool):
@@ -113,11 +129,11 @@ def text_of(value: Any) -> str:
     if isinstance(value, int):
         return f"{value:,}"
     if isinstance(value, float):
-        return number(value)
+        return float_text(value)
     if isinstance(value, list | tuple):
-        return ", ".join(text_of(v) for v in value)
+        return ", ".join(_formatted(v, float_text) for v in value)
     if isinstance(value, dict):
-        return ", ".join(f"{name}: {text_of(v)}" for name, v in value.items())
+        return ", ".join(f"{name}: {_formatted(v, float_text)}" for name, v in value.items())
     return str(value)
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
+from fedsim.columns import COUNTS
 from fedsim.errors import few
-from fedsim.report.parts import Table, median_with_quartiles, text_of
+from fedsim.report.parts import Table, median_with_quartiles, setting_text, text_of
 from fedsim.results.comparison.curves import outcome_summary, variants
 from fedsim.results.comparison.grouping import dotted_items
 
@@ -144,7 +145,7 @@ def _total_costs(run: Result) -> dict[str, float]:
     names = ["wall_seconds"]
     if "totals" not in run.facts:
         # A run has no totals while it is active, or if it was killed. Its last observation is used instead.
-        names += ["gradients", "communications", "bytes"]
+        names += COUNTS
     totals |= {name: run.last(name) for name in names if run.observations and run.has(name)}
     if run.facts.get("wire_bytes"):
         totals["wire_bytes"] = float(run.facts["wire_bytes"])
@@ -189,11 +190,11 @@ def settings(runs: dict[str, Result]) -> list[Table]:
     """Return a table of the settings that all variants share, and one of those in which they differ."""
     by_variant = {name: _shown_settings(run.settings) for name, run in runs.items()}
     shared, differing_keys = _shared_and_differing(list(by_variant.values()))
-    shared_rows = [[key, text_of(value)] for key, value in shared.items() if value is not None]
+    shared_rows = [[key, setting_text(value)] for key, value in shared.items() if value is not None]
     caption = "Settings of all runs" if len(runs) > 1 else "Settings"
     tables = [Table(caption, ["key", "value"], shared_rows, prose=True)]
     if differing_keys:
-        rows = [[name, *(text_of(flat.get(key)) for key in differing_keys)] for name, flat in by_variant.items()]
+        rows = [[name, *(setting_text(flat.get(key)) for key in differing_keys)] for name, flat in by_variant.items()]
         tables.append(Table("Differences between the variants", ["variant", *differing_keys], rows))
     return tables
 

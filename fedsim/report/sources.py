@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.columns import rounded_up, with_guarantee_kept
 from fedsim.errors import few
 from fedsim.privacy.statement import MEANING as RELATIONS
-from fedsim.report.parts import Table, text_of
+from fedsim.report.parts import Table, setting_text, text_of
 from fedsim.report.runs import first_run_by_variant
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
     """
     if "runs" not in total:
         return []
-    pair = f"({total['epsilon_of_private_runs']:.4g}, {total['delta']:g})-DP"
+    pair = f"({rounded_up(total['epsilon_of_private_runs']):g}, {total['delta']:g})-DP"
     spent = f"{total['runs']} private runs on the same data are together {pair}"
     neighbour_clause = f"when one {total['unit']} {RELATIONS[total['relation']]}"
     text = f"{spent}, {neighbour_clause}."
@@ -150,6 +151,13 @@ def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
     if n_unprotected:
         text += f" Runs without privacy: {n_unprotected}. The study as a whole therefore has no guarantee."
     return [text]
+
+
+def _privacy_text(key: str, value: Any) -> str:
+    """Return a cell of the table of guarantees. An epsilon is rounded up, and the user's settings are exact."""
+    if key in ("delta", "budget"):
+        return setting_text(value)
+    return text_of(with_guarantee_kept(key, value) if isinstance(value, float) else value)
 
 
 def _privacy_table(run_by_variant: dict[str, Result]) -> Table:
@@ -171,7 +179,7 @@ def _privacy_table(run_by_variant: dict[str, Result]) -> Table:
     }
     facts_by_variant = {name: run.facts["privacy"] for name, run in run_by_variant.items()}
     rows = [
-        [title, *(text_of(privacy_facts.get(key)) for privacy_facts in facts_by_variant.values())]
+        [title, *(_privacy_text(key, privacy_facts.get(key)) for privacy_facts in facts_by_variant.values())]
         for key, title in title_by_key.items()
     ]
     notes = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from fedsim.columns import column_of
-from fedsim.report.parts import Table, text_of
+from fedsim.report.parts import Table, setting_text, text_of
 from fedsim.results.comparison.curves import EDGE_MARK, edge_notes, outcome_summary, tie_note
 from fedsim.results.comparison.question import Question
 from fedsim.results.result import Result, StudyResult, Subset
@@ -21,9 +21,8 @@ def axes(study: StudyResult) -> Table | None:
     for variant, variant_axes in axes_by_variant.items():
         runs = [run for run in study.runs if _belongs_to(run, variant)]
         n_cells = len({repr(run.facts.get("cell")) for run in runs})
-        rows.append(
-            [variant, *(text_of(variant_axes.get(key)) for key in keys), str(n_cells), outcome_summary(runs) or "none"]
-        )
+        swept_values = [setting_text(variant_axes.get(key)) for key in keys]
+        rows.append([variant, *swept_values, str(n_cells), outcome_summary(runs) or "none"])
     return Table("The grid", ["variant", *keys, "cells", "runs"], rows)
 
 
@@ -96,7 +95,7 @@ def _choice_row(choice: dict[str, Any], metric: str) -> list[str]:
     criterion = choice.get("judged", metric)  # the metric, or the cost to reach a target
     return [
         choice["variant"] + dagger,
-        text_of(selected_cell),
+        setting_text(selected_cell),
         f"{criterion}: {text_of(float(choice['value']))}",
         str(n_tried_cells),
         str(choice["failed"]),
@@ -115,7 +114,7 @@ def label_of(question: Question) -> str:
     cost = column_of(question.cost).label
     if question.target is not None:
         return f"{cost} to {question.metric} = {question.target:g}"
-    when = "the end" if question.budget is None else f"{text_of(question.budget)} {cost}"
+    when = "the end" if question.budget is None else f"{setting_text(question.budget)} {cost}"
     return f"{column_of(question.metric).label} at {when}"
 
 

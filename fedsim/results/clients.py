@@ -305,10 +305,13 @@ def _headings(frame: pd.DataFrame) -> list[str]:
 def _cells(client: Any, row: pd.Series, variants: Sequence[str]) -> list[str]:
     """Return the row of a client as text. A difference from training alone has its standard error, if it is known."""
     cells = [str(client), f"{row['records']:.0f}", f"{row['tests']:.0f}"]
+    # Three decimals would hide the digits of small values, and their differences.
+    has_small_value = any(0 < abs(float(row[name])) < 0.1 for name in variants)  # type: ignore[arg-type]
+    digits = ".3g" if has_small_value else ".3f"
     for name in variants:
-        cells.append(f"{row[name]:.3f}")
+        cells.append(f"{row[name]:{digits}}")
         if f"{name}_vs" in row.index:
             error = float(row[f"{name}_vs_error"])  # type: ignore[arg-type]
-            difference = f"{row[f'{name}_vs']:+.3f}"
-            cells.append(difference if math.isnan(error) else f"{difference} ± {error:.3f}")
+            difference = f"{row[f'{name}_vs']:+{digits}}"
+            cells.append(difference if math.isnan(error) else f"{difference} ± {error:{digits}}")
     return cells

@@ -18,6 +18,7 @@ from fedsim.runtime.previews.rank_costs import costs_by_rank, rank_cost_lines
 from fedsim.runtime.previews.rehearsal import rehearse
 from fedsim.runtime.run_json import guarantee_of, provenance
 from fedsim.runtime.runners import node_rates_of
+from fedsim.scenario.grid import value_as_text
 from fedsim.scenario.load import Study
 from fedsim.study.loading import Source, study_of
 from fedsim.study.plan import announce, fitted_to_problem
@@ -312,9 +313,8 @@ def _guarantee_lines(bound: dict[str, Any], expected: dict[str, float] | None) -
         reasons = "; ".join(bound["broken"])
         lines.append(f"             only the rate is known, without expected costs, since {reasons}")
     if expected:
-        lines.append(
-            f"  expected   to {expected['precision']:.0e} of the start, by this bound: {_costs_as_text(expected)}"
-        )
+        precision = value_as_text(expected["precision"])
+        lines.append(f"  expected   to {precision} of the start, by this bound: {_costs_as_text(expected)}")
     return lines
 
 

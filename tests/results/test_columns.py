@@ -34,3 +34,9 @@ def test_a_checkpoint_with_fewer_counts_is_loaded():
     player.load({**saved, "numbers": saved["numbers"][:-1]})
     assert player.counts.as_dict() == before | {"queries": 0}
     assert np.array_equal(player.save()["v"], saved["v"])
+
+
+def test_an_error_of_an_app_is_minimised_although_it_names_a_score():
+    """The words that turn a score into an error are the same as for other metrics."""
+    assert column_of("train.dice").higher_is_better
+    assert not column_of("train.dice_loss").higher_is_better

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.errors import InputError, did_you_mean
 from fedsim.results.comparison.curves import EDGE_MARK, grid_edges_by_variant, variants
+from fedsim.scenario.grid import value_as_text
 
 if TYPE_CHECKING:
     from fedsim.results.result import Result, StudyResult
@@ -88,7 +89,7 @@ def _by_key(command: str, all_variants: Sequence[_Variant], by: str) -> dict[str
     groups = _split_by_title(all_variants, title_by_folder)
     # The names of the variants need not repeat the values that the title of their group shows.
     values_shown_in_title = {
-        title_by_folder[folder]: [*map(_setting_text, settings.values())]
+        title_by_folder[folder]: [*map(exact_text, settings.values())]
         for folder, settings in settings_by_folder.items()
     }
     return _named_groups(_shorten_names(groups, values_shown_in_title))
@@ -249,14 +250,15 @@ def _title(settings: FlatSettings, shown_keys: Sequence[str]) -> str:
             parts.append(value)
         elif value is not None:
             short_key = key.rpartition(".")[2]
-            parts.append(f"{short_key} = {_setting_text(value)}")
+            parts.append(f"{short_key} = {exact_text(value)}")
     return ", ".join(parts)
 
 
-def _setting_text(value: Any) -> str:
-    if isinstance(value, bool):
-        return str(value).lower()
-    return f"{value:g}" if isinstance(value, float) else str(value)
+def exact_text(value: Any) -> str:
+    """Return a setting without rounding. A round number such as `1e+06` is written as in the names of cells."""
+    if isinstance(value, float) and float(f"{value:g}") == value:
+        return f"{value:g}"
+    return value_as_text(value)
 
 
 def _shorten_names(

@@ -1,5 +1,9 @@
 """Panels and columns: runs by folder, or by any part of their scenario."""
 
+import json
+import math
+
+import pandas as pd
 import pytest
 from written_results import conclusion, study
 
@@ -91,3 +95,19 @@ def test_a_study_that_reports_an_axis_is_shown_by_it(tmp_path):
     ]
     drawn = found.plot(metric="loss", against="bytes", out=tmp_path / "f.png")
     assert [axis.get_title() for axis in drawn.figure.axes] == ["n = 1", "n = 2"]
+
+
+@pytest.mark.parametrize("index", [["A"], pd.MultiIndex.from_tuples([("A", "n = 8")])])
+def test_json_has_exact_numbers(index):
+    """Small numbers keep all digits, infinity is a text as in `run.json`, and a missing value is null."""
+    frame = pd.DataFrame({"loss": 3e-12 / 7, "epsilon": math.inf, "bytes": math.nan, "runs": 2}, index=index)
+    row = json.loads(as_json(frame))["A"]
+    assert row.get("n = 8", row) == {"loss": 3e-12 / 7, "epsilon": "inf", "bytes": None, "runs": 2}
+
+
+def test_close_values_get_separate_groups(rings):
+    """A title has as many digits as its value."""
+    for result, momentum in zip(rings, (0.9999999, 0.99999999), strict=True):
+        for run in result.runs:
+            (run.folder / "scenario.yaml").write_text(f"algorithm: {{momentum: {momentum}}}\n")
+    assert list(grouped("plot", rings, "algorithm.momentum")) == ["momentum = 0.9999999", "momentum = 0.99999999"]
