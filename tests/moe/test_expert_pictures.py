@@ -1,11 +1,14 @@
 """Figures of experts: families of columns, the terms of the Lagrangian, and the regret with its prediction."""
 
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
+import written_results
 
 import fedsim
 from fedsim.report.page import write
-from fedsim.results.figures.experts import predicted_regret_curve
+from fedsim.results.figures.experts import _draw_regret, predicted_regret_curve
 
 
 @pytest.fixture(scope="module")
@@ -74,3 +77,23 @@ def test_predicted_growth_has_its_shape():
     assert predicted_regret_curve(law("sqrt N", 2.0), steps, 1.0)[2] == pytest.approx(1 + 2 * (1000**0.5 - 10**0.5))
     assert predicted_regret_curve(law("N", 2.0), steps, 1.0)[1] == pytest.approx(181)
     assert predicted_regret_curve(law("N^power", 0.5), steps, 1.0)[1] == pytest.approx(10**0.5)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"metric": ["load", "maxvio"]}, {"against": "bytes"}, {"ylim": "0,1"}, {"goal": 1}, {"panels": "folder"}],
+)
+def test_a_figure_of_experts_ignores_no_option(tmp_path, options):
+    """The error names the option."""
+    result = written_results.study(tmp_path, [("A", 0, [1, 2], {"metric": "load.0.0"})])
+    with pytest.raises(fedsim.InputError, match=f"plot: {next(iter(options))}: "):
+        result.plot(**{"metric": "load"} | options)
+
+
+def test_the_regret_is_drawn_for_the_rounds_that_all_seeds_have(tmp_path):
+    """Seeds may end at different rounds."""
+    runs = [("A", seed, values, {"metric": "regret"}) for seed, values in enumerate([[1, 2, 3, 4], [3, 6, 9]])]
+    axis = Mock()
+    _draw_regret(axis, list(written_results.study(tmp_path, runs).runs))
+    steps, median = axis.plot.call_args.args
+    assert (steps.tolist(), median.tolist()) == ([1, 2, 3], [2, 4, 6])

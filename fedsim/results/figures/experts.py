@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
+from functools import reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedsim.columns import column_of
-from fedsim.results.comparison.curves import variants
+from fedsim.results.comparison.curves import observed, variants
 from fedsim.results.figures.figure import (
     COLOURS,
     FORMATS,
@@ -169,10 +170,13 @@ def _draw_line_per_expert(axis: Axes, frame: pd.DataFrame, name: str) -> None:
 def _draw_regret(axis: Axes, runs: list[Result]) -> None:
     """Plot the median and the range of the regret over seeds, and the growth that theory predicts.
 
-    The predicted curve starts on the measured median, after the first tenth of the observations.
+    Only the rounds that all seeds have observed are shown. The predicted curve starts on the measured median, after the
+    first tenth of the observations.
     """
-    steps = runs[0].column("round") + 1
-    values = np.array([run.column("regret") for run in runs])
+    runs = observed(runs)
+    rounds = reduce(np.intersect1d, [run.column("round") for run in runs])
+    steps = rounds + 1
+    values = np.array([run.column("regret")[np.searchsorted(run.column("round"), rounds)] for run in runs])
     median = np.median(values, axis=0)
     axis.plot(steps, median, color=COLOURS[0], label="measured (median, range over seeds)")
     if len(runs) > 1:
