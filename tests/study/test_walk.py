@@ -79,3 +79,12 @@ def test_an_impossible_start_is_an_error(keys):
 def test_a_whole_number_is_searched_on_both_sides(best):
     """Places that round to the same number do not hide the gap below it."""
     assert searched({"steps": Around(4, high=50)}, lambda steps: abs(steps - best - 0.2))[0] == {"steps": best}
+
+
+@pytest.mark.parametrize("start", [0.9995, 0.9999, 0.999999])
+def test_a_momentum_near_one_is_tried_first(start):
+    """The search can also move from there in both directions."""
+    cells = searched({"beta": Around(start, momentum=True)}, lambda beta: abs(beta - start))
+    values = [cell["beta"] for cell in cells]
+    assert next_cell({"beta": Around(start, momentum=True)}, []) == {"beta": start}
+    assert min(values) < start < max(values) < 1
