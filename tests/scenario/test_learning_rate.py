@@ -169,7 +169,7 @@ def test_a_number_as_a_swept_key_is_an_input_error(sections, tmp_path):
     """Baselines and the sweeps of variants read the keys before they are checked."""
     file = tmp_path / "study.yaml"
     file.write_text(yaml.safe_dump(BASE | {"algorithm": SGD} | sections))
-    with pytest.raises(fedsim.InputError, match="sweep.1: no section '1'"):
+    with pytest.raises(fedsim.InputError, match=r"sweep\.1: no section '1'"):
         load_study(file)
 
 
