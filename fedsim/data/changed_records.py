@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -203,16 +204,30 @@ def _check_classes_are_known(data: Data, old_records: Records, new_records: Reco
 def _apply_built_in_change(data: Data, records: Records, change: RecordChange, key: str) -> Records:
     """Return records with flipped labels, or with the trigger and the target class of a backdoor."""
     inputs, labels = records
-    last_class = len(data.classes) - 1
     if data.task == "regression" or labels.ndim > 1:
         raise InputError(f"{key}: {change.kind} needs one class for each record. Use a function, as file.py:function")
     if change.kind == "flip_labels":
-        return inputs, np.where(labels == IGNORED, labels, last_class - labels)
+        counted_classes = _counted_classes(data)
+        new_class_by_old = np.arange(len(data.classes))
+        new_class_by_old[counted_classes] = counted_classes[::-1]
+        return inputs, new_class_by_old[labels]
+    last_class = len(data.classes) - 1
     if change.target > last_class:
         raise InputError(f"{key}.target: got {change.target}. Use a class from 0 to {last_class}")
     trigger_value = data.features.max() if change.value is None else change.value
     is_trigger = _trigger_mask(change, inputs.shape[1:], key)
     return np.where(is_trigger, trigger_value, inputs), np.full_like(labels, change.target)
+
+
+def _counted_classes(data: Data) -> NDArray[np.int64]:
+    """Return the numbers of all classes, except for one that only stands for the label that the loss ignores."""
+    numbers = np.arange(len(data.classes))
+    if data.label_values is not None:  # The classes of a frame are its distinct labels.
+        return numbers[data.label_values != IGNORED]
+    # `as_data` appends the negative ignored label to the classes 0, 1, ... Real negative labels are sorted first.
+    is_negative = [bool(re.fullmatch(r"-\d+", name)) and name not in data.class_names for name in data.classes]
+    has_appended_class = data.task == "multiclass" and is_negative[-1] and not is_negative[0]
+    return numbers[:-1] if has_appended_class else numbers
 
 
 def _trigger_mask(change: RecordChange, shape: tuple[int, ...], key: str) -> NDArray[np.bool_]:

@@ -5,8 +5,10 @@ import pandas as pd
 import pytest
 import torch
 
+from fedsim.api.byzantine import RecordChange
 from fedsim.data import reading
 from fedsim.data.batches import Batches
+from fedsim.data.changed_records import Changes, changing, with_changes
 from fedsim.data.in_memory import as_data
 from fedsim.errors import InputError
 
@@ -210,3 +212,16 @@ def test_a_notebook_shows_a_refusal_without_the_calls_inside_fedsim():
     assert __file__ in called
     assert message.startswith("InputError: ")
     assert "did you mean 'ring'?" in message
+
+
+@pytest.mark.parametrize(("ignored", "is_frame"), [(-100, False), (-1, False), (-100, True)])
+def test_flipped_labels_leave_the_ignored_label_out(ignored, is_frame, tmp_path):
+    """Of three classes, the first and the last swap. Records whose label the loss ignores stay ignored."""
+    inputs, labels = np.arange(4.0), np.array([0, 1, 2, ignored])
+    if is_frame:
+        data = as_data(pd.DataFrame({"x": inputs, "y": labels}), label="y")
+    else:
+        data = as_data((inputs[:, None], labels), ignored=ignored)
+    with changing(Changes(RecordChange(kind="flip_labels"), (0,), {}, tmp_path)):
+        flipped = with_changes(data, [np.arange(4)], seed=0)
+    assert [int(data.classes[label]) for label in flipped.labels] == [2, 1, 0, ignored]
