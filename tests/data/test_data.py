@@ -11,6 +11,8 @@ import sklearn.datasets
 from cases import records as load
 
 from fedsim.data.known import read_idx
+from fedsim.data.source import LoadContext, Source
+from fedsim.data.table import Data, encode_labels, normalised
 from fedsim.errors import InputError
 
 HERE = Path(".")
@@ -382,3 +384,32 @@ def test_tables_as_europe_writes_them_and_all_holes_at_once(tmp_path: Path) -> N
     (tmp_path / "t.csv").write_text("a,b,y\n1,,0\n,u,1\n3,v,1\n")
     with pytest.raises(InputError, match=r"'a' has 1 missing.*'b' has 1 missing.*drop the columns \(drop: \[a, b\]\)"):
         load({"kind": "csv", "file": "t.csv", "label": "y"}, tmp_path)
+
+
+def test_columns_of_float32_are_summed_in_float64() -> None:
+    """Many records with a large mean get the scaling of float64, and keep their type."""
+    features = np.random.default_rng(0).normal(2000, 5, (200_000, 2)).astype(np.float32)
+    exact = features.astype(np.float64)
+    scaled = normalised(Data(features, np.zeros(len(features)), {}, "large", "regression"), "columns").features
+    assert scaled.dtype == np.float32
+    assert np.abs(scaled - (exact - exact.mean(axis=0)) / exact.std(axis=0)).max() < 1e-4
+
+
+def test_large_whole_numbers_are_different_classes() -> None:
+    """Class names have all digits of a whole number."""
+    for labels in (np.array([1000001, 1000002]), np.array([1000001.0, 1000002.0])):
+        assert encode_labels(labels, "ids", "y")[2] == ("1000001", "1000002")
+
+
+@pytest.mark.parametrize("stored_shape", [(12,), (4, 3)])
+def test_channels_are_those_of_the_given_shape(stored_shape: tuple[int, ...]) -> None:
+    """With `shape`, `normalise: channels` scales the channels of the reshaped records."""
+    images = np.random.default_rng(0).normal(3, 2, (5, 2, 2, 3))
+
+    class Stored(Source):
+        def read(self, around: LoadContext) -> Data:
+            return Data(images.reshape(5, *stored_shape), np.zeros(5), {}, "images", "regression")
+
+    scaled = Stored(normalise="channels", shape=[2, 2, 3]).load(LoadContext(Path())).features
+    axes = (0, 2, 3)
+    assert np.allclose(scaled, (images - images.mean(axes, keepdims=True)) / images.std(axes, keepdims=True))
