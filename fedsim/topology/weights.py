@@ -203,13 +203,19 @@ class WeightSequence:
     def contraction(self) -> float:
         """Average factor by which a round reduces the distance to consensus (1: no reduction).
 
-        For a period of p rounds, this is the p-th root of the spectral radius of the product of the matrices. It is
-        estimated if the weights do not repeat or there are more than 500 nodes.
+        For a period of p rounds, this is the p-th root of the spectral radius of the product of the matrices. For more
+        than 500 nodes, an iterative method computes it. If the weights do not repeat, it is an estimate from 100
+        rounds, which is too small if averaging takes much longer than that.
         """
         n = _available_matrix(self.at(0)).shape[0]
         if self.period is not None and n <= MAX_DENSE_PRODUCT_NODES:
             return self._exact_contraction(n, self.period)
-        return self._estimated_contraction(n, self.period or 1)
+        estimate = self._estimated_contraction(n, self.period or 1)
+        if self.period is None or estimate == 0:
+            return estimate
+        from fedsim.topology.periodic import refined_contraction
+
+        return refined_contraction([_available_matrix(self.at(k)) for k in range(self.period)], estimate)
 
     def _exact_contraction(self, n: int, period: int) -> float:
         """Return the contraction per round, from the spectral radius of the product of the matrices of one period."""

@@ -222,3 +222,17 @@ def test_check_says_after_how_many_rounds_the_average_is_exact():
         text = as_text(check(given)[0])
         assert words in text
         assert "directed edges between" in text
+
+
+def test_the_contraction_of_a_large_ring_with_one_peer_is_exact():
+    """Two matchings of a ring in turn contract by cos(2 pi / n) in each round."""
+    sequence = build_mixing({"kind": "one_peer"}, build("ring:1000"))
+    assert 1 - sequence.contraction == pytest.approx(1 - np.cos(2 * np.pi / 1000), rel=1e-6)
+
+
+def test_the_contraction_of_a_large_exponential_graph_is_exact():
+    """The matrices are circulant, so the eigenvalues of their product follow from the Fourier transform."""
+    n, period = 600, 10
+    sequence = build_mixing({"kind": "one_peer"}, build({"kind": "exponential", "n": n, "directed": True}))
+    factors = np.abs(np.cos(np.pi * np.outer(np.arange(1, n), 2 ** np.arange(period)) / n))
+    assert sequence.contraction == pytest.approx(factors.prod(axis=1).max() ** (1 / period), rel=1e-8)
