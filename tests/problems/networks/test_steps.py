@@ -15,8 +15,11 @@ from torch.nn.utils.rnn import pad_sequence
 
 import fedsim
 from fedsim.cli.presenting import export
+from fedsim.errors import RunError
 from fedsim.problems.networks import loop
+from fedsim.problems.networks.local_model import LocalModel
 from fedsim.problems.networks.single_records import MappedRecords
+from fedsim.problems.networks.steps import CustomStep
 
 DRAWS = torch.Generator().manual_seed(0)
 X = torch.randn(48, 4, generator=DRAWS, dtype=torch.float64)
@@ -476,3 +479,15 @@ def test_pixels_do_not_move_without_their_labels():
     with pytest.raises(fedsim.InputError, match="not their labels"):
         fedsim.Network(*arguments, augment="crop_and_flip").problem(2, 0, Path())
     assert "changes only the inputs" in str(fedsim.Network(*arguments, augment=torch.abs).problem(2, 0, Path()).notes)
+
+
+def test_the_loss_of_a_step_rejects_other_labels_than_those_of_the_batch():
+    """A step reads its labels from the batch, so `model.loss` cannot use pseudo-labels."""
+    network = mlp()
+    with_step = SimpleNamespace(step=CustomStep(network, step, None), layout=None)
+    batch = (X, Y)
+    model = LocalModel(with_step, torch.zeros(0), batch=(batch, Y), batch_size=len(Y))
+    outputs = model(batch)
+    assert model.loss(outputs, Y.clone())[0] == F.cross_entropy(network(X), Y)
+    with pytest.raises(RunError, match="labels differ from those of the batch"):
+        model.loss(outputs, (Y + 1) % 3)
