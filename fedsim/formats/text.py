@@ -253,7 +253,7 @@ def _plain_number(cell: str, decimal_mark: str) -> str:
     if not NUMBER.fullmatch(cell):
         return cell
     thousands_marks = "[.' ]" if decimal_mark == "," else "[,' ]"
-    grouped_digits = r"\d{1,3}(?:" + thousands_marks + r"\d{3})+"
+    grouped_digits = r"[1-9]\d{0,2}(?:" + thousands_marks + r"\d{3})+"
     integer_pattern = rf"([-+]?(?:{grouped_digits}|\d+))"
     decimals_pattern = rf"(?:[{decimal_mark}](\d*))?"
     exponent_pattern = "([eE].*)?"

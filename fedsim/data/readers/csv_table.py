@@ -284,6 +284,9 @@ def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]
     """Return the columns of a table whose cells are separated by runs of blanks, which pyarrow cannot read."""
     import pandas as pd
 
+    # Older versions of pandas round the last digits by default. Newer ones are exact, and deprecate this option.
+    major, minor = map(int, pd.__version__.split(".")[:2])
+    precision: dict[str, Any] = {"float_precision": "round_trip"} if (major, minor) < (3, 1) else {}
     file.seek(0)
     frame = pd.read_csv(
         file,
@@ -296,6 +299,7 @@ def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]
         decimal=form.decimal_mark,
         na_values=list(MISSING),
         keep_default_na=False,
+        **precision,
     )
     return _cleaned_columns(
         pyarrow.Table.from_pandas(frame.rename(columns=str), preserve_index=False).columns, None, form

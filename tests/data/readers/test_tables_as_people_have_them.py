@@ -21,6 +21,7 @@ from fedsim.data.readers.csv_table import csv_columns
 from fedsim.data.source import LoadContext
 from fedsim.data.table import Data, summary
 from fedsim.errors import InputError
+from fedsim.formats.text import rows
 
 
 def read(folder: Path, text: str, file: str = "t.csv", **keys: Any) -> Data:
@@ -239,3 +240,16 @@ def test_frames_that_arrow_cannot_hold_are_read_as_arrays(tmp_path: Path) -> Non
 def test_row_numbers_in_json_of_pandas_are_no_feature(tmp_path: Path) -> None:
     text = pd.DataFrame({"a": [1.5, 2.5, 4.0], "y": [0.5, 1.5, 3.5]}).to_json(orient="table")
     assert read(tmp_path, text, "t.json").feature_names == ("a",)
+
+
+def test_a_group_of_thousands_cannot_follow_a_zero() -> None:
+    """If the point is the decimal mark, 0,125 is no number, whereas 1,125 has a thousands separator."""
+    assert rows("table.csv", "1.5;0,125;1,125") == [(1, ["1.5", "0,125", "1125"])]
+
+
+def test_numbers_between_blanks_are_read_exactly(tmp_path: Path) -> None:
+    """A table whose cells are separated by runs of blanks gives the numbers that were written, bit for bit."""
+    values = np.random.default_rng(0).standard_normal((50, 2))
+    (tmp_path / "table.csv").write_text("x   y\n" + "".join(f"{x!r}   {y!r}\n" for x, y in values.tolist()))
+    data = load({"kind": "csv", "file": "table.csv", "label": "y"}, tmp_path)
+    assert np.array_equal(data.features[:, 0], values[:, 0])
