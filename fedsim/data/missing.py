@@ -134,7 +134,7 @@ def _fill_value(data: Data, gap: Gap, is_training: NDArray[np.bool_]) -> NDArray
             f"data {data.name!r}: column {gap.name!r} has no value in any training record. Drop it"
             f" (drop: [{gap.name}])."
         )
-    values = data.features[has_value][:, gap.features]
+    values = data.features[np.ix_(has_value, gap.features)]
     if not gap.text:
         return values.mean(axis=0)
     most_frequent = values.sum(axis=0).argmax()

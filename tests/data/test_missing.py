@@ -111,3 +111,14 @@ def test_frames_of_a_network_are_filled_from_the_rows_of_train(frame: pd.DataFra
     assert (len(data), len(data.held_out)) == (len(train.dropna()), len(test.dropna()))
     with pytest.raises(InputError, match="missing: drop"):
         as_data(frame, None, "y")
+
+
+def test_frames_with_validation_are_filled_again_from_the_training_records() -> None:
+    """Records that a partition holds out do not enter the mean, and test and validation records stay apart."""
+    train = pd.DataFrame({"x": [1.0, 3.0, 50.0, np.nan], "y": [0.5, 1.5, 2.5, 3.5]})
+    test = pd.DataFrame({"x": [np.nan], "y": [4.5]})
+    validation = pd.DataFrame({"x": [7.0, np.nan], "y": [5.5, 6.5]})
+    data = as_data(train, test, label="y", missing="mean", validation=validation)
+    refilled = data.refill(np.array([0, 1, 3]), None)
+    tables = refilled, refilled.held_out, refilled.validation
+    assert [table.features[:, 0].tolist() for table in tables] == [[1, 3, 50, 2], [2], [7, 2]]
