@@ -92,6 +92,19 @@ def refuse_contradictions(rule: Balancing) -> None:
 
 
 def notes(rule: Balancing, score_func: str) -> tuple[str, ...]:
+    """Return warnings about a rule that does not suit the scores, and about a cap without effect."""
+    return *_notes_on_scores(rule, score_func), *notes_on_cap(rule)
+
+
+def notes_on_cap(rule: Balancing) -> tuple[str, ...]:
+    """Return a warning if `bias_cap` is set for a rule that does not limit its biases."""
+    if rule.bias_cap is None or rule.bias_rule in LOAD_BASED_RULES:
+        return ()
+    alternatives = ", ".join(LOAD_BASED_RULES)
+    return (f"bias_cap has no effect with bias_rule {rule.bias_rule}. Remove it, or use one of {alternatives}",)
+
+
+def _notes_on_scores(rule: Balancing, score_func: str) -> tuple[str, ...]:
     """Return a warning if the rule `sign` is used with softmax scores.
 
     Softmax scores depend on each other, and their size differs between tokens. So no fixed step size u suits all
@@ -199,6 +212,14 @@ def sinkhorn_bias(scores: NDArray, rounds: int, tolerance: float = 1e-4) -> NDAr
     The bias is the logarithm of the columns' scales, so `scores + bias` ranks the experts as the scaled matrix does.
     It stops early when the mean change of these scales is below `tolerance` (S-BASE, Megatron-LM).
     """
+    with np.errstate(all="ignore"):
+        bias = _sinkhorn_on_scales(scores, rounds, tolerance)
+        # The iteration on logarithms is slower, but does not overflow or underflow.
+        return bias if np.isfinite(bias).all() else _sinkhorn_on_logarithms(scores, rounds, tolerance)
+
+
+def _sinkhorn_on_scales(scores: NDArray, rounds: int, tolerance: float) -> NDArray[np.float64]:
+    """Return the result of `sinkhorn_bias`. It is not finite if `exp(scores)` exceeds the range of its data type."""
     weights = np.exp(scores)
     n_tokens, n_experts = weights.shape
     expert_scales = np.ones(n_experts)
@@ -209,6 +230,19 @@ def sinkhorn_bias(scores: NDArray, rounds: int, tolerance: float = 1e-4) -> NDAr
         if np.abs(expert_scales - previous_scales).mean() < tolerance:
             break
     return np.log(expert_scales)
+
+
+def _sinkhorn_on_logarithms(scores: NDArray, rounds: int, tolerance: float) -> NDArray[np.float64]:
+    """Return the result of `sinkhorn_bias`, by the same iteration on the logarithms of the scales."""
+    n_tokens, n_experts = scores.shape
+    expert_bias = np.zeros(n_experts)
+    for _ in range(rounds):
+        previous_bias = expert_bias
+        token_bias = -math.log(n_tokens) - np.logaddexp.reduce(scores + expert_bias, axis=1)
+        expert_bias = -math.log(n_experts) - np.logaddexp.reduce(scores + token_bias[:, None], axis=0)
+        if np.abs(np.exp(expert_bias) - np.exp(previous_bias)).mean() < tolerance:
+            break
+    return expert_bias
 
 
 def expert_choice(scores: NDArray, top_k: int) -> NDArray[np.bool_]:

@@ -21,6 +21,11 @@ ScoreFunc = Literal["sigmoid", "softmax", "sqrtsoftplus"]
 INDEX_COLUMNS = ("step", "layer", "token")  # columns of a Parquet table that are not experts
 
 
+def hosts_of_experts(experts: int, hosts: int) -> NDArray[np.int64]:
+    """Return the host of each expert, `[E]`. A host has a range of consecutive experts."""
+    return np.arange(experts) * hosts // experts
+
+
 @lru_cache(maxsize=1)  # Samples have thousands of batches of the same step.
 def offsets(workload: Workload, size: float, experts: int, hosts: int, step: int, period: int) -> NDArray[np.float64]:
     """Return the offsets that a workload adds to the experts' logits at a step, `[E]`.
@@ -32,7 +37,7 @@ def offsets(workload: Workload, size: float, experts: int, hosts: int, step: int
     cosine over the experts, which makes one turn per period.
     """
     expert = np.arange(experts)
-    host_of_expert = expert * hosts // experts
+    host_of_expert = hosts_of_experts(experts, hosts)
     if workload == "skew":
         return size * np.linspace(-1, 1, experts)
     if workload == "drift":

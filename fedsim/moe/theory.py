@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from functools import cache
-from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -17,6 +16,7 @@ from numpy.typing import NDArray
 
 from fedsim.moe.oracle import exact_prices
 from fedsim.moe.selection import select
+from fedsim.moe.streams import hosts_of_experts
 
 Floats = NDArray[np.float64]
 # The gaps between scores from which the density of ties is estimated.
@@ -81,9 +81,9 @@ def balance_metric(name: str, loads: Floats, reported_bias: Floats, biases_by_ho
 
 
 def first_experts_of_hosts(experts: int, hosts: int) -> list[int]:
-    """Return the first expert of every host that has experts. The experts of host h start at `h E // hosts`."""
-    borders = [host * experts // hosts for host in range(hosts + 1)]
-    return [begin for begin, end in pairwise(borders) if end > begin]
+    """Return the first expert of every host that has experts."""
+    _hosts, first_experts = np.unique(hosts_of_experts(experts, hosts), return_index=True)
+    return first_experts.tolist()
 
 
 @cache
@@ -183,6 +183,8 @@ def best_fixed(scores: NDArray, top_k: int) -> Floats:
     measures its regret against the result, so the sample must be much larger than the run: each token of the run adds
     an error of about `experts / (2 * tokens)` to the regret.
     """
+    if top_k == scores.shape[1]:  # Every token uses all experts, whatever the bias.
+        return np.zeros(top_k)
     subsample = scores[:TOKENS_FOR_FIRST_GUESS]
     bias = exact_prices(subsample, top_k)
     inverse_hessian = np.linalg.pinv(curvature(subsample, bias, top_k).laplacian, rcond=1e-6)

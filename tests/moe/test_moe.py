@@ -588,3 +588,28 @@ def test_frozen_delayed_and_capped_rules():
     bias = torch.full((1, 1, 2), 0.1, dtype=torch.float64)
     new, _ = updated(rule, bias, bias, torch.tensor([[[1, 3]]]), 1, 3)
     assert new[0, 0].tolist() == pytest.approx([0.15, 0.0])
+
+
+@pytest.mark.parametrize("offset", [95.0, -800.0])
+def test_sinkhorn_balances_logits_beyond_the_range_of_exp(offset):
+    """The bias cancels a large offset of some experts' logits: every expert gets the same share of the softmax."""
+    logits = np.random.default_rng(0).standard_normal((64, 4)).astype(np.float32)
+    logits[:, 2:] += offset
+    bias = rules.sinkhorn_bias(logits, rounds=1500, tolerance=0.0)
+    shares = torch.from_numpy(logits + bias).softmax(dim=1).mean(dim=0)
+    assert shares.tolist() == pytest.approx([0.25] * 4, abs=1e-6)
+
+
+@pytest.mark.parametrize("rule", ["qb", "aux_loss", "sign"])
+def test_a_bias_cap_without_effect_gets_a_note(rule):
+    """Only the rules that follow the loads limit their biases."""
+    notes = rules.notes(Balancing(bias_rule=rule, bias_cap=0.1), "sigmoid")
+    assert any("bias_cap" in note for note in notes) == (rule != "sign")
+
+
+def test_host_maxvio_uses_the_hosts_of_the_workloads():
+    """With 8 experts on 3 hosts, the workloads give the last host two experts, whose mean load is 6.5."""
+    is_on_last_host = offsets("zero_expert_host", 1.0, experts=8, hosts=3, step=0, period=1) < 0
+    loads = np.arange(8.0)
+    expected = loads[is_on_last_host].mean() / loads.mean() - 1
+    assert theory.load_metrics(loads[None], hosts=3)["host_maxvio"] == pytest.approx(expected)

@@ -440,3 +440,10 @@ def test_an_auxiliary_loss_without_logits_is_refused_before_the_run(tmp_path):
     }
     with pytest.raises(InputError, match="aux_loss shifts logits, but the recording contains scores"):
         check(scenario)
+
+
+def test_there_is_no_regret_if_every_token_uses_all_experts(tmp_path):
+    """No bias changes the selection."""
+    problem = {**SCORES, "tokens": 16, "moe_num_experts": 2, "moe_top_k": 2}
+    frame = play(tmp_path, 2, {"regret": True}, problem, hosts=2, metrics=["regret"])
+    assert frame["regret"].tolist() == [0, 0, 0]
