@@ -313,7 +313,7 @@ def _bytes_and_examples(reply: Any) -> tuple[int, int]:
     """Return the length of a reply's content and the number of examples that it reports, or zeros without content."""
     if not reply.has_content():
         return 0, 0
-    return len(internals.packed(reply.content)), internals.examples_in(reply.content)
+    return len(internals.packed(reply.content)), int(internals.examples_in(reply.content))
 
 
 def seed_of(*parts: str | int) -> int:

@@ -85,21 +85,24 @@ def unpacked(data: bytes) -> Any:
     return _records_from_proto(_RecordsProto.FromString(data))
 
 
-def examples_in(records: Any) -> int:
-    """Return the number of examples that a client reports as the weight of its result, or 0."""
+def examples_in(records: Any, default: float = 0) -> float:
+    """Return the number of examples that a client reports as the weight of its result. It may be a fraction."""
     counts = (metrics[key] for metrics in records.metric_records.values() for key in EXAMPLES if key in metrics)
-    return int(next(counts, 0))
+    return next(counts, default)
 
 
 def averaged_metrics(replies: Sequence[Any]) -> dict[str, float]:
     """Return the mean of each of the clients' metrics, weighted by their numbers of examples.
 
-    A client that reports no number of examples, or the number 0, has the weight 1.
+    A client that reports no number of examples has the weight 1. If all clients report 0, they have equal weights.
     """
+    reported_weights = [examples_in(reply.content, default=1) for reply in replies]
+    client_weights = reported_weights if any(reported_weights) else [1] * len(replies)
     sums: dict[str, float] = {}
     weights: dict[str, float] = {}
-    for reply in replies:
-        weight = examples_in(reply.content) or 1
+    for reply, weight in zip(replies, client_weights, strict=True):
+        if weight == 0:  # The metrics of a client without examples may be nan.
+            continue
         for metrics in reply.content.metric_records.values():
             for name, value in metrics.items():
                 if name not in EXAMPLES and isinstance(value, int | float):
