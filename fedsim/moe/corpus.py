@@ -9,14 +9,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedsim.errors import InputError
+from fedsim.formats.compressed import opened
 from fedsim.formats.text import utf8
 
 
 def load(name: str, base: Path) -> NDArray[np.uint8]:
     """Return a corpus: `python_docs` (part of every Python), a text file, or all texts of a tar archive.
 
+    The file may be compressed.
+
     Raises:
-        InputError: the file does not exist, or the archive has no .txt files.
+        InputError: the file does not exist or cannot be unpacked, or the archive has no .txt files.
     """
     if name == "python_docs":
         from pydoc_data.topics import topics
@@ -28,15 +31,21 @@ def load(name: str, base: Path) -> NDArray[np.uint8]:
             f"problem.corpus: there is no file {name!r}. Use python_docs (part of every Python), or a "
             "text file in the scenario's folder"
         )
-    content = _joined(file) if tarfile.is_tarfile(file) else utf8(file.read_bytes())
-    return np.frombuffer(content, np.uint8)
+    if tarfile.is_tarfile(file):
+        return np.frombuffer(_joined(file), np.uint8)
+    with opened(file, where=f"problem.corpus: {name}") as text:
+        return np.frombuffer(utf8(text.read()), np.uint8)
 
 
 def _joined(archive: Path) -> bytes:
     """Return the .txt files of a tar archive in the order of their names, separated by line breaks."""
+    text_by_name = dict[str, bytes]()
     with tarfile.open(archive) as tar:
-        names = sorted(m.name for m in tar if m.isfile() and m.name.endswith(".txt"))
-        if not names:
-            raise InputError(f"problem.corpus: {archive.name}: contains no .txt files")
-        files = [tar.extractfile(name) for name in names]
-        return b"\n".join(utf8(file.read()) for file in files if file is not None)
+        # Members are read in the order of the archive, because each step back would unpack it from the start.
+        for member in tar:
+            is_text = member.isfile() and member.name.endswith(".txt")
+            if is_text and (file := tar.extractfile(member)) is not None:
+                text_by_name[member.name] = utf8(file.read())
+    if not text_by_name:
+        raise InputError(f"problem.corpus: {archive.name}: contains no .txt files")
+    return b"\n".join(text_by_name[name] for name in sorted(text_by_name))

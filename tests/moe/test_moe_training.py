@@ -461,3 +461,17 @@ def test_corpora(tmp_path):
         pass
     with pytest.raises(InputError, match=r"corpus: none.tar: contains no .txt files"):
         corpus.load("none.tar", tmp_path)
+
+
+def test_a_compressed_corpus_is_unpacked(tmp_path):
+    """The model trains on the text, and not on its compressed bytes."""
+    import gzip
+    import zipfile
+
+    from fedsim.moe import corpus
+
+    (tmp_path / "text.txt.gz").write_bytes(gzip.compress(b"some text"))
+    with zipfile.ZipFile(tmp_path / "enwik8.zip", "w") as archive:
+        archive.writestr("enwik8", b"some text")
+    for name in ("text.txt.gz", "enwik8.zip"):
+        assert corpus.load(name, tmp_path).tobytes() == b"some text"
