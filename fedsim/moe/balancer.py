@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Collection
 from dataclasses import fields
 from typing import Any
@@ -12,7 +13,7 @@ from fedsim.api.frozen import field_values
 from fedsim.components.factory import make
 from fedsim.errors import InputError
 from fedsim.moe.model import gates_of, scores_of
-from fedsim.moe.rules import LOAD_BASED_RULES, Balancing, quantile_bias, refuse_contradictions, updated
+from fedsim.moe.rules import LOAD_BASED_RULES, Balancing, notes_on_cap, quantile_bias, refuse_contradictions, updated
 from fedsim.moe.selection import refuse_impossible
 
 
@@ -28,6 +29,17 @@ def _refuse_unsupported(bias_rule: str, given_keys: Collection[str], score_func:
             raise InputError(f"LoadBalancer: {key} is only available in scenarios. Remove it")
     if score_func not in ("sigmoid", "softmax", "sqrtsoftplus"):
         raise InputError(f"LoadBalancer: got score_func {score_func!r}. Use sigmoid, softmax or sqrtsoftplus")
+
+
+def _warn_of_ignored_keys(rule: Balancing, given_keys: Collection[str]) -> None:
+    """Warn of keys that `LoadBalancer` accepts, but that have no effect."""
+    notes = list(notes_on_cap(rule))
+    if rule.capacity_factor is not None:
+        notes.append("capacity_factor has no effect, because this module drops no tokens. Drop them in your layer")
+    if "drop_policy" in given_keys:
+        notes.append("drop_policy has no effect, because this module drops no tokens. Remove it")
+    for note in notes:
+        warnings.warn(f"LoadBalancer: {note}", stacklevel=3)
 
 
 class LoadBalancer(torch.nn.Module):
@@ -102,6 +114,7 @@ class LoadBalancer(torch.nn.Module):
         refuse_contradictions(self.rule)  # options of the rule that contradict each other
         refuse_impossible(num_experts, top_k, groups, limited)  # sizes that allow no selection
         _refuse_unsupported(self.rule.bias_rule, given_keys=rule, score_func=score_func)
+        _warn_of_ignored_keys(self.rule, given_keys=rule)
         self.top_k = top_k
         self.score_func = score_func
         self.groups = groups

@@ -207,7 +207,9 @@ def scores_of(logits: torch.Tensor, score_func: str) -> torch.Tensor:
     if score_func == "sigmoid":
         return logistic(logits)
     # The last bit of torch's own softplus may depend on the number of rows in a call (see `fedsim.invariants`).
-    return (logits.clamp(min=0) + torch.log1p(torch.exp(-logits.abs()))).sqrt()
+    # At 0, `maximum` has the derivative 1/2, as softplus does. That of `clamp` is 1.
+    positive_part = torch.maximum(logits, logits.new_zeros(()))
+    return (positive_part + torch.log1p(torch.exp(-logits.abs()))).sqrt()
 
 
 def cross_entropy(w: Weights, x: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

@@ -193,3 +193,19 @@ def test_padding_is_no_load(rule):
     assert torch.equal(padded.bias, others.bias)
     with pytest.raises(fedsim.InputError, match="Give one value for each token"):
         padded(logits, mask=mask[0])
+
+
+@pytest.mark.parametrize(
+    "keys", [{"capacity_factor": 1.0}, {"drop_policy": "position"}, {"bias_cap": 0.1, "bias_rule": "qb"}]
+)
+def test_the_balancer_warns_of_settings_without_effect(keys):
+    """It drops no tokens, and quantile balancing has no cap."""
+    with pytest.warns(UserWarning, match=f"{next(iter(keys))}.* no effect"):
+        fedsim.LoadBalancer(8, 2, **keys)
+
+
+def test_sqrtsoftplus_has_the_right_derivative_at_zero():
+    """A router that starts with weights of 0 gets the gradient of the formula."""
+    logits = torch.tensor([-1.5, 0.0, 2.0], dtype=torch.float64, requires_grad=True)
+    (gradient,) = torch.autograd.grad(scores_of(logits, "sqrtsoftplus").sum(), logits)
+    assert torch.allclose(gradient, logits.sigmoid() / (2 * logits.exp().log1p().sqrt()))
