@@ -116,7 +116,9 @@ class BlackBox(Problem):
         self._count_failures(values.isnan() & is_finite_point, nodes)
         self._refuse_broken_clients(nodes)
         if self.failures.penalty is not None:
-            values = values.nan_to_num(self.failures.penalty)
+            # A penalty for a point with nan would hide that the method has diverged.
+            has_diverged = points.isnan().any(dim=2)
+            values = torch.where(has_diverged, values, values.nan_to_num(self.failures.penalty))
         return values, n_failed
 
     def _retry_failures_in_place(

@@ -25,11 +25,13 @@ class Box:
 
     def __init__(self, low: Reals, high: Reals) -> None:
         self.low = low
+        self.high = high
         self.width = high - low
 
     def to_user_units(self, z: Reals) -> Reals:
         """Return points `[..., dim]` in the user's units."""
-        return self.low + self.width * z
+        # Rounding could put a point on the border of the cube outside of the box.
+        return np.clip(self.low + self.width * z, self.low, self.high)
 
     def to_unit_cube(self, x: Reals) -> Reals:
         """Return the same points in coordinates of the unit cube."""

@@ -646,3 +646,14 @@ def test_check_tries_the_gradients_of_a_black_box():
     scenario = {"topology": {"kind": "ring", "n": 6}, "problem": problem, "algorithm": {"kind": "ab", "eta": 0.01}}
     with pytest.raises(InputError, match="the start of the algorithm needs more"):
         fedsim.check(scenario | {"schedule": {"horizon": 6}, "stop": {"gradients": 5}})
+
+
+def test_a_black_box_is_never_evaluated_outside_its_bounds(tmp_path):
+    """The corners of the cube give the bounds, although 0.3 + (0.9 - 0.3) is above 0.9."""
+    assert answers(own(tmp_path, "return x[0]", lower=0.3, upper=0.9), 2) == ([0.3, 0.9], 0)
+
+
+def test_a_point_with_nan_gets_no_penalty(tmp_path):
+    """The loss of a method that has diverged is nan."""
+    p = own(tmp_path, "return x[0]", failures={"penalty": 7})
+    assert p.loss(torch.full((1, 1), torch.nan, dtype=torch.float64), np.array([0])).isnan().all()
