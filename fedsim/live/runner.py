@@ -302,13 +302,33 @@ class LiveEvents(Events):
         self._n_trace_parts += 1
 
     def save(self) -> dict[str, np.ndarray]:
-        """Return the state for a resume, with the number of parts of the trace."""
-        return {**super().save(), "trace_parts": np.array(self._n_trace_parts)}
+        """Return the state for a resume, with the parts of the trace, the exchanges of all ranks, and the stretch."""
+        return {
+            **super().save(),
+            "trace_parts": np.array(self._n_trace_parts),
+            "exchanges_by_edge": np.sum(self._layout.transport.gather(self._exchanges_by_edge), axis=0),
+            "stretch": np.array(self.total_stretch),
+        }
 
     def load(self, saved: dict[str, np.ndarray]) -> None:
         """Restore the state that `save` returned. Later parts of the trace will be overwritten."""
         super().load(saved)
         self._n_trace_parts = int(saved["trace_parts"])
+        if "exchanges_by_edge" not in saved:  # Older checkpoints have neither the exchanges nor the stretch.
+            return
+        # Rank 0 takes the totals, and the others start at 0, so the sum is right.
+        if self._layout.rank == 0:
+            self._exchanges_by_edge = np.array(saved["exchanges_by_edge"])
+        self._stretch_unit_to(float(saved["stretch"]))
+
+    def _stretch_unit_to(self, stretch: float) -> None:
+        """Lengthen a measured unit to at least `stretch` times the time of the gradients.
+
+        A checkpoint stores this factor, and not the seconds, since a run may resume on other ranks or machines.
+        """
+        if not self._is_unit_given and stretch > self.total_stretch:
+            self._unit *= stretch / self.total_stretch
+            self.total_stretch = stretch
 
     def facts(self) -> dict[str, Any]:
         """Return facts for the result: the unit of time, the ranks, the trace files, and the achieved gossip rates.

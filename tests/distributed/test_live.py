@@ -20,6 +20,8 @@ from fedsim.live.trace import FOLDER
 from fedsim.parallel import sockets
 from fedsim.results.folder import write_facts
 from fedsim.results.recorder import metrics_hash
+from fedsim.runtime.build import prepare
+from fedsim.scenario.load import load_study
 from fedsim.tools.replay import replay
 
 LIVE = {
@@ -312,3 +314,20 @@ def test_strangers_and_nonsense_are_refused(monkeypatch):
     with pytest.raises(RunError, match="exited during a run"):
         list(meshes[0].arrived(2.0))
     meshes[0].close()
+
+
+def test_a_checkpoint_keeps_the_exchanges_and_the_stretch_of_the_unit(file):
+    """A resumed run reports the gossip rates of the whole run. A checkpoint without these entries still loads."""
+    prepared = prepare(load_study(file).runs[0])
+    first, resumed = prepared.runner(), prepared.runner()
+    for runner in (first, resumed):
+        runner._measure_seconds_per_unit = lambda: (np.array([0.01]), np.array([0.0]))
+        runner.start()
+    first._now = 2.0
+    first._charge(np.arange(7))
+    first._stretch_unit_if_behind(n_exchanges=1000, n_planned=3000)
+    saved = first.save()
+    resumed.load({name: value for name, value in saved.items() if name not in ("exchanges_by_edge", "stretch")})
+    resumed.load(saved)
+    assert resumed.facts() == first.facts()
+    assert resumed.facts()["live"]["unit_seconds"] == pytest.approx(0.03)
