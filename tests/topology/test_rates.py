@@ -292,3 +292,11 @@ def test_a_national_backbone_gets_certified_rates():
     found = gossip_rates(Topology.from_edges("backbone", 754, sorted(simple)), "sdp")
     assert found.gap is not None
     assert found.gap < 2e-3
+
+
+def test_rates_of_a_file_need_an_undirected_graph(tmp_path) -> None:
+    """Exchanges need both directions, wherever their rates come from."""
+    topology = build({"kind": "exponential", "n": 5, "directed": True})
+    (tmp_path / "rates.csv").write_text("".join(f"{u},{v},0.5\n" for u, v in topology.edges))
+    with pytest.raises(InputError, match="some edges are directed"):
+        build_rates({"file": "rates.csv"}, topology, tmp_path)

@@ -137,10 +137,19 @@ def build_rates(spec: Mapping[str, Any] | sections.Rates, topology: Topology, ba
 
 def _rates_of_file(file: str, topology: Topology, base: Path | None, given_chi: Chi | None) -> Rates:
     """Return the rates in a file. They are not normalised to any constraint set."""
+    _refuse_directed(topology)
     rates = read_rates(file, topology, base)
     costs = np.ones(topology.m) if topology.costs is None else topology.costs
     constants = _given_or_computed_chi(topology, rates, given_chi)
     return Rates(kind="file", set="none", rates=rates, chi=constants, costs=costs, solver=file)
+
+
+def _refuse_directed(topology: Topology) -> None:
+    if topology.one_way:
+        raise InputError(
+            f"rates of {topology.name!r}: some edges are directed, but exchanges need both "
+            "directions. Use an undirected graph"
+        )
 
 
 def gossip_rates(
@@ -168,11 +177,7 @@ def gossip_rates(
     Raises:
         InputError: a name is unknown, the topology is a server or a directed graph, or it is too large for the SDP.
     """
-    if topology.one_way:
-        raise InputError(
-            f"rates of {topology.name!r}: some edges are directed, but exchanges need both "
-            "directions. Use an undirected graph"
-        )
+    _refuse_directed(topology)
     constraint_set = rate_set(topology, set, caps)
     if kind != "sdp":
         rule = SCHEMES.get(kind)

@@ -38,7 +38,7 @@ YAML_KEYS = (
 Reader = Callable[[str, bytes, GraphFile], ListedGraph]
 
 
-def read(options: GraphFile, base: Path) -> Topology:
+def read(options: GraphFile, base: Path, is_order_given: bool = False) -> Topology:
     """Read a graph file. The content determines its format, or else the file extension.
 
     - `.txt .edges .edgelist .csv .tsv`: one edge per line, a matrix, or lists of neighbours (`edge_lists.edge_list`).
@@ -48,6 +48,8 @@ def read(options: GraphFile, base: Path) -> Topology:
     - Spreadsheets, and further formats that networkx reads (see `READERS`).
     - `.yaml`: either `kind` with its parameters (random graphs without `seed` use seed 0), or `nodes` or `n` with
       `edges` and optionally `positions` and `costs`.
+
+    A YAML file may have `name` and `order`. Those of `options` replace them, the order only if `is_order_given`.
 
     All formats except YAML can be compressed (`.gz .bz2 .xz .zip`).
 
@@ -66,7 +68,7 @@ def read(options: GraphFile, base: Path) -> Topology:
     if path.suffix.lower() in (".yaml", ".yml"):
         if options != GraphFile(options.file, options.name, options.order):
             raise InputError(f"topology {path.name!r}: graph files in YAML only support the keys file, name and order")
-        return _topology_of_yaml(path, options.name or path.stem, options.order)
+        return _topology_of_yaml(path, options.name, options.order if is_order_given else None)
     file, data = _name_and_content(path)
     return as_topology(_read(file, data, options), options.name or PurePath(file).stem, options)
 
@@ -162,13 +164,17 @@ def _hint_on_similar_files(file: str, base: Path) -> str:
     return did_you_mean(file, names)
 
 
-def _topology_of_yaml(path: Path, name: str, order: Order) -> Topology:
-    """Return the graph in a YAML file, which either names a generator or lists the edges."""
+def _topology_of_yaml(path: Path, name: str | None, order: Order | None) -> Topology:
+    """Return the graph in a YAML file, which either names a generator or lists the edges.
+
+    If `name` or `order` is None, the value in the file applies, or else the default.
+    """
     content = load_yaml(path)
-    title = str(content.get("name", name))
+    title = name or str(content.get("name", path.stem))
+    node_order = order or content.get("order", GraphFile.order)
     if "kind" in content:
         section = {k: v for k, v in content.items() if k not in ("description", "source", "kind")}
-        return generate(str(content["kind"]), {"order": order, **section, "name": title})
+        return generate(str(content["kind"]), {**section, "order": node_order, "name": title})
     for key in content:
         if key not in YAML_KEYS:
             raise InputError(f"{path}: unknown key {key!r}{did_you_mean(str(key), YAML_KEYS)}")
@@ -177,7 +183,7 @@ def _topology_of_yaml(path: Path, name: str, order: Order) -> Topology:
         title,
         len(labels),
         np.asarray(pairs, dtype=np.int64),
-        order=content.get("order", order),
+        order=node_order,
         labels=tuple(labels) if "nodes" in content else None,
         costs=content.get("costs"),
         layout=_layout(path, content, len(labels)),

@@ -253,3 +253,14 @@ def test_source_and_target_have_priority_over_other_pairs_of_names(tmp_path):
 def test_four_edges_with_two_attributes_are_no_matrix(tmp_path):
     (tmp_path / "a.csv").write_bytes(lines("2,5,5,5.20", "3,2,3,3.09", "1,2,7,0.80", "3,4,8,5.56"))
     assert build({"file": "a.csv"}, tmp_path).m == 4
+
+
+@pytest.mark.parametrize("graph", ["kind: ring\nn: 6", "n: 6\nedges: [[0, 3], [3, 1], [1, 5], [5, 2], [2, 4]]"])
+@pytest.mark.parametrize(("in_file", "in_section"), [("rcm", "given"), ("given", "rcm")])
+def test_name_and_order_of_a_section_replace_those_of_a_yaml_file(graph, in_file, in_section, tmp_path):
+    """The keys of the file only apply if the section lacks them."""
+    (tmp_path / "g.yaml").write_text(f"{graph}\nname: B\norder: {in_file}\n")
+    for keys, name, order in (({"name": "A", "order": in_section}, "A", in_section), ({}, "B", in_file)):
+        topology = build({"file": "g.yaml", **keys}, tmp_path)
+        assert topology.name == name
+        assert (topology.position.tolist() == list(range(6))) == (order == "given")
