@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Annotated, ClassVar, NamedTuple
@@ -117,10 +117,18 @@ def _shorten_rows(rows: torch.Tensor, norms: torch.Tensor, by: float) -> torch.T
     return torch.where(survives[:, None], rows * factors.to(rows.dtype), torch.zeros_like(factors))
 
 
-class _Group(NamedTuple):
-    """A group of consecutive coordinates, and its norm in each row."""
+class _EqualGroups(NamedTuple):
+    """Consecutive groups of coordinates that have the same size.
+
+    Attributes:
+        columns: the coordinates of all these groups.
+        values: their values, `[rows * groups, size]`.
+        root_of_size: square root of the size of a group.
+        norms: norm of each group, `[rows, groups]`.
+    """
 
     columns: slice
+    values: torch.Tensor
     root_of_size: float
     norms: torch.Tensor
 
@@ -141,24 +149,29 @@ class GroupLasso(Term):
     size: Count
 
     def value(self, x: torch.Tensor) -> torch.Tensor:
-        weighted_norms = (group.root_of_size * group.norms for group in self._groups(x))
-        return self.weight * sum(weighted_norms, start=x.new_zeros(len(x)))
+        weighted_norms = torch.cat([groups.root_of_size * groups.norms for groups in self._groups(x)], dim=1)
+        # On the CPU, a cumulative sum adds the groups in their order, whatever the number of rows.
+        totals = weighted_norms.cpu().cumsum(dim=1)[:, -1]
+        return self.weight * totals.to(x.device)
 
     def prox(self, v: torch.Tensor, step: float) -> torch.Tensor:
         """Reduce the norm of every group by `step weight sqrt(size)`. Groups with a smaller norm become 0."""
         out = torch.empty_like(v)
-        for columns, root_of_size, norms in self._groups(v):
-            out[:, columns] = _shorten_rows(v[:, columns], norms, by=step * self.weight * root_of_size)
+        for columns, values, root_of_size, norms in self._groups(v):
+            shortened = _shorten_rows(values, norms.flatten(), by=step * self.weight * root_of_size)
+            out[:, columns] = shortened.reshape(out[:, columns].shape)
         return out
 
-    def _groups(self, x: torch.Tensor) -> list[_Group]:
-        """Split the columns of x into groups of `size`. The last group may be smaller."""
-        groups = []
-        for first in range(0, x.shape[1], self.size):
-            columns = slice(first, min(first + self.size, x.shape[1]))
-            part = x[:, columns]
-            groups.append(_Group(columns, root_of_size=part.shape[1] ** 0.5, norms=row_sums(part * part).sqrt()))
-        return groups
+    def _groups(self, x: torch.Tensor) -> Iterator[_EqualGroups]:
+        """Yield all groups of the full size together, and then the smaller last group if there is one."""
+        rows, dim = x.shape
+        n_full_groups, last_size = divmod(dim, self.size)
+        for first, count, size in ((0, n_full_groups, self.size), (dim - last_size, 1, last_size)):
+            if count and size:
+                columns = slice(first, first + count * size)
+                values = x[:, columns].reshape(rows * count, size)
+                norms = row_sums(values * values).sqrt().reshape(rows, count)
+                yield _EqualGroups(columns, values, root_of_size=size**0.5, norms=norms)
 
 
 @dataclass(frozen=True)

@@ -258,3 +258,15 @@ def test_ones_own_constraint_may_forbid_the_start(tmp_path):
     losses = fedsim.run(tmp_path / "s.yaml", folder=tmp_path / "out").metrics["loss"]
     assert losses.iloc[0] == np.inf
     assert np.isfinite(losses.iloc[-1])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("dim", [2, 60, 62])
+def test_group_lasso_has_the_bits_of_a_loop_over_rows_and_groups(dim, dtype):
+    """All groups are computed together, also if the last one is smaller or the only one."""
+    r = build({"kind": "group_lasso", "weight": 0.5, "size": 3})
+    v = torch.from_numpy(np.random.default_rng(0).standard_normal((3, dim))).to(dtype)
+    for row, value, prox in zip(v, r.value(v), r.prox(v, 1.7), strict=True):
+        groups = row[None].split(3, dim=1)
+        assert value == sum(r.value(group) for group in groups)
+        assert torch.equal(prox, torch.cat([r.prox(group, 1.7)[0] for group in groups]))
