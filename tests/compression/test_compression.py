@@ -413,3 +413,14 @@ def test_a_sample_only_says_where_to_look(case, dtype):
         assert torch.equal(packet.values[row], v[row, torch.from_numpy(packet.places[row])])
     assert (packet.places >= 0).all()
     assert (packet.places < 8192).all()
+
+
+@pytest.mark.parametrize("kind", ["top_k", "random_k", "qsgd", "uniform", "sign"])
+def test_a_tensor_without_entries_changes_nothing(kind):
+    """With `scope: tensor`, the constants, the values and the bytes are those of the other tensors."""
+    compressor = build({"kind": kind, "scope": "tensor", **({"ratio": 0.5} if kind.endswith("_k") else {})})
+    v = torch.from_numpy(np.random.default_rng(0).standard_normal((2, 9)))
+    with_empty, without = (compressor.compress(v, draws(2), "test", sizes) for sizes in ((4, 0, 5), (4, 5)))
+    assert compressor.quality((4, 0, 5)) == compressor.quality((4, 5))
+    assert torch.equal(with_empty.dense, without.dense)
+    assert np.array_equal(with_empty.lengths(), without.lengths())
