@@ -23,6 +23,7 @@ from fedsim.problems.build import build
 
 BLOCKS = (1, 2, 3, 7)
 ROUNDING_TOLERANCE = 1e-9  # relative tolerance between two ways to compute the same numbers
+ROUNDING_UNITS = 1000  # smallest tolerance, in multiples of the machine precision of the problem
 POWER_STEPS = 30
 NODES = 11  # by default
 DEFAULT_PROBLEM = {
@@ -124,6 +125,10 @@ class _Subject:
         else:
             self.minibatch = None
         self.has_dual = self._dual_exists()
+
+    def tolerance(self, for_float64: float = ROUNDING_TOLERANCE) -> float:
+        """Return a relative tolerance, which is widened if the problem computes with fewer digits."""
+        return max(for_float64, ROUNDING_UNITS * torch.finfo(self.problem.dtype).eps)
 
     def _checked_gradients(self) -> torch.Tensor:
         """Return the gradients of all nodes at x. Raise AssertionError if their shape or type is wrong."""
@@ -253,7 +258,7 @@ def _check_loss_at_shared_point(subject: _Subject) -> None:
         f"{what} differs from the loss at copies of this point",
         shared,
         at_copies,
-        ROUNDING_TOLERANCE,
+        subject.tolerance(),
         _row_magnitudes(at_copies),
     )
 
@@ -275,7 +280,9 @@ def _assert_close(
     failure_text: str, got: torch.Tensor, expected: torch.Tensor, tolerance: float, scale: torch.Tensor | float
 ) -> None:
     """Raise an error if rows differ by more than `tolerance * scale`."""
-    error = (got - expected).abs().reshape(len(got), -1).amax(dim=1) / (scale + 1e-300)
+    # In float32, the guard against a scale of 0 would itself be 0.
+    divisor = torch.as_tensor(scale, dtype=torch.float64) + 1e-300
+    error = (got - expected).double().abs().reshape(len(got), -1).amax(dim=1) / divisor
     node = int(error.argmax())
     if not float(error[node]) <= tolerance:
         raise AssertionError(f"{failure_text}: node {node} is off by {float(error[node]):.2g} relative to its size")
@@ -341,7 +348,7 @@ def _check_minibatches(subject: _Subject) -> str | None:
     exact = subject.gradients_at_x
     got = subject.problem.gradient(subject.x, subject.all_nodes, _batch_of_all_records(subject.problem.records))
     _assert_close(
-        "a batch of all records is not the exact gradient", got, exact, ROUNDING_TOLERANCE, _row_magnitudes(exact)
+        "a batch of all records is not the exact gradient", got, exact, subject.tolerance(), _row_magnitudes(exact)
     )
 
     n_nodes = len(subject.all_nodes)
@@ -388,7 +395,7 @@ def _check_compiled_gradient(subject: _Subject) -> str | None:
         "the compiled gradient is another one",
         torch.from_numpy(got),
         expected,
-        ROUNDING_TOLERANCE,
+        subject.tolerance(),
         _row_magnitudes(expected),
     )
     return "the compiled gradient equals the gradient"
@@ -423,25 +430,25 @@ def _check_along_power_iteration(
     length = step.norm(dim=1, keepdim=True)
     for _ in range(POWER_STEPS):
         change = subject.gradients_at_x - subject.gradient(subject.all_nodes, subject.x - step)
-        _assert_curvature_within_bounds(step, change, L, mu)
-        direction = next_direction(step, change)
+        _assert_curvature_within_bounds(step, change, L, mu, subject.tolerance())
+        direction = next_direction(step, change).to(step.dtype)
         norm = direction.norm(dim=1, keepdim=True)
         step = torch.where(norm > 0, direction * (length / norm), step)
 
 
 def _assert_curvature_within_bounds(
-    step: torch.Tensor, gradient_change: torch.Tensor, L: torch.Tensor, mu: torch.Tensor | None
+    step: torch.Tensor, gradient_change: torch.Tensor, L: torch.Tensor, mu: torch.Tensor | None, tolerance: float
 ) -> None:
     """Raise an error if a node's gradient changes along a step by more than L allows, or by less than mu needs."""
     step_length = step.norm(dim=1)
     ratio_to_L = gradient_change.norm(dim=1) / step_length / L
-    if float(ratio_to_L.max()) > 1 + ROUNDING_TOLERANCE:
+    if float(ratio_to_L.max()) > 1 + tolerance:
         raise AssertionError(
             f"L of node {int(ratio_to_L.argmax())} is too small: its gradient changes {ratio_to_L.max():.6g} L"
         )
     if mu is not None:
         excess_curvature = (gradient_change * step).sum(dim=1) / step_length**2 - mu
-        if float((excess_curvature / L).min()) < -ROUNDING_TOLERANCE:
+        if float((excess_curvature / L).min()) < -tolerance:
             raise AssertionError(
                 f"mu of node {int(excess_curvature.argmin())} is too large, by {-excess_curvature.min():.3g}"
             )
@@ -465,7 +472,9 @@ def _check_optimum(subject: _Subject) -> str | None:
     direction = torch.cat([mean_common_gradient, private_gradients], dim=1)
     moved = subject.problem.prox(x - step * direction, step)
     tolerance_scale = step * float(_row_magnitudes(gradients).max()) + float(optimum.abs().max())
-    _assert_close("the optimum is not one: a proximal gradient step moves it", moved, x, 1e-8, tolerance_scale)
+    _assert_close(
+        "the optimum is not one: a proximal gradient step moves it", moved, x, subject.tolerance(1e-8), tolerance_scale
+    )
     return "the optimum is a fixed point of the proximal gradient step"
 
 
@@ -480,7 +489,7 @@ def _check_dual_gradient(subject: _Subject) -> str | None:
         "dual_gradient is not the inverse of gradient",
         subject.dual_gradient(subject.all_nodes),
         subject.x,
-        1e-7,
+        subject.tolerance(1e-7),
         _row_magnitudes(subject.x),
     )
     return "the dual gradient is the inverse of the gradient"

@@ -16,6 +16,7 @@ the loss, that L and mu are valid bounds, and that the optimum is a minimiser.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Mapping, Sequence
 from functools import partial
 from os import PathLike
@@ -81,10 +82,14 @@ def check(
         candidate = candidate()
     role = _role(candidate)  # "algorithm", "problem" or "scenario"
     file, all_sections = _file_and_sections(candidate, role, given_sections)
+    if overrides and isinstance(candidate, Problem):
+        warnings.warn(
+            "testing.check: overrides have no effect on a problem that is already built. Give its section", stacklevel=2
+        )
     # The prints, logs and warnings of the trial runs are hidden.
     with unseen():
         if role == "problem":
-            return check_problem(_problem(all_sections), seed or 0)
+            return check_problem(_problem(all_sections, overrides), seed or 0)
         if file is not None:
             # A scenario file determines the initial models, so no others are tried.
             return _check_variants(file, all_sections, parse_overrides(overrides), short, length, has_start=True)
@@ -122,7 +127,7 @@ def _role(candidate: Any) -> str:
     )
 
 
-def _problem(sections: dict[str, Any]) -> Problem:
+def _problem(sections: dict[str, Any], overrides: Sequence[str] | dict[str, Any]) -> Problem:
     """Return the problem to check, and build it first if `sections["problem"]` only describes it.
 
     A problem is built from a whole scenario. Any algorithm and one round complete that scenario, which is never run.
@@ -130,7 +135,7 @@ def _problem(sections: dict[str, Any]) -> Problem:
     if isinstance(sections["problem"], Problem):
         return sections["problem"]
     sections = _with_default_sections({"algorithm": {"kind": "decentralized_sgd", "eta": 0.1}, **sections}, length=1)
-    scenario = study_of(None, sections, overrides=(), short=False).runs[0]
+    scenario = study_of(None, sections, overrides, short=False).runs[0]
     problem = build.prepare_problem(scenario, {})[-1]
     return problem
 

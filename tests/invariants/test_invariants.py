@@ -460,3 +460,37 @@ def test_what_is_neither_algorithm_nor_problem_is_refused():
     """Checking something else says what is needed."""
     with pytest.raises(InputError, match=r"got int\. Give a fedsim Algorithm or Problem"):
         testing.check(3)  # pyright: ignore[reportArgumentType]
+
+
+def test_overrides_apply_to_the_check_of_a_problem() -> None:
+    """They change a section. A problem that is already built cannot change, which gives a warning."""
+    report = testing.check({"kind": "consensus", "dim": 3}, overrides=["problem.dim=5"])
+    assert "dim 5" in str(report)
+    with pytest.warns(UserWarning, match="overrides have no effect"):
+        testing.check(SinglePrecision(L=0.7), overrides=["problem.dim=5"])
+
+
+class SinglePrecision(Problem):
+    """The loss `0.35 ||x - 0.3||^2` in float32, with a claimed smoothness constant."""
+
+    kind = "single_precision"
+    n, dim, dtype = 3, 4, torch.float32
+
+    def __init__(self, L: float) -> None:
+        self.records = np.zeros(3, np.int64)
+        self.L = np.full(3, L)
+        self.mu = np.full(3, 0.5)
+
+    def gradient(self, x, nodes, batch=None):
+        assert x.dtype == torch.float32
+        return 0.7 * (x - 0.3)
+
+    def loss(self, x, nodes):
+        return 0.35 * (x.expand(len(nodes), -1) - 0.3).square().sum(dim=1)
+
+
+def test_the_tolerances_of_a_check_follow_the_precision_of_the_problem() -> None:
+    """Rounding errors of float32 violate no invariant, but a constant that is 1 % too small does."""
+    testing.check(SinglePrecision(L=0.7))
+    with pytest.raises(AssertionError, match=r"L of node . is too small"):
+        testing.check(SinglePrecision(L=0.693))
