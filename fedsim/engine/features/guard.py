@@ -98,6 +98,8 @@ class Guard(Feature):
         # The round, name, step and worker of all releases of this process.
         self._released: set[tuple[int, str, int, int | None]] = set()
         self._sample_requests_of_round: list[Subsample] = []
+        # The first user of each random stream, by the stream's kind, name and counter; see `_stream_name`.
+        self._first_user_of_stream: dict[tuple[str, str, int], str] = {}
 
     def _new_ledger(self, privacy: Privacy) -> Ledger:
         """Return an empty ledger of the privacy costs, which knows each worker's exposure.
@@ -314,14 +316,16 @@ class Guard(Feature):
 
     def _with_server_noise(self, request: Release, total: torch.Tensor) -> torch.Tensor:
         """Return a sum with the noise that a trusted server adds."""
-        standard_normal = self.noise.common_normal(request.charge.name, self._noise_counter(request), total.shape[1])
+        name = self._stream_name(request, "noise of the server")
+        standard_normal = self.noise.common_normal(name, self._noise_counter(request), total.shape[1])
         deviation = self.deviation(request.charge, request.radius)
         return total + (deviation * torch.from_numpy(standard_normal)).to(total.dtype)
 
     def _with_worker_noise(self, request: Release, values: list[torch.Tensor]) -> list[torch.Tensor]:
         """Add Gaussian noise to each worker's message. `values` and the result have a tensor for each block."""
         dim = values[0].shape[1]
-        standard_normal = self.noise.normal(request.charge.name, self._noise_counter(request), dim, self._network.nodes)
+        name = self._stream_name(request, "noise of workers")
+        standard_normal = self.noise.normal(name, self._noise_counter(request), dim, self._network.nodes)
         deviations = self.message_deviations(request.charge, request.radius)
         noise = torch.from_numpy(deviations[:, None] * standard_normal)
         noise_by_block = noise.to(values[0].dtype).split([len(v) for v in values])
@@ -365,9 +369,8 @@ class Guard(Feature):
 
     def _noisy_rows(self, request: Perturb) -> torch.Tensor:
         """Return the values of a request that has all rows of this rank, with each worker's noise added."""
-        standard_normal = self.noise.normal(
-            request.charge.name, self._noise_counter(request), request.v.shape[1], self._network.nodes
-        )
+        name = self._stream_name(request, "noise of workers")
+        standard_normal = self.noise.normal(name, self._noise_counter(request), request.v.shape[1], self._network.nodes)
         noise = self.row_deviations(request.charge, request.radius)[:, None] * standard_normal
         return request.v + torch.from_numpy(noise).to(request.v.dtype)
 
@@ -419,7 +422,8 @@ class Guard(Feature):
         probability = charge.rate
         nodes = self._network.nodes
         n_records = self._n_records_by_worker[nodes][:, None]
-        drawn = self.noise.uniform(f"batch {charge.name}", self._noise_counter(request), self._most_records, nodes)
+        name = self._stream_name(request, "sample of records")
+        drawn = self.noise.uniform(f"batch {name}", self._noise_counter(request), self._most_records, nodes)
         is_record = np.arange(self._most_records) < n_records
         is_sampled = (drawn < probability) & is_record
         return is_sampled / (probability * n_records)
@@ -434,7 +438,22 @@ class Guard(Feature):
         first_of_round = next(sample for sample in self._sample_requests_of_round if sample.of == "workers")
         if request.charge == first_of_round.charge:
             return self.noise.common_uniform("workers", request.round, self._layout.n)
-        return self.noise.common_uniform(f"workers {request.charge.name}", self._noise_counter(request), self._layout.n)
+        name = self._stream_name(request, "sample of workers")
+        return self.noise.common_uniform(f"workers {name}", self._noise_counter(request), self._layout.n)
+
+    def _stream_name(self, request: Release | Perturb | Subsample, kind: str) -> str:
+        """Return the name of a request's stream, among the random streams of one `kind`.
+
+        Charges that differ only in their worker have the same name and counter, but need independent random numbers.
+        The first of them uses the charge's name, and the others get longer names.
+        """
+        charge = request.charge
+        # A stream has separate numbers for each worker. Requests that only use those of their own worker can share it.
+        uses_only_own_numbers = charge.worker is not None and not isinstance(request, Release)
+        user = "single workers" if uses_only_own_numbers else f"worker {charge.worker}"
+        stream = kind, charge.name, self._noise_counter(request)
+        first_user = self._first_user_of_stream.setdefault(stream, user)
+        return charge.name if user == first_user else f"{charge.name} for {user}"
 
     @staticmethod
     def _noise_counter(request: Release | Perturb | Subsample) -> int:

@@ -179,3 +179,24 @@ def test_a_rough_epsilon_may_grow_up_to_the_horizon(run, monkeypatch):
     for number in (2, 4):
         release(ask, Release(number, ZEROS, Charge("r"), RADIUS))
     assert guard.columns()["epsilon"] == 10
+
+
+@pytest.mark.parametrize("trust", ["central", "secagg", "local"])
+def test_releases_that_differ_only_in_their_worker_have_independent_noise(run, trust):
+    """The difference of two sums has twice the variance of one, and the first keeps the noise that it has alone."""
+    _, ask, _ = guarded(run, trust=trust)
+    sums = [release(ask, Release(3, ZEROS, Charge("r", worker=worker), RADIUS)) for worker in (0, 1, None)]
+    for one, other in ((0, 1), (0, 2), (1, 2)):
+        assert float((sums[one] - sums[other]).std()) == pytest.approx(math.sqrt(2) * float(sums[0].std()), rel=0.05)
+    _, ask_again, _ = guarded(run, trust=trust)
+    assert torch.equal(release(ask_again, Release(3, ZEROS, Charge("r"), RADIUS)), sums[0])
+
+
+def test_a_release_of_one_worker_shares_neither_noise_nor_sample_with_that_of_all(run):
+    """Worker 2 is part of both releases, so their noises are uncorrelated, and their samples differ."""
+    _, ask, _ = guarded(run, trust="local")
+    charges = [Charge("r", rate=RATE, worker=worker) for worker in (2, None)]
+    samples = [ask(Subsample(0, charge))[2] for charge in charges]
+    rows = [release(ask, Perturb(0, ZEROS, charge, torch.ones(5, 1)))[2] for charge in charges]
+    assert abs(np.corrcoef(rows)[0, 1]) < 0.06
+    assert not np.array_equal(*samples)
