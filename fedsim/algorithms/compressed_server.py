@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import ClassVar, Self
 
+import numpy as np
 import torch
 
 from fedsim.algorithms.federated import WithServer
@@ -103,9 +104,10 @@ class EF21(CompressedGradients):
         return resolved
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> KnownState:
-        """Start with the clients' uncompressed gradients."""
+        """Start with the clients' uncompressed gradients. Unseen clients compute none."""
         x = await self.begin(x0, f)
-        g = f.own(f.gradient(x, self.batch, rng))
+        training_clients = np.arange(f.n) < f.n - self._n_unseen if self._n_unseen else None
+        g = f.own(f.gradient(x, self.batch, rng, training_clients))
         return KnownState(x=x, known=g, mean=await self.mean(g, f))
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:

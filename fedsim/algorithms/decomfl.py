@@ -81,8 +81,9 @@ class DeComFL(SyncAlgorithm):
 
     def resolve(self, setting: Setting) -> Self:
         """Raise an error for too many participants, or for a `batch` if the problem has no losses on minibatches."""
-        if (self.participants or 0) > setting.n:
-            raise InputError(f"algorithm.participants: got {self.participants} for {setting.n} clients. Use fewer")
+        n_clients = setting.n - setting.problem.unseen_clients
+        if (self.participants or 0) > n_clients:
+            raise InputError(f"algorithm.participants: got {self.participants} for {n_clients} clients. Use fewer")
         if self.batch:
             setting.require(self.called, "sampled values")  # `called` is the method's name in the error
         return super().resolve(setting)

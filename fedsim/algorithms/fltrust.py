@@ -94,8 +94,11 @@ class FLTrust(WithEta):
         is_byzantine = None if setting.adversary is None else setting.adversary.bad(setting.n)  # a mask of all nodes
         if is_byzantine is not None and is_byzantine[0]:
             raise InputError("adversary.nodes: node 0 holds the records of the server in fltrust. List other nodes")
-        if self.participants == setting.n:
-            raise InputError(f"algorithm.participants: node 0 is no client in fltrust. Use at most {setting.n - 1}")
+        n_training_nodes = setting.n - setting.problem.unseen_clients
+        if self.participants == n_training_nodes:
+            raise InputError(
+                f"algorithm.participants: node 0 is no client in fltrust. Use at most {n_training_nodes - 1}"
+            )
         return super().resolve(setting).derived(_sends_changes=True)
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[np.int64] | None:

@@ -87,6 +87,7 @@ class Deadline(Feature):
         for oracle in self._oracles:
             oracle.cohort = remaining_clients
         network.here = is_in_time  # the mask of nodes that take part
+        network.late = ~is_in_time
 
     def _only_downloads(self, requests: list[Any]) -> bool:
         """Return whether a request only fetches the server's value. The deadline does not apply to such a request.

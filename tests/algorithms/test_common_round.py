@@ -547,3 +547,41 @@ def test_unseen_clients_cannot_be_participants():
     }
     with pytest.raises(fedsim.InputError, match="participants: got 4, but there are only 3 clients"):
         fedsim.check(scenario)
+
+
+def with_unseen_clients(algorithm, n_unseen, **sections):
+    """Return a prepared run of three clients that train, and of `n_unseen` further ones."""
+    n = 3 + n_unseen
+    clients = [(INPUTS[i].expand(4, -1), LABELS[i].expand(4)) for i in range(n)]
+    problem = fedsim.Network(network(), clients=clients, partition={"unseen": n_unseen} if n_unseen else None)
+    scenario = {"topology": {"kind": "server", "n": n}, "problem": problem, "schedule": {"horizon": 3}}
+    return prepare(load_study({**scenario, "algorithm": algorithm, **sections}).runs[0])
+
+
+@pytest.mark.parametrize("kind", ["ef21", "scaffold_zo"])
+def test_unseen_clients_change_neither_the_model_nor_the_costs(kind):
+    """They are no part of the first mean of EF21, and their `weights` do not lower the share of the participants."""
+    runs = []
+    for n_unseen in (0, 2):
+        weighted = {"weights": [1, 2, 3, 4, 5][: 3 + n_unseen], "local_steps": 2, "option": 2}
+        run = with_unseen_clients({"kind": kind, **({"eta": 0.3} if kind == "ef21" else weighted)}, n_unseen).runner()
+        run.start()
+        run.advance(3)
+        runs.append(run)
+    np.testing.assert_allclose(runs[1].outputs()[0], runs[0].outputs()[0], rtol=1e-12)
+    assert runs[1].counts.as_dict() == runs[0].counts.as_dict()
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "message"),
+    [
+        ({"kind": "fedavg", "lr": 0.1, "robust": {"kind": "trimmed", "bad": 2}}, "needs 5 clients .* only 3 take"),
+        ({"kind": "decomfl", "eta": 0.1, "mu": 0.1, "participants": 4}, "got 4 for 3 clients"),
+        ({"kind": "fltrust", "eta": 0.1, "participants": 3}, "no client in fltrust. Use at most 2"),
+    ],
+    ids=["robust", "decomfl", "fltrust"],
+)
+def test_unseen_clients_do_not_count_for_the_clients_that_a_round_needs(algorithm, message):
+    """Three of five clients train, which is too few for these options."""
+    with pytest.raises(InputError, match=message):
+        with_unseen_clients(algorithm, n_unseen=2)

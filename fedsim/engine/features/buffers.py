@@ -26,6 +26,7 @@ from fedsim.engine.client_rows import ClientRows, Kept, zeros
 from fedsim.engine.feature import Feature, PassOn, Run
 from fedsim.engine.network.request_rows import dense
 from fedsim.engine.row_blocks import Models, are_large, deferred
+from fedsim.engine.states import changed_parts
 from fedsim.engine.streams import START
 
 if TYPE_CHECKING:
@@ -407,11 +408,16 @@ class ClientBuffers(_Averaged):
             self._store_personal_state(oracles, cohort)
 
     def _store_personal_state(self, oracles: Sequence[BlockOracle], cohort: Cohort) -> None:
-        """Store the personal layers and local buffers of the round's clients (`cohort`), if they have changed."""
+        """Store the personal layers and local buffers of the round's clients (`cohort`), if they have changed.
+
+        Late clients have not finished their training, so they keep their old ones.
+        """
         # If clients ran on other ranks than those that store them, all ranks must send rows back, even unchanged ones.
         if self._have_changed(oracles) or cohort.has_moved_clients:
-            states_to_store_here = cohort.returned(self._personal_states(oracles))
-            self._client_rows = self._client_rows.with_rows(rows=cohort.rows, latest=states_to_store_here)
+            is_in_time = self._run.network.rows_in_time(cohort)
+            rows = cohort.rows if is_in_time is None else cohort.rows[is_in_time]
+            states_to_store_here = changed_parts(self._personal_states(oracles), cohort, is_in_time)
+            self._client_rows = self._client_rows.with_rows(rows=rows, latest=states_to_store_here)
 
     def _have_changed(self, oracles: Sequence[BlockOracle]) -> bool:
         """Return whether any block has replaced the buffers or layers with which it started the round."""

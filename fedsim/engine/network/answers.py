@@ -129,6 +129,7 @@ class LocalNetwork:
     Attributes:
         nodes: int64, the node of each row, block after block.
         here: bool `[n]` by node number, nodes that participate in this round; None: all of them.
+        late: bool `[n]` by node number, clients that have missed this round's deadline; None: no deadline has passed.
         hooks: the features that receive requests or messages.
         routes_anywhere: whether `Route` may connect nodes that have no edge.
         joins_parts: whether the parts of a message are joined before the features see it. Otherwise, one of them does.
@@ -147,6 +148,7 @@ class LocalNetwork:
         self._cohort: Cohort | None = None
         self.nodes = layout.nodes
         self.here: NDArray[np.bool_] | None = None  # mask of the nodes that take part in this round; None: all
+        self.late: NDArray[np.bool_] | None = None
         self.hooks: FeatureCalls = NO_HOOKS
         self.routes_anywhere = True  # whether `Route` may connect nodes that have no edge
         self.joins_parts = True  # whether a tuple of tensors is joined into one before `hooks.answer` gets it
@@ -179,6 +181,10 @@ class LocalNetwork:
         finally:
             (self._blocks, self.nodes) = before
             self._cohort = None
+
+    def rows_in_time(self, cohort: Cohort) -> NDArray[np.bool_] | None:
+        """Return which of `cohort.rows` belong to clients that were not late; None: all of them."""
+        return None if self.late is None else ~self.late[self._layout.nodes[cohort.rows]]
 
     @property
     def blocks(self) -> Sequence[slice]:
@@ -240,6 +246,7 @@ class LocalNetwork:
         """
         if isinstance(requests[0], Attacked):
             return [request.v for request in requests]
+        requested_nodes = requests[0].rows
         if self.here is not None and isinstance(requests[0], Mix | Gather | Sum | Mean):
             requests = _only_among(self.here, requests)
         if len(requests) > 1:
@@ -249,7 +256,7 @@ class LocalNetwork:
             self._layout.transport.next_request(describe(requests[0]))
         if isinstance(requests[0], Mix | Gather | Route):
             return self._respond_between_nodes(requests)
-        return self._respond_as_server(requests)
+        return self._respond_as_server(requests, requested_nodes)
 
     def _respond_between_nodes(self, requests: list[Any]) -> list[Any]:
         """Answer `Mix`, `Gather` or `Route`."""
@@ -262,11 +269,14 @@ class LocalNetwork:
             return self._gather(requests, self._plans.of("row", first.rows))
         return self._route(requests)
 
-    def _respond_as_server(self, requests: list[Any]) -> list[Any]:
-        """Answer `Sum`, `Mean`, `Serve` or `Collect`. Raise Unsupported for any other request."""
+    def _respond_as_server(self, requests: list[Any], requested_nodes: NDArray[np.bool_] | None) -> list[Any]:
+        """Answer `Sum`, `Mean`, `Serve` or `Collect`. Raise Unsupported for any other request.
+
+        `requested_nodes` is the algorithm's own mask `rows`, which still has the absent nodes.
+        """
         first = requests[0]
         if isinstance(first, Sum | Mean):
-            return self._sum(requests)
+            return self._sum(requests, requested_nodes)
         if isinstance(first, Serve):
             return self._serve(requests, first)
         if isinstance(first, Collect):
@@ -407,7 +417,7 @@ class LocalNetwork:
         # No values are needed, so the indices of the columns stand in for them.
         return self._neighbours(self._plans.of(request.matrix or "row", rows), rows_of=torch.from_numpy)
 
-    def _sum(self, requests: list[Any]) -> list[Any]:
+    def _sum(self, requests: list[Any], requested_nodes: NDArray[np.bool_] | None) -> list[Any]:
         """Return the weighted sum or mean `[1, dim]` of the participating rows for each block, and count it."""
         first = requests[0]
         weight = None if first.weight is None else _summable(torch.cat([request.weight for request in requests]))
@@ -428,7 +438,7 @@ class LocalNetwork:
         else:
             result = aggregate(message_by_block)
             result_bytes = _bytes_of_result(result, request=first)
-        self._charge_sum(requests, weight, mask_of_own_rows, result_bytes)
+        self._charge_sum(requests, weight, mask_of_own_rows, result_bytes, requested_nodes)
         return [result] * len(requests)
 
     def _weighted_total(
@@ -632,7 +642,12 @@ class LocalNetwork:
             listener(senders_and_receivers, message_sizes)
 
     def _charge_sum(
-        self, requests: list[Any], weight: torch.Tensor | None, mask: NDArray[np.bool_] | None, result_bytes: int
+        self,
+        requests: list[Any],
+        weight: torch.Tensor | None,
+        mask: NDArray[np.bool_] | None,
+        result_bytes: int,
+        requested_nodes: NDArray[np.bool_] | None = None,
     ) -> None:
         """Count a message to the server from every node with a weight above 0, and the result to all participants."""
         sizes = lengths(requests)
@@ -640,7 +655,7 @@ class LocalNetwork:
         sends = takes_part if weight is None else takes_part & (weight.cpu().numpy() != 0)
         sizes_up = sizes[sends]
         bytes_up = int(sizes_up.sum())
-        n_charged_downloads = self._n_receivers_of_sum(takes_part)
+        n_charged_downloads = int(takes_part.sum()) + self._n_late_among(requested_nodes)
         # With `forward`, the server passes on the uploaded packets if they are together shorter than their sum.
         size_down = self._bytes_of_shorter_reply(bytes_up, result_bytes) if requests[0].forward else result_bytes
         self._counts.charge_sum(len(sizes_up), n_charged_downloads, bytes_up, n_charged_downloads * size_down)
@@ -654,18 +669,15 @@ class LocalNetwork:
             # There is one upload and one download. Counts are summed over ranks, so only one rank counts them.
             self._counts.charge(exchanges=2)
 
-    def _n_receivers_of_sum(self, takes_part: NDArray[np.bool_]) -> int:
-        """Return the number of this rank's nodes that are charged for downloading a sum.
+    def _n_late_among(self, requested_nodes: NDArray[np.bool_] | None) -> int:
+        """Return the number of this rank's late clients in a mask `[n]` (None: all nodes).
 
-        Usually these are the nodes in the mask `takes_part [rows]`. After a deadline, all clients of the round are
-        charged: late ones are outside the mask, but they download the result before their next round.
+        They are left out of a sum, but they download its result before their next round.
         """
-        # In a round of a server's clients, only a deadline sets `here`.
-        is_after_deadline = self._cohort is not None and self.here is not None
-        if is_after_deadline:
-            n_clients_with_late_ones = len(takes_part)
-            return n_clients_with_late_ones
-        return int(takes_part.sum())
+        if self.late is None:
+            return 0
+        is_late = self.late if requested_nodes is None else self.late & requested_nodes
+        return int(is_late[self.nodes].sum())
 
     def _bytes_of_shorter_reply(self, bytes_up: int, result_bytes: int) -> int:
         """Return the bytes of the reply of a server that passes on all ranks' packets if their sum would be longer."""

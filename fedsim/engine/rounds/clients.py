@@ -66,6 +66,8 @@ class Clients:
         self._player = player
         self._streams = streams
         self._x0 = run.start
+        # Clients that are held out for evaluation have the last numbers, and never train.
+        self._n_training_clients = run.layout.n - run.problem.unseen_clients
         # An algorithm's `cohort` method may have a parameter `s`, through which it gets the state's shared fields.
         self._cohort_needs_state = "s" in signature(run.algorithm.cohort).parameters
         self._rows_per_block: int | Literal["auto"] = block
@@ -76,15 +78,21 @@ class Clients:
         """Run the algorithm's `start` on all clients, and return the state of all nodes before round 0.
 
         `step` is the index that selects the random numbers of the start, as the round's number does later.
+        Unseen clients get a state too, but they send and receive nothing.
         """
         everybody = Cohort(self._layout, np.arange(self._layout.n))
 
         def initial_models_by_block(blocks: Sequence[slice]) -> list[torch.Tensor]:
             return [self._x0[rows] for rows in blocks]
 
-        state = self._play(
-            everybody, before=None, step=step, inputs_by_block=initial_models_by_block, run_block=algorithm.start
-        )
+        if self._n_training_clients < self._layout.n:
+            self._network.here = np.arange(self._layout.n) < self._n_training_clients
+        try:
+            state = self._play(
+                everybody, before=None, step=step, inputs_by_block=initial_models_by_block, run_block=algorithm.start
+            )
+        finally:
+            self._network.here = None
         self._x0 = self._x0[:0].clone()  # Only the type and the length of a row are needed from now on.
         return state
 
@@ -118,7 +126,8 @@ class Clients:
         except TooFewClients:
             return state
         finally:
-            self._network.here = None  # A deadline may have masked out late clients during this round.
+            # A deadline may have masked out late clients during this round.
+            self._network.here = self._network.late = None
             self._oracle_of_all.may_overwrite = False
 
     def _update_idle(self, n_members: int) -> None:
@@ -145,8 +154,7 @@ class Clients:
 
     def _sample_clients(self, algorithm: SyncAlgorithm, state: Any, k: int) -> NDArray[np.int64]:
         """Return the clients that the algorithm selects for round k."""
-        # Clients that are held out for evaluation have the last numbers, and are never sampled.
-        n = self._layout.n - self._oracle_of_all.problem.unseen_clients
+        n = self._n_training_clients
         # The selection only uses random numbers that all nodes share, so the draws belong to no node.
         draws = RoundDraws(self._streams, nodes=np.empty(0, np.int64), step=k, scope="cohort")
         # `algorithm.cohort` only gets the state's shared fields if it has a parameter `s` for them.
@@ -189,7 +197,7 @@ class Clients:
         self._free_copies_and_old_model(states, oracles)
         self.played = _Played(states, nodes_by_block=[oracle.nodes for oracle in oracles])
         # Late clients keep the state that they had before the round.
-        return merged(states, before, cohort, changes=self._in_time_mask(cohort))
+        return merged(states, before, cohort, changes=self._network.rows_in_time(cohort))
 
     @staticmethod
     def _free_copies_and_old_model(states: list[Any], oracles: Sequence[BlockOracle]) -> None:
@@ -221,8 +229,3 @@ class Clients:
         for prepare in self._network.hooks.begin_blocks:
             prepare(oracles, cohort)
         return oracles
-
-    def _in_time_mask(self, cohort: Cohort) -> NDArray[np.bool_] | None:
-        """Return which of `cohort.rows` belong to clients that were not late; None: all of them."""
-        present = self._network.here
-        return None if present is None else present[self._layout.nodes[cohort.rows]]
