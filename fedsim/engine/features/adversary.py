@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from fedsim.api.requests import Attacked, Gather, Mean, Mix, Route, Serve, Sum, ToServer, WithValues
+from fedsim.api.requests import Attacked, Gather, Mix, Route, Serve, ToServer, WithValues
 from fedsim.components import registry
 from fedsim.compression.packets import Decoded
 from fedsim.engine.feature import Feature, PassOn, Run
@@ -243,17 +243,14 @@ class Adversary(Feature):
     def _sender_mask(self, requests: list[Any]) -> NDArray[np.bool_]:
         """Return a mask of this rank's nodes that send a message, which the adversary therefore knows.
 
-        Usually all nodes send. In a `Sum`, a `Mean` or an `Attacked` request, those that do not take part or have the
-        weight 0 are left out.
+        Nodes send nothing if they are absent in this round, are outside the request's mask, or have the weight 0.
         """
         first = requests[0]
         nodes = self._network.nodes
         sends = np.ones(len(nodes), bool)
-        if not isinstance(first, Sum | Mean | Attacked):
-            return sends
-        takes_part = first.rows  # a mask over the nodes of all ranks
-        if takes_part is not None:
-            sends &= takes_part[nodes]
+        for takes_part in (self._network.here, first.rows):  # masks over the nodes of all ranks
+            if takes_part is not None:
+                sends &= takes_part[nodes]
         if first.weight is not None:
             weights = torch.cat([request.weight for request in requests])
             sends &= (weights != 0).cpu().numpy()
@@ -410,7 +407,9 @@ class Adversary(Feature):
 
         `answers` has the answer to the true messages for each block of nodes. `v` has the true messages of this rank.
         """
-        messages_of_all_ranks, all_senders = self._network.gather_rows_by_node(v)
+        sends = self._sender_mask([request])
+        sent_rows = v[torch.from_numpy(sends)]
+        messages_of_all_ranks, all_senders = self._network.gather_rows_by_node(sent_rows, self._network.nodes[sends])
         # Later attacks may need these honest messages, even on a rank that has nothing to forge in this round.
         self._remember_honest_messages(messages_of_all_ranks, all_senders)
         results = []
