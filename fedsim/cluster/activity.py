@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from fedsim.parallel.layout import Layout
 
 Ints = NDArray[np.int64]
-COMPUTE, EXCHANGE, UP, DOWN, ROUND = range(5)
+COMPUTE, EXCHANGE, UP, DOWN, ROUND, REST_OF_UP = range(6)
 NO_SUM = 8  # is added to `UP` and `DOWN` in the record if the messages cannot be added on their way
 
 
@@ -26,7 +26,8 @@ class Step(NamedTuple):
     `COMPUTE`: `nodes` compute `count` gradients each, over `size` records in total. `EXCHANGE`: `nodes` send
     `size` bytes each to the nodes `count`, all at once. `UP`, `DOWN`: `nodes` send `size` bytes to a server, or
     receive them from it. If `count` is not empty, they compute this number of gradients before they wait for the
-    result. `ROUND`: the end of a round, without arrays.
+    result. `ROUND`: the end of a round, without arrays. `REST_OF_UP`: the last messages of `nodes` to the server,
+    which have met its deadline, are `size` bytes longer.
 
     `is_sum` is False if a server needs the separate messages, so that an all-reduce cannot replace it.
     """
@@ -79,6 +80,7 @@ class Activity:
         """Remove all steps and arrays."""
         self._gradients, self._records = np.zeros((2, self._layout.n), np.int64)
         self._steps: list[tuple[int, int, int, int]] = []
+        self._has_taken_last_uploads = False  # whether those of the last sum were taken early, for a deadline
         self._forget_arrays()
 
     def computed(self, nodes: Ints, gradients: int, records: Ints) -> None:
@@ -102,7 +104,15 @@ class Activity:
         self._append_step(EXCHANGE, *self._indices_of_ends, self._store_compactly(sizes))
 
     def summed(
-        self, up: Ints, sizes: Ints, down: Ints, size: int, extends: bool = False, behind: int = 0, is_sum: bool = True
+        self,
+        up: Ints,
+        sizes: Ints,
+        down: Ints,
+        size: int,
+        extends: bool = False,
+        behind: int = 0,
+        is_sum: bool = True,
+        are_uploads_taken: bool = False,
     ) -> None:
         """Record an aggregation at a server, as an upload step and a download step.
 
@@ -114,11 +124,15 @@ class Activity:
             extends: whether the bytes only lengthen the messages of the last aggregation.
             behind: the number of gradients that nodes compute before they wait for the result.
             is_sum: False if the server needs the separate messages, so that no all-reduce can replace it.
+            are_uploads_taken: whether `sent_up` has already recorded the uploads, and `take` has passed them on.
         """
         if extends:
-            self._extend_last_messages(UP, sizes)
+            self._extend_last_uploads(up, sizes)
             self._extend_last_messages(DOWN, np.array([size]))
             return
+        self._has_taken_last_uploads = are_uploads_taken
+        if are_uploads_taken:
+            up = sizes = NOTHING
         n_gradients_index = self._store(np.array([behind]) if behind else NOTHING)
         uploaders_index = self._store(up)
         upload_bytes_index = self._store_compactly(sizes)
@@ -199,6 +213,15 @@ class Activity:
         self._record_computations()
         self._steps.append((encoded_kind, nodes_index, count_index, size_index))
 
+    def _extend_last_uploads(self, nodes: Ints, sizes: Ints) -> None:
+        """Add `sizes` bytes to the last messages of these nodes to the server."""
+        if not self._has_taken_last_uploads:
+            self._extend_last_messages(UP, sizes)
+            return
+        # The clocks have already passed these messages. Their sum has left a step without nodes, which is replaced.
+        rest = REST_OF_UP, self._store(nodes), self._store(NOTHING), self._store_compactly(sizes)
+        self._steps[self._index_of_last_step(UP)] = rest
+
     def _extend_last_messages(self, kind: int, sizes: Ints) -> None:
         """Add `sizes` bytes to the messages of the last step of a kind."""
         last_step = self._index_of_last_step(kind)
@@ -210,8 +233,11 @@ class Activity:
 
     def _index_of_last_step(self, kind: int) -> int:
         """Return the position of the last recorded step of a kind, whether or not it is part of a sum."""
-        kinds_and_flags = (_decoded_kind(code) for code, *_ in self._steps)
-        return max(index for index, (step_kind, _is_sum) in enumerate(kinds_and_flags) if step_kind == kind)
+        for index in reversed(range(len(self._steps))):
+            step_kind, _is_sum = _decoded_kind(self._steps[index][0])
+            if step_kind == kind:
+                return index
+        raise ValueError(f"no step of the kind {kind} is recorded")
 
     def _record_computations(self) -> None:
         """Record the computations since the last request. Every rank does this, even without any computation."""

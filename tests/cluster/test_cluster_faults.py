@@ -5,7 +5,9 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from threads import in_ranks
+from torch import nn
 
 import fedsim
 from fedsim import Shared, SyncAlgorithm
@@ -280,3 +282,71 @@ def test_failures_that_a_method_does_not_tolerate_are_refused(cluster, changes, 
     """Each method declares whether it tolerates missing neighbours. Settings without a meaning are rejected, too."""
     with pytest.raises(InputError, match=message):
         prepared(cluster, **changes)
+
+
+def with_batch_norm(**keys):
+    """Return a small network with running statistics, for eight clients."""
+    torch.manual_seed(0)
+    clients = [(torch.randn(4, 3).double(), torch.arange(4) % 2) for _ in range(8)]
+    model = nn.Sequential(nn.BatchNorm1d(3), nn.Linear(3, 2)).double()
+    return fedsim.Network(model, clients=clients, **keys)
+
+
+def test_late_clients_keep_their_old_personal_layers():
+    """The two slow clients never finish a training, so their last layer stays the initial one."""
+    changes = SERVER | {"algorithm": SERVER["algorithm"] | {"kind": "fedavg"}, "problem": with_batch_norm(local=["1"])}
+    p = prepared({"deadline": 1.0, "compute": SLOW}, **changes)
+    run = p.runner()
+    run.start()
+    personal = slice(p.problem.dim - p.problem.local_dim, p.problem.dim)
+    initial = run.outputs()[:, personal].clone()
+    run.advance(2)
+    assert (run.outputs()[:, personal] != initial).any(dim=1).tolist() == [True] * 6 + [False] * 2
+
+
+@pytest.mark.parametrize("algorithm", [{"kind": "fedavg"}, {"kind": "scaffold", "option": 1}], ids=str)
+def test_a_deadline_that_nobody_misses_does_not_change_the_time(algorithm):
+    """The running statistics take their time on slow links, in rounds with one sum and with two."""
+    changes = SERVER | {"algorithm": {**algorithm, "local_steps": 1, "optimiser": SGD}, "problem": with_batch_norm()}
+    cluster = {"compute": SLOW, "links": {"upload": 1e-3, "latency": 0.01}}
+    without = played(2, cluster, **changes).state_metrics()
+    assert played(2, {**cluster, "deadline": 1e3}, **changes).state_metrics() == {**without, "late": 0}
+
+
+@dataclass(frozen=True)
+class MeanOfOddClients(MixedWork):
+    """All clients compute, but only those with odd numbers take part in the mean."""
+
+    async def round(self, s, k, f, rng):
+        return Point(s.x - 1e-3 * await Mean(f.gradient(s.x), rows=np.arange(f.n) % 2 == 1))
+
+
+@pytest.mark.parametrize(("deadline", "n_uploads"), [(100.0, 4), (0.5, 3)])
+def test_a_deadline_charges_no_download_to_clients_outside_a_sum(deadline, n_uploads):
+    """The four clients of the mean get its five numbers, also the one that is late."""
+    counts = played(1, {"deadline": deadline, "compute": SLOW}, **SERVER | {"algorithm": MeanOfOddClients()}).counts
+    assert (counts.bytes_up, counts.bytes_down) == (n_uploads * 5 * 8, 4 * 5 * 8)
+
+
+@pytest.mark.parametrize("algorithm", [{"kind": "fedasync", "optimiser": SGD}, GOSSIP["algorithm"]], ids=str)
+@pytest.mark.parametrize(("kind", "n_records"), [("with_replacement", 64), ("full_batches", 8)])
+def test_an_asynchronous_gradient_takes_the_time_of_the_records_in_its_batch(algorithm, kind, n_records):
+    """A node with 8 records draws 64 with replacement, but only 8 without."""
+    changes = {
+        "topology": {"kind": "server" if algorithm["kind"] == "fedasync" else "ring", "n": 8},
+        "problem": {"kind": "logistic", "data": {"kind": "synthetic_classification", "samples": 8, "dim": 3}},
+        "algorithm": {**algorithm, "batch": {"size": 64, "kind": kind}},
+    }
+    run = played(1, {"compute": {"sample_seconds": 0.001}}, **changes)
+    assert run.state_metrics()["cluster_seconds"] == pytest.approx(0.001 * n_records)
+
+
+def test_statistical_attacks_know_only_the_messages_that_are_sent(tmp_path):
+    """With offline nodes, `ipm` equals a custom attack with its formula."""
+    (tmp_path / "own.py").write_text("def ipm(honest, own, strength):\n    return -strength * honest.mean(dim=0)\n")
+    algorithm = {"kind": "decentralized_sgd", "eta": 0.05}
+    built_in, custom = (
+        played(6, {"offline": 0.3}, algorithm=algorithm, adversary={"kind": kind, "nodes": [2], "strength": 1.5})
+        for kind in ("ipm", f"{tmp_path}/own.py:ipm")
+    )
+    np.testing.assert_allclose(built_in.outputs(), custom.outputs(), rtol=1e-10)
