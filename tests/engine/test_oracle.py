@@ -174,3 +174,12 @@ def test_features_see_every_gradient_being_computed(loss, mask, n_computing):
     f.hooks.computing = (lambda count: nullcontext(counts.append(count)),)
     f.gradient(start(problem, 3), rows=mask, loss=loss)
     assert counts == [n_computing]
+
+
+def test_offline_nodes_pay_for_no_local_problem():
+    """Two of three nodes are available, and each solves two problems."""
+    f = oracle(Quadratic(CURVATURES, CENTRES), [1, 2, 0])
+    f.here = np.array([True, False, True])
+    f.dual_gradient(torch.from_numpy(POINTS))
+    f.local_prox(torch.from_numpy(POINTS), 0.3)
+    assert f.counts.dual_gradients == 2 * 2
