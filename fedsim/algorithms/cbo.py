@@ -118,6 +118,8 @@ class CBO(SyncAlgorithm):
             centre = await self._neighbourhood_consensus(particles)
         else:
             centre = await Collect(particles, self.consensus)
+        # If all evaluations have failed, there is no consensus point, and the particle keeps its position.
+        centre = torch.where(centre.isnan(), s.x, centre)
         noise = self.sigma * self.dt**0.5 * rng.normal("particles", s.x.shape[1]).to(s.x)
         return State(s.x + (noise - self.drift * self.dt) * (s.x - centre))
 
