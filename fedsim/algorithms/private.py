@@ -52,8 +52,8 @@ class PrivateAlgorithm(SyncAlgorithm):
         asks for.
 
         Raises:
-            InputError: a clipping radius is missing, `privacy.unit` does not fit the algorithm, or the problem has no
-                separate records.
+            InputError: a clipping radius is missing, `privacy.unit` does not fit the algorithm, the problem has no
+                separate records, or a requirement in `needs` is missing.
         """
         if self.unit == "record":
             setting.require(f"algorithm {self.called}", "records")
@@ -61,7 +61,7 @@ class PrivateAlgorithm(SyncAlgorithm):
             refuse_contradictions(setting.privacy, setting.n)
             self._check_protects_requested_unit(setting.privacy.unit)
             self._check_radii_are_set()
-        return self.derived(_common=setting.common_start)
+        return super().resolve(setting).derived(_common=setting.common_start)
 
     def _check_protects_requested_unit(self, unit: str) -> None:
         """Raise an error if the scenario asks to protect another unit than this algorithm does."""

@@ -19,6 +19,11 @@ class Leaky(Descent):
     async def round(self, s, k, f, rng):
         await Mean(f.gradient(s.x))
         return await super().round(s, k, f, rng)
+
+
+@dataclass(frozen=True)
+class OnGraph(Descent):
+    needs = ("edges",)
 """
 
 
@@ -57,3 +62,9 @@ def test_messages_without_noise_are_reported(run):
     assert any("also sends Mean without noise" in note for note in run("Leaky").facts["notes"])
     with pytest.raises(fedsim.RunError, match="Set trust: local"):
         run("LocalMedian")
+
+
+def test_the_needs_of_a_private_method_are_checked(run):
+    """A method that needs edges cannot run on a server."""
+    with pytest.raises(fedsim.InputError, match="OnGraph needs"):
+        run("OnGraph")
