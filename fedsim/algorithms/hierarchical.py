@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple, Self
@@ -51,9 +52,20 @@ class _RobustResults(NamedTuple):
     latest: torch.Tensor
 
 
+def _items_of_receivers(received: Routed) -> Iterator[tuple[int, slice]]:
+    """Yield each row that has received items, with their range. Only servers receive any, so most rows are skipped."""
+    offsets = received.offsets
+    for row in np.flatnonzero(np.diff(offsets)).tolist():
+        yield row, slice(offsets[row], offsets[row + 1])
+
+
 def totals(received: Routed) -> torch.Tensor:
     """Return the sum of the items that each row has received, `[rows, dim]`."""
-    return torch.stack([items.sum(dim=0) for items in received.by_row()])
+    n_rows = len(received.offsets) - 1
+    sums = received.values.new_zeros(n_rows, *received.values.shape[1:])
+    for row, items in _items_of_receivers(received):
+        sums[row] = received.values[items].sum(dim=0)
+    return sums
 
 
 async def answered(received: Routed, v: torch.Tensor) -> torch.Tensor:
@@ -202,8 +214,10 @@ class HierarchicalFedAvg(WithEta):
         all_take_part = self._takes_part is None
         if all_take_part:
             return self._weights_of_whole_groups(f).to(s.x)
-        senders_by_row = np.split(received.source, received.offsets[1:-1])
-        return s.x.new_tensor([[self._node_weights[senders].sum()] for senders in senders_by_row])
+        weights = np.zeros((len(f.nodes), 1))
+        for row, items in _items_of_receivers(received):
+            weights[row] = self._node_weights[received.source[items]].sum()
+        return torch.from_numpy(weights).to(s.x)
 
     def _weights_of_whole_groups(self, f: Oracle) -> torch.Tensor:
         """Return for each node the total weight of all nodes in its group, `[rows, 1]`."""
@@ -215,8 +229,9 @@ class HierarchicalFedAvg(WithEta):
         assert self.robust is not None
         results_now = torch.zeros_like(s.x)
         latest_results = torch.zeros_like(s.x) if s.change is None else s.change.clone()
-        for row, client_changes in enumerate(received.by_row()):
-            if len(client_changes) >= self.min_clients:  # ordinary nodes receive none
+        for row, items in _items_of_receivers(received):
+            client_changes = received.values[items]
+            if len(client_changes) >= self.min_clients:
                 previous_result = latest_results[row].cpu()
                 # With a copy of `f.rng`, every edge server gets the same random numbers, whatever its block.
                 result = applied(self.robust, client_changes.cpu(), previous_result, deepcopy(f.rng))

@@ -27,7 +27,7 @@ from fedsim.engine.network.device_sums import Fused, Passes, can_fuse
 from fedsim.engine.network.exchange_plans import Plan
 from fedsim.engine.network.halo import Ints
 from fedsim.engine.network.request_rows import rows_for_receivers
-from fedsim.engine.network.routes import Routes, merged, rows_at
+from fedsim.engine.network.routes import Groups, Routes, merged, rows_at
 from fedsim.engine.sums import finish, intervals
 
 if TYPE_CHECKING:
@@ -229,17 +229,16 @@ class DeviceRoutes(Routes):
         return values[torch.from_numpy(order).to(values.device)]
 
     def _exchange_across_ranks(
-        self, values: torch.Tensor, order: Ints | None, outgoing_counts: Ints
-    ) -> tuple[torch.Tensor, Ints, Ints]:
+        self, values: torch.Tensor, order: Ints | None, outgoing: Groups
+    ) -> tuple[torch.Tensor, Groups]:
         """Exchange the items as the base class does, but directly between the devices."""
-        sources = np.concatenate(self._sorted_nodes_by_rank)
         bytes_per_item = values.shape[1:].numel() * values.element_size()
-        incoming_counts_by_rank = self._exchange_counts(outgoing_counts, bytes_per_item)
-        arrival_order, counts = merged(incoming_counts_by_rank, np.argsort(sources))
-        n_sent = [int(outgoing_counts[lo:hi].sum()) for lo, hi in pairwise(self._layout.ranges)]
-        n_received = [int(incoming.sum()) for incoming in incoming_counts_by_rank]
-        outgoing = values if order is None else self._in_order(values, order)
-        arrived = self._links.all_to_all(outgoing, n_sent, n_received)
+        incoming_by_rank = self._exchange_groups(outgoing, bytes_per_item)
+        arrival_order, groups = merged(incoming_by_rank)
+        n_sent = np.diff(outgoing.n_items_before(self._layout.ranges)).tolist()
+        n_received = [int(incoming.sizes.sum()) for incoming in incoming_by_rank]
+        sorted_values = values if order is None else self._in_order(values, order)
+        arrived = self._links.all_to_all(sorted_values, n_sent, n_received)
         if arrival_order is not None:
             arrived = self._in_order(arrived, arrival_order)
-        return arrived, counts, np.sort(sources)
+        return arrived, groups

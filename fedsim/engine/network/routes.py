@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -27,21 +26,40 @@ if TYPE_CHECKING:
 Ints = NDArray[np.int64]
 
 
+class Groups(NamedTuple):
+    """Consecutive items with one destination and source. Only pairs of nodes that have items are listed.
+
+    Attributes:
+        destinations: the position of each group's destination in the stored order of all nodes.
+        sources: the node number of its source.
+        sizes: its number of items.
+    """
+
+    destinations: Ints
+    sources: Ints
+    sizes: Ints
+
+    @property
+    def starts(self) -> Ints:
+        """The index of each group's first item."""
+        return np.cumsum(self.sizes) - self.sizes
+
+    def n_items_before(self, destinations: Ints) -> Ints:
+        """Return for each of some destinations the number of items that go to earlier ones. The groups are sorted."""
+        offsets = np.concatenate([[0], np.cumsum(self.sizes)])
+        return offsets[self.destinations.searchsorted(destinations)]
+
+
 class Routes:
     """Sorts items by destination, sends them to the ranks of their destinations, and sorts the received ones.
 
-    Every rank receives two messages: the numbers of items for each pair of nodes, and the items.
+    Every rank receives three messages: the number of its groups of items, these groups, and the items.
     """
 
     def __init__(self, layout: Layout, blocks: Sequence[slice], counts: Account) -> None:
         self._layout = layout
         self._blocks = blocks
         self._counts = counts
-        nodes_by_rank = [layout.topology.order[begin:end] for begin, end in pairwise(layout.ranges)]
-        self._sorted_nodes_by_rank = [np.sort(nodes) for nodes in nodes_by_rank]
-        # Sources are indexed by ascending node number. Rows with the nodes 7, 2, 5 have the source indices 2, 0, 1.
-        row_of_source = np.argsort(layout.nodes)
-        self._source_index_of_row = np.argsort(row_of_source)
 
     def answer(self, requests: list[Any], listeners: Called = ()) -> list[Routed]:
         """Deliver the items of all `Route` requests, and return those that each block receives.
@@ -57,31 +75,25 @@ class Routes:
             values = torch.cat([dense(r.v) for r in requests])
         values = values.detach().contiguous()
         to, source = self._destinations_and_sources(requests, len(values))
-        # `order` is None if the items are sorted already. `item_counts` is `[destinations, sources]`.
-        order, item_counts = sorted_items(to, source, self._layout.n, self._layout.rows)
-        self._charge(_bytes_by_pair(requests, to, source, item_counts, _item_bytes(values)), listeners)
+        order, groups = sorted_items(to, source, self._layout.n)  # `order` is None if the items are sorted already.
+        self._charge(groups, _bytes_by_group(requests, order, groups, _item_bytes(values)), listeners)
         if self._layout.size > 1:
-            received_items, received_counts, source_nodes = self._exchange_across_ranks(values, order, item_counts)
-            return self._split_by_block(received_items, received_counts, source_nodes)
+            return self._split_by_block(*self._exchange_across_ranks(values, order, groups))
         # In a single process, delivering the items only means sorting them by destination.
         received_items = values if order is None else self._in_order(values, order)
-        return self._split_by_block(received_items, item_counts, np.sort(self._layout.nodes))
+        return self._split_by_block(received_items, groups)
 
     def _in_order(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
         return taken(values, order)
 
     def _destinations_and_sources(self, requests: list[Any], n_items: int) -> tuple[Ints, Ints]:
-        """Check the `Route` requests, and return an index for each item's destination and one for its source.
-
-        A destination is indexed in the stored order of all nodes. A source is indexed in the ascending list of this
-        rank's node numbers.
-        """
+        """Check the `Route` requests, and return each item's destination and source, as in `Groups`."""
         destination_nodes = np.concatenate([request.to for request in requests]).astype(np.int64)
         # A request counts its sources from the first row of its block.
         pairs = zip(requests, self._blocks, strict=True)
         source_rows = np.concatenate([request.source + block.start for request, block in pairs])
         self._refuse_wrong_addresses(requests, destination_nodes, n_sources=len(source_rows), n_items=n_items)
-        return self._layout.topology.position[destination_nodes], self._source_index_of_row[source_rows]
+        return self._layout.topology.position[destination_nodes], self._layout.nodes[source_rows]
 
     def _refuse_wrong_addresses(
         self, requests: list[Any], destination_nodes: Ints, n_sources: int, n_items: int
@@ -97,54 +109,50 @@ class Routes:
             )
 
     def _exchange_across_ranks(
-        self, values: torch.Tensor, order: Ints | None, outgoing_counts: Ints
-    ) -> tuple[torch.Tensor, Ints, Ints]:
+        self, values: torch.Tensor, order: Ints | None, outgoing: Groups
+    ) -> tuple[torch.Tensor, Groups]:
         """Send items to the ranks of their destinations, and receive the items for this rank's nodes.
 
         Args:
             values: the items to send, one in each row.
             order: the indices that sort the items by destination and source; None if they are sorted.
-            outgoing_counts: the number of items to send, `[destinations, own sources]`.
+            outgoing: the groups of the sorted items.
 
         Returns:
-            The received items, sorted by destination and source; their counts `[own rows, sources]`; and the node
-            numbers of the sources, which are all n nodes.
+            The received items, sorted by destination and source, and their groups.
         """
-        incoming_counts_by_rank = self._exchange_counts(outgoing_counts, _item_bytes(values))
+        incoming_by_rank = self._exchange_groups(outgoing, _item_bytes(values))
         # Each rank holds one range of the destinations. So rank r gets the sorted items `bounds[r]:bounds[r + 1]`.
-        bounds = [int(outgoing_counts[:first_destination].sum()) for first_destination in self._layout.ranges]
+        bounds = outgoing.n_items_before(self._layout.ranges)
         if order is None:
-            items, counts = self._exchange_sorted(values, bounds, incoming_counts_by_rank)
-        else:
-            items, counts = self._sort_and_exchange(values, order, bounds, incoming_counts_by_rank)
-        all_node_numbers = np.sort(np.concatenate(self._sorted_nodes_by_rank))
-        return items, counts, all_node_numbers
+            return self._exchange_sorted(values, bounds, incoming_by_rank)
+        return self._sort_and_exchange(values, order, bounds, incoming_by_rank)
 
     def _exchange_sorted(
-        self, items: torch.Tensor, bounds: list[int], incoming_counts_by_rank: list[Ints]
-    ) -> tuple[torch.Tensor, Ints]:
-        """Send each rank its range of the items, as they are. Return the received ones in order, with their counts."""
-        item_order, counts = merged(incoming_counts_by_rank, np.argsort(np.concatenate(self._sorted_nodes_by_rank)))
-        arrived = self._all_to_all(items, np.diff(bounds), [incoming.sum() for incoming in incoming_counts_by_rank])
-        return (arrived if item_order is None else taken(arrived, item_order)), counts
+        self, items: torch.Tensor, bounds: Ints, incoming_by_rank: list[Groups]
+    ) -> tuple[torch.Tensor, Groups]:
+        """Send each rank its range of the items, as they are. Return the received ones in order, with their groups."""
+        item_order, groups = merged(incoming_by_rank)
+        arrived = self._all_to_all(items, np.diff(bounds), [incoming.sizes.sum() for incoming in incoming_by_rank])
+        return (arrived if item_order is None else taken(arrived, item_order)), groups
 
     def _sort_and_exchange(
-        self, items: torch.Tensor, send_order: Ints, bounds: list[int], incoming_counts_by_rank: list[Ints]
-    ) -> tuple[torch.Tensor, Ints]:
+        self, items: torch.Tensor, send_order: Ints, bounds: Ints, incoming_by_rank: list[Groups]
+    ) -> tuple[torch.Tensor, Groups]:
         """Exchange items between ranks, and return this rank's items, sorted by destination and source.
 
-        The second result counts them, `[this rank's nodes, all sources]`. Items that stay on this rank are copied once,
-        directly to their final place.
+        The second result has their groups. Items that stay on this rank are copied once, directly to their final place.
 
         Args:
             send_order, bounds: rank r gets the range `bounds[r]:bounds[r + 1]` of `items[send_order]`.
-            incoming_counts_by_rank: the numbers of items from each rank, `[this rank's nodes, the sender's nodes]`.
+            incoming_by_rank: the groups of the items from each rank.
         """
         rank = self._layout.rank
-        final_order, counts = self._sorting_of_received_items(incoming_counts_by_rank)
+        # Before they are sorted, the items from other ranks come first, and those from this rank come last.
+        final_order, groups = merged([*incoming_by_rank[:rank], *incoming_by_rank[rank + 1 :], incoming_by_rank[rank]])
 
         n_sent = np.diff(bounds)
-        n_received = [incoming.sum() for incoming in incoming_counts_by_rank]
+        n_received = [incoming.sizes.sum() for incoming in incoming_by_rank]
         n_sent[rank] = n_received[rank] = 0
         staying = slice(bounds[rank], bounds[rank + 1])
         arrived = self._all_to_all(taken(items, np.delete(send_order, staying)), n_sent, n_received)
@@ -154,18 +162,7 @@ class Routes:
         addresses = np.concatenate([addresses_of(arrived.numpy()), staying_addresses])
         if final_order is not None:  # Otherwise they are sorted already.
             addresses = addresses[final_order]
-        return rows_at(addresses, like=items), counts
-
-    def _sorting_of_received_items(self, incoming_counts_by_rank: list[Ints]) -> tuple[Ints | None, Ints]:
-        """Return the indices that sort received items by destination and source, and the number for each pair.
-
-        In the unsorted input, the items from other ranks come first, rank by rank, and those from this rank come last.
-        The indices are None if no item has to move. The numbers are `[this rank's nodes, all sources]`.
-        """
-        own_rank = self._layout.rank
-        ranks = [peer for peer in range(self._layout.size) if peer != own_rank] + [own_rank]
-        source_nodes = np.concatenate([self._sorted_nodes_by_rank[rank] for rank in ranks])
-        return merged([incoming_counts_by_rank[rank] for rank in ranks], np.argsort(source_nodes))
+        return rows_at(addresses, like=items), groups
 
     def _all_to_all(self, items: torch.Tensor, n_sent: Iterable[Any], n_received: Iterable[Any]) -> torch.Tensor:
         """Send the given numbers of consecutive items to the ranks, and return those that arrive, rank by rank."""
@@ -175,44 +172,31 @@ class Routes:
         received = self._layout.transport.all_to_all(as_bytes(items.numpy()), sent_bytes, received_bytes)
         return torch.from_numpy(received.view(items.numpy().dtype).reshape(-1, *items.shape[1:]))
 
-    def _exchange_counts(self, sent_counts: Ints, item_bytes: int) -> list[Ints]:
-        """Tell all ranks how many items they will get. Return how many items this rank will get from each rank.
+    def _exchange_groups(self, outgoing: Groups, item_bytes: int) -> list[Groups]:
+        """Send all ranks the groups of the items that they will get. Return those that each rank has for this one."""
+        n_sent = np.diff(outgoing.destinations.searchsorted(self._layout.ranges))
+        n_received = self._exchange_counts(n_sent, item_bytes)
+        table = self._all_to_all(torch.from_numpy(np.stack(outgoing, axis=1)), n_sent, n_received).numpy()
+        return [Groups(*rows.T) for rows in np.split(table, np.cumsum(n_received)[:-1])]
 
-        Args:
-            sent_counts: the numbers of items to send, with a row for every receiving node (in the stored order of all
-                nodes), and a column for each sending node of this rank.
-            item_bytes: goes into the header of each message, by which ranks check that they make the same request.
+    def _exchange_counts(self, sent_counts: Ints, item_bytes: int) -> Ints:
+        """Send one number to each rank, and return the number from each rank.
 
-        Returns:
-            For each sending rank, the counts `[nodes of this rank, nodes of the sender]`.
+        `item_bytes` goes into the header of each message, by which ranks check that they make the same request.
         """
-        layout = self._layout
-        own_header = header(layout.transport, item_bytes)
-        messages = [
-            np.concatenate([own_header.view(np.int64), sent_counts[begin:end].ravel()])
-            for begin, end in pairwise(layout.ranges)
-        ]
-        # A message is the header and the counts, all as int64. The transport counts in bytes, 8 for each.
-        send_sizes = [message.nbytes for message in messages]
-        receive_sizes = [own_header.nbytes + 8 * layout.rows * len(sources) for sources in self._sorted_nodes_by_rank]
-        received = layout.transport.all_to_all(as_bytes(np.concatenate(messages)), send_sizes, receive_sizes)
-        received_messages = np.split(received, np.cumsum(receive_sizes)[:-1])
-        return [self._unpack_counts(message, rank, own_header) for rank, message in enumerate(received_messages)]
+        transport = self._layout.transport
+        own_header = header(transport, item_bytes)
+        messages = np.array([[*own_header.view(np.int64), count] for count in sent_counts], np.int64)
+        sizes = [message.nbytes for message in messages]
+        received = transport.all_to_all(as_bytes(messages), sizes, sizes).view(np.int64).reshape(messages.shape)
+        for sender, message in enumerate(received):
+            refuse_other_request(transport, sender, as_bytes(message[:-1]), own_header)
+        return received[:, -1].copy()
 
-    def _unpack_counts(self, message: NDArray[np.uint8], sender: int, own_header: NDArray[np.uint8]) -> Ints:
-        """Check the header of another rank's message, and return the counts behind it, with a row for each own node."""
-        refuse_other_request(self._layout.transport, sender, message[: own_header.nbytes], own_header)
-        return message[own_header.nbytes :].view(np.int64).reshape(self._layout.rows, -1)
-
-    def _split_by_block(self, values: torch.Tensor, item_counts: Ints, source_nodes: Ints) -> list[Routed]:
-        """Split the received items, which are sorted by receiving row and then by source, into one answer per block.
-
-        `item_counts [rows, sources]` has the number of items of each such pair.
-        """
-        n_items_by_row = item_counts.sum(axis=1)
-        offsets = np.concatenate([[0], np.cumsum(n_items_by_row)])
-        source_of_pair = np.tile(source_nodes, len(item_counts))
-        source_of_item = np.repeat(source_of_pair, item_counts.ravel())
+    def _split_by_block(self, values: torch.Tensor, groups: Groups) -> list[Routed]:
+        """Split the received items, which are sorted by receiving row and then by source, into one answer per block."""
+        offsets = groups.n_items_before(np.arange(self._layout.lo, self._layout.hi + 1))
+        source_of_item = np.repeat(groups.sources, groups.sizes)
         answers = []
         for rows in self._blocks:
             begin = offsets[rows.start]
@@ -222,38 +206,28 @@ class Routes:
             )
         return answers
 
-    def _charge(self, sizes: Ints, listeners: Called) -> None:
-        """Count the messages, and report their ends and sizes to the callbacks `listeners`.
-
-        `sizes` has the bytes for each destination and source. Its rows are all nodes in their stored order (position).
-        Its columns are this rank's nodes, by ascending node number.
-        """
-        topology = self._layout.topology
-        node_of_column = np.sort(self._layout.nodes)
-        bytes_between_nodes = sizes.copy()
+    def _charge(self, groups: Groups, group_bytes: Ints, listeners: Called) -> None:
+        """Count a message for each group, and report the ends and sizes of all messages to the `listeners`."""
+        receivers = self._layout.topology.order[groups.destinations]
         # Items that a node sends to itself are no messages.
-        bytes_between_nodes[topology.position[node_of_column], np.arange(len(node_of_column))] = 0
-        n_messages = int(np.count_nonzero(bytes_between_nodes))
-        self._counts.charge(messages=n_messages, communications=n_messages, bytes=int(bytes_between_nodes.sum()))
+        is_message = (receivers != groups.sources) & (group_bytes != 0)
+        sizes = group_bytes[is_message]
+        self._counts.charge(messages=len(sizes), communications=len(sizes), bytes=int(sizes.sum()))
         for listener in listeners:
-            receiver_positions, columns = np.nonzero(bytes_between_nodes)
-            senders = node_of_column[columns]
-            receivers = topology.order[receiver_positions]
-            listener((senders, receivers), bytes_between_nodes[receiver_positions, columns])
+            listener((groups.sources[is_message], receivers[is_message]), sizes)
         # The whole request is one exchange. Counts are summed over ranks, so only one rank counts it.
         if self._layout.rank == 0:
             self._counts.charge(exchanges=1)
 
 
-def _bytes_by_pair(requests: list[Any], to: Ints, source: Ints, item_counts: Ints, plain_item_bytes: int) -> Ints:
-    """Return the bytes that each source sends to each destination, in the shape of `item_counts`."""
+def _bytes_by_group(requests: list[Any], order: Ints | None, groups: Groups, plain_item_bytes: int) -> Ints:
+    """Return the bytes of each group. `order` sorts the requests' items into these groups; None: they are sorted."""
     is_compressed = not isinstance(requests[0].v, torch.Tensor)
     if not is_compressed:
-        return item_counts * plain_item_bytes
+        return groups.sizes * plain_item_bytes
     item_bytes = np.concatenate([lengths_of(request.v) for request in requests])
-    sizes = np.zeros_like(item_counts)
-    np.add.at(sizes, (to, source), item_bytes)
-    return sizes
+    sorted_bytes = item_bytes if order is None else item_bytes[order]
+    return np.add.reduceat(sorted_bytes, groups.starts)
 
 
 def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: Layout) -> None:
@@ -299,83 +273,57 @@ def rows_at(addresses: Ints, like: torch.Tensor) -> torch.Tensor:
     return torch.from_numpy(rows)
 
 
-def sorted_items(to: Ints, source: Ints, n_destinations: int, n_sources: int) -> tuple[Ints | None, Ints]:
-    """Return the indices that sort items by destination and source, and the number of items of each such pair.
+def sorted_items(to: Ints, source: Ints, n_nodes: int) -> tuple[Ints | None, Groups]:
+    """Return the indices that sort items by destination and source, and the groups of the sorted items.
 
     Item i travels from `source[i]` to `to[i]`. The sort is stable. The indices are None if the items are already
     sorted.
     """
-    counts = np.zeros((n_destinations, n_sources), np.int64)
-    order = np.empty(len(to), np.int64)
-    moved = _counting_sort(to, source, counts, order)
-    return (order if moved else None), counts
+    by_source = _counting_sort(source, n_nodes)
+    order = by_source[_counting_sort(to[by_source], n_nodes)]
+    # A pair of nodes is encoded as one number. A group starts wherever this number changes.
+    pairs = (to * n_nodes + source)[order]
+    starts = np.flatnonzero(np.diff(pairs, prepend=-1))
+    first_items = order[starts]
+    groups = Groups(to[first_items], source[first_items], sizes=np.diff(starts, append=len(order)))
+    return (None if _is_ascending(order) else order), groups
+
+
+def _is_ascending(indices: Ints) -> bool:
+    return bool((indices[1:] > indices[:-1]).all())
 
 
 @njit(cache=True)
-def _counting_sort(to, source, table, order):  # pragma: no cover - compiled
-    """Count the items by receiver and source in `table`, and write the indices that sort them to `order`.
-
-    Return whether any item moves, which means that the items were not sorted already.
-    """
-    for i in range(len(to)):
-        table[to[i], source[i]] += 1
-    # `slot` is the next free place in `order` for each pair of receiver and source.
-    slot = np.empty_like(table)
-    total = 0
-    for receiver in range(table.shape[0]):
-        for sender in range(table.shape[1]):
-            slot[receiver, sender] = total
-            total += table[receiver, sender]
-    moved = False
-    for i in range(len(to)):
-        place = slot[to[i], source[i]]
-        order[place] = i
-        slot[to[i], source[i]] += 1
-        moved |= place != i
-    return moved
+def _counting_sort(keys, n_keys):  # pragma: no cover - compiled
+    """Return the indices of a stable sort of `keys`, which are below `n_keys`. It takes linear time."""
+    # `slot` is the next free place in `order` for each key.
+    slot = np.zeros(n_keys + 1, np.int64)
+    for key in keys:
+        slot[key + 1] += 1
+    for key in range(n_keys):
+        slot[key + 1] += slot[key]
+    order = np.empty(len(keys), np.int64)
+    for i in range(len(keys)):
+        order[slot[keys[i]]] = i
+        slot[keys[i]] += 1
+    return order
 
 
-def merged(counts_by_rank: list[Ints], source_order: Ints) -> tuple[Ints | None, Ints]:
-    """Return the indices that sort the items from all ranks by destination, and then by source node.
+def merged(groups_by_rank: list[Groups]) -> tuple[Ints | None, Groups]:
+    """Return the indices that sort the items from all ranks by destination and source, and the sorted groups.
 
     The items arrive one rank after the other. Those of each rank are already sorted in this way. For example, let node
     0 on rank 0 and node 1 on rank 1 each send one item to A and one to B. The items arrive as `[0A, 0B, 1A, 1B]`, and
-    the indices `[0, 2, 1, 3]` sort them into `[0A, 1A, 0B, 1B]`.
-
-    Args:
-        counts_by_rank: for each sending rank, how many items it sends, `[destinations, its sources]`.
-        source_order: the `argsort` of the node numbers of all sources, which are listed rank by rank.
-
-    Returns:
-        The indices, or None if the items are already sorted, and the counts `[destinations, sorted sources]`.
+    the indices `[0, 2, 1, 3]` sort them into `[0A, 1A, 0B, 1B]`. The indices are None if the items are already sorted.
     """
-    # The items with one destination and source form a group, which stays together.
-    starts_by_rank, n_items = _group_starts(counts_by_rank)
-    counts = np.concatenate(counts_by_rank, axis=1)[:, source_order]
-    # From here on, the groups are in the wanted order.
-    group_sizes = counts.ravel()
-    old_starts = np.concatenate(starts_by_rank, axis=1)[:, source_order].ravel()
-    is_sorted = (np.diff(old_starts[group_sizes > 0]) > 0).all()
-    if is_sorted:
-        return None, counts
-    new_starts = np.cumsum(group_sizes) - group_sizes
+    arrived = Groups(*(np.concatenate(field_by_rank) for field_by_rank in zip(*groups_by_rank, strict=True)))
+    group_order = np.lexsort((arrived.sources, arrived.destinations))
+    if _is_ascending(group_order):
+        return None, arrived
+    groups = Groups(*(field[group_order] for field in arrived))
     # All items of a group move by the same distance, so an item's old index is its new index plus this shift.
-    shift_by_item = np.repeat(old_starts - new_starts, group_sizes)
-    return np.arange(n_items) + shift_by_item, counts
-
-
-def _group_starts(tables: list[Ints]) -> tuple[list[Ints], int]:
-    """Return the index at which each group of items starts, in the shapes of the tables, and the number of items.
-
-    Each entry of a table is the size of one group. The groups follow each other row by row, and table by table.
-    """
-    starts_by_table = []
-    n_items = 0
-    for table in tables:
-        offsets = np.cumsum(np.concatenate([[0], table.ravel()]))
-        starts_by_table.append(n_items + offsets[:-1].reshape(table.shape))
-        n_items += int(offsets[-1])
-    return starts_by_table, n_items
+    shift_by_item = np.repeat(arrived.starts[group_order] - groups.starts, groups.sizes)
+    return np.arange(len(shift_by_item)) + shift_by_item, groups
 
 
 def _item_bytes(values: torch.Tensor) -> int:

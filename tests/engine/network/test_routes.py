@@ -1,5 +1,7 @@
 """Route: rows addressed to nodes, against a list of items per node; any block, any number of ranks."""
 
+import tracemalloc
+
 import numpy as np
 import pytest
 import torch
@@ -106,3 +108,18 @@ def test_long_runs_are_copied_whole_to_the_same_rows():
     values = torch.arange(600.0).view(200, 3)
     for order in (np.r_[100:200, 0:100], np.r_[150:200, 0:20, 20:150], np.random.default_rng(0).permutation(200)):
         assert torch.equal(taken(values, order), values[torch.from_numpy(order)])
+
+
+def test_the_memory_of_a_route_does_not_grow_with_the_pairs_of_nodes():
+    """A table of all pairs of 2,000 nodes would have 32 MB."""
+    n = 2000
+    network = LocalNetwork(Layout(Topology.server(n)), [slice(0, n)], {}, Counts())
+    nodes = np.arange(n)
+    request = Route(torch.ones(n, 1), nodes[::-1].copy(), nodes)
+    network.answer([request])  # The first call loads the kernels.
+    tracemalloc.start()
+    (answer,) = network.answer([request])
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert answer.source.tolist() == nodes[::-1].tolist()
+    assert peak_bytes < 2e6
