@@ -323,9 +323,12 @@ def _stacked_tables(tables: list[dict[str, NDArray]]) -> dict[str, NDArray]:
 def _padded_by_node(column: NDArray, node_of_entry: Ints, nodes: Ints, length: int) -> NDArray:
     """Return a column of the log as `[nodes, length, ...]`: the entries of each node, followed by zeros."""
     padded = np.zeros((len(nodes), length, *column.shape[1:]), column.dtype)
-    for row, node in enumerate(nodes):
-        entries = column[node_of_entry == node]
-        padded[row, : len(entries)] = entries
+    by_node = np.argsort(node_of_entry, kind="stable")
+    sorted_nodes = node_of_entry[by_node]
+    starts = sorted_nodes.searchsorted(nodes)
+    stops = sorted_nodes.searchsorted(nodes, side="right")
+    for row, (start, stop) in enumerate(zip(starts, stops, strict=True)):
+        padded[row, : stop - start] = column[by_node[start:stop]]
     return padded
 
 
