@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import Any
 
+from fedsim.columns import rounded_up
+
 MEANING = {
     "replace_one": "is replaced by another one",
     "zero_out": "contributes nothing",
@@ -44,4 +46,4 @@ def _lines_of_run(privacy: dict[str, Any]) -> list[str]:
 
 
 def _guarantee_text(privacy: dict[str, Any], epsilon_key: str) -> str:
-    return f"({privacy[epsilon_key]:.4g}, {privacy['delta']:g})-DP"
+    return f"({rounded_up(privacy[epsilon_key]):.4g}, {privacy['delta']:g})-DP"

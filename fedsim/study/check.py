@@ -124,10 +124,12 @@ def _communication_facts(p: Prepared) -> dict[str, Any]:
         return {"rates": rates, "schedule": {"horizon": horizon, **_expected_costs(p, horizon)}}
     if setting.mixing is None:
         return {}
+    sequence = setting.mixing if isinstance(setting.mixing, WeightSequence) else None
     mixing = {
         "spectral_gap": setting.mixing_gap,
+        "is_estimate": sequence is not None and sequence.period is None,
         "changes": setting.mixing_changes,
-        "exact_after": setting.mixing.exact_after if isinstance(setting.mixing, WeightSequence) else None,
+        "exact_after": None if sequence is None else sequence.exact_after,
     }
     return {"mixing": mixing}
 
@@ -267,7 +269,8 @@ def _mixing_text(mixing: dict[str, Any]) -> str:
     """Return the words on how fast a mixing matrix averages."""
     gap = mixing["spectral_gap"]
     if mixing["changes"]:
-        return f"time-varying; {_averaging_speed_text(gap, mixing['exact_after'])}"
+        caveat = " (estimated from the first rounds)" if mixing["is_estimate"] else ""
+        return f"time-varying; {_averaging_speed_text(gap, mixing['exact_after'])}{caveat}"
     return f"spectral gap {gap:.6g}"
 
 

@@ -139,3 +139,9 @@ def test_the_statement_names_who_is_trusted():
     assert "including the server" in statement({"privacy": facts | {"epsilon_server": 2.0}})[1]
     study = {"runs": 3, "epsilon_of_private_runs": 4.0, "delta": 1e-5, "unprotected_runs": 1}
     assert "no guarantee for the whole study" in statement({"privacy": study})[1]
+
+
+def test_the_statement_rounds_epsilon_up():
+    """A rounded epsilon never claims more privacy than the exact one."""
+    study = {"runs": 3, "epsilon_of_private_runs": 10.0004, "delta": 1e-5, "unprotected_runs": 0}
+    assert "(10.01, 1e-05)-DP" in statement({"privacy": study})[0]
