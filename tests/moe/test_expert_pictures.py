@@ -30,11 +30,21 @@ def study(tmp_path_factory):
 
 @pytest.mark.parametrize("metric", ["load", "bias", "regret", "maxvio"])
 def test_every_picture_is_drawn(study, metric, tmp_path):
-    """PNG and SVG are there; the SVG names every variant."""
-    png, svg, *_ = study.plot(metric=metric, out=tmp_path / metric)
-    assert png.stat().st_size > 5000
+    """The SVG names every variant."""
+    svg = tmp_path / "figure.svg"
+    study.plot(metric=metric, out=svg)
     assert "sign" in svg.read_text()
     assert "prop" in svg.read_text()
+
+
+@pytest.mark.parametrize(
+    "metric", ["regret", *(pytest.param(name, marks=pytest.mark.slow) for name in ("load", "bias", "maxvio"))]
+)
+def test_every_picture_is_drawn_as_png(study, metric, tmp_path):
+    """The file is too large to be blank."""
+    png = tmp_path / "figure.png"
+    study.plot(metric=metric, out=png)
+    assert png.stat().st_size > 5000
 
 
 def test_the_page_shows_the_recorded_loads_and_biases(study):
@@ -56,7 +66,8 @@ def test_the_terms_of_the_lagrangian_are_drawn(tmp_path):
         },
         folder=tmp_path / "out",
     )
-    _, svg, *_ = result.plot(metric="lagrangian")
+    svg = tmp_path / "terms.svg"
+    result.plot(metric="lagrangian", out=svg)
     assert "switching benefits" in svg.read_text()
 
 
@@ -83,10 +94,10 @@ def test_predicted_growth_has_its_shape():
     "options",
     [{"metric": ["load", "maxvio"]}, {"against": "bytes"}, {"ylim": "0,1"}, {"goal": 1}, {"panels": "folder"}],
 )
-def test_a_figure_of_experts_ignores_no_option(tmp_path, options):
-    """The error names the option."""
+def test_a_figure_of_experts_ignores_no_option_silently(tmp_path, options):
+    """A warning names the option, before anything is drawn."""
     result = written_results.study(tmp_path, [("A", 0, [1, 2], {"metric": "load.0.0"})])
-    with pytest.raises(fedsim.InputError, match=f"plot: {next(iter(options))}: "):
+    with pytest.raises(UserWarning, match=f"plot: {next(iter(options))}: "):  # Warnings are errors in tests.
         result.plot(**{"metric": "load"} | options)
 
 
