@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import fields
+from functools import cache
 from pathlib import Path
 from typing import get_args, get_type_hints
 
@@ -26,23 +27,49 @@ def markers(hint):
     ]
 
 
+@cache
+def parts(cls):
+    """Return (key, kind, class) for every component that a key of this class takes."""
+    hints, nested = get_type_hints(cls, include_extras=True), []
+    for key in (f.name for f in fields(cls) if f.init):
+        sections = markers(hints[key])
+        inside = [(kind, registry.find(s, kind, Path())) for s in sections for kind in registry.kinds(s)]
+        inside = inside or [(kind, c) for c in dataclasses_in(hints[key]) for kind in kinds_of(c) or (None,)]
+        nested += [(key, kind, part) for kind, part in inside]
+    return nested
+
+
 def levels(cls, outer=()):
     """Yield (path, section) for every place inside a component that takes keys; each section has one unknown key."""
     yield ("wrong",), {"wrong": 1}
-    hints = get_type_hints(cls, include_extras=True)
     # A robust rule may contain one of its own class.
-    for key in (f.name for f in fields(cls) if f.init and cls not in outer):
-        sections = markers(hints[key])
-        inside = [(kind, registry.find(s, kind, Path())) for s in sections for kind in registry.kinds(s)]
-        for kind, part in inside or [(kind, c) for c in dataclasses_in(hints[key]) for kind in kinds_of(c) or (None,)]:
-            for path, section in levels(part, (*outer, cls)):
-                yield (key, *path), {key: section if kind is None else {"kind": kind, **section}}
+    for key, kind, part in () if cls in outer else parts(cls):
+        for path, section in levels(part, (*outer, cls)):
+            yield (key, *path), {key: section if kind is None else {"kind": kind, **section}}
 
 
+@cache
+def places():
+    """Return the levels of each component in two groups.
+
+    The group "distinct" has every path of every component, and every nested section in at least one component.
+    """
+    groups, seen = {}, set()
+    for section, kind in KINDS:
+        groups[section, kind], paths = {"distinct": [], "repeated": []}, set()
+        for path, keys in levels(registry.find(section, kind, Path())):
+            is_repeated = path in paths and (section, repr(keys)) in seen
+            groups[section, kind]["repeated" if is_repeated else "distinct"].append((path, keys))
+            paths.add(path)
+            seen.add((section, repr(keys)))
+    return groups
+
+
+@pytest.mark.parametrize("group", ["distinct", pytest.param("repeated", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("section", "kind"), KINDS, ids="-".join)
-def test_an_unknown_key_is_refused_at_every_level_of_every_component(section, kind):
+def test_an_unknown_key_is_refused_at_every_level_of_every_component(section, kind, group):
     """Each place that takes keys names the one it does not know, and lists those that it does."""
-    for path, keys in levels(registry.find(section, kind, Path())):
+    for path, keys in places()[section, kind][group]:
         with pytest.raises(InputError) as refused:
             build(section, {"kind": kind, **keys})
         texts = [text for at, text in refused.value.mistakes if at == (section, *path)]
