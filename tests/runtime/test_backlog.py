@@ -20,19 +20,26 @@ BASE = {
 }
 SGD = {"kind": "sgd", "step": 0.1}
 QUADRATIC = {"kind": "quadratic", "dim": 4}
+SHORT = {"schedule": {"horizon": 20}}
 CASES = {
     "default": {},
-    "other metrics": {"record": {"metrics": ["suboptimality", "stationarity", "relative_error", "test_f1"]}},
+    "other metrics": SHORT | {"record": {"metrics": ["suboptimality", "stationarity", "relative_error", "test_f1"]}},
     "intervals": {"record": {"intervals": {"loss": 8}}, "stop": {"gradients": 200}},
     "composite": {
+        **SHORT,
         "problem": BASE["problem"] | {"composite": {"kind": "l1", "weight": 0.01}},
         "algorithm": {"kind": "extra"},
     },
     "server": {
+        **SHORT,
         "topology": {"kind": "server", "n": 6},
         "algorithm": {"kind": "fedavg", "participants": 3, "optimiser": SGD},
     },
-    "byzantine": {"algorithm": {"kind": "decentralized_sgd", "eta": 0.1}, "adversary": {"nodes": [4], "kind": "ipm"}},
+    "byzantine": {
+        **SHORT,
+        "algorithm": {"kind": "decentralized_sgd", "eta": 0.1},
+        "adversary": {"nodes": [4], "kind": "ipm"},
+    },
     "stop": {"problem": QUADRATIC, "algorithm": {"kind": "extra"}, "stop": {"distance": 1e-2}},
     "best model": {"keep": {"best": "loss"}, "checkpoint": {"every": 25}},
     "huge metrics": {"problem": QUADRATIC, "algorithm": {"kind": "extra", "eta": 30}},

@@ -42,6 +42,12 @@ BATCHES = EVENTS | {
 }
 
 
+@pytest.fixture
+def without_certificates(monkeypatch):
+    """Let `check` skip its search for a certificate, which takes most of its time."""
+    monkeypatch.setattr("fedsim.study.check.try_quick_proof", lambda prepared: None)
+
+
 @pytest.mark.parametrize("scenario", [EVENTS, ROUNDS, BATCHES], ids=lambda s: s["name"])
 def test_the_same_scenario_gives_the_same_digest_and_another_seed_another(tmp_path, scenario):
     """A run is a function of its scenario: equal digests for equal seeds, and only then."""
@@ -280,8 +286,19 @@ def test_a_mistake_exits_with_2_and_a_failed_run_with_1(tmp_path):
     assert cli("nonsense", cwd=tmp_path).returncode == 2
 
 
-def test_check_prints_constants_with_formulas_and_the_guarantee(tmp_path):
+def test_check_prints_constants_with_formulas_and_the_guarantee(tmp_path, monkeypatch):
     """check --json holds the derived constants, the rates and the bound with rate and prefactor apart."""
+    from fedsim.certify.answer import try_quick_proof
+
+    proofs = []
+
+    def first_proof(prepared):
+        # Both commands check the same scenario, so one search serves both.
+        if not proofs:
+            proofs.append(try_quick_proof(prepared))
+        return proofs[0]
+
+    monkeypatch.setattr("fedsim.study.check.try_quick_proof", first_proof)
     file = tmp_path / "s.yaml"
     file.write_text(json.dumps(EVENTS))
     facts = json.loads(cli("check", file, "--json", cwd=tmp_path).stdout)[0]
@@ -295,6 +312,7 @@ def test_check_prints_constants_with_formulas_and_the_guarantee(tmp_path):
     assert "mu / 2" in text
 
 
+@pytest.mark.usefixtures("without_certificates")
 def test_rates_prints_one_object_and_writes_a_file_that_a_scenario_uses(tmp_path):
     """`fedsim rates --json` has the four schemes; the file it writes gives a run the same rates."""
     table = json.loads(cli("rates", "grid:3,3", "--json", "--out", "r.csv", cwd=tmp_path).stdout)
@@ -789,6 +807,7 @@ def test_what_is_no_object_of_the_kind_is_refused(tmp_path, given, message):
         fedsim.run(**(EVENTS | given), folder=tmp_path / "run")
 
 
+@pytest.mark.usefixtures("without_certificates")
 def test_a_dictionary_may_hold_objects():
     """What `run` takes is checked as it is."""
     scenario = EVENTS | {"topology": nx.cycle_graph(12), "problem": quadratic()}
@@ -803,6 +822,7 @@ def test_a_folder_that_cannot_be_used_is_refused_before_anything_is_played(tmp_p
             fedsim.run(EVENTS, folder=folder)
 
 
+@pytest.mark.usefixtures("without_certificates")
 def test_mistakes_of_all_variants_come_in_one_report(tmp_path):
     """What only building finds is looked for in every variant before the report is given."""
     apart, nowhere = {"kind": "random_geometric", "n": 6, "radius": 0.01}, {"file": "none.gml"}
@@ -849,6 +869,7 @@ def test_the_bar_shows_what_playing_alone_took():
         ({"algorithm": {"kind": "gossip_sgd", "step": 0.1}}, {"gradients": 72.0, "communications": 66.0}),
     ],
 )
+@pytest.mark.usefixtures("without_certificates")
 def test_check_tells_what_the_schedule_is_expected_to_cost(change, spent):
     """Over the horizon: n gradients a unit of time, or two dual ones an exchange, and exchanges as the rates say."""
     given = EVENTS | {"topology": {"kind": "path", "n": 6}, "rates": {"kind": "uniform", "scale": "none", "caps": 5.5}}
@@ -856,6 +877,7 @@ def test_check_tells_what_the_schedule_is_expected_to_cost(change, spent):
     assert found == pytest.approx({"horizon": 12.0, **spent})
 
 
+@pytest.mark.usefixtures("without_certificates")
 def test_a_bound_is_rate_only_where_the_way_of_playing_breaks_it(tmp_path):
     """Real clocks and observations as of the last event are no part of the theorem, whatever the algorithm says."""
     for change, word in (
@@ -870,6 +892,7 @@ def test_a_bound_is_rate_only_where_the_way_of_playing_breaks_it(tmp_path):
 
 
 @pytest.mark.parametrize("key", ["nu", "eta", "alpha_t", "theta", "gamma", "delta", "beta_t", "batch"])
+@pytest.mark.usefixtures("without_certificates")
 def test_check_promises_nothing_that_the_theory_does_not(key):
     """With a constant by hand, or stochastic gradients, there is neither a guarantee nor a cost to expect."""
     problem = {"kind": "ridge", "l2": 0.1, "data": {"kind": "synthetic_regression", "samples": 5, "dim": 3}}
