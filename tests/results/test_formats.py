@@ -62,7 +62,7 @@ def test_a_study_of_an_earlier_version_is_loaded_compared_and_plotted(version, n
     study = fedsim.load(folder)
     assert len(study.runs) == runs
     assert {name.partition(",")[0] for name in fedsim.compare(folder).index} == {"tracking", "DGD"}
-    fedsim.plot(folder, out=tmp_path / "figure")
+    fedsim.plot(folder, out=tmp_path / "figure.pdf")
     assert list(tmp_path.glob("figure*.pdf"))
 
 

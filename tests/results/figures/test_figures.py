@@ -31,8 +31,9 @@ def many(tmp_path_factory):
 
 def test_a_figure_has_the_width_of_the_page_and_one_legend(many, tmp_path):
     """`column` is 3.25 in and `text` 6.75 in wide, in PDF and SVG, and the legend has each variant once."""
-    for width, inches in (("column", 3.25), ("text", 6.75), (5, 5.0)):
-        png, svg, pdf = many.plot(width=width, against=["bytes", "gradients"], out=tmp_path / str(width))
+    both = ["bytes", "gradients"]
+    for width, inches, costs in (("column", 3.25, both), ("text", 6.75, both), (5, 5.0, "bytes")):
+        png, svg, pdf = many.plot(width=width, against=costs, out=tmp_path / str(width))
         assert png.exists()
         size = ET.parse(svg).getroot().get("width")
         assert float(size.removesuffix("pt")) == pytest.approx(72 * inches)
@@ -72,7 +73,7 @@ def test_characters_without_a_font_are_named_once(tmp_path, caplog):
 def test_a_name_with_a_format_is_one_file(many, tmp_path):
     """`out="figure.pdf"` writes that file and no other."""
     out = tmp_path / "figures" / "figure.pdf"
-    assert many.plot(out=out) == [out]
+    assert many.plot(metric="loss", against="bytes", out=out) == [out]
     assert list(out.parent.iterdir()) == [out]
 
 
@@ -98,7 +99,7 @@ def test_large_costs_do_not_run_into_each_other(tmp_path):
     found = study(tmp_path, [("A", 0, [9, 5, 1])])
     for run in found.runs:
         run.metrics["bytes"] *= 1_234_567
-    drawn = found.plot(metric="loss", against="bytes", width=2.2)
+    drawn = found.plot(metric="loss", against="bytes", width=2.2, out=tmp_path / "a.png")
     drawn.figure.draw_without_rendering()
     labels = [label for label in drawn.figure.axes[0].get_xticklabels() if label.get_text()]
     boxes = sorted(label.get_window_extent().extents.tolist() for label in labels)
@@ -108,7 +109,7 @@ def test_large_costs_do_not_run_into_each_other(tmp_path):
 
 def test_lines_are_told_apart_by_more_than_colour(many, tmp_path):
     """Of ten variants no two share marker and dashes; fewer than nine never share a colour or a marker."""
-    lines = many.plot(metric="loss", against="bytes").figure.axes[0].get_lines()
+    lines = many.plot(metric="loss", against="bytes", out=tmp_path / "a.svg").figure.axes[0].get_lines()
     looks = [(line.get_color(), line.get_marker(), line.get_linestyle()) for line in lines]
     assert len({look[1:] for look in looks}) == 10
     assert len({colour for colour, _, _ in looks[:8]}) == len({mark for _, mark, _ in looks[:8]}) == 8
@@ -118,7 +119,7 @@ def test_bands_are_what_the_caption_says(tmp_path):
     """Quartiles from three runs on, both runs of two, none of one."""
     for count, said in ((4, "bands: quartiles"), (2, "bands: both runs"), (1, None)):
         found = study(tmp_path / str(count), [("A", s, [9, 5 + s, 1 + s]) for s in range(count)])
-        text = " ".join(words(found.plot(metric="loss", against="bytes", notes=True)[1]))
+        text = " ".join(words(found.plot(metric="loss", against="bytes", notes=True, out=tmp_path / "a.svg")[0]))
         assert (said in text) if said else ("bands" not in text)
 
 
@@ -126,11 +127,11 @@ def test_several_studies_metrics_and_costs_stand_in_one_figure(tmp_path):
     """Two studies and two costs share one legend, each line with its study's name where a variant's occurs twice."""
     one = study(tmp_path / "one", [("A", 0, [9, 5, 1])])
     two = study(tmp_path / "two", [("A", 0, [9, 4, 1]), ("B", 0, [9, 4, 2])])
-    _, svg, _ = plot([one, two], metric="loss", against=["bytes", "round"], out=tmp_path / "both")
+    (svg,) = plot([one, two], metric="loss", against=["bytes", "round"], out=tmp_path / "both.svg")
     shown = words(svg)
     assert [word for word in shown if ": " in word] == ["one: A", "two: A", "two: B"]
     other = study(tmp_path / "other", [("C", 0, [9, 4, 1])])
-    assert {"A", "C"} <= set(words(plot([one, other], metric="loss", out=tmp_path / "apart")[1]))
+    assert {"A", "C"} <= set(words(plot([one, other], metric="loss", against="bytes", out=tmp_path / "apart.svg")[0]))
     assert {"bytes sent", "round"} <= set(shown)
 
 
@@ -143,7 +144,7 @@ def test_a_diverged_run_ends_in_a_cross_and_hides_no_other(tmp_path):
         ("B", 0, [9, 1e200], broken),
         ("C", 0, [], broken),
     ]
-    _, svg, _ = study(tmp_path, runs).plot(metric="loss", against="bytes")
+    (svg,) = study(tmp_path, runs).plot(metric="loss", against="bytes", out=tmp_path / "a.svg")
     assert "B (diverged)" in words(svg)
     assert "C (diverged)" in words(svg)
     assert not any("200" in word or "300" in word for word in words(svg))
@@ -153,7 +154,7 @@ def test_the_edge_of_a_grid_is_flagged_in_the_figure(tmp_path):
     """The variant's label has a dagger, explained under the figure."""
     choice = {"variant": "A", "cell": {"a.eta": 1}, "edges": ["a.eta at its upper end 1"]}
     found = study(tmp_path, [("A", 0, [9, 1])], select={"choices": [choice]})
-    shown = " ".join(words(found.plot(metric="loss", against="bytes", notes=True)[1]))
+    shown = " ".join(words(found.plot(metric="loss", against="bytes", notes=True, out=tmp_path / "a.svg")[0]))
     assert "A\N{DAGGER}" in shown
     assert "\N{DAGGER} A: a.eta at its upper end 1 of its grid; the best may lie beyond" in shown
 
@@ -161,7 +162,7 @@ def test_the_edge_of_a_grid_is_flagged_in_the_figure(tmp_path):
 def test_the_caption_names_who_needs_less(tmp_path):
     """If the final values are equal, the variant with the lower cost comes first."""
     found = study(tmp_path, [("A", 0, [9, 1, 1]), ("B", 0, [9, 9, 1])])
-    shown = " ".join(words(found.plot(metric="loss", against="bytes", notes=True)[1]))
+    shown = " ".join(words(found.plot(metric="loss", against="bytes", notes=True, out=tmp_path / "a.svg")[0]))
     assert "In bytes to loss <= 1: A (10), then B (20)" in shown
 
 
@@ -196,7 +197,7 @@ def test_a_format_that_is_not_written_is_refused(many, tmp_path):
     """For `--out figure.jpg`, the error lists the supported formats, and no `figure.jpg.png` is written."""
     with pytest.raises(InputError, match=r"figure\.jpg: this format is not supported\. Use \.png, \.svg, \.pdf"):
         many.plot(out=tmp_path / "figure.jpg")
-    many.plot(out=tmp_path / "figure.v2")
+    study(tmp_path / "s", [("A", 0, [9, 1])]).plot(against="bytes", out=tmp_path / "figure.v2")
     assert sorted(f.suffix for f in tmp_path.glob("figure*")) == [".pdf", ".png", ".svg"]
 
 
@@ -205,15 +206,15 @@ def test_a_study_that_is_not_over_is_drawn_and_claims_nothing(tmp_path):
     runs = [("A", 0, [9, 5, 1]), ("B", 0, [9, 1]), ("C", 0, [], {"status": "waiting"})]
     (tmp_path / "s").mkdir()
     found = study(tmp_path / "s", runs)
-    drawing = found.plot(against="bytes")
-    assert {"A", "B"} <= set(words(drawing[1]))
+    drawing = found.plot(against="bytes", out=tmp_path / "a.svg")
+    assert {"A", "B"} <= set(words(drawing[0]))
     assert not any("Final" in note for note in drawing.notes)
 
 
 def test_studies_of_one_name_are_told_apart(tmp_path):
     """Two folders called `out` are two lines."""
     found = [study(tmp_path / name / "out", [("A", 0, [9, 5, 1])]) for name in ("one", "two")]
-    _, svg, _ = plot(found, out=tmp_path / "both")
+    (svg,) = plot(found, against="bytes", out=tmp_path / "both.svg")
     assert {"one/out: A", "two/out: A"} <= set(words(svg))
 
 
@@ -236,7 +237,7 @@ def test_counts_can_be_per_node(tmp_path):
     """Gradients per node are available as an axis and as a budget without being recorded."""
     node = {"topology": {"n": 4}}
     found = study(tmp_path, [("A", 0, [9, 5, 1], node), ("B", 0, [9, 7, 6], node)])
-    _, svg, _ = found.plot(against="gradients_per_node")
+    (svg,) = found.plot(against="gradients_per_node", out=tmp_path / "a.svg")
     assert "gradients per node" in words(svg)
     assert found.runs[0].metrics["gradients_per_node"].tolist() == [0, 0.25, 0.5]
     assert found.compare(at=("gradients_per_node", 0.25))["loss"].tolist() == [5, 7]
