@@ -3,7 +3,9 @@
 import importlib
 import json
 import sys
+import tempfile
 from concurrent.futures import Future
+from functools import cache
 
 import pytest
 
@@ -69,9 +71,11 @@ def write(folder, way, factor):
     return BASE | {"algorithm": {"kind": "decentralized_sgd", "eta": 0.01}, "variants": variants}
 
 
-def distance(eta, folder):
-    run = fedsim.run(BASE, algorithm={"kind": "decentralized_sgd", "eta": eta}, folder=folder)
-    return run.last("distance")
+@cache
+def distance(eta):
+    """Return the final distance of the built-in method with this step size."""
+    with tempfile.TemporaryDirectory() as folder:
+        return fedsim.run(BASE, algorithm={"kind": "decentralized_sgd", "eta": eta}, folder=folder).last("distance")
 
 
 @pytest.fixture(autouse=True)
@@ -80,14 +84,21 @@ def in_own_folder(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
 
 
+@pytest.fixture
+def without_block_trials(monkeypatch):
+    """Skip the trial of a custom class with several block sizes, which takes longer than these runs."""
+    monkeypatch.setattr("fedsim.study.variants.block_dependence_warning", lambda prepared: None)
+
+
+@pytest.mark.usefixtures("without_block_trials")
 @pytest.mark.parametrize("way", WAYS)
 def test_a_sweep_repeats_the_runs_whose_code_has_changed(way, tmp_path, capsys):
     """It says so, and keeps the other variant. The edit keeps the size of the file, and happens within a second."""
     first = fedsim.sweep(write(tmp_path, way, 2), folder="study", executor=Inline())
     kept = (first.runs[1].folder / "run.json").stat().st_mtime_ns
-    assert first.runs[0].last("distance") == distance(0.02, "two")
+    assert first.runs[0].last("distance") == distance(0.02)
     second = fedsim.sweep(write(tmp_path, way, 4), folder="study", executor=Inline())
-    assert second.runs[0].last("distance") == distance(0.04, "four")
+    assert second.runs[0].last("distance") == distance(0.04)
     assert (second.runs[1].folder / "run.json").stat().st_mtime_ns == kept
     assert "changed since the last sweep in this folder, so 1 runs are repeated" in capsys.readouterr().err
     fedsim.sweep(write(tmp_path, way, 4), folder="study", executor=Inline(lambda: pytest.fail("nothing has changed")))
@@ -100,7 +111,7 @@ def test_a_module_that_one_variant_imports_by_name_and_another_by_a_statement(tm
         scenario = write(tmp_path, "by name", factor)
         scenario["variants"]["other"] = {"algorithm": {"kind": "other.py:Mine", "eta": 0.01}}
         study = fedsim.sweep(scenario, folder="study", executor=Inline())
-    assert study.runs[0].last("distance") == study.runs[2].last("distance") == distance(0.04, "four")
+    assert study.runs[0].last("distance") == study.runs[2].last("distance") == distance(0.04)
 
 
 def on_links(folder, file, mbit):
@@ -166,7 +177,7 @@ def test_two_folders_have_their_own_modules(tmp_path, monkeypatch):
         scenario = write(folder, "import", factor)
         monkeypatch.chdir(folder)
         study = fedsim.run(scenario, folder="study")
-        assert study.runs[0].last("distance") == distance(0.01 * factor, "plain")
+        assert study.runs[0].last("distance") == distance(0.01 * factor)
 
 
 def test_a_module_that_the_script_has_imported_is_noticed(tmp_path):
@@ -178,10 +189,11 @@ def test_a_module_that_the_script_has_imported_is_noticed(tmp_path):
     importlib.import_module("rules")
     fedsim.run(scenario, folder="first")
     second = fedsim.run(write(tmp_path, "import", 4), folder="second")
-    assert second.runs[0].last("distance") == distance(0.04, "plain")
+    assert second.runs[0].last("distance") == distance(0.04)
 
 
 @pytest.mark.parametrize("way", ["import", "module", "by name"])
+@pytest.mark.usefixtures("without_block_trials")
 def test_an_interrupted_run_is_not_resumed_with_other_code(way, tmp_path):
     """The error names the module."""
 
@@ -195,7 +207,7 @@ def test_an_interrupted_run_is_not_resumed_with_other_code(way, tmp_path):
     with pytest.raises(InputError, match=r"(rules|mine)(\.py)? changed since the run started"):
         fedsim.resume("study")
     write(tmp_path, way, 2)
-    assert fedsim.resume("study").runs[0].last("distance") == distance(0.02, "plain")
+    assert fedsim.resume("study").runs[0].last("distance") == distance(0.02)
 
 
 @pytest.mark.slow
@@ -212,7 +224,7 @@ def test_workers_run_the_code_of_the_start_of_a_sweep(tmp_path):
             pass
 
     study = fedsim.sweep(scenario, folder="study", progress=Editor())
-    assert [run.last("distance") for run in study.runs[:2]] == [distance(eta, str(eta)) for eta in (0.02, 0.04)]
+    assert [run.last("distance") for run in study.runs[:2]] == [distance(eta) for eta in (0.02, 0.04)]
     assert not list(study.folder.glob(".shipment*"))
 
 

@@ -81,8 +81,14 @@ def failing(patch, owner, name, is_due, fault):
     patch.setattr(owner, name, call)
 
 
-@pytest.mark.parametrize("executor", [None, Inline()])
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(
+    ("fault", "executor"),
+    [
+        pytest.param(fault, executor, marks=[pytest.mark.slow] * ((row + column) % 2))
+        for row, fault in enumerate(FAULTS)
+        for column, executor in enumerate([None, Inline()])
+    ],
+)
 def test_nothing_is_selected_while_a_run_is_missing(fault, executor, monkeypatch):
     """The best cell fails on this machine. The command fails, the folder says so, and the next command selects it."""
     with monkeypatch.context() as patch:
