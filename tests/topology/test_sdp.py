@@ -61,7 +61,12 @@ def graph(text: str) -> Topology:
     return build(text)
 
 
-@pytest.mark.parametrize("text", PUBLISHED)
+def with_slow(texts, *slow):
+    """Return the graphs as test cases, of which these are slow."""
+    return [pytest.param(text, marks=[pytest.mark.slow] * (text in slow)) for text in texts]
+
+
+@pytest.mark.parametrize("text", with_slow(PUBLISHED, "path:20", "grid:4,4", "grid:4,5", "barbell:10", "barbell:20"))
 def test_values_of_known_graphs(text: str):
     """On every graph with a known optimum the rates reach it to 1e-4, certified to 1e-3."""
     rates = gossip_rates(graph(text))
@@ -103,8 +108,15 @@ NODE_SETS = [
 ]
 
 
-@pytest.mark.parametrize("solver", SOLVERS)
-@pytest.mark.parametrize(("text", "set", "value"), NODE_SETS)
+@pytest.mark.parametrize(
+    ("text", "set", "value", "solver"),
+    [
+        # In the quick tests, each solver has each set on one of the two graphs.
+        pytest.param(*case, solver, marks=[pytest.mark.slow] * ((row + column) % 2))
+        for row, case in enumerate(NODE_SETS)
+        for column, solver in enumerate(SOLVERS)
+    ],
+)
 def test_per_node_sets(text, set, value, solver):
     """sqrt(2 chi1 chi2) under per-node rates and bandwidths on figure 7's graphs, to 5 digits (the surrogate to 3)."""
     rates = gossip_rates(build(text), set=set, solver=solver)
@@ -160,7 +172,7 @@ PRUNED = {
 }
 
 
-@pytest.mark.parametrize("text", PRUNED)
+@pytest.mark.parametrize("text", with_slow(PRUNED, "barbell:10", "grid:4,5"))
 def test_prune_and_resolve(text):
     """Pruning reaches the known values on fewer edges, and leaves symmetric graphs as they are."""
     topology, (value, edges) = graph(text), PRUNED[text]
