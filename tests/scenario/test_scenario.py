@@ -236,7 +236,8 @@ def test_duplicate_keys_are_refused_with_their_lines(tmp_path):
         (b'topology: {file: "C:\\Users\\me\\graph.gml"}\n', "Put Windows paths into single quotes"),
         (b"claim: !!python/object/apply:os.system [ls]\n", "s.yaml:1: not readable as YAML: could not determine"),
         (b"short: &v {a: *v}\n", "s.yaml:1: short.a contains itself"),
-        (b"claim: " + b"[" * 5000, "nested too deeply"),
+        # Within one line, PyYAML needs quadratic time for open brackets.
+        pytest.param(b"claim: " + b"[\n" * 5000, "nested too deeply", id="nested"),
     ],
     ids=str,
 )
@@ -362,7 +363,11 @@ def test_the_digest_ignores_what_results_do_not_depend_on(tmp_path):
         ("select: {metric: loss, seeds: 60000}\nsweep: {algorithm.gamma: [1, 2]}", "60,000 seeds are 120,000 runs"),
         ("seeds: [" + "1, " * 100_000 + "1]", "s.yaml:8: seeds: more than 100,000 entries"),
         ("variants:\n" + "  ?\n" * 100_001, "variants: more than 100,000 entries"),
-        ("start: {value: [" + "1," * 1_000_000 + "]}", "s.yaml:8: start: more than 1,000,000 values in this file"),
+        pytest.param(
+            "start: {value: [" + "1," * 1_000_000 + "]}",
+            "s.yaml:8: start: more than 1,000,000 values in this file",
+            marks=pytest.mark.slow,
+        ),
     ],
     ids=["cells", "variants and seeds", "tuning", "seeds", "variants", "values"],
 )
@@ -370,6 +375,14 @@ def test_studies_beyond_the_limits_are_refused_before_they_are_built(tmp_path, m
     """Runs are counted before the first one is made, and the values of a file before they become objects."""
     monkeypatch.setattr("fedsim.scenario.load._RunBuilder.reported_and_tuning_runs", None)
     assert message in mistakes(tmp_path, GOOD + text)
+
+
+def test_the_values_of_a_file_are_counted_before_they_become_objects(tmp_path, monkeypatch):
+    """With a limit of 1,000 values, a longer list is an error that names its section and line."""
+    monkeypatch.setattr("fedsim.components.parse.MAX_VALUES_PER_FILE", 1000)
+    monkeypatch.setattr("fedsim.components.parse._construct", None)
+    text = "start: {value: [" + "1," * 1000 + "]}"
+    assert "s.yaml:8: start: more than 1,000 values in this file" in mistakes(tmp_path, GOOD + text)
 
 
 def test_each_section_is_built_once(tmp_path, monkeypatch):
@@ -445,7 +458,6 @@ def test_shipped_scenarios_load_and_name_the_schema(file):
     assert first.startswith("# yaml-language-server: $schema=")
     assert load_study(file).claim
     load_study(file, short=True)
-    read_yaml(file)
 
 
 @pytest.mark.parametrize("change", [{"problem.condition": 1}, {"algorithm.gamma": 1e300}])
@@ -474,7 +486,7 @@ def test_mutated_scenarios_pass_or_are_refused_by_name():
         ("topology: {kind: server, n: 1000000000000}", "s.yaml:1: topology: too large for this machine"),
         ("seed: !!int x", "not readable as YAML"),
         ("claim: !!bool perhaps", "not readable as YAML"),
-        ("a: " + "[" * 5000, "s.yaml: nested too deeply"),
+        ("a: " + "[\n" * 5000, "s.yaml: nested too deeply"),
         (
             "\n".join(["a: &a [1]", *(f"{k}: &{k} [{f'*{last}, ' * 99}]" for last, k in ("ab", "bc", "cd", "de"))]),
             "more than 1,000,000 values in this file",
