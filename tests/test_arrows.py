@@ -22,10 +22,18 @@ ROOT = Path(fedsim.__file__).parent
 CATALOGUES = (ROOT / "components" / "registry.py", ROOT / "components" / "moved.py")
 
 
+def statements(node):
+    """Yield the statements at any depth. Expressions contain none."""
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for inner in getattr(node, block, ()):
+            yield inner
+            yield from statements(inner)
+
+
 def imports(path):
     """Return the modules that a file names: in imports, also for type checkers, and in `module:Class` strings."""
     found = set() if path in CATALOGUES else set(re.findall(r'"(fedsim[\w.]+):[\w{]', path.read_text()))
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in statements(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module:

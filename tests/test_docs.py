@@ -97,13 +97,13 @@ def quoted(text):
 )
 def test_commands_in_prose_are_ones_that_the_command_line_takes(file):
     """Arguments and options of every quoted `fedsim COMMAND ...` parse; nothing is run."""
-    from typer.main import get_command
+    from launching import PARSERS
 
     from fedsim.cli.main import app
 
     for line in quoted(file.read_text()):
         words = shlex.split(line, comments=True)
-        command = get_command(app)
+        command = PARSERS(app)
         while hasattr(command, "commands") and words:
             name, command = words[0], command.commands[words.pop(0)]
         command.make_context(name, words)

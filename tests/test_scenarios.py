@@ -9,7 +9,7 @@ import pytest
 import fedsim
 
 FOLDER = Path(__file__).parent.parent / "scenarios"
-QUICK = {"quickstart", "averaging", "clusters", "mlp", "fedbuff-phones"}  # the others play with the slow proofs
+QUICK = {"quickstart", "averaging", "mlp", "fedbuff-phones"}  # the others play with the slow proofs
 SCENARIOS = [
     pytest.param(file, id=file.stem, marks=[] if file.stem in QUICK and file.parent == FOLDER else pytest.mark.slow)
     for file in sorted(FOLDER.rglob("*.yaml"))
@@ -31,4 +31,4 @@ def test_the_short_form_plays_and_leaves_a_readable_result(tmp_path, file):
         last = run.summary()["last"]
         assert all(math.isfinite(value) for name, value in last.items() if not name.startswith("epsilon"))
         json.dumps(run.summary())
-    assert all(f.stat().st_size > 0 for f in result.plot())
+    assert all(f.stat().st_size > 0 for f in result.plot(out=tmp_path / "figure.png"))
