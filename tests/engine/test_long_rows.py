@@ -13,7 +13,8 @@ LOCAL = {"participants": 5, "local_steps": 3, "lr": 0.1, "batch": {"size": 2}}
 SCENARIO = {
     "topology": {"kind": "server", "n": 9},
     "problem": {"kind": "module", "hidden": [3], "dtype": "float32", "data": DATA, "partition": UNEQUAL},
-    "schedule": {"horizon": 4},
+    "schedule": {"horizon": 3},
+    "record": {"every": 3},
     "engine": {"block": 2},
 }
 

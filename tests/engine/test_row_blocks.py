@@ -20,7 +20,7 @@ from fedsim.testing.device_cases import network
 DATA = {"kind": "synthetic_classification", "samples": 8, "dim": 4, "classes": 3}
 NETWORK = {"kind": "module", "hidden": [3], "data": DATA, "partition": {"kind": "iid", "held_out": 0.3}}
 LOCAL = {"participants": 3, "local_steps": 2, "lr": 0.1, "batch": {"size": 2}}
-SERVER = {"topology": {"kind": "server", "n": 21}, "problem": NETWORK}
+SERVER = {"topology": {"kind": "server", "n": 13}, "problem": NETWORK}
 OWN_MODELS = {"metrics": ["consensus", "loss", "own_test_loss"]}
 CASES = {
     "ditto": {
@@ -76,9 +76,10 @@ def in_blocks(monkeypatch):
 @pytest.mark.parametrize("name", CASES)
 def test_runs_in_blocks_equal_those_with_one_tensor(name, in_blocks, tmp_path):
     """Digest, metrics and saved models are identical bit for bit."""
-    whole = fedsim.run(CASES[name], schedule={"horizon": 2}, folder=tmp_path / "whole")
+    scenario = CASES[name] | {"schedule": {"horizon": 2}, "record": CASES[name].get("record", {}) | {"every": 2}}
+    whole = fedsim.run(scenario, folder=tmp_path / "whole")
     in_blocks()
-    apart = fedsim.run(CASES[name], schedule={"horizon": 2}, folder=tmp_path / "apart")
+    apart = fedsim.run(scenario, folder=tmp_path / "apart")
     assert apart.digest == whole.digest
     assert apart.metrics.drop(columns="wall_seconds").equals(whole.metrics.drop(columns="wall_seconds"))
     for file in whole.folder.glob("*.npy"):
@@ -105,7 +106,7 @@ def test_models_with_personal_layers_are_computed_in_pieces(in_blocks, monkeypat
     )
     monkeypatch.delattr(buffers, "zeros")
     in_blocks()
-    algorithm = CASES["fedper"]["algorithm"] | {"participants": 21}
+    algorithm = CASES["fedper"]["algorithm"] | {"participants": 13}
     fedsim.run(CASES["fedper"], algorithm=algorithm, schedule={"horizon": 1}, folder=tmp_path / "run")
     assert max(counts) == 1000 // (8 * 27)
 

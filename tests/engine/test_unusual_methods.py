@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from engine.no_trials import without_trials
 
 import fedsim
 from fedsim import Mean, Shared, StepSize
@@ -127,6 +128,7 @@ class Scheduled(fedsim.EventAlgorithm):
         return v["x"] + self.error(v) + v["count"]
 
 
+@without_trials
 def test_schedule_in_all_functions_of_events(tmp_path):
     """Every function of an asynchronous method sees the step size of its node's number of gradients."""
     sections = SERVER | {"topology": {"kind": "ring", "n": 6}, "schedule": {"horizon": 3}}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
+from engine.no_trials import without_trials
 from event_cases import Squares, Table, events, random_squares, ring, three_variables
 from paper_loops import Dadao
 from scipy.linalg import expm
@@ -274,6 +275,7 @@ def test_a_start_costs_the_gradients_that_it_takes():
         functions(WithWhat(), problem, topology)
 
 
+@without_trials
 def test_the_mean_gradient_of_a_start_leaves_personal_layers_out(tmp_path):
     """Each of 5 nodes sends and receives the 15 doubles of the first layer, and not the 12 of its personal head."""
 

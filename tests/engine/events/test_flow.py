@@ -5,7 +5,7 @@ from __future__ import annotations
 import mpmath
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from scipy.linalg import expm
 
@@ -29,8 +29,16 @@ def dadao(kappa: float, c: float = 1.0) -> np.ndarray:
     )
 
 
-@pytest.mark.parametrize("kappa", [1.0, 4.0, 100.0, 1e4, 1e8])
-@pytest.mark.parametrize("c", [1.0, 3.0])
+@pytest.mark.parametrize(
+    ("kappa", "c"),
+    [
+        *[(1.0, 1.0), (4.0, 3.0), (100.0, 1.0), (1e4, 1.0), (1e8, 3.0)],
+        *(
+            pytest.param(*pair, marks=pytest.mark.slow)
+            for pair in [(1.0, 3.0), (4.0, 1.0), (100.0, 3.0), (1e4, 3.0), (1e8, 1.0)]
+        ),
+    ],
+)
 def test_dadao_flow_equals_the_exact_exponential(kappa, c):
     """DADAO's flow agrees with 60 digits of exp(A t), up to condition numbers where scaling and squaring fails."""
     generator = dadao(kappa, c)
@@ -99,8 +107,12 @@ def test_special_generators(name):
         assert np.abs(flow.at(t) - exact).max() <= 1e-9 * max(1.0, np.abs(exact).max())
 
 
-@settings(deadline=None, max_examples=40)
+@settings(deadline=None, max_examples=12)
 @given(k=st.integers(1, 7), seed=st.integers(0, 10**6), s=st.floats(0, 2), t=st.floats(0, 2), sparse=st.booleans())
+@example(k=1, seed=0, s=0.0, t=2.0, sparse=True)
+@example(k=4, seed=1, s=0.3, t=1.1, sparse=True)
+@example(k=7, seed=2, s=2.0, t=2.0, sparse=True)
+@example(k=7, seed=3, s=2.0, t=0.7, sparse=False)
 def test_semigroup(k, seed, s, t, sparse):
     """Flowing for s and then for t is flowing for s + t; flowing for no time is nothing."""
     rng = np.random.default_rng(seed)

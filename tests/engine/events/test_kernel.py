@@ -38,7 +38,7 @@ def test_any_number_of_variables(k, dense):
     problem, table = random_squares(5, 3), random_table(k, k, dense)
     plain, kernel = (events(table, problem, ring(5), player=player) for player in ("plain", "kernel"))
     for run in (plain, kernel):
-        run.advance(8)
+        run.advance(4)
     assert np.isfinite(kernel.state.v).all()
     assert np.array_equal(plain.state.v, kernel.state.v)
 

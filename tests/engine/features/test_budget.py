@@ -2,6 +2,7 @@
 
 import pytest
 from cases import Tracking
+from engine.no_trials import without_trials
 
 import fedsim
 from fedsim.errors import InputError
@@ -22,10 +23,17 @@ def played(scenario, folder, **stop):
     return result, result.metrics.iloc[-1]
 
 
-@pytest.mark.parametrize("player", ["kernel", "waves", "plain"])
+BOUNDS = {"gradients": 101, "communications": 57, "messages": 115, "bytes": 9_999, "samples": 7_777}
+QUICK = {"kernel": BOUNDS, "waves": ["communications", "samples"], "plain": ["gradients", "bytes"]}
+
+
 @pytest.mark.parametrize(
-    ("count", "bound"),
-    [("gradients", 101), ("communications", 57), ("messages", 115), ("bytes", 9_999), ("samples", 7_777)],
+    ("count", "bound", "player"),
+    [
+        pytest.param(count, bound, player, marks=[] if count in quick else pytest.mark.slow)
+        for player, quick in QUICK.items()
+        for count, bound in BOUNDS.items()
+    ],
 )
 def test_events_end_at_the_last_one_that_a_bound_allows(tmp_path, count, bound, player):
     """The result is identical to a run up to the last allowed event, and one more event would exceed the bound."""
@@ -61,7 +69,7 @@ def test_samples_are_counted_as_they_are_drawn(tmp_path, base, kind):
     algorithm = base["algorithm"] | {"batch": {"size": 9, "kind": kind}}
     if base is EVENTS:
         algorithm = {"kind": "gossip_sgd", "step": 0.01, "batch": {"size": 9, "kind": kind}}
-    scenario = base | {"algorithm": algorithm, "record": {"every": 0.25}}
+    scenario = base | {"algorithm": algorithm, "schedule": {"horizon": 14}, "record": {"every": 1}}
     free, _ = played(scenario, tmp_path / "free")
     result, last = played(scenario, tmp_path / "a", samples=500)
     assert last["samples"] <= 500
@@ -72,12 +80,21 @@ def test_samples_are_counted_as_they_are_drawn(tmp_path, base, kind):
     assert later["samples"].iloc[0] > last["samples"]
 
 
+@pytest.fixture(scope="module")
+def unbounded(tmp_path_factory):
+    """Runs of five and of four rounds without a bound."""
+    folder = tmp_path_factory.mktemp("unbounded")
+    scenario = ROUNDS | {"record": {"every": 1}}
+    five, _ = played(scenario | {"schedule": {"horizon": 5}}, folder / "five")
+    four, _ = played(ROUNDS | {"schedule": {"horizon": 4}}, folder / "four")
+    return five, four
+
+
 @pytest.mark.parametrize("count", ["gradients", "communications", "messages", "bytes", "samples"])
-def test_rounds_end_before_the_one_that_would_pass(tmp_path, count):
+def test_rounds_end_before_the_one_that_would_pass(tmp_path, unbounded, count):
     """A bound between what rounds 4 and 5 cost gives the run of 4 rounds, to the bit; one that is met ends after it."""
-    free, _ = played(ROUNDS | {"record": {"every": 1}}, tmp_path / "free")
-    costs = free.metrics[count]
-    four, _ = played(ROUNDS | {"schedule": {"horizon": 4}}, tmp_path / "four")
+    five, four = unbounded
+    costs = five.metrics[count]
     for name, bound, reason in (
         ("between", int(costs[4] + costs[5]) // 2, "the next step would exceed"),
         ("met", int(costs[4]), ">="),
@@ -125,6 +142,7 @@ def test_seconds_end_a_run_between_observations(tmp_path):
     assert result.facts["stopped_by"] == "seconds >= 0.5"
 
 
+@without_trials
 def test_a_bound_that_the_start_passes_is_refused(tmp_path):
     """What the algorithm's start costs (here a gradient of every node) must be affordable; else nothing is run."""
     sections = {name: ROUNDS[name] for name in ("topology", "problem", "schedule")}

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
+from engine.no_trials import without_trials
 
 import fedsim
 from fedsim import Mean, PrivateAlgorithm, Shared, Sum
@@ -93,6 +94,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
+@without_trials
 def test_a_leak_gets_a_note_and_a_right_method_none(tmp_path, name):
     """Only workers that have added noise in this round, or that a release is charged to, may send."""
     algorithm, words = CASES[name]
@@ -101,13 +103,13 @@ def test_a_leak_gets_a_note_and_a_right_method_none(tmp_path, name):
     assert all(words in note for note in notes)
 
 
+@without_trials
 def test_the_note_on_a_leak_survives_a_resume(tmp_path):
     """The leak in round 0 is not repeated after the checkpoint."""
     interruptions = [KeyboardInterrupt()]
 
     async def interrupted_once(k, g, charge, f):
-        has_begun = (tmp_path / "run.json").exists()  # Trials of the method come first.
-        if k == 3 and has_begun and interruptions:
+        if k == 3 and interruptions:
             raise interruptions.pop()
         if k == 0:
             await Mean(g)

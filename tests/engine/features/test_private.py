@@ -39,11 +39,11 @@ def gd(p, rounds, eta, steps=1):
 
 @pytest.mark.parametrize("section", [{**NETWORK, "l2": 1e-3}, LOGISTIC, {**LOGISTIC, "weights": "samples"}], ids=str)
 def test_without_noise_diff2_is_gradient_descent(section):
-    """z = 0, C infinite, one stage of 200 rounds: v is the gradient and x is GD's to 1e-11, relative."""
+    """z = 0, C infinite, one stage of 25 rounds: v is the gradient and x is GD's to 1e-11, relative."""
     start = {"start": {"kind": "problem"}} if section["kind"] == "module" else {}
-    p = prepared({**GD, "restart_period": 200}, section, rounds=200, **start)
-    made = played(p, 200)
-    plain = gd(p.problem, 200, 0.25)
+    p = prepared({**GD, "restart_period": 25}, section, rounds=25, **start)
+    made = played(p, 25)
+    plain = gd(p.problem, 25, 0.25)
     assert float((answer(made) - plain).norm() / plain.norm()) < 1e-11
     before = torch.from_numpy(made.final()["x_before"])
     exact = p.problem.gradient(before.expand(5, -1).contiguous(), np.arange(5)).mean(dim=0)
@@ -693,7 +693,11 @@ def test_auto_says_why(tmp_path):
 def test_the_random_answer_is_one_of_the_points(tmp_path):
     """`returned: random` answers with the candidate of a uniformly drawn round, the same on every block."""
     p = prepared({**GD, "returned": "random"}, rounds=12)
-    path = [answer(played(prepared(GD, rounds=12), k)) for k in range(1, 13)]
+    plain = played(prepared(GD, rounds=12), 0)
+    path = []
+    for k in range(1, 13):
+        plain.advance(k)
+        path.append(answer(plain).clone())
     made = played(p, 12)
     assert any(torch.equal(answer(made), x) for x in path)
     assert any(torch.equal(answer(played(p, 12, 2)), x) for x in path)

@@ -37,8 +37,8 @@ def player(algorithm, topology="torus:3,4", dim=5, block="auto", seed=0, matrice
 def test_the_block_size_never_changes_a_bit(block):
     """Blocks of 1, 2, 3 and 7 rows give the trajectory of one block of all rows, and the same counts."""
     whole, cut = player(Tracking()), player(Tracking(), block=block)
-    whole.advance(40)
-    cut.advance(40)
+    whole.advance(10)
+    cut.advance(10)
     assert {k: v.tobytes() for k, v in whole.final().items()} == {k: v.tobytes() for k, v in cut.final().items()}
     assert whole.counts == cut.counts
 

@@ -12,6 +12,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
+from engine.no_trials import without_trials
 from threads import in_ranks
 from torch import nn
 
@@ -144,6 +145,7 @@ class AssignsInMetrics(Doing):
 
 
 @pytest.mark.parametrize("cls", [AssignsInLocalModel, AssignsInFinalModel, AssignsInMetrics])
+@without_trials
 def test_an_observation_that_assigns_a_field_does_not_change_the_run(tmp_path, cls):
     """A run that is observed in every round ends in the state of the same method without that observation."""
     plain = fedsim.run(algorithm=Doing(nothing), folder=tmp_path / "plain", **PLAIN)
@@ -176,6 +178,7 @@ class MeasuresGradients(Doing):
         return {"slope": f.gradient(s.x).norm(dim=1)}
 
 
+@without_trials
 def test_gradients_of_an_observation_do_not_change_the_attributes_of_a_network(tmp_path):
     """A network that counts its steps ends in the same state, whatever is observed."""
     sections = PLAIN | {"schedule": {"horizon": 2}, "record": {"every": 1}}
@@ -229,6 +232,7 @@ class ClientsHalved(Clients):
 
 
 @pytest.mark.parametrize("count", [2, N])
+@without_trials
 def test_an_observation_changes_its_own_copy_of_the_rows_of_clients(tmp_path, count):
     """Halving the rows in place gives the state and the losses of returning halved rows."""
     sections = PLAIN | {"topology": {"kind": "server", "n": N}, "record": {"every": 1}}
@@ -352,6 +356,7 @@ def test_the_rules_are_checked_across_processes():
     assert first[0].startswith("State.m was changed in place")
 
 
+@without_trials
 def test_a_shared_number_keeps_its_value_in_a_checkpoint(tmp_path):
     """It starts as the integer 0, and becomes a real number."""
 
@@ -631,6 +636,7 @@ class Sequential(SyncAlgorithm):
 
 
 @pytest.mark.parametrize("by", ["Serve", "Route"])
+@without_trials
 def test_running_statistics_travel_with_the_model(by, tmp_path):
     """The model of node 0 equals one that a plain loop has trained on all nodes in turn."""
     torch.manual_seed(0)
