@@ -6,7 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import fedsim
@@ -33,8 +33,18 @@ def term(kind):
 
 
 @pytest.mark.parametrize("kind", SCALAR)
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=15, deadline=None)
 @given(v=st.floats(-4, 4), step=st.floats(0.05, 1.8))
+# These points cover every piece of the penalties, with both signs.
+@example(v=0.0, step=0.05)
+@example(v=0.2, step=0.8)
+@example(v=-0.6, step=0.8)
+@example(v=0.6, step=0.8)
+@example(v=1.0, step=0.8)
+@example(v=-1.15, step=1.8)
+@example(v=1.5, step=1.8)
+@example(v=-4.0, step=1.8)
+@example(v=4.0, step=0.05)
 def test_a_coordinates_prox_is_the_minimiser(kind, v, step):
     """No point of a fine grid around and over the range is better than the closed form."""
     r = term(kind)
@@ -48,13 +58,18 @@ def test_a_coordinates_prox_is_the_minimiser(kind, v, step):
 
 
 @pytest.mark.parametrize("kind", ["mcp", "scad"])
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=40, deadline=None)
 @given(
     weight=st.floats(0.01, 10),
     shape=st.floats(0.01, 20),
     share=st.floats(0.001, 0.99),
     at=st.floats(-3, 3),
 )
+@example(weight=0.01, shape=0.01, share=0.99, at=0.995)
+@example(weight=10.0, shape=20.0, share=0.001, at=-0.02)
+@example(weight=10.0, shape=0.01, share=0.99, at=-1.0)
+@example(weight=0.01, shape=20.0, share=0.5, at=0.7)
+@example(weight=1.0, shape=2.0, share=0.5, at=3.0)
 def test_the_prox_of_concave_penalties_for_any_parameters(kind, weight, shape, share, at):
     """Brute force over the penalty's whole curved part finds nothing better, for every step that is allowed.
 

@@ -61,7 +61,8 @@ def test_the_gradient_is_the_derivative_of_the_loss(name):
 @pytest.mark.parametrize("block", [2, 3, 7])
 def test_a_rows_gradient_does_not_depend_on_the_rows_beside_it(name, block):
     """Blocks of rows, in any order, give each row the bits it has among all others."""
-    problem, x = made(name), points(made(name))
+    problem = made(name)
+    x = points(problem)
     whole = problem.gradient(x, np.arange(N))
     order = np.random.default_rng(block).permutation(N)
     for begin in range(0, N, block):
@@ -81,8 +82,9 @@ def test_a_minibatch_of_all_records_is_the_exact_gradient(name):
     x = points(problem)[[3, 3]]
     exact = problem.gradient(x, node)
     assert torch.allclose(problem.gradient(x, node, every), exact, rtol=1e-12, atol=1e-12 * float(exact.abs().max()))
-    batches = [draw(Sampling(4), np.uint64(0), node, k, problem.records) for k in range(3000)]
-    sampled = torch.stack([problem.gradient(x, node, b)[0] for b in batches])
+    batches = [draw(Sampling(4), np.uint64(0), node[:1], k, problem.records) for k in range(3000)]
+    joined = Minibatch(np.concatenate([b.indices for b in batches]), np.concatenate([b.weights for b in batches]))
+    sampled = problem.gradient(x[:1].repeat(len(batches), 1), np.full(len(batches), 3), joined)
     error = (sampled.mean(dim=0) - exact[0]).norm()
     assert error < 5 * (sampled.var(dim=0).sum() / len(batches)).sqrt()
 

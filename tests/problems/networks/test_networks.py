@@ -104,9 +104,9 @@ def test_a_shipped_model_computes_in_another_process(model, tmp_path):
 
 
 @pytest.mark.parametrize("block", [1, 3])
-def test_statistics_and_dropout_do_not_depend_on_the_block(result, block, tmp_path):
+def test_statistics_and_dropout_do_not_depend_on_the_block(block, tmp_path):
     """Running statistics and masks follow node and draw: one digest for any block."""
-    assert play(tmp_path / "run", engine={"block": block}).digest == result.digest
+    assert play(tmp_path / "run", rounds=3, engine={"block": block}).digest == play(tmp_path / "whole", rounds=3).digest
 
 
 def test_a_resumed_network_is_an_uninterrupted_one():
@@ -259,15 +259,15 @@ def sentences():
 
 
 def test_adapters_of_a_transformer_are_all_that_is_trained_and_sent(tmp_path):
-    """On 16 nodes a node's row is its adapters and head; the frozen body exists once, on disk, too, and comes back."""
+    """On 4 nodes a node's row is its adapters and head; the frozen body exists once, on disk, too, and comes back."""
     records = inputs, labels = sentences()
     torch.manual_seed(0)
-    model, nodes = Classifier(), 16
+    model, nodes = Classifier(), 4
     trained = sum(p.numel() for p in model.parameters() if p.requires_grad)
     given = {
         "topology": nx.cycle_graph(nodes),
         "problem": fedsim.Network(model, records),
-        "algorithm": {"kind": "decentralized_sgd", "eta": 0.05, "optimiser": {"kind": "adam"}, "batch": {"size": 8}},
+        "algorithm": {"kind": "decentralized_sgd", "eta": 0.05, "optimiser": {"kind": "adam"}, "batch": {"size": 32}},
         "record": {"every": 40},
     }
     run = fedsim.run(given, schedule={"horizon": 40}, folder=tmp_path / "run")

@@ -313,7 +313,7 @@ def test_the_state_of_a_step_belongs_to_its_node(tmp_path):
 def test_observations_leave_the_attributes_of_nodes_alone(tmp_path):
     """The steps that tune a model for its metrics are forgotten, so the result does not depend on their number."""
     problem = fedsim.Network(mlp(), (X, Y), step=Smoothed(), partition={"kind": "iid", "held_out": 0.2})
-    algorithm = {**FEDAVG, "kind": "fedavg_ft"}
+    algorithm = {**FEDAVG, "kind": "fedavg_ft", "tune_steps": 2}
     assert len({run(tmp_path / str(k), problem, algorithm, record={"every": k}).digest for k in (1, 3)}) == 1
 
 

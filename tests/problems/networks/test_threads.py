@@ -81,6 +81,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[
             problem=fedsim.Network(model(), (images[:85], labels[:85]), test=(images[85:], labels[85:])),
             algorithm=method,
             schedule={"horizon": 2},
+            record={"every": 2},
             folder=tmp_path / str(len(list(tmp_path.iterdir()))),
         )
         assert isinstance(result, fedsim.Result)
