@@ -215,12 +215,16 @@ def test_the_band_of_the_sign_rule(tokens, experts, top_k):
     crossed, u = np.zeros(experts, bool), 0.45 * gap
     start = exact_assignment(scores, top_k).prices
     start = start + 40 * u * np.linspace(-1, 1, experts)  # begin near the end: u is minute
-    first = None
-    for _, _, found in play(Balancing("sign", u), scores, top_k, 4000, start):
+    first = previous = None
+    for _, bias, found in play(Balancing("sign", u), scores, top_k, 4000, start):
         error = found.loads - target
         first = np.sign(error) if first is None else first
         crossed |= (np.sign(error) != first) | (error == 0)
         assert (np.abs(error[crossed]) <= experts - 1).all()
+        # The run repeats itself from the first step that leaves the bias as it is.
+        if np.array_equal(bias, previous):
+            break
+        previous = bias
     assert (error == 0).all()
 
 

@@ -152,9 +152,11 @@ def test_auxiliary_and_z_losses_reach_the_router(scope, accumulation):
     per_host, shape = texts(play, problem, algorithm), problem.shape
     zero, total, before = np.zeros((shape.layers, 8)), 0.0, 0
     for host, micro in [(h, m) for m in range(accumulation) for h in range(problem.n)]:
-        texts_now = [text.split(algorithm.sequences)[micro] for text in per_host]
-        text, seen = texts_now[host], [model.dense_loss(shape, common, experts, zero, t)[1] for t in texts_now]
-        total = total + model.dense_loss(shape, common, experts, zero, text)[0]
+        if host == 0:
+            texts_now = [text.split(algorithm.sequences)[micro] for text in per_host]
+            dense = [model.dense_loss(shape, common, experts, zero, text) for text in texts_now]
+        text, seen = texts_now[host], [result[1] for result in dense]
+        total = total + dense[host][0]
         loads = before + sum(seen) if scope == "global_batch" else seen[host]
         before = before + (sum(seen) if host == problem.n - 1 else 0)
         y = model.embed(common, text[:, :-1])
@@ -192,8 +194,17 @@ def by_hand(name, scores, router):
     return total / len(scores)
 
 
-@pytest.mark.parametrize("name", ["sequence", "importance_loss_coeff", "simbal_coeff"])
-@pytest.mark.parametrize("accumulation", [1, 3])
+@pytest.mark.parametrize(
+    ("name", "accumulation"),
+    [
+        ("sequence", 1),
+        ("sequence", 3),
+        ("importance_loss_coeff", 1),
+        ("simbal_coeff", 3),
+        pytest.param("importance_loss_coeff", 3, marks=pytest.mark.slow),
+        pytest.param("simbal_coeff", 1, marks=pytest.mark.slow),
+    ],
+)
 def test_losses_of_a_hosts_own_tokens_reach_the_router(name, accumulation):
     """Sequence-wise balance, importance and SimBal: the gradient is that of the formulas, per micro-batch and layer."""
     problem = made()

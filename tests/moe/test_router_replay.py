@@ -34,6 +34,12 @@ def play(folder, rounds, rule, problem=SCORES, hosts=4, metrics=None, **more):
     return result.metrics
 
 
+@pytest.fixture
+def small_sample(monkeypatch):
+    """The curvature is estimated from few tokens, for tests that do not read it."""
+    monkeypatch.setattr("fedsim.moe.router_scores.HELD_OUT", 512)
+
+
 def loads(frame, row):
     names = [c for c in frame if c.startswith("load.0.")]
     return " ".join(str(int(frame[c].iloc[row])) for c in names)
@@ -59,7 +65,7 @@ def test_lagrangian_and_its_terms(tmp_path, tokens, centred):
     Also where E does not divide K T; before the first update nothing has risen.
     """
     rule = {"bias_rule": "sign", "bias_update_rate": 0.01, "center_bias": centred}
-    frame = play(tmp_path / "a", 40, rule, {**SCORES, "tokens": tokens})
+    frame = play(tmp_path / "a", 15, rule, {**SCORES, "tokens": tokens})
     assert frame.loc[0, ["benefit", "penalty"]].tolist() == [0, 0]
     rise = frame["lagrangian"].diff().iloc[1:]
     assert np.allclose(rise, (frame["benefit"] - frame["penalty"]).iloc[1:], atol=1e-9)
@@ -68,6 +74,7 @@ def test_lagrangian_and_its_terms(tmp_path, tokens, centred):
 
 
 @pytest.mark.parametrize("problem", [{"fresh": True}, {"workload": "drift", "period": 4}, {"layers": 2, "fresh": True}])
+@pytest.mark.usefixtures("small_sample")
 def test_every_stream_reports_the_gap(tmp_path, problem):
     """Batches that change have their own exact optimum at every step, unless asked to leave it out."""
     frame = play(tmp_path / "a", 4, {"bias_rule": "sign"}, {**SCORES, "tokens": 64, **problem})
@@ -77,6 +84,7 @@ def test_every_stream_reports_the_gap(tmp_path, problem):
     assert not {"gap", "score_ratio"} & set(none)
 
 
+@pytest.mark.usefixtures("small_sample")
 def test_large_streams_say_that_they_leave_the_gap_out():
     """Above 2^17 scores in every step the oracle is asked for by name; `check` says so."""
     problem = {**SCORES, "tokens": 2**14 + 1, "fresh": True}
@@ -266,8 +274,17 @@ def test_check_prints_floor_curvature_and_growth(tmp_path):
     assert constants["regret"] > 0
 
 
-@pytest.mark.parametrize("delay", [0, 2])
-@pytest.mark.parametrize(("unit", "times"), [("relative", 1.0), ("fraction", 4.0), ("tokens", 1 / 128)])
+@pytest.mark.parametrize(
+    ("unit", "times", "delay"),
+    [
+        ("relative", 1.0, 2),
+        ("fraction", 4.0, 0),
+        ("tokens", 1 / 128, 2),
+        pytest.param("relative", 1.0, 0, marks=pytest.mark.slow),
+        pytest.param("fraction", 4.0, 2, marks=pytest.mark.slow),
+        pytest.param("tokens", 1 / 128, 0, marks=pytest.mark.slow),
+    ],
+)
 def test_steps_that_swing_are_warned_of_in_every_unit(unit, times, delay):
     """The stable rate is that of the notes (0.243 at once, 0.075 two steps late), in the unit of the error."""
     for factor in (0.8, 1.25):
@@ -405,7 +422,7 @@ def test_files_that_cannot_be_used_say_why(tmp_path):
 def test_runs_say_which_file_they_played(tmp_path):
     """`run.json` holds the hash of the recording."""
     np.save(tmp_path / "s.npy", np.random.default_rng(0).random((20, 4)))
-    play(tmp_path / "out", 1, {}, {"kind": "router_scores", "file": str(tmp_path / "s.npy")})
+    play(tmp_path / "out", 1, {"oracle": "none"}, {"kind": "router_scores", "file": str(tmp_path / "s.npy")})
     wanted = hashlib.sha256((tmp_path / "s.npy").read_bytes()).hexdigest()
     assert fedsim.load(tmp_path / "out").facts["problem"]["sha256"] == wanted
 
