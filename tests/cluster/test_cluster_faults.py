@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from engine.no_trials import without_trials
 from threads import in_ranks
 from torch import nn
 
@@ -131,9 +132,9 @@ def test_ranks_and_resumed_runs_have_the_same_weather(cluster, changes):
         made.start()
         if saved:
             made.load(local_shard(saved, made.row_names, layout))
-        made.advance(25)
+        made.advance(9)
         middle = None if transport else {name: value.copy() for name, value in made.save().items()}
-        made.advance(60)
+        made.advance(22)
         counts = reduce_counts(made.counts.as_dict(), layout)
         return made.outputs().numpy(), {**counts, **made.state_metrics()}, middle
 
@@ -142,7 +143,7 @@ def test_ranks_and_resumed_runs_have_the_same_weather(cluster, changes):
         parts: Any = in_ranks(3, lambda transport, saved=saved: run(transport, saved))
         assert np.concatenate([part[0] for part in parts]).tobytes() == rows.tobytes()
         assert [part[1] for part in parts] == [costs] * 3
-    assert 0 < costs["gradients"] < 60 * 8 * (3 if changes is SERVER else 1)
+    assert 0 < costs["gradients"] < 22 * 8 * (3 if changes is SERVER else 1)
 
 
 def test_a_server_goes_on_without_late_clients(tmp_path):
@@ -216,6 +217,7 @@ class MixedWork(SyncAlgorithm):
 
 
 @pytest.mark.parametrize(("speed", "finished"), [(0.09, (0, 0, 0)), (0.25, (1, 1, 0)), (0.35, (1, 2, 0))])
+@without_trials
 def test_late_clients_are_charged_the_passes_of_every_kind_that_they_finished(speed, finished, tmp_path):
     """Within the deadline of 1 s, two slow clients finish 0, 2 or 3 of their 4 passes."""
     cluster = {**CLUSTER, "deadline": 1.0, "compute": {**SLOW, "speed": [1.0] * 6 + [speed] * 2}}

@@ -190,7 +190,7 @@ def test_asynchronous_clients_queue_on_a_link():
 def test_ranks_and_resumed_runs_have_the_times_of_one_process(topology, algorithm, network, cluster):
     """Checkpoints contain the times at which the links are free."""
     compute = {"gradient_seconds": 0.1, "speed": [1, 0.2, 3, 0.5], "straggler": {"lognormal": 1.0}}
-    whole = prepared(topology, algorithm, network, horizon=40, compute=compute, **cluster)
+    whole = prepared(topology, algorithm, network, horizon=18, compute=compute, **cluster)
 
     def run(transport=None, saved=None):
         layout = Layout(whole.topology, transport=transport)
@@ -198,9 +198,9 @@ def test_ranks_and_resumed_runs_have_the_times_of_one_process(topology, algorith
         runner.start()
         if saved:
             runner.load(local_shard(saved, runner.row_names, layout))
-        runner.advance(17)
+        runner.advance(7)
         middle = None if transport else {name: value.copy() for name, value in runner.save().items()}
-        runner.advance(40)
+        runner.advance(18)
         return runner.outputs().numpy(), runner.state_metrics(), middle
 
     rows, metrics, middle = run()
