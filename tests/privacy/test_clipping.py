@@ -113,10 +113,11 @@ def test_a_record_without_a_finite_gradient_counts_as_nothing(activation, clip):
     p = network(features, activation)
     x, y = p.initial + 0.1, p.initial
     others, everybody = np.delete(np.arange(6), 4), np.arange(6)
+    gradients = p.per_record()
     for before in (None, y):
         for chunk in (1, 6):
             with_it, without = (
-                clipped_sum(p.per_record(), 0, own, np.full(len(own), 0.25), x, clip, before, chunk)
+                clipped_sum(gradients, 0, own, np.full(len(own), 0.25), x, clip, before, chunk)
                 for own in (everybody, others)
             )
             assert torch.allclose(with_it, without, rtol=1e-6, atol=1e-9)
@@ -169,8 +170,9 @@ def test_terms_stay_within_their_radius(before, per_layer):
     p = problem(NETWORK)
     x, y = points(p, 0.1)
     radius = 1e-3
+    gradients = p.per_record()
     terms = [
-        clipped_sum(p.per_record(), 0, np.array([j]), np.ones(1), x, Clip(radius, per_layer), y if before else None)
+        clipped_sum(gradients, 0, np.array([j]), np.ones(1), x, Clip(radius, per_layer), y if before else None)
         for j in range(30)
     ]
     lengths = torch.stack([t.norm() for t in terms])

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from engine.no_trials import without_trials
 
 import fedsim
 from fedsim.tools.audit.audit import audit_run
@@ -47,6 +48,7 @@ def run(tmp_path):
 
 
 @pytest.mark.parametrize(("name", "trust"), [("Descent", "central"), ("LocalMedian", "local")])
+@without_trials
 def test_a_copy_of_private_descent_has_its_epsilon_and_passes_the_audit(run, name, trust):
     """So does a method in which every client adds noise before the server sees its row."""
     custom, built_in = run(name, trust), run({"kind": "dp_gd", "eta": 0.1, "clip_grad": 1}, trust)
@@ -57,6 +59,7 @@ def test_a_copy_of_private_descent_has_its_epsilon_and_passes_the_audit(run, nam
     assert verdict.reach["gradient"] == pytest.approx(1)
 
 
+@without_trials
 def test_messages_without_noise_are_reported(run):
     """Epsilon does not cover them, and local noise does not fit a guarantee for a trusted server."""
     assert any("also sends Mean without noise" in note for note in run("Leaky").facts["notes"])
