@@ -1,5 +1,6 @@
 """The audit: passes what is right, and catches halved noise, wrong constants and the published code's weights."""
 
+import importlib
 import json
 import math
 import re
@@ -17,7 +18,7 @@ from fedsim.engine import clipped_gradients
 from fedsim.engine.features import guard, noise
 from fedsim.errors import InputError
 from fedsim.privacy import clipping, gaussian, ledger, noise_multipliers
-from fedsim.privacy.bounds import certified_epsilon, separation
+from fedsim.privacy.bounds import certified_epsilon, separation, simulated_delta
 from fedsim.privacy.clipping import clipped_sum
 from fedsim.privacy.ledger import FILE
 from fedsim.problems.analytic.shared_curvature import Same, ShiftedRecords
@@ -29,6 +30,22 @@ DATA = {"kind": "shared_curvature", "records": 3302, "dim": 5}  # n_p = 1651: ni
 
 
 FEW = {**DATA, "records": 400}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _shared_simulations():
+    """Audits with the same releases, epsilon and random numbers share their simulation of a million privacy losses."""
+    results = {}
+
+    def shared(releases, epsilon, draws, rng, replaced):
+        key = tuple(releases), epsilon, draws, str(rng.bit_generator.state), replaced
+        if key not in results:
+            results[key] = simulated_delta(releases, epsilon, draws, rng, replaced)
+        return results[key]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(importlib.import_module(audit.__module__), "simulated_delta", shared)
+        yield
 
 
 def mechanism(epsilon, data=DATA, **privacy):
@@ -191,7 +208,9 @@ def test_defects_are_caught_at_any_epsilon(monkeypatch, name, trust):
     """Each defect is named, also at epsilon 0.1 and with few trials, where statistics of the attack see nothing."""
     defect, words = DEFECTS[name]
     defect(monkeypatch)
-    verdict = audit(mechanism(0.1, DATA if name == "chunk means" else FEW, trust=trust), 1000)
+    # 160 trials are one run for each group of canaries. Two defects only show in the noise of several runs.
+    trials = {"nine tenths of the noise": 1000, "one noise for all coordinates": 320}.get(name, 160)
+    verdict = audit(mechanism(0.1, DATA if name == "chunk means" else FEW, trust=trust), trials)
     noise_multipliers._calibrated.cache_clear()
     assert verdict.broken is not None
     assert re.search(words, verdict.broken)
