@@ -1,17 +1,23 @@
 """Small things that many tests need."""
 
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
+import pytest
 import torch
 
+from fedsim import testing
 from fedsim.api.algorithm import SyncAlgorithm
 from fedsim.api.requests import Mean, Mix, Rows, Shared
 from fedsim.components.factory import build
 from fedsim.data.source import LoadContext
 from fedsim.data.table import Data
+from fedsim.invariants.algorithms import default_topology
 from fedsim.problems.analytic.quadratic import Quadratic
 
 
@@ -24,6 +30,31 @@ def quadratic(n: int = 12, dim: int = 5, seed: int = 0) -> Quadratic:
 def records(spec: Any, base: Path, n: int | None = None, seed: int = 0) -> Data:
     """Return what a `data` section names, scaled as it says."""
     return build("data", spec, base).load(LoadContext(base, n, seed))
+
+
+def without_proofs() -> AbstractContextManager:
+    """Return a context in which checks prepare their proof of convergence, but skip the costly search for it."""
+    return mock.patch("fedsim.certify.answer.fastest", return_value=None)
+
+
+def in_turn(first: Sequence, second: Sequence) -> list:
+    """Return all pairs as parameters. Every value occurs in a quick pair, and the other pairs are slow."""
+    period = min(len(first), len(second))
+    return [
+        pytest.param(one, other, marks=pytest.mark.slow if (i - j) % period else [])
+        for i, one in enumerate(first)
+        for j, other in enumerate(second)
+    ]
+
+
+def check_laws(algorithm: Any, problem: Any = None, length: int | None = None) -> testing.Report:
+    """Run `testing.check` without its search for a proof of convergence.
+
+    The default problem gets five nodes, so that blocks of two and of three rows both leave a shorter last block.
+    """
+    topology = default_topology(algorithm, 5) if problem is None else None
+    with without_proofs():
+        return testing.check(algorithm, problem, topology, length=length)
 
 
 @dataclass

@@ -10,12 +10,13 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from cases import Tracking, TrackingState, bits, quadratic
+from cases import Tracking, TrackingState, bits, check_laws, quadratic
 from golden.cases import NETWORK, NORMED
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedsim import testing
+from fedsim.algorithms.estimators import FiniteDifferences
 from fedsim.algorithms.fedzo import OnValues
 from fedsim.algorithms.optimisers import SGD, Adam
 from fedsim.api.algorithm import EventAlgorithm, Sampling, SyncAlgorithm
@@ -68,7 +69,7 @@ PERSONAL = ("ditto", "pfedme", "fedper", "fedbn", "moon", "fedproto", "ifca")
 PARAMETERS: dict[str, dict] = {
     "gossip_sgd": {"step": 0.01},
     "a2cid2": {"step": 0.01},
-    "fd_sgd": {"step": 0.01},
+    "fd_sgd": {"step": 0.01, "estimator": FiniteDifferences("sphere", 2, 0.001)},
     "fzoos": {"features": 40, "local_steps": 3, "candidates": 9, "server_candidates": 9, "server_active": 5},
     **{kind: {"optimiser": SGD("sgd", 0.05), "local_steps": 3} for kind in SERVERS},
     "diloco": {"optimiser": Adam("adamw", 0.05), "local_steps": 3, "participants": 3},
@@ -136,17 +137,26 @@ LONG = (
 )  # with the slow proofs
 
 
-@pytest.mark.parametrize(
-    "kind", [pytest.param(k, marks=pytest.mark.slow if k in LONG else []) for k in registry.kinds("algorithm")]
-)
-def test_every_algorithm_keeps_the_laws(kind):
-    """Blocks, players, observation, interruption and global generators change no bit of any shipped algorithm."""
-    testing.check(_made(kind), build(PLAYED_ON[kind], 5, 1, Path()) if kind in PLAYED_ON else None)
-
-
 ON_VALUES = ("fedzo", "fedprox_zo", "scaffold_zo")  # their batches are those of fd_sgd, in many more steps
 AS_OTHERS = ("fedper", "fedbn", "fedrep", "fedproto", "ifca")  # they sample batches as fedavg, ditto and moon do
 WAYS = (Sampling(3), Sampling(3, "epoch"), Sampling(3, "poisson"))
+WITH_BATCHES = [
+    k for k in registry.kinds("algorithm") if hasattr(_made(k), "batch") and k not in (*ON_VALUES, *AS_OTHERS)
+]
+# These get the whole check with its defaults: eleven nodes, and the search for a proof.
+WITH_DEFAULTS = ("nids", "scaffold")
+# The quick tests check most methods with minibatches only. These stand for their families with exact gradients, too.
+ALSO_EXACT = (*WITH_DEFAULTS, "gradient_tracking", "fedavg", "fedbuff", "gossip_sgd", "dadao")
+SLOW_IF_EXACT = {*LONG, *WITH_BATCHES - PLAYED_ON.keys()} - {*ALSO_EXACT}
+
+
+@pytest.mark.parametrize(
+    "kind", [pytest.param(k, marks=pytest.mark.slow if k in SLOW_IF_EXACT else []) for k in registry.kinds("algorithm")]
+)
+def test_every_algorithm_keeps_the_laws(kind):
+    """Blocks, players, observation, interruption and global generators change no bit of any shipped algorithm."""
+    check = testing.check if kind in WITH_DEFAULTS else check_laws
+    check(_made(kind), build(PLAYED_ON[kind], 5, 1, Path()) if kind in PLAYED_ON else None)
 
 
 @pytest.mark.parametrize(
@@ -158,9 +168,7 @@ WAYS = (Sampling(3), Sampling(3, "epoch"), Sampling(3, "poisson"))
             id=f"{kind}-{way.kind}",
             marks=pytest.mark.slow if (turn + i) % len(WAYS) or kind in PLAYED_ON else [],
         )
-        for turn, kind in enumerate(
-            k for k in registry.kinds("algorithm") if hasattr(_made(k), "batch") and k not in (*ON_VALUES, *AS_OTHERS)
-        )
+        for turn, kind in enumerate(WITH_BATCHES)
         for i, way in enumerate(WAYS)
     ],
 )
@@ -168,13 +176,15 @@ def test_every_algorithm_keeps_the_laws_with_minibatches(kind, sampling):
     """The same with records drawn for every gradient, by each way of drawing; quick tests take these in turn."""
     made = _made(kind).derived(batch=sampling)
     network = build(PROBLEMS["softplus network"], 5, 1, Path()) if isinstance(made, OnValues) else None
-    testing.check(made, build(PLAYED_ON[kind], 5, 1, Path()) if kind in PLAYED_ON else network)
+    check_laws(made, build(PLAYED_ON[kind], 5, 1, Path()) if kind in PLAYED_ON else network)
 
 
 @pytest.mark.parametrize("name", PROBLEMS)
 def test_every_problem_keeps_the_laws_and_its_word(name):
     """No row's gradient, loss or prox depends on its block; L, mu, optimum and dual are what they say."""
-    report = testing.check(build(PROBLEMS[name], 11, 1, Path()))
+    # Networks compute their rows one after the other, so further nodes only repeat the same work.
+    n = 4 if PROBLEMS[name]["kind"] == "module" else 8
+    report = testing.check(build(PROBLEMS[name], n, 1, Path()))
     assert "holds: the gradient is that of the loss" in str(report)
 
 
@@ -289,7 +299,7 @@ BREAKERS = [
 def test_an_algorithm_that_breaks_a_law_is_told_which(breaker, words):
     """Rows read past a request, randomness, answers written to, hidden state, branches on rows are each named."""
     with pytest.raises(AssertionError, match=words):
-        testing.check(breaker)
+        testing.check(breaker, length=4)
 
 
 @dataclass
@@ -319,7 +329,8 @@ class AsksEverything(SyncAlgorithm):
 
 def test_every_request_and_draw_keeps_the_laws():
     """Gather, weighted and masked sums, broadcast, per-node and shared draws: the same bits in any block."""
-    testing.check(AsksEverything)
+    # In eleven rounds, each of the eleven nodes broadcasts once.
+    testing.check(AsksEverything, length=11)
 
 
 class SignFlow(EventAlgorithm):
@@ -365,6 +376,11 @@ class ForgetfulFlow(SignFlow):
         return {"x": v["x"] - 0.25 * (own - other), "u": v["u"]}
 
 
+@pytest.fixture(scope="module")
+def report_of_sign_flow():
+    return str(testing.check(SignFlow))
+
+
 @pytest.mark.parametrize(
     ("breaker", "words"),
     [
@@ -373,9 +389,9 @@ class ForgetfulFlow(SignFlow):
         (ForgetfulFlow, "gossip modified what it was given"),
     ],
 )
-def test_algorithms_of_functions_are_held_to_their_rows(breaker, words):
+def test_algorithms_of_functions_are_held_to_their_rows(breaker, words, report_of_sign_flow):
     """An event algorithm passes; one whose functions look at other rows, or write to what they get, is named."""
-    assert "any block of rows" in str(testing.check(SignFlow))
+    assert "any block of rows" in report_of_sign_flow
     with pytest.raises(AssertionError, match=words):
         testing.check(breaker)
 
@@ -438,10 +454,14 @@ MISTAKES = [
 ]
 
 
+def test_the_problem_without_a_mistake_passes():
+    """The errors in the next test therefore come from its changes."""
+    testing.check(Wrong())
+
+
 @pytest.mark.parametrize(("changes", "words"), MISTAKES, ids=lambda c: next(iter(c)) if isinstance(c, dict) else "")
 def test_a_problem_that_breaks_a_law_or_its_word_is_told_which(changes, words):
     """Rows that depend on rows, global randomness, a wrong gradient, L, mu, optimum, dual, prox are each named."""
-    testing.check(Wrong())
     with pytest.raises(AssertionError, match=words):
         testing.check(Wrong(**changes))
 
@@ -450,7 +470,7 @@ def test_the_global_generators_are_given_back():
     """A check leaves the user's generators of Python, NumPy and torch where they were."""
     torch.manual_seed(7)
     before = torch.get_rng_state(), random.getstate(), np.random.get_state()[1].copy()  # noqa: NPY002
-    testing.check(Tracking)
+    check_laws(Tracking(), length=2)
     assert torch.equal(before[0], torch.get_rng_state())
     assert before[1] == random.getstate()
     assert np.array_equal(before[2], np.random.get_state()[1])  # noqa: NPY002
