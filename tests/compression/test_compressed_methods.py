@@ -42,12 +42,20 @@ def spread(algorithm, problem, rounds):
     return ((x - x.mean(axis=0)) ** 2).mean()
 
 
-@pytest.mark.parametrize("method", [LEAD, ChocoSGD, BEER, CDProxSGT])
-def test_no_compressor_tears_nodes_apart(method):
+def methods_with_compressors():
+    """Yield all pairs that fit. In the quick tests, the methods with error feedback take the compressors in turn."""
+    for who in UNBIASED:
+        yield pytest.param(LEAD, who, id=f"lead-{who}")
+    for turn, method in enumerate((ChocoSGD, BEER, CDProxSGT)):
+        for place, who in enumerate(UNBIASED + BIASED):
+            marks = [] if place % 3 == turn else pytest.mark.slow
+            yield pytest.param(method, who, id=f"{method.kind}-{who}", marks=marks)
+
+
+@pytest.mark.parametrize(("method", "compressor"), list(methods_with_compressors()))
+def test_no_compressor_tears_nodes_apart(method, compressor):
     """By default the nodes' models stay closer to each other than their minimisers, which are 1 apart."""
-    problem, usable = quadratic(250), UNBIASED if method is LEAD else UNBIASED + BIASED
-    apart = {repr(who): spread(method(0.05, compress=who), problem, 100) for who in usable}
-    assert max(apart.values()) < 1, apart
+    assert spread(method(0.05, compress=compressor), quadratic(250), 100) < 1
 
 
 @pytest.mark.parametrize("dim", [250, 640])

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 import yaml
-from hypothesis import given, settings
+from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from scipy.sparse import csr_array
 
@@ -77,21 +77,27 @@ def packed(how, v, seed=0, step=0):
 numbers = st.floats(-1e6, 1e6, width=32) | st.just(0.0) | st.sampled_from([1.0, -1.0, 1e-30, -3e-200])
 
 
-@pytest.mark.parametrize("how", ALL.values(), ids=ALL)
-@settings(max_examples=15, deadline=None)
+@settings(max_examples=20, deadline=None)
 @given(data=st.data())
-def test_decoding_gives_the_very_bits(how, data):
+def test_decoding_gives_the_very_bits(data):
     """`decode(encode(row))` is `dense[row]` to the bit, and what is charged is the length of the encoded body."""
     rows, dim = data.draw(st.integers(1, 4)), data.draw(st.integers(2, 40))
     values = data.draw(st.lists(numbers, min_size=rows * dim, max_size=rows * dim))
     dtype = data.draw(st.sampled_from([torch.float64, torch.float32]))
     v = torch.tensor(values, dtype=torch.float64).to(dtype).reshape(rows, dim)
+    # Drawing the numbers takes longer than compressing them, so all compressors share an example.
+    for name, how in ALL.items():
+        note(f"compressor: {name}")
+        assert_decoding_is_exact(how, v)
+
+
+def assert_decoding_is_exact(how, v):
     before = v.clone()
     packet = packed(how, v)
     assert torch.equal(v, before)
-    assert packet.dense.dtype == dtype
+    assert packet.dense.dtype == v.dtype
     lengths = packet.lengths()
-    for row in range(rows):
+    for row in range(len(v)):
         body = packet.encode(row)
         assert len(body) == lengths[row]
         decoded = packet.decode(body)
