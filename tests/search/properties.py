@@ -16,6 +16,7 @@ from unittest import mock
 import numpy as np
 import pandas as pd
 import yaml
+from cases import without_proofs
 from launching import cli
 from scipy.sparse import csr_array
 from search.scenarios import HORIZON, Draft, changed
@@ -59,7 +60,7 @@ def _is_accepted(text):
     # Most of the time of `check` goes into building the problem, and few different ones occur here.
     plain = json.loads(text)
     try:
-        with named(plain):
+        with named(plain), without_proofs():
             map_variants(load_study(plain), lambda prepared: describe(prepared, 1e-6), _BUILT)
     except fedsim.FedsimError:
         return False

@@ -4,11 +4,13 @@ Shrinking takes minutes. To shrink a failure of the number N, run `make search S
 """
 
 import copy
+from contextlib import nullcontext
 from functools import reduce
 from operator import getitem
 
 import pytest
 import yaml
+from cases import without_proofs
 from launching import needs_mpi
 from search.explore import KINDS, compare_processes, explore
 from search.properties import check_all, refusal
@@ -28,7 +30,8 @@ IN_CI = 16
 )
 def test_random_scenarios_have_all_properties(number):
     """A scenario is rejected by `check` and `run`, diverges, or ends for a reason and does not depend on the engine."""
-    explore(number, shrinks=False, figures_every=50)
+    with without_proofs() if number in NUMBERS[:QUICK] else nullcontext():
+        explore(number, shrinks=False, figures_every=50)
 
 
 @pytest.mark.slow
@@ -254,11 +257,13 @@ def test_a_budget_below_one_round_is_noted(tmp_path):
     assert any("before its first round" in note for note in result.facts["notes"])
 
 
-@pytest.mark.parametrize("changing", [{"cluster": CLUSTER | {"loss": 0.3}}, {"mixing": {"kind": "matchings"}}])
-def test_adom_plus_converges_on_changing_graphs(changing, tmp_path):
+@pytest.mark.parametrize(
+    ("changing", "rounds"), [({"cluster": CLUSTER | {"loss": 0.3}}, 450), ({"mixing": {"kind": "matchings"}}, 250)]
+)
+def test_adom_plus_converges_on_changing_graphs(changing, rounds, tmp_path):
     """It reaches the exact minimiser, although no two rounds need have the same edges."""
     sections = scenario("problem: {kind: quadratic, dim: 2, condition: 2}\nalgorithm: {kind: adom_plus}") | changing
-    result = fedsim.run(sections | {"schedule": {"horizon": 1500}, "record": {"every": 1500}}, folder=tmp_path)
+    result = fedsim.run(sections | {"schedule": {"horizon": rounds}, "record": {"every": rounds}}, folder=tmp_path)
     first, last = result.metrics["distance"]
     assert last < 1e-8 * first
 
