@@ -11,7 +11,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from cases import quadratic
+from cases import quadratic, without_proofs
 from scipy.linalg import expm
 
 import fedsim
@@ -234,7 +234,8 @@ def test_constants_that_a_user_gives_are_used_and_named_in_the_guarantee():
         "algorithm": {"kind": "dadao"},
         "schedule": {"horizon": 5},
     }
-    found = fedsim.check(scenario)[0]
+    with without_proofs():
+        found = fedsim.check(scenario)[0]
     assert found["problem"]["L"] == 20
     assert next(c["value"] for c in found["constants"] if c["name"] == "gamma") == pytest.approx(1 / 80)
     assert found["guarantee"]["source"].endswith("; if L holds as given")

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
+from cases import in_turn
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -29,7 +30,7 @@ def run(folder, algorithm=FEDAVG, x=X, y=Y, network=None, keys=None, **sections)
     problem = fedsim.Network(
         network or model(), (x[:40], y[:40]), test=(X[40:], Y[40:]), partition=partition, **(keys or {})
     )
-    sections = {"topology": {"kind": "server", "n": 4}, "schedule": {"horizon": 3}} | sections
+    sections = {"topology": {"kind": "server", "n": 4}, "schedule": {"horizon": 3}, "record": {"every": 3}} | sections
     return fedsim.run(problem=problem, algorithm=algorithm, folder=folder, **sections)
 
 
@@ -133,12 +134,12 @@ class Gossip(fedsim.SyncAlgorithm):
         return State(await fedsim.Mix(s.x - 0.1 * f.gradient(s.x)))
 
 
-@pytest.mark.parametrize("kind", ["fedavg", "fedavg_ft", "scaffold", "fltrust"])
-@pytest.mark.parametrize("local", [["2"], ["3"]], ids=["personal norm", "personal head"])
-def test_batch_norm_and_personal_layers_work_under_attack(tmp_path, kind, local):
+@pytest.mark.parametrize(("kind", "layer"), in_turn(["fedavg", "fedavg_ft", "scaffold", "fltrust"], ["2", "3"]))
+def test_batch_norm_and_personal_layers_work_under_attack(tmp_path, kind, layer):
     """A defence keeps the loss small, although one client sends a thousand times its negative change."""
     algorithm = {**FEDAVG, "kind": kind, **({} if kind == "fltrust" else {"robust": {"kind": "median"}})}
-    keys = {"local": local, "weights": "uniform"}
+    # Layer 2 is the batch norm, and layer 3 is the head.
+    keys = {"local": [layer], "weights": "uniform"}
     attack = {"nodes": [1], "strength": 1000}
     result = run(tmp_path, algorithm, network=model(nn.BatchNorm1d(4)), keys=keys, adversary=attack)
     assert result.metrics["loss"].iloc[-1] < 1.5

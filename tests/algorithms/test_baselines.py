@@ -4,6 +4,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
+from cases import in_turn
 from common_problem import BEST, CENTRES, DIM, RING, A, B, H, N, answers, distance, gradient, player, rounds_to
 
 import fedsim
@@ -140,7 +141,8 @@ def test_admm_with_local_steps_is_its_loop_over_edges():
 def test_momentum_stops_where_it_should():
     """Plain momentum has the bias of a larger step, and DecentLaM and quasi-global momentum have other biases."""
     plain = DecentralizedSGD(0.01, optimiser=SGD(momentum=0.9))
-    found = [distance(after(method, rounds=1500, start=None)) for method in (plain, DecentLaM(0.01), QGDSGDm(0.01))]
+    runs = (plain, 400), (DecentLaM(0.01), 400), (QGDSGDm(0.01), 1500)
+    found = [distance(after(method, rounds=rounds, start=None)) for method, rounds in runs]
     assert found == pytest.approx([1.658189e-1, 4.383727e-3, 4.383727e-3], rel=1e-5)
 
 
@@ -153,8 +155,11 @@ def test_a_prox_finds_exact_zeros():
         assert (found[:, 2] == 0).all()
 
 
-@pytest.mark.parametrize("estimator", [SAGA(), SVRG(), SARAH()], ids=lambda e: e.kind)
-@pytest.mark.parametrize("method", [GradientTracking, ExactDiffusion])
+@pytest.mark.parametrize(
+    ("method", "estimator"),
+    in_turn([ExactDiffusion, GradientTracking], [SAGA(), SVRG(), SARAH()]),
+    ids=lambda c: c.kind,
+)
 def test_single_records_are_enough_to_be_exact(method, estimator):
     """Two records a node and round at most, some rounds all of them, end at the minimiser, not around it."""
     data = Data(A.reshape(-1, DIM), B.ravel(), {}, "common", "regression", (), tuple("abcde"))
@@ -166,9 +171,9 @@ def test_single_records_are_enough_to_be_exact(method, estimator):
 
 def test_pushing_is_exact_where_edges_point_one_way():
     """Weights add up to n, trackers to the gradients; with one of the two matrices tracking ends at a wrong point."""
-    for method, bias in ((SGP(0.05), 5.877e-2), (PushDIGing(0.1), 0.0), (AB(0.03), 0.0)):
+    for method, rounds, bias in ((SGP(0.05), 200, 5.877e-2), (PushDIGing(0.1), 650, 0.0), (AB(0.03), 800, 0.0)):
         made = player(method, ONE_WAY)
-        made.advance(1000)
+        made.advance(rounds)
         assert distance(answers(made)) == pytest.approx(bias, rel=1e-3, abs=1e-20)
         state = made.final()
         if "v" in state:

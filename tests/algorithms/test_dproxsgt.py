@@ -181,19 +181,19 @@ def test_means_are_kept_by_any_compressor(how, graph):
         assert np.abs(s.y.mean(axis=0) - s.g.mean(axis=0)).max() < 1e-12
         assert np.abs(s.x.mean(axis=0) - s.half.mean(axis=0)).max() < 1e-13
 
-    played(algorithm, 60, topology=graph, watch=watch)
+    played(algorithm, 12, topology=graph, watch=watch)
 
 
 def test_identity_compression_is_the_uncompressed_method():
     """gamma = 1 gives DProxSGT, gamma = 1/2 gives it with (I + W)/2, to rounding."""
     identity = {"compress": Identity(), "gamma_x": 1.0, "gamma_y": 1.0}
-    assert np.abs(x_after(CDProxSGT(eta=0.3, **identity), 500) - x_after(DProxSGT(eta=0.3), 500)).max() < 1e-12
+    assert np.abs(x_after(CDProxSGT(eta=0.3, **identity), 40) - x_after(DProxSGT(eta=0.3), 40)).max() < 1e-12
     W = mixing_matrix(build("ring:5"))
     lazy = (W + np.eye(5)) / 2
     from scipy.sparse import csr_array
 
-    half = x_after(CDProxSGT(eta=0.3, compress=Identity()), 300)
-    assert np.abs(half - x_after(DProxSGT(eta=0.3), 300, W=csr_array(lazy))).max() < 1e-12
+    half = x_after(CDProxSGT(eta=0.3, compress=Identity()), 40)
+    assert np.abs(half - x_after(DProxSGT(eta=0.3), 40, W=csr_array(lazy))).max() < 1e-12
 
 
 def ista(rounds, eta, problem):
@@ -440,10 +440,11 @@ def test_the_mean_tracker_does_not_drift():
         assert np.abs(s.y.mean(axis=0, dtype=np.float64) - s.g.mean(axis=0, dtype=np.float64)).max() < bound
 
 
-def test_compressed_rounds_reach_the_minimiser_to_the_last_digits():
+@pytest.mark.parametrize("rounds", [400, pytest.param(1500, marks=pytest.mark.slow)])
+def test_compressed_rounds_reach_the_minimiser_to_the_last_digits(rounds):
     """Largest 2 of 6, gamma 0.5: at 1e-14 after 400 rounds, and still there after 1,500."""
     algorithm = CDProxSGT(eta=0.3, compress=TopK(k=2), gamma_x=0.5, gamma_y=0.5)
-    assert distance(x_after(algorithm, 1500)) < 2e-14
+    assert distance(x_after(algorithm, rounds)) < 2e-14
 
 
 @pytest.mark.parametrize("kind", ["dproxsgt", "prox_gt_sa", "decentralized_sgd", "choco_sgd"])

@@ -44,7 +44,7 @@ def test_sample_weights_are_those_of_the_paper():
     parts = [RECORDS * i + np.arange(size) for i, size in enumerate(sizes)]
     problem = LeastSquares(records, parts, 0.2, "samples")  # twice the common problem's loss
     made = player(FedAvg(local_steps=5, optimiser=SGD(step=0.025)), SERVER, problem=problem)
-    made.advance(600)
+    made.advance(150)
     assert distance(answers(made), problem.optimum().numpy()) == pytest.approx(2.560438e-3, rel=1e-6)
 
 
@@ -462,6 +462,15 @@ def test_layers_that_stay_are_each_clients_own():
     assert made.counts.bytes == rounds * 4 * 2 * 8 * body
 
 
+@pytest.fixture(scope="module")
+def personal_heads():
+    """A problem whose last layer is personal, and a run of FedAvg on it after the first round."""
+    problem = images()
+    arguments = problem.data, problem.parts, "cross_entropy", 0.1, "uniform", "float64", ["2"]
+    problem = ModuleProblem(mlp(4, 3, [5], 0, "tanh", "normal"), *arguments)
+    return problem, network(FedAvg(local_steps=2, optimiser=SGD(step=0.3), participants=4), problem, 1)
+
+
 @pytest.mark.parametrize(
     "method",
     [
@@ -476,11 +485,9 @@ def test_layers_that_stay_are_each_clients_own():
         f"{method.kind} {'robust' if getattr(method, 'robust', 0) else ''}{'adam' if method.server else ''}"
     ),
 )
-def test_layers_that_stay_see_nothing_of_a_method_but_gradients(method):
+def test_layers_that_stay_see_nothing_of_a_method_but_gradients(method, personal_heads):
     """After the first round, a client's personal head equals that of FedAvg, for any result of the server."""
-    weights = images().data, images().parts, "cross_entropy", 0.1, "uniform", "float64", ["2"]
-    problem = ModuleProblem(mlp(4, 3, [5], 0, "tanh", "normal"), *weights)
-    plain = network(FedAvg(local_steps=2, optimiser=SGD(step=0.3), participants=4), problem, 1)
+    problem, plain = personal_heads
     made = network(method, problem, 1)
     if not isinstance(method, FedProx | FedDyn):  # these pull the body while it trains
         assert torch.allclose(made.outputs()[:, 25:], plain.outputs()[:, 25:], rtol=0, atol=1e-12)

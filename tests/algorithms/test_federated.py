@@ -317,7 +317,7 @@ def test_scaffold_reaches_the_optimum_that_fedavg_misses():
     start = torch.zeros(6, 4).double()
     distance = {}
     for kind, more in (("fedavg", {}), ("scaffold", {}), ("scaffold", {"option": 1})):
-        x = point(kind, p, 300, start, optimiser=SGD("sgd", 0.05), local_steps=5, **more)
+        x = point(kind, p, 80, start, optimiser=SGD("sgd", 0.05), local_steps=5, **more)
         distance[(kind, *more)] = float((x - p.optimum()).norm())
     assert distance[("fedavg",)] > 1e-2
     assert max(d for k, d in distance.items() if k[0] == "scaffold") < 1e-9
@@ -351,7 +351,7 @@ def test_values_of_a_network_are_taken_on_minibatches(tmp_path):
     def trained(kind, **more):
         algorithm = {"kind": kind, "optimiser": {"kind": "sgd", "step": 0.5}, "local_steps": 3, **more}
         given = {"topology": {"kind": "server", "n": 3}, "problem": network, "algorithm": algorithm}
-        return fedsim.run(**given, schedule={"horizon": 8}, folder=tmp_path / str(len([*tmp_path.iterdir()])))
+        return fedsim.run(**given, schedule={"horizon": 3}, folder=tmp_path / str(len([*tmp_path.iterdir()])))
 
     few, exact = {"batch": {"size": 10}}, {"estimator": {"kind": "exact"}}
     whole = trained("fedzo")

@@ -200,7 +200,7 @@ def test_messages_with_a_given_length_scale_are_point_and_weights_only():
     """dim up, M up, the same down; one exchange where nothing is asked around the server's point."""
     p = problem(dim=3)
     for more, exchanges in (({}, 4), ({"server_active": 0}, 2)):
-        counts = play("fzoos", p, 3, features=40, length_scale=1.0, **more).counts
+        counts = play("fzoos", p, 3, features=40, local_steps=2, length_scale=1.0, **more).counts
         assert counts.bytes_up == counts.bytes_down == 3 * 5 * 8 * (3 + 40)
         assert counts.exchanges == 3 * exchanges
 

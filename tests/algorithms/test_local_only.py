@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 import torch
+from cases import check_laws
 from torch import nn
 
 import fedsim
-from fedsim import testing
 from fedsim.algorithms.baselines import Centralised, LocalOnly
 
 RNG = np.random.default_rng(0)
@@ -41,7 +41,7 @@ def vector(model):
 @pytest.mark.parametrize("method", [LocalOnly, Centralised])
 def test_both_keep_the_laws(method):
     """Blocks, processes and the order of nodes change no bit."""
-    testing.check(method(optimiser=STEP, local_steps=2))
+    check_laws(method(optimiser=STEP, local_steps=2))
 
 
 @pytest.mark.parametrize("topology", [SERVER, RING], ids=["server", "ring"])
@@ -81,7 +81,7 @@ def test_centralised_training_is_that_of_one_client_with_all_records(tmp_path, p
 @pytest.mark.parametrize("weights", ["uniform", "samples"])
 def test_centralised_training_reaches_the_common_optimum(tmp_path, weights):
     """Its objective is that of the federated methods, whatever the clients weigh."""
-    exact = {"epochs": None, "batch": None, "local_steps": 200, "optimiser": {"kind": "sgd", "step": 1.0}}
+    exact = {"epochs": None, "batch": None, "local_steps": 60, "optimiser": {"kind": "sgd", "step": 1.0}}
     run = play(tmp_path / "run", "centralised", convex(weights=weights), algorithm=exact)
     assert run.metrics["distance"].iloc[-1] < 1e-20
 

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from cases import check_laws
 from common_problem import CENTRES, RECORDS, A, B, H, N, answers, player
 
 import fedsim
-from fedsim import testing
 from fedsim.algorithms.fedavg import DiLoCo
 from fedsim.algorithms.optimisers import SGD, Adam
 from fedsim.api.algorithm import Sampling
@@ -138,7 +138,7 @@ def test_compressed_messages_cost_what_is_sent():
 )
 def test_overlap_and_compression_keep_the_laws(up, down):
     """Blocks, observation and interruption change no bit of a method with fragments, delay and compression."""
-    testing.check(diloco(fragments=2, delay=2, keep=0.5, compress=up, compress_down=down))
+    check_laws(diloco(fragments=2, delay=2, keep=0.5, compress=up, compress_down=down))
 
 
 SCENARIO = {

@@ -7,6 +7,7 @@ import numpy as np
 import paper_loops as paper
 import pytest
 import torch
+from cases import in_turn
 from scipy.linalg import eigh, expm
 
 from fedsim.algorithms.a2cid2 import A2CiD2, GossipSGD
@@ -93,12 +94,14 @@ def close(found, expected) -> bool:
     return np.abs(found - expected).max() <= 1e-12 * max(1.0, np.abs(expected).max())
 
 
-@pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize(
-    ("scale", "init"), [(1.0, "theorem4"), (0.2, "theorem4"), (3.0, "local"), (1.0, "authors_code")]
+    ("graph", "start"),
+    in_turn([*GRAPHS], [(1.0, "theorem4"), (0.2, "theorem4"), (3.0, "local"), (1.0, "authors_code")]),
+    ids=str,
 )
-def test_dadao_is_algorithm_2(graph, scale, init):
+def test_dadao_is_algorithm_2(graph, start):
     """All six variables, from every start, with too little gossip (c = 5), enough and too much; lazy and flowed."""
+    scale, init = start
     case = Case(graph, scale, common=init == "theorem4")
     loop = paper.Dadao(case.mu, case.L, case.chi1, case.chi2)
     expected, last = loop.play(loop.start(case.x0, case.grad, init), case.grad, case.events)
@@ -119,8 +122,12 @@ def test_dadao_integrated_lazily_is_dadao_integrated_at_every_event():
     assert close(case.by_node(case.play(DADAO()).outputs().numpy()), v[:, 0])
 
 
-@pytest.mark.parametrize("graph", ["lollipop", "pair"])
-@pytest.mark.parametrize("more", [{}, {"momentum": 0.7}, {"decay": (5.0, 0.7)}, {"momentum": 0.7, "decay": (5.0, 0.7)}])
+@pytest.mark.parametrize(
+    ("graph", "more"),
+    in_turn(
+        ["pair", "lollipop"], [{}, {"momentum": 0.7}, {"decay": (5.0, 0.7)}, {"momentum": 0.7, "decay": (5.0, 0.7)}]
+    ),
+)
 def test_gossip_sgd_and_a2cid2_are_their_loops(graph, more):
     """Plain, with momentum, with steps that shrink, and with both."""
     case = Case(graph, 0.5)

@@ -39,16 +39,17 @@ def flat(model):
     return nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
-def run(folder, algorithm, norm=False, local=(), metrics=("own_test_loss", "server.own_test_loss"), **sections):
+def run(
+    folder, algorithm, norm=False, local=(), metrics=("own_test_loss", "server.own_test_loss"), every=ROUNDS, **sections
+):
     clients = [{"train": records(i), "test": records(i)} for i in range(4)]
     steps = {"local_steps": STEPS, "optimiser": {"kind": "sgd", "step": STEP}}
     sections = {"topology": {"kind": "server", "n": 4}, "schedule": {"horizon": ROUNDS}, **sections}
     if isinstance(algorithm, dict) and algorithm["kind"] != "dfedavg":
         algorithm = {**steps, **algorithm}
     problem = fedsim.Network(network(norm=norm), clients=clients, local=local)
-    return fedsim.run(
-        problem=problem, algorithm=algorithm, record={"metrics": list(metrics)}, folder=folder, **sections
-    )
+    record = {"metrics": list(metrics), "every": every}
+    return fedsim.run(problem=problem, algorithm=algorithm, record=record, folder=folder, **sections)
 
 
 PFEDME = {"gamma": 2, "inner_steps": 3, "inner_step": 0.1}
@@ -180,7 +181,7 @@ def test_a_custom_loss_has_the_result_and_the_costs_of_a_built_in_one(tmp_path):
 def test_fine_tuning_does_not_change_the_run(tmp_path):
     """The digest is that of FedAvg, and the last metrics do not depend on the earlier observations."""
     keys, names = {"batch": {"size": 3}}, ["own_test_loss", "tuned.own_test_loss"]
-    often = run(tmp_path / "often", {"kind": "fedavg_ft", **keys}, norm=True, metrics=names)
+    often = run(tmp_path / "often", {"kind": "fedavg_ft", **keys}, norm=True, metrics=names, every=1)
     plain = run(tmp_path / "plain", {"kind": "fedavg", **keys}, norm=True)
     assert often.digest == plain.digest
     assert often.metrics[names[0]].tolist() == often.metrics[names[1]].tolist()
