@@ -32,6 +32,10 @@ def records(spec: Any, base: Path, n: int | None = None, seed: int = 0) -> Data:
     return build("data", spec, base).load(LoadContext(base, n, seed))
 
 
+# Trial rounds of a custom method only lead to a note. Tests that read no notes can skip them with this decorator.
+without_trials = mock.patch("fedsim.study.variants.block_dependence_warning", lambda prepared: None)
+
+
 def without_proofs() -> AbstractContextManager:
     """Return a context in which checks prepare their proof of convergence, but skip the costly search for it."""
     return mock.patch("fedsim.certify.answer.fastest", return_value=None)

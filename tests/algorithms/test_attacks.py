@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
-from cases import in_turn
+from cases import in_turn, without_trials
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -167,6 +167,7 @@ class Ensemble(FedAvg):
         return (model(inputs) + model(inputs, at=half)) / 2
 
 
+@without_trials
 def test_a_method_defines_its_predictions(tmp_path):
     """Scores are those of the mean outputs of two models, except for a model that the metric names."""
     metrics = ["test_loss", "node_test_loss", "test_accuracy", "server.test_loss"]
@@ -188,6 +189,7 @@ class Halved(FedAvg):
 
 
 @pytest.mark.parametrize("options", [{}, {"robust": {"kind": "bucketing", "then": {"kind": "median"}}}])
+@without_trials
 def test_a_custom_server_always_receives_changes(tmp_path, options):
     """Half of the received change is a server step of 0.5, with or without options that need changes."""
     keys = {"weights": "uniform"}

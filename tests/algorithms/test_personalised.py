@@ -8,6 +8,7 @@ from typing import ClassVar
 import numpy as np
 import pytest
 import torch
+from cases import without_trials
 from launching import launch, with_horizon
 from torch import nn
 from torch.nn import functional as F
@@ -169,6 +170,7 @@ class Proximal(FedAvg):
         return ServerState(*await self.advance(s, k, await self.mean(x, f), f))
 
 
+@without_trials
 def test_a_custom_loss_has_the_result_and_the_costs_of_a_built_in_one(tmp_path):
     """A proximal term gives FedProx. Passes without a gradient are counted separately."""
     custom = run(tmp_path / "custom", {"kind": f"{__file__}:Proximal"}).metrics.iloc[-1]

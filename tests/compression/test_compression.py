@@ -1,7 +1,7 @@
 """Compressors: exact codecs, declared constants, purity, true bytes."""
 
 import math
-from functools import partial
+from functools import cache, partial
 
 import numpy as np
 import pytest
@@ -15,6 +15,7 @@ import fedsim
 from fedsim.api.requests import Mix
 from fedsim.columns import Counts
 from fedsim.components import factory
+from fedsim.compression import compressors
 from fedsim.engine.feature_calls import FeatureCalls
 from fedsim.engine.features.packet_costs import CompressionStats
 from fedsim.engine.network.answers import LocalNetwork
@@ -116,8 +117,10 @@ def test_rows_do_not_see_each_other(how):
 
 
 @pytest.mark.parametrize("how", ALL.values(), ids=ALL)
-def test_declared_constants_hold(how):
+def test_declared_constants_hold(how, monkeypatch):
     """Contraction and variance bounds hold over Gaussian, sparse and constant vectors; unbiased means are unbiased."""
+    # The random places depend only on the seeds, which are the same for the four vectors.
+    monkeypatch.setattr(compressors, "drawn_places", cache(compressors.drawn_places))
     rng, many, dim = np.random.default_rng(1), 4000, 24
     sparse = rng.standard_normal(dim) * (rng.random(dim) < 0.2)
     for v in (rng.standard_normal(dim), sparse, np.ones(dim), np.r_[100.0, np.zeros(dim - 1)]):
