@@ -69,7 +69,6 @@ class Profile:
 def run(output: Path, command: list[str]) -> None:
     """Run a program, and write its profile."""
     profile = Profile()
-    # fedsim would take a signal handler for a part of the model that it traces.
     sampler = threading.Thread(target=profile.follow)
     sampler.start()
     try:

@@ -1,6 +1,8 @@
 """Only the structure of a model permits shortcuts, and a trial can only veto them."""
 
+import cProfile
 import math
+import signal
 import time
 from pathlib import Path
 
@@ -12,7 +14,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import fedsim
-from fedsim.problems.networks import row_gradients
+from fedsim.problems.networks import proof, row_gradients
 from fedsim.problems.networks.proof import why_unproved
 
 LOG = []
@@ -78,3 +80,30 @@ def test_a_veto_falls_back_to_the_plain_loop(monkeypatch):
     monkeypatch.setattr(row_gradients, "cross_entropy_slope", lambda output, *_: output)
     assert "plain loop: a shortcut gives other gradients" in made().facts()["rows"]
     assert "seven times slower" in made().notes[-1]
+
+
+def test_a_profiler_does_not_change_the_proof():
+    """The shortcuts, and thus the digest, are those of a run without it, and the profiler keeps recording."""
+    profiler = cProfile.Profile()
+    assert profiler.runcall(why_unproved, net(lambda m, x: m.a(x).tanh()), torch.zeros(1, 4)) is None
+    assert "_why_graph_may_mix_records" in {getattr(entry.code, "co_name", "") for entry in profiler.getstats()}
+
+
+def test_a_signal_during_the_trace_does_not_change_the_proof(monkeypatch):
+    """The handler of a script is no part of its model."""
+    received = {}
+
+    def handler(number, frame):
+        received["signal"] = number
+
+    # This function claims to belong to fedsim, so that only the handler is the user's code.
+    scope = {"__name__": "fedsim", "signal": signal, "is_leaf_module": proof._Tracer.is_leaf_module}
+    with_signal = eval("lambda *given: signal.raise_signal(signal.SIGTERM) or is_leaf_module(*given)", scope)
+    monkeypatch.setattr(proof._Tracer, "is_leaf_module", with_signal)
+    before = signal.signal(signal.SIGTERM, handler)
+    try:
+        reason = why_unproved(net(lambda m, x: m.a(x).tanh()), torch.zeros(1, 4))
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert received == {"signal": signal.SIGTERM}
+    assert reason is None
