@@ -149,4 +149,7 @@ def separation(statistic: NDArray[np.float64], upper: NDArray[np.bool_]) -> floa
         return math.nan
     squared_deviations = on_upper.var(ddof=1) * (len(on_upper) - 1) + on_lower.var(ddof=1) * (len(on_lower) - 1)
     pooled_deviation = math.sqrt(squared_deviations / (len(on_upper) + len(on_lower) - 2))
-    return float((on_upper.mean() - on_lower.mean()) / pooled_deviation)
+    distance = float(on_upper.mean() - on_lower.mean())
+    if pooled_deviation == 0:  # Without any noise, every difference tells the data sets apart.
+        return math.copysign(math.inf, distance) if distance else 0.0
+    return distance / pooled_deviation

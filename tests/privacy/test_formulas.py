@@ -131,6 +131,14 @@ def test_the_separation_is_the_difference_of_means_in_pooled_deviations():
     assert math.isnan(separation(values, np.arange(7) < 1))
 
 
+def test_a_statistic_without_noise_separates_completely_or_not_at_all():
+    """There is no division by zero."""
+    is_upper = np.arange(6) < 3
+    assert separation(1.0 + is_upper, is_upper) == math.inf
+    assert separation(1.0 - is_upper, is_upper) == -math.inf
+    assert separation(np.ones(6), is_upper) == 0
+
+
 def test_the_statement_names_who_is_trusted():
     """A run without privacy has none, and a study names its unprotected runs."""
     facts = {"epsilon": 2.0, "delta": 1e-5, "unit": "record", "relation": "zero_out", "trust": "central", "noise": ""}
