@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from fedsim.api.problem import private_dim
 from fedsim.api.rows import alike
+from fedsim.data.record_lists import RecordLists
 from fedsim.engine.row_blocks import Models, as_tensor, in_blocks
 from fedsim.parallel.collectives import broadcast_scalar, gather_rows
 from fedsim.results.client_metrics import write_clients
@@ -189,7 +190,7 @@ class ModelSaver:
         data = getattr(p.problem, "data", None)
         own_tests = getattr(data, "own_tests", None)
         if own_tests:
-            tests = np.array([len(part) for part in own_tests])
+            tests = RecordLists.of(own_tests).sizes
         else:
             tests = np.zeros(p.layout.n, dtype=int)
         write_clients(self._folder, {"records": p.problem.records, "tests": tests, **by_client}, data)
