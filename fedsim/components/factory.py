@@ -663,6 +663,7 @@ def dataclasses_in(hint: Any) -> Iterator[type]:
         yield from dataclasses_in(part)
 
 
+@lru_cache(maxsize=1024)
 def kinds_of(cls: type) -> tuple[str, ...]:
     """Return the kinds of a dataclass in a union, which its field `kind` lists."""
     kinds = get_args(get_type_hints(cls).get("kind"))
