@@ -11,8 +11,6 @@ from fedsim import InputError, Rows, Serve, Shared, SyncAlgorithm
 from fedsim.api.algorithm import Draws, Oracle, Provenance, Setting
 from fedsim.api.ranges import Count
 from fedsim.compression import Packed
-from fedsim.errors import Unavailable
-from fedsim.system.memory import memory
 
 
 @dataclass
@@ -27,16 +25,6 @@ class State:
 def hessians(f: Oracle, x: torch.Tensor) -> torch.Tensor:
     """Return the Hessians `[rows, dim, dim]`, which cost `dim` products each."""
     return torch.stack([f.hessian_product(x, unit[None]) for unit in torch.eye(x.shape[1]).to(x)], dim=1)
-
-
-def _refuse_hessians_beyond_memory(setting: Setting) -> None:
-    """Raise an error if the Hessians of all clients, which every process receives at the start, exceed the memory."""
-    n_bytes = setting.n * setting.dim**2 * setting.problem.dtype.itemsize
-    if n_bytes > memory():
-        raise Unavailable(
-            f"algorithm.kind: fednl needs {n_bytes / 2**30:.3g} GiB for {setting.n} Hessians of {setting.dim}"
-            " parameters, which exceeds the memory. Use fewer parameters, or a first-order method"
-        )
 
 
 def _upper_triangles(matrices: torch.Tensor) -> Packed:
@@ -118,7 +106,6 @@ class FedNL(SyncAlgorithm):
         """
         if self.rank > setting.dim:
             raise InputError(f"algorithm.rank: got {self.rank} for {setting.dim} parameters. Use at most {setting.dim}")
-        _refuse_hessians_beyond_memory(setting)
         if self.option == 2:
             return super().resolve(setting)
         if self.spectral:
