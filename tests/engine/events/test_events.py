@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from engine.no_trials import without_trials
+from cases import without_trials
 from event_cases import Squares, Table, events, random_squares, ring, three_variables
 from paper_loops import Dadao
 from scipy.linalg import expm

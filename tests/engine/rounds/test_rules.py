@@ -12,7 +12,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from engine.no_trials import without_trials
+from cases import without_trials
 from threads import in_ranks
 from torch import nn
 
