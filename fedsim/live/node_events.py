@@ -86,23 +86,23 @@ class Moves:
         return _finish_exchange(self.state, self.table, self.scratch, row, t, edge, first, own, theirs, depth)
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@njit(cache=True, error_model="numpy", nogil=True, _nrt=False)
 def _read(state, table, scratch, i, t):  # pragma: no cover - compiled
     read(state, table, scratch, i, t)
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@njit(cache=True, error_model="numpy", nogil=True, _nrt=False)
 def _apply(state, table, scratch, i, t):  # pragma: no cover - compiled
     advance_row_to_time(state, table, scratch, i, t)
     return apply(state, table, scratch, i)
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@njit(cache=True, error_model="numpy", nogil=True, _nrt=False)
 def _write_message(state, table, scratch, i, t, m):  # pragma: no cover - compiled
     start_remote_exchange(state, table, scratch, i, t, m, 0)
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@njit(cache=True, error_model="numpy", nogil=True, _nrt=False)
 def _finish_exchange(state, table, scratch, i, t, e, first, own, theirs, depth):  # pragma: no cover - compiled
     advance_row_to_time(state, table, scratch, i, t)
     return finish_remote_exchange(state, table, scratch, i, e, 1.0 if first else -1.0, own, 0, theirs, 0, depth)

@@ -265,7 +265,7 @@ def play(gradient, state, coefficients, scratch, data, underway, moves):  # prag
     return -1
 
 
-@njit(cache=True, error_model="numpy", nogil=True)
+@njit(cache=True, error_model="numpy", nogil=True, _nrt=False)
 def play_on(state, coefficients, scratch, underway, moves, move_index):  # pragma: no cover - compiled
     """Replay moves from `move_index` on, until one needs an unknown gradient or gives a value that is not finite.
 

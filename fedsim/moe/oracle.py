@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from fedsim.errors import RunError
 from fedsim.moe.selection import select
-from fedsim.system.kernels import njit
+from fedsim.system.kernels import inner_kernel, njit
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -129,7 +129,7 @@ def _subgradient_biases(scores: Floats, top_k: int, rounds: int) -> Floats:
     return best_bias
 
 
-@njit(cache=True)
+@inner_kernel
 def _write_cheapest_moves(scores, chosen, expert, cost, cheapest_token):  # pragma: no cover - compiled
     """Find the token that loses the least score by moving from `expert` to each other expert.
 
@@ -149,7 +149,7 @@ def _write_cheapest_moves(scores, chosen, expert, cost, cheapest_token):  # prag
                     cheapest_token[expert, other] = token
 
 
-@njit(cache=True)
+@inner_kernel
 def _add_moves_of_token(scores, chosen, token, expert, cost, cheapest_token):  # pragma: no cover - compiled
     """Update the cheapest moves away from an expert that now has this token.
 
@@ -163,7 +163,7 @@ def _add_moves_of_token(scores, chosen, token, expert, cost, cheapest_token):  #
             cheapest_token[expert, other] = token
 
 
-@njit(cache=True)
+@inner_kernel
 def _edge_cost(cost, has_permit, start, end):  # pragma: no cover - compiled
     """Return the cost of an edge in the graph along which surplus tokens move. Infinity means no edge.
 
@@ -178,7 +178,7 @@ def _edge_cost(cost, has_permit, start, end):  # pragma: no cover - compiled
     return cost[start, end]  # the score that is lost by moving a token between two experts
 
 
-@njit(cache=True)
+@inner_kernel
 def _relax_edges(cost, has_permit, distance, predecessor):  # pragma: no cover - compiled
     """Make one sweep of Bellman-Ford over all edges. Return whether a distance has become shorter.
 
@@ -199,7 +199,7 @@ def _relax_edges(cost, has_permit, distance, predecessor):  # pragma: no cover -
     return has_changed
 
 
-@njit(cache=True)
+@inner_kernel
 def _write_shortest_paths(cost, has_permit, sources, distance, predecessor):  # pragma: no cover - compiled
     """Write each node's shortest distance from the sources, and its predecessor or -1 (Bellman-Ford).
 
@@ -216,7 +216,7 @@ def _write_shortest_paths(cost, has_permit, sources, distance, predecessor):  # 
             break
 
 
-@njit(cache=True)
+@inner_kernel
 def _nearest_underloaded(excess, distance):  # pragma: no cover - compiled
     """Return the expert with the smallest distance among those whose excess of tokens is negative."""
     nearest = -1
@@ -228,7 +228,7 @@ def _nearest_underloaded(excess, distance):  # pragma: no cover - compiled
     return nearest
 
 
-@njit(cache=True)
+@inner_kernel
 def _path_to(end, predecessor):  # pragma: no cover - compiled
     """Return the edges (from, to) of the shortest path to `end`, last edge first."""
     path = np.empty((2 * len(predecessor), 2), np.int64)
@@ -282,7 +282,7 @@ def _balance_by_paths(scores, chosen, has_permit, base_load):  # pragma: no cove
     return distance[:experts].copy()
 
 
-@njit(cache=True)
+@inner_kernel
 def _move_along(path, chosen, has_permit, loads, cheapest_token):  # pragma: no cover - compiled
     """Move the cheapest token along each edge of a path. Return the moves as rows (token, old and new expert).
 
@@ -312,7 +312,7 @@ def _move_along(path, chosen, has_permit, loads, cheapest_token):  # pragma: no 
     return moves[:n_moves]
 
 
-@njit(cache=True)
+@inner_kernel
 def _update_cheapest_moves(scores, chosen, transfers, cost, cheapest_token):  # pragma: no cover - compiled
     """Update the tables of the cheapest possible moves after some tokens have changed their expert.
 

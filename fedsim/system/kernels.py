@@ -18,7 +18,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -54,9 +54,14 @@ def one_at_a_time(what: str) -> Iterator[None]:
 
 
 def njit(target: Any = None, *, cache: bool = False, **options: Any) -> Any:
-    """Compile a function like `numba.njit`, whose first argument is the function, a signature, or missing."""
+    """Compile a function like `numba.njit`, whose first argument is the function, a signature, or missing.
+
+    Its entry points take time to compile, so by default it only has the one for Python. See also `inner_kernel` and
+    `addressable_kernel`.
+    """
     if inspect.isfunction(target):
         return njit(cache=cache, **options)(target)
+    options = {"no_cfunc_wrapper": True, **options}
 
     def compiled(function: Callable[..., Any]) -> Any:
         """Compile the function with numba. If caching is wanted, swap numba's private cache object for fedsim's."""
@@ -75,6 +80,12 @@ def njit(target: Any = None, *, cache: bool = False, **options: Any) -> Any:
         return dispatcher
 
     return compiled
+
+
+inner_kernel: Any = partial(njit, no_cpython_wrapper=True)
+"""Compiles a function that only compiled code calls. It is stored as a part of its callers."""
+addressable_kernel: Any = partial(njit, cache=True, no_cfunc_wrapper=False)
+"""Compiles a function that compiled code can also call by its address, or receive as an argument."""
 
 
 @cache

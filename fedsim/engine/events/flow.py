@@ -21,14 +21,14 @@ import math
 from dataclasses import dataclass
 from functools import cached_property, lru_cache, partial
 from itertools import pairwise, permutations
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
 from fedsim.api.pointers import address_of, function_at
-from fedsim.system.kernels import njit
+from fedsim.system.kernels import addressable_kernel, inner_kernel
 
 Matrix = NDArray[np.float64]
 # A basis, its dual basis, and a matrix in that basis. All three are arrays of `np.clongdouble`.
@@ -424,12 +424,11 @@ def _terms(basis: Any, dual_basis: Any, block: Any, centre: complex, spectral_ra
 
 
 # Functions that allocate nothing are compiled without numba's reference counting, which would cost more than the sums
-# that they compute. Only compiled code calls them, so they need no wrappers for Python, which would take most of the
-# compilation time. Places in arrays are unsigned: the compiler then knows that none is negative, and vectorises loops.
-lean: Any = partial(cast(Any, njit), _nrt=False, error_model="numpy", no_cpython_wrapper=True, no_cfunc_wrapper=True)
+# that they compute. Places in arrays are unsigned: the compiler then knows that none is negative, and vectorises loops.
+lean: Any = partial(inner_kernel, _nrt=False, error_model="numpy")
 
 
-@njit(cache=True, _nrt=False, error_model="numpy")  # pyright: ignore[reportCallIssue]
+@addressable_kernel(_nrt=False, error_model="numpy")
 def _write_flow(sizes, numbers, t, out, at):  # pragma: no cover - compiled
     """Write the matrix `exp(A t)` row by row into `out[at : at + k * k]`.
 

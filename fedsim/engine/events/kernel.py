@@ -269,7 +269,7 @@ def with_gradient(function: Callable[..., Any], gradient: Any, *arguments: Any) 
 @cache
 def compiled(function: Callable[..., Any]) -> Any:
     """Return the compiled version of a function that `with_gradient` calls."""
-    options: Any = {"cache": True, "error_model": "numpy", "nogil": True, "_nrt": False, "no_cfunc_wrapper": True}
+    options: Any = {"cache": True, "error_model": "numpy", "nogil": True, "_nrt": False}
     return njit(**options)(function)
 
 

@@ -23,7 +23,9 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.engine.events.clocks import NO_PEER, REMOTE
+from fedsim.engine.events.flow import lean
 from fedsim.engine.events.kernel import (
+    NO_OFFSET,
     Data,
     Nodes,
     apply,
@@ -246,7 +248,7 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
     n_gradients = 0
     n_records = 0
     first_non_finite = len(batch.time)
-    # This is a loop, because a slice assignment needs numba's runtime, which is off in the version with a gradient.
+    # This is a loop, because a slice assignment needs numba's runtime, which is off to save compilation time.
     for row in range(len(wave.is_blocked)):
         wave.is_blocked[row] = wave.awaits_reply[row]
     for place in range(len(remaining)):
@@ -303,10 +305,17 @@ def _pass(gradient, nodes, data, batch, remaining, wave, dual):  # pragma: no co
     return n_postponed, n_requested, n_remote_exchanges, n_gradients, n_records, first_non_finite
 
 
-_pass_without_compiled_gradient = njit(cache=True, error_model="numpy")(_pass)
+_pass_without_compiled_gradient = njit(cache=True, error_model="numpy", _nrt=False)(_pass)
 
 
-@njit(cache=True, error_model="numpy")
+@lean
+def _copy_row(matrix, row, out, out_at):  # pragma: no cover - compiled
+    """Copy a row of a matrix to `out[out_at:]`."""
+    for c in range(matrix.shape[1]):
+        out[np.uint64(out_at + c)] = matrix[row, c]
+
+
+@njit(cache=True, error_model="numpy", _nrt=False)
 def _apply_awaited_gradients(nodes, batch, wave, n_gradients, gradients):  # pragma: no cover - compiled
     """Resume the events that waited for `n_gradients` gradients, which torch has computed as the rows of `gradients`.
 
@@ -328,19 +337,19 @@ def _apply_awaited_gradients(nodes, batch, wave, n_gradients, gradients):  # pra
         is_finite = True
         if batch.second_row[event] == NO_PEER:
             # Case 1: a gradient event. The node takes its step.
-            buffers.g[:] = gradients[index]
+            _copy_row(gradients, index, buffers.g, NO_OFFSET)
             is_finite = apply(state, table, buffers, row)
         elif batch.first_row[event] == REMOTE or batch.second_row[event] == REMOTE:
             # Case 2: an exchange with another rank. The gradient is the message. The row then awaits the reply.
-            wave.message[row * dim : (row + 1) * dim] = gradients[index]
+            _copy_row(gradients, index, wave.message, row * dim)
             wave.awaits_reply[row] = True
             wave.started_events[n_remote_exchanges] = event
             n_remote_exchanges += 1
         else:
             # Case 3: an exchange within this rank. The gradients of its two nodes follow each other.
             # `finish_dual_exchange` expects them in `buffers.g` and `buffers.x`.
-            buffers.g[:] = gradients[index]
-            buffers.x[:] = gradients[index + 1]
+            _copy_row(gradients, index, buffers.g, NO_OFFSET)
+            _copy_row(gradients, index + 1, buffers.x, NO_OFFSET)
             is_finite = finish_dual_exchange(state, table, buffers, row, wave.row[index + 1], batch.edge[event])
             index += 1  # This event has used a second gradient.
         index += 1
@@ -349,7 +358,7 @@ def _apply_awaited_gradients(nodes, batch, wave, n_gradients, gradients):  # pra
     return n_remote_exchanges, first_non_finite
 
 
-@njit(cache=True, error_model="numpy")
+@njit(cache=True, error_model="numpy", _nrt=False)
 def _complete_remote_exchanges(nodes, batch, events, wave, inbox, depths, slots):  # pragma: no cover - compiled
     """Update this rank's nodes in exchanges with other ranks, whose replies have arrived.
 

@@ -14,7 +14,7 @@ from numba import types
 from numba.extending import intrinsic
 from numpy.typing import NDArray
 
-from fedsim.system.kernels import njit
+from fedsim.system.kernels import inner_kernel, njit
 
 if TYPE_CHECKING:
     from fedsim.topology.topology import Topology
@@ -228,7 +228,7 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
         _fence()
 
 
-@njit(error_model="numpy")
+@inner_kernel(error_model="numpy")
 def _stream_to_memory(piece, count, target_address):  # pragma: no cover - compiled
     """Copy `count` numbers of `piece` to a memory address. Whole cache lines (64 bytes) bypass the caches.
 
@@ -249,19 +249,19 @@ def _stream_to_memory(piece, count, target_address):  # pragma: no cover - compi
         target_pointer[i] = piece[i]
 
 
-@njit(error_model="numpy")
+@inner_kernel(error_model="numpy")
 def _clear(count, total):  # pragma: no cover - compiled
     for i in range(count):
         total[i] = 0.0
 
 
-@njit(error_model="numpy")
+@inner_kernel(error_model="numpy")
 def _write_five(count, total, a, b, c, d, e, wa, wb, wc, wd, we):  # pragma: no cover - compiled
     for i in range(count):
         total[i] = ((((0.0 + wa * a[i]) + wb * b[i]) + wc * c[i]) + wd * d[i]) + we * e[i]
 
 
-@njit(error_model="numpy")
+@inner_kernel(error_model="numpy")
 def _write_three(count, total, a, b, c, wa, wb, wc):  # pragma: no cover - compiled
     """Write the weighted sum `wa a + wb b + wc c` to `total`, with the same bits as adding each term to zeros.
 
@@ -277,13 +277,13 @@ def _write_three(count, total, a, b, c, wa, wb, wc):  # pragma: no cover - compi
         total[i] = total[i] + wc * z
 
 
-@njit(error_model="numpy")
+@inner_kernel(error_model="numpy")
 def _add_four(count, total, a, b, c, d, wa, wb, wc, wd):  # pragma: no cover - compiled
     for i in range(count):
         total[i] = (((total[i] + wa * a[i]) + wb * b[i]) + wc * c[i]) + wd * d[i]
 
 
-@njit(error_model="numpy")
+@inner_kernel(error_model="numpy")
 def _add(count, total, a, wa):  # pragma: no cover - compiled
     for i in range(count):
         total[i] = total[i] + wa * a[i]

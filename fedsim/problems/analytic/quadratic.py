@@ -8,14 +8,14 @@ from numpy.typing import NDArray
 
 from fedsim.api.problem import Minibatch, Nodes
 from fedsim.errors import InputError
-from fedsim.problems.analytic.compiled import GRADIENT, LOSS, CompiledProblem
+from fedsim.problems.analytic.compiled import CompiledProblem
 from fedsim.problems.analytic.record_sums import dot
-from fedsim.system.kernels import njit
+from fedsim.system.kernels import addressable_kernel, njit
 
 VALUES_IN_CACHE = 1 << 16  # number of values that fit into the cache
 
 
-@njit(GRADIENT, cache=True)
+@addressable_kernel
 def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: no cover - compiled
     """Write `A_i (x - b_i)` to `out`. A quadratic has no records, so `indices` and `weights` are unused.
 
@@ -37,7 +37,7 @@ def _gradient(slot, x, indices, weights, reals, ints, scratch, out):  # pragma: 
             out[c] = dot(reals, node * matrix_size + c * d, scratch, 0, d)
 
 
-@njit(LOSS, cache=True)
+@addressable_kernel
 def _loss(slot, x, reals, ints, scratch):  # pragma: no cover - compiled
     """Return `(x - b)' A (x - b) / 2` for the matrix A and centre b of one node.
 

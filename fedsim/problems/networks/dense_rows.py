@@ -7,8 +7,7 @@ in the CPU cache between two products.
 from __future__ import annotations
 
 import math
-from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
@@ -16,7 +15,7 @@ import torch
 from fedsim.api.rows import empty_rows
 from fedsim.problems.networks.layout import ModelLayout
 from fedsim.problems.networks.losses import PerRecord, cross_entropy
-from fedsim.system.kernels import njit
+from fedsim.system.kernels import inner_kernel, njit
 
 # Up to this number of records, a matrix library needs more time to rearrange the weights than to multiply.
 FEW_RECORDS = 16
@@ -56,8 +55,6 @@ class DenseRows:
 
 
 # With array expressions, numba would also compile the code for all their error messages, so these functions use loops.
-# Only `_gradients` is called from Python, so the others need no wrappers.
-_inner_kernel: Any = partial(cast(Any, njit), no_cpython_wrapper=True, no_cfunc_wrapper=True)
 
 
 @njit(cache=True)
@@ -168,7 +165,7 @@ def _back_through_later_layers(
     return slopes
 
 
-@_inner_kernel
+@inner_kernel
 def _copy_of_records(records, batch, count):  # pragma: no cover - compiled
     """Return a copy of the first `count` of the chosen records."""
     a = np.empty((count, records.shape[1]), records.dtype)
@@ -178,7 +175,7 @@ def _copy_of_records(records, batch, count):  # pragma: no cover - compiled
     return a
 
 
-@_inner_kernel
+@inner_kernel
 def _layer_views(x, begin, widths, layer):  # pragma: no cover - compiled
     """Return views of the weights `[outputs, inputs]` and biases `[outputs]` that start at `begin` in a row."""
     inputs = widths[layer - 1]
@@ -187,14 +184,14 @@ def _layer_views(x, begin, widths, layer):  # pragma: no cover - compiled
     return x[begin:end].reshape(outputs, inputs), x[end : end + outputs]
 
 
-@_inner_kernel
+@inner_kernel
 def _add_bias(z, bias):  # pragma: no cover - compiled
     for o in range(z.shape[0]):
         for j in range(z.shape[1]):
             z[o, j] += bias[o]
 
 
-@_inner_kernel
+@inner_kernel
 def _sum_records(output_gradients, out):  # pragma: no cover - compiled
     """Sum `output_gradients [outputs, records]` over the records. The result `out` is the gradient of the biases."""
     for output in range(output_gradients.shape[0]):
@@ -204,7 +201,7 @@ def _sum_records(output_gradients, out):  # pragma: no cover - compiled
         out[output] = total
 
 
-@_inner_kernel
+@inner_kernel
 def _activate(z, uses_tanh):  # pragma: no cover - compiled
     """Apply tanh, or otherwise ReLU, to z in place."""
     for o in range(len(z)):
@@ -215,7 +212,7 @@ def _activate(z, uses_tanh):  # pragma: no cover - compiled
                 z[o, j] = max(z[o, j], z.dtype.type(0))
 
 
-@_inner_kernel
+@inner_kernel
 def _through_activation(slopes, activations, uses_tanh):  # pragma: no cover - compiled
     """Convert gradients with respect to the output of an activation into those with respect to its input."""
     for o in range(len(slopes)):
@@ -226,7 +223,7 @@ def _through_activation(slopes, activations, uses_tanh):  # pragma: no cover - c
                 slopes[o, j] *= activations[o, j] > 0
 
 
-@_inner_kernel(error_model="numpy")
+@inner_kernel(error_model="numpy")
 def _logits_to_slopes_in_place(logits, labels, batch, weights):  # pragma: no cover - compiled
     """Overwrite the `logits [classes, records]` with `weight * (softmax(logits) - one_hot(label))`.
 
@@ -248,7 +245,7 @@ def _logits_to_slopes_in_place(logits, labels, batch, weights):  # pragma: no co
         logits[labels[batch[j]], j] -= weights[j]
 
 
-@_inner_kernel
+@inner_kernel
 def _write_products(w, records, batch, z):  # pragma: no cover - compiled
     """Write the outputs `z[:, j] = w @ records[batch[j]]` for a few records, without copying the records."""
     outputs = len(w)
@@ -267,7 +264,7 @@ def _write_products(w, records, batch, z):  # pragma: no cover - compiled
             z[row0, next_j], z[row1, next_j], z[row2, next_j], z[row3, next_j] = second
 
 
-@_inner_kernel(fastmath={"reassoc", "contract"})
+@inner_kernel(fastmath={"reassoc", "contract"})
 def _dots_four_by_two(w0, w1, w2, w3, u, v):  # pragma: no cover - compiled
     """Return `(w0.u, w1.u, w2.u, w3.u)` and `(w0.v, w1.v, w2.v, w3.v)`. One loop for all saves memory accesses."""
     u0 = u1 = u2 = u3 = v0 = v1 = v2 = v3 = w0.dtype.type(0)
@@ -283,7 +280,7 @@ def _dots_four_by_two(w0, w1, w2, w3, u, v):  # pragma: no cover - compiled
     return (u0, u1, u2, u3), (v0, v1, v2, v3)
 
 
-@_inner_kernel
+@inner_kernel
 def _write_matrix_gradient(output_gradients, records, batch, out):  # pragma: no cover - compiled
     """Write the gradient of a weight matrix, `out = output_gradients @ records[batch]`, for a small batch.
 
@@ -309,7 +306,7 @@ def _write_matrix_gradient(output_gradients, records, batch, out):  # pragma: no
             _add_five(out[output], factors, record0, record1, record2, record3, record4, begin == 0)
 
 
-@_inner_kernel(fastmath={"contract"})
+@inner_kernel(fastmath={"contract"})
 def _add_five(out, factors, v0, v1, v2, v3, v4, overwrite):  # pragma: no cover - compiled
     """Add five vectors, multiplied by their factors, to `out`. If `overwrite`, overwrite `out` instead."""
     f0 = factors[0]
