@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 # Options of glibc's mallopt.
@@ -75,7 +76,7 @@ def memory() -> int:
         return kilobytes.value * 1024 or fallback
     import resource
 
-    limits = group_limits()
+    limits = list(group_limits())
     if "SC_PHYS_PAGES" in os.sysconf_names:
         limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
     for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
@@ -85,7 +86,8 @@ def memory() -> int:
     return min(limits, default=fallback)
 
 
-def group_limits(root: Path = Path("/")) -> list[int]:
+@cache
+def group_limits(root: Path = Path("/")) -> tuple[int, ...]:
     """Return the memory limits in bytes of this process's control group and its parents, as of a container or a job."""
     listing = root / "proc/self/cgroup"
     lines = listing.read_text(encoding="utf-8").splitlines() if listing.is_file() else []
@@ -97,7 +99,7 @@ def group_limits(root: Path = Path("/")) -> list[int]:
         for folder in (group, *group.parents):
             with suppress(OSError, ValueError):  # The file may be missing, or say "max".
                 limits.append(int((tree / folder / limit_file).read_text(encoding="utf-8")))
-    return limits
+    return tuple(limits)
 
 
 def _own_group(lines: list[str], controller: str) -> Path:

@@ -64,7 +64,7 @@ def test_the_memory_limit_of_a_job_is_found_in_a_parent_group(entry, tree, name,
     (job / "step").mkdir(parents=True)
     (job / "step" / name).write_text("max\n")
     (job / name).write_text("8589934592\n")
-    assert group_limits(tmp_path) == [8 << 30]
+    assert group_limits(tmp_path) == (8 << 30,)
 
 
 def test_names_stay_text_in_tables_of_clients_and_of_rates(tmp_path):
