@@ -3,8 +3,10 @@ PYTHON ?= python3
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest -q -p no:benchmark
-# Two processes share the tests, each from its end of a list until none is left; jobs that watch each other come after.
-ASIDE  := -n 2 --dist worksteal --ignore tests/distributed/test_faults.py --ignore tests/distributed/test_live.py
+# Two processes share the tests, each from its end of a list until none is left.
+SHARED := -n 2 --dist worksteal
+# The slow tests of jobs whose processes watch each other need the whole machine, and come after the others.
+ASIDE  := $(SHARED) --ignore tests/distributed/test_faults.py --ignore tests/distributed/test_live.py
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
 # Hundreds of tests start processes, which would compile the project anew.
@@ -32,8 +34,7 @@ quickstart: $(VENV)/.installed
 	@$(BIN)/fedsim run scenarios/quickstart.yaml
 
 test: $(VENV)/.test
-	$(PYTEST) -m "not slow" $(ASIDE)
-	$(PYTEST) -m "not slow" tests/distributed/test_faults.py tests/distributed/test_live.py
+	$(PYTEST) -m "not slow" $(SHARED)
 
 test-slow: $(VENV)/.test
 	$(PYTEST) -m "slow and not long" $(ASIDE)

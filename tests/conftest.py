@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("FEDSIM_CORES", "1")  # tests run beside each other: their studies start no further processes
@@ -18,6 +19,13 @@ prepare()
 
 settings.register_profile("the same every time", derandomize=True, deadline=None)  # on a busy machine, too
 settings.load_profile("the same every time")
+# Hypothesis would parse all imported modules for constants. That takes seconds, and its examples would depend on the
+# tests that have run before.
+if hasattr(providers, "_get_local_constants"):
+    providers._get_local_constants = providers.Constants
+
+# No test cuts the power, so none needs to wait for the disk.
+os.fsync = lambda descriptor: None
 
 
 def pytest_collection_finish():
