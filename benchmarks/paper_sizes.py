@@ -48,6 +48,9 @@ class Costs(NamedTuple):
     profile: dict[str, Any]
 
 
+Pair = tuple[Costs, Costs | None]  # those of fedsim, and those of the script if there is one
+
+
 def usage_of(*arguments: str | Path) -> tuple[float, float]:
     """Return the CPU seconds and the peak megabytes of a Python program.
 
@@ -100,15 +103,20 @@ def private(scale: float) -> Scenario:
     return convex("private", "logistic", "dp_sgd", round(10_000 * scale), 1.0) | {"privacy": privacy}
 
 
-def network(shape: str, hidden: int, algorithm: dict[str, Any], rounds: int, scale: float) -> Scenario:
-    """Return the scenario of a network with 111 parameters for each hidden unit, with metrics at both ends."""
+def network(
+    shape: str, hidden: int, algorithm: dict[str, Any], rounds: int, scale: float, *, every_round: bool = False
+) -> Scenario:
+    """Return the scenario of a network with 111 parameters for each hidden unit.
+
+    It has metrics at both ends, or with `every_round` after each round, which is the default of fedsim.
+    """
     problem = {"kind": "module", "hidden": [hidden], "dtype": "float32", "data": data_of(shape, scale)}
     return {
         "topology": {"kind": "ring" if shape == "nodes" else "server", "n": round(CLIENTS[shape] * scale)},
         "problem": {**problem, "partition": {"kind": "column", "column": "client"}},
         "algorithm": algorithm,
         "schedule": {"horizon": rounds},
-        "record": {"every": rounds},
+        "record": {"every": 1 if every_round else rounds},
     }
 
 
@@ -126,7 +134,9 @@ def cases() -> dict[str, Callable[[float], Scenario]]:
     )
     for method in ("fedavg", "scaffold", "ditto"):
         scenarios[f"clients/{method}"] = partial(network, "clients", 9000, {"kind": method, **LOCAL}, 10)
-    scenarios["many-clients/fedavg"] = partial(network, "many-clients", 90, {"kind": "fedavg", **LOCAL}, 100)
+    many_clients = partial(network, "many-clients", 90, {"kind": "fedavg", **LOCAL})
+    scenarios["many-clients/fedavg"] = partial(many_clients, 10, every_round=True)
+    scenarios["many-clients/fedavg-two-rows"] = partial(many_clients, 100)
     for method in ("decentralized_sgd", "gradient_tracking", "choco_sgd"):
         algorithm = {"kind": method, **METHODS.get(method, {}), "eta": 0.05, "batch": {"size": 10}}
         scenarios[f"nodes/{method}"] = partial(network, "nodes", 9000, algorithm, 6)
@@ -134,7 +144,7 @@ def cases() -> dict[str, Callable[[float], Scenario]]:
     return scenarios
 
 
-def measure(name: str, scenario: Scenario) -> tuple[Costs, Costs | None]:
+def measure(name: str, scenario: Scenario) -> Pair:
     """Return the costs of fedsim, and those of the script if there is one."""
     profile = FOLDER / f"{name.replace('/', '-')}.json"
     with TemporaryDirectory(dir=FOLDER) as folder:
@@ -150,7 +160,7 @@ def measure(name: str, scenario: Scenario) -> tuple[Costs, Costs | None]:
 
 
 def cells(own: Costs, plain: Costs | None) -> list[str]:
-    """Return the figures of one size for the table."""
+    """Return the figures of the full size for the table."""
     first = f"{own.profile['observations'][0]:.1f}"
     if plain is None:
         accounting = sum(own.profile["seconds"].get(file, 0) for file in ACCOUNTING)
@@ -163,19 +173,27 @@ def cells(own: Costs, plain: Costs | None) -> list[str]:
     ]
 
 
+def growth_cells(tenth: Pair, full: Pair) -> list[str]:
+    """Return the factors by which time and memory grow, each for fedsim and then for the script, if there is one."""
+    sizes = [(small, large) for small, large in zip(tenth, full, strict=True) if small and large]
+    of_time = " / ".join(f"{large.seconds / small.seconds:.1f}" for small, large in sizes)
+    of_memory = " / ".join(f"{large.megabytes / small.megabytes:.1f}" for small, large in sizes)
+    return [of_time, of_memory]
+
+
 def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("patterns", nargs="*", default=["*"], help="names of cases, such as 'rcv1/*'")
-    parser.add_argument("--scales", nargs="+", type=float, default=[0.1, 1.0])
     options = parser.parse_args()
     FOLDER.mkdir(parents=True, exist_ok=True)
-    print("| case | scale | CPU s | ratio | first row, s | MB |\n|---|---|---|---|---|---|")
+    print("| case | CPU s | ratio | first row, s | MB | growth of time | growth of memory |")
+    print("|---|---|---|---|---|---|---|")
     for name, scenario_at in cases().items():
         if any(fnmatch(name, pattern) for pattern in options.patterns):
-            for scale in options.scales:
-                figures = cells(*measure(f"{name}-{scale:g}", scenario_at(scale)))
-                print("|", " | ".join([name, f"{scale:g}", *figures]), "|", flush=True)
+            tenth = measure(f"{name}-0.1", scenario_at(0.1))
+            full = measure(f"{name}-1", scenario_at(1.0))
+            print("|", " | ".join([name, *cells(*full), *growth_cells(tenth, full)]), "|", flush=True)
 
 
 if __name__ == "__main__":

@@ -214,7 +214,7 @@ def consensus(models: Collection[torch.Tensor], other: torch.Tensor, n: int) -> 
 
 
 def with_server(scenario: dict[str, Any]) -> None:
-    """Run FedAvg, SCAFFOLD or Ditto, with metrics at the start and at the end."""
+    """Run FedAvg, SCAFFOLD or Ditto, with metrics at the start and every `record.every` rounds."""
     clients = Clients(scenario)
     kind = scenario["algorithm"]["kind"]
     step = scenario["algorithm"]["lr"]
@@ -223,7 +223,7 @@ def with_server(scenario: dict[str, Any]) -> None:
     control = torch.zeros_like(server)
     kept: dict[int, torch.Tensor] = {}
     clients.observe(server)
-    for _ in range(scenario["schedule"]["horizon"]):
+    for k in range(1, scenario["schedule"]["horizon"] + 1):
         total = torch.zeros_like(server)
         next_control = control.clone()
         for client in clients.generator.choice(n, 50, replace=False).tolist():
@@ -241,7 +241,8 @@ def with_server(scenario: dict[str, Any]) -> None:
                 kept[client] = own - step * (clients.gradient(own, client) + 0.1 * (own - server))
         server = total / 50
         control = next_control
-    clients.observe(server)
+        if k % scenario["record"]["every"] == 0:
+            clients.observe(server)
     if kind == "ditto":
         print(consensus(kept.values(), clients.start, n))
 
