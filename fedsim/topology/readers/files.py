@@ -49,7 +49,8 @@ def read(options: GraphFile, base: Path, is_order_given: bool = False) -> Topolo
     - `.yaml`: either `kind` with its parameters (random graphs without `seed` use seed 0), or `nodes` or `n` with
       `edges` and optionally `positions` and `costs`.
 
-    A YAML file may have `name` and `order`. Those of `options` replace them, the order only if `is_order_given`.
+    A YAML file may have `name` and `order`. The name in `options` replaces its name, but its order has priority. With
+    `is_order_given`, the user has set `options.order`, and a conflict gets a note.
 
     All formats except YAML can be compressed (`.gz .bz2 .xz .zip`).
 
@@ -167,11 +168,21 @@ def _hint_on_similar_files(file: str, base: Path) -> str:
 def _topology_of_yaml(path: Path, name: str | None, order: Order | None) -> Topology:
     """Return the graph in a YAML file, which either names a generator or lists the edges.
 
-    If `name` or `order` is None, the value in the file applies, or else the default.
+    `name` and `order` come from the scenario, and are None if it lacks them. The order in the file has priority,
+    because the rows of stored checkpoints follow it.
     """
     content = load_yaml(path)
     title = name or str(content.get("name", path.stem))
-    node_order = order or content.get("order", GraphFile.order)
+    node_order = content.get("order", order or GraphFile.order)
+    topology = _topology_of_content(path, content, title, node_order)
+    if order in (None, node_order):
+        return topology
+    note = f"topology.order has no effect, because {path.name} sets order: {node_order}. Remove one of them"
+    return topology.with_details(notes=(*topology.notes, note))
+
+
+def _topology_of_content(path: Path, content: dict[str, Any], title: str, node_order: Order) -> Topology:
+    """Return the graph that the keys of a YAML file describe, with this name and this order of the nodes."""
     if "kind" in content:
         section = {k: v for k, v in content.items() if k not in ("description", "source", "kind")}
         return generate(str(content["kind"]), {**section, "order": node_order, "name": title})

@@ -257,10 +257,11 @@ def test_four_edges_with_two_attributes_are_no_matrix(tmp_path):
 
 @pytest.mark.parametrize("graph", ["kind: ring\nn: 6", "n: 6\nedges: [[0, 3], [3, 1], [1, 5], [5, 2], [2, 4]]"])
 @pytest.mark.parametrize(("in_file", "in_section"), [("rcm", "given"), ("given", "rcm")])
-def test_name_and_order_of_a_section_replace_those_of_a_yaml_file(graph, in_file, in_section, tmp_path):
-    """The keys of the file only apply if the section lacks them."""
+def test_a_section_replaces_the_name_of_a_yaml_file_but_not_its_order(graph, in_file, in_section, tmp_path):
+    """Stored checkpoints have the order of the file. A note says that the section's order has no effect."""
     (tmp_path / "g.yaml").write_text(f"{graph}\nname: B\norder: {in_file}\n")
-    for keys, name, order in (({"name": "A", "order": in_section}, "A", in_section), ({}, "B", in_file)):
+    for keys, name in (({"name": "A", "order": in_section}, "A"), ({}, "B")):
         topology = build({"file": "g.yaml", **keys}, tmp_path)
         assert topology.name == name
-        assert (topology.position.tolist() == list(range(6))) == (order == "given")
+        assert (topology.position.tolist() == list(range(6))) == (in_file == "given")
+        assert any("topology.order has no effect" in note for note in topology.notes) == bool(keys)
