@@ -315,6 +315,14 @@ def test_a_deadline_that_nobody_misses_does_not_change_the_time(algorithm):
     assert played(2, {**cluster, "deadline": 1e3}, **changes).state_metrics() == {**without, "late": 0}
 
 
+def test_a_forecast_allows_rounds_in_which_every_client_is_late():
+    """It replays recorded uploads of running statistics with other stragglers, so that no client may be in time."""
+    compute = {"gradient_seconds": 1, "straggler": {"probability": 0.3, "factor": 10}}
+    algorithm = {"kind": "fedavg", "participants": 1, "local_steps": 1, "optimiser": SGD}
+    sections = BASE | SERVER | {"algorithm": algorithm, "problem": with_batch_norm(), "record": {}}
+    assert "cluster" in str(fedsim.check(sections | {"cluster": CLUSTER | {"deadline": 2, "compute": compute}}))
+
+
 @dataclass(frozen=True)
 class MeanOfOddClients(MixedWork):
     """All clients compute, but only those with odd numbers take part in the mean."""
