@@ -705,8 +705,11 @@ class Observer:
         Nodes may have private variables, which are coordinates with a separate solution for each node. Then `mean` has
         a row for each node, gradients are not averaged in these coordinates, and the result is the mean over the nodes.
         """
-        gradients = self._problem.gradient(mean.expand(self._layout.rows, -1).contiguous(), self._layout.nodes)
-        mean_gradient = self._with_private_variables(self.mean_of(gradients) / self._mean_weight, gradients)
+        points = mean.expand(self._layout.rows, -1).contiguous()
+        gradients = self._problem.gradient(points, self._layout.nodes)
+        if self._mean_weight != 1:  # A division would copy the gradients of all nodes.
+            gradients = gradients / self._mean_weight
+        mean_gradient = self._with_private_variables(self.mean_of(gradients), gradients)
         assert self._stationarity_step is not None
         point = mean[:, : self._problem.dim]  # without the buffers
         step = self._stationarity_step
