@@ -18,7 +18,8 @@ from fedsim.problems.held_out import count_hits
 from fedsim.problems.networks.row_gradients import RowGradients
 from fedsim.problems.networks.tasks import Task
 
-RECORDS_PER_PASS = 1024
+MIN_RECORDS_PER_PASS = 1024
+PASS_BYTES = 8 << 20  # Small models read more records at a time, until their intermediate results take this memory.
 
 
 class CommonPasses:
@@ -40,7 +41,8 @@ class CommonPasses:
         self._parameters = x.clone()
         self._buffers = buffers.clone()
         # The records of all nodes are cut into passes of `_pass_size` records, which start at `_pass_begins`.
-        self._pass_size = min(evaluator.evaluation_size, RECORDS_PER_PASS)
+        efficient_size = max(MIN_RECORDS_PER_PASS, PASS_BYTES // evaluator.record_bytes)
+        self._pass_size = min(evaluator.evaluation_size, efficient_size)
         self._record_losses = np.zeros(len(lists.records))
         self._pass_begins = np.arange(0, len(lists.records), self._pass_size)
         self._is_pass_done = np.zeros(len(self._pass_begins), bool)

@@ -25,7 +25,8 @@ def problem_of(sizes):
 
 def test_loss_and_accuracy_of_a_common_model_equal_those_of_torch(monkeypatch):
     """Both come from shared passes, in any order of the calls, and a new model gets new passes."""
-    monkeypatch.setattr(common_passes, "RECORDS_PER_PASS", 64)
+    monkeypatch.setattr(common_passes, "MIN_RECORDS_PER_PASS", 64)
+    monkeypatch.setattr(common_passes, "PASS_BYTES", 0)
     model, problem = problem_of(np.array([200, *range(1, 6)] * 20))
     inputs, labels = torch.from_numpy(problem.data.features), torch.from_numpy(problem.data.labels)
     for factor in (1, -2):
