@@ -30,7 +30,7 @@ AREAS = {
     ),
     "counts": (
         ["engine/costs.py", "engine/oracle.py", "engine/network/answers.py", "engine/features/budget.py"],
-        [f"tests/engine/{name}" for name in ("features", "network", "rounds", "test_costs.py", "test_oracle.py")],
+        ["tests/engine"],
     ),
     "scores": (["runtime/observing/scores.py"], ["tests/runtime"]),
     "selection": (

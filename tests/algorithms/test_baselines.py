@@ -27,6 +27,8 @@ from fedsim.problems.analytic.least_squares import LeastSquares
 from fedsim.problems.analytic.quadratic import Quadratic
 from fedsim.problems.composite import L1
 from fedsim.problems.regularised import Regularised
+from fedsim.runtime.build import prepare
+from fedsim.scenario.load import load_study
 from fedsim.topology.mixing import mixing_matrix
 from fedsim.topology.topology import Topology
 
@@ -259,3 +261,20 @@ def test_figures_may_show_what_papers_show(tmp_path):
 def test_the_problem_is_the_one_that_numbers_are_known_for():
     """Its minimiser to the digits that are given."""
     assert pytest.approx([0.95602475, 0.89667194, 0.69432875, 0.97685756, 1.08589467], abs=1e-8) == BEST
+
+
+@pytest.mark.parametrize(
+    ("sections", "has_bound"),
+    [
+        ({"topology": {"kind": "server", "n": 4}}, True),
+        ({"topology": {"kind": "ring", "n": 4}}, True),
+        ({"topology": {"kind": "ring", "n": 4}, "mixing": {"kind": "matchings"}}, False),
+    ],
+)
+def test_proxskip_bounds_its_step_with_a_server_or_a_fixed_matrix(sections, has_bound):
+    """The bound is 2 / L. Its proof does not cover time-varying mixing."""
+    method = {"kind": "proxskip", "eta": 0.01, "probability": 0.5}
+    scenario = sections | {"problem": {"kind": "quadratic", "dim": 3}, "algorithm": method, "schedule": {"horizon": 1}}
+    prepared = prepare(load_study(scenario).runs[0])
+    expected = 2 / prepared.problem.L.max() if has_bound else None
+    assert prepared.algorithm.largest_step(prepared.setting) == expected

@@ -569,6 +569,13 @@ def test_steps_and_epochs_are_not_given_together():
         ends(FedAvg(optimiser=SGD(step=0.1), epochs=1, batch=Sampling(2, "poisson")))
 
 
+def test_a_huge_message_does_not_move_the_geometric_median():
+    """Three steps from the mean end far away, so the start at the median of the coordinates decides."""
+    corners = [[1.0, 1.0], [3.0, 1.0], [1.0, 3.0], [3.0, 3.0]]
+    rows = torch.tensor([*corners, [2.0, 2.0], [2.0, 2.0], [1e12, -1e12]], dtype=torch.float64)
+    np.testing.assert_allclose(GeometricMedian(steps=3)(rows, None), [2, 2], atol=1e-5)
+
+
 def test_geometric_median_starts_from_the_mean():
     """Without far outliers, the result is that of Weiszfeld's iteration from the mean, as in the paper."""
     rows = 5 + np.random.default_rng(0).normal(size=(9, 4))

@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -183,3 +184,16 @@ def test_offline_nodes_pay_for_no_local_problem():
     f.dual_gradient(torch.from_numpy(POINTS))
     f.local_prox(torch.from_numpy(POINTS), 0.3)
     assert f.counts.dual_gradients == 2 * 2
+
+
+@pytest.mark.parametrize(("rows_alone", "n_computed"), [(False, 2), (True, 1)])
+def test_a_single_row_is_doubled_unless_rows_are_computed_alone(rows_alone, n_computed, monkeypatch):
+    """torch may round one row differently from several. A problem that takes one row at a time needs no second one."""
+    problem = Quadratic(CURVATURES, CENTRES)
+    problem.is_compiled = False
+    problem.rows_alone = rows_alone
+    gradient = Mock(wraps=problem.gradient)
+    monkeypatch.setattr(problem, "gradient", gradient)
+    f = oracle(problem, [2])
+    np.testing.assert_allclose(f.gradient(torch.from_numpy(POINTS[2:])), CURVATURES[2:] * (POINTS[2:] - CENTRES[2:]))
+    assert len(gradient.call_args.args[0]) == n_computed

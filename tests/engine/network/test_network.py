@@ -259,3 +259,21 @@ def test_ranks_get_the_rows_and_the_sum_of_all_nodes(size):
         return total.tolist(), network.gather_rows_by_node(rows)[0].tolist()
 
     assert in_ranks(size, play) == [([[111.0, 222.0]], x.tolist())] * size
+
+
+@pytest.mark.parametrize(("has_weights", "has_mask"), [(False, False), (True, False), (False, True), (True, True)])
+def test_ranks_with_one_node_each_apply_weights_and_masks(has_weights, has_mask):
+    """Only a plain sum may read the rows where they are."""
+    topology = build("ring:n=3")
+    x = np.array([[1.0, -2.0], [0.5, 4.0], [3.0, 8.0]])
+    weights = np.array([2.0, 3.0, 0.25])
+    mask = np.array([True, False, True])
+
+    def total(transport):
+        layout = Layout(topology, transport=transport)
+        weight = torch.from_numpy(weights[layout.nodes]) if has_weights else None
+        request = Sum(torch.from_numpy(x[layout.nodes]), weight=weight, rows=mask if has_mask else None)
+        return LocalNetwork(layout, [slice(0, 1)], {}, Counts()).answer([request])[0][0].tolist()
+
+    factors = np.where(has_weights, weights, 1) * np.where(has_mask, mask, 1)
+    assert in_ranks(3, total) == [(factors @ x).tolist()] * 3

@@ -9,7 +9,7 @@ from written_results import study
 
 import fedsim
 from fedsim.report.page import live_data
-from fedsim.results.comparison.curves import band, rounding_level
+from fedsim.results.comparison.curves import band, rounding_level, variants
 from fedsim.results.comparison.question import Question
 from fedsim.results.comparison.tables import latex
 
@@ -239,3 +239,12 @@ def test_a_pivot_tells_equally_named_keys_apart_and_compares_with_the_reference(
     assert "*ratio to A on common seeds*\n\n| variant | bytes, ring | bytes, star |" in str(frame)
     assert "| B | 3 | 5 |" in str(frame)
     assert "B & 3 & 5" in latex(frame)
+
+
+def test_losses_are_compared_by_ratio_only_on_a_logarithmic_axis(tmp_path):
+    """With equal medians, the mean ranks: A has the lower geometric mean, and B the lower arithmetic one."""
+    finals = {"A": [0.01, 2, 9], "B": [1, 2, 3]}
+    for first_loss, expected in ((99, ["A", "B"]), (-1, ["B", "A"])):
+        runs = [(name, seed, [first_loss, value]) for name in finals for seed, value in enumerate(finals[name])]
+        result = study(tmp_path / str(first_loss), runs, question=AT_END)
+        assert Question.stored(AT_END).ranking(variants(result)) == expected
