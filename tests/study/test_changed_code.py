@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from functools import cache
 
 import pytest
+from cases import without_trials
 
 import fedsim
 from fedsim.errors import InputError, RunError
@@ -85,9 +86,10 @@ def in_own_folder(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def without_block_trials(monkeypatch):
+def without_block_trials():
     """Skip the trial of a custom class with several block sizes, which takes longer than these runs."""
-    monkeypatch.setattr("fedsim.study.variants.block_dependence_warning", lambda prepared: None)
+    with without_trials:
+        yield
 
 
 @pytest.mark.usefixtures("without_block_trials")

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from cases import without_trials
 
 import fedsim
 from fedsim import Around, Mix, Rows, StepSize, SyncAlgorithm
@@ -94,10 +95,9 @@ def outcome(study):
     return [(run.facts["cell"], run.digest) for run in study.cells], study.facts["select"]["choices"], study.digest
 
 
-def test_a_custom_method_is_tuned_like_the_baseline_that_it_equals(tmp_path, capsys, monkeypatch):
+@without_trials
+def test_a_custom_method_is_tuned_like_the_baseline_that_it_equals(tmp_path, capsys):
     """As an object and in two panels, it gets the same cells as EXTRA, and the answer finds no difference."""
-    # The trial of a custom class with several block sizes takes longer than each of these runs.
-    monkeypatch.setattr("fedsim.study.variants.block_dependence_warning", lambda prepared: None)
     scenario = GRAPH | {"baselines": ["extra"], "seeds": 2}
     scenario["report"] = {"topology": [{"kind": "ring", "n": 4}, {"kind": "complete", "n": 4}]}
     study = fedsim.run(scenario, algorithm=Mine(rate=1.0), folder=tmp_path)
