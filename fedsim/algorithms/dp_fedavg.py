@@ -150,7 +150,7 @@ class DPFedAvg(PrivateAlgorithm):
         if self.clip_model is not None:
             change = _clipped(change, max_norm)
         # `Release` returns the weighted sum with noise. Dividing by the sampling rate makes this sum unbiased.
-        # The noise must fit changes of the norm `max_norm / client_rate`. `Release` does that division itself.
+        # `radius` is the norm before this division, because `Release` divides it by the sampling rate of the charge.
         mean = await Release(k, change / self.client_rate, charge=self._charge, radius=max_norm)
         x, moments = await fedavg.advance(s, k, s.x + self.server_eta * mean, f)
         return ServerState(x, moments)

@@ -90,8 +90,8 @@ class Caller(Protocol):
 
         Args:
             calls: messages of one kind for different clients.
-            first_calls_of_run: the first call of each kind. While it is unknown whether this client replies, the calls
-                that may take its place follow.
+            first_calls_of_run: the calls that a new process repeats as a warm-up (see `FirstCalls`). These are the
+                run's first call of each kind, followed by substitutes in case it gets no reply.
         """
         ...
 

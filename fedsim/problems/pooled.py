@@ -21,6 +21,7 @@ def _relative_record_weights(problem: Problem, shares: np.ndarray) -> np.ndarray
     """Return the weight of each record divided by the mean weight, for nodes with these shares of the objective."""
     # A network's `amounts` count a record with ignored labels only in part.
     amounts = problem.amounts if isinstance(problem, ModuleProblem) else problem.records.astype(np.float64)
+    # A record has the weight `share / amount` of its node. The shares add up to 1, so the mean is `1 / amounts.sum()`.
     weight_by_node = shares * amounts.sum() / np.where(amounts > 0, amounts, 1.0)
     return np.repeat(weight_by_node, problem.records)
 

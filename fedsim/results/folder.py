@@ -374,7 +374,7 @@ def _parse_facts(text: str, needed: Sequence[str]) -> dict[str, Any]:
 
 
 def _has_hash(text: str, facts: dict[str, Any], sha256: str) -> bool:
-    """Return whether a file has this hash. `text` is the whole file, and `facts` are its other entries."""
+    """Return whether the `text` of a JSON file fits the hash in its last entry. `facts` are the other entries."""
     text_without_hash = text.removesuffix(_ending_with(sha256)) + "\n}"
     if _hash(_on_one_line(text_without_hash)) == sha256:
         return True

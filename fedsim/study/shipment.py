@@ -56,7 +56,7 @@ def shipped(folder: Path, objects: Objects) -> Iterator[Shipment]:
     """
     with user_code.pinning() as sources:
         pickled_objects = _pickled(objects) if any(objects.values()) else b""
-        code = dict(sources)
+        code = dict(sources)  # all files that were read since the outermost context began, including by the pickling
     if not code and not pickled_objects:
         yield Shipment()
         return

@@ -79,7 +79,10 @@ class CheckedPlayer(Player):
         self._download_checker: Downloads | None = None
 
     def for_round(self, k: int) -> SyncAlgorithm:
-        """Return the algorithm of round k. If options are checked, it adds those that it reads to `_options_read`."""
+        """Return the algorithm of round k.
+
+        If options are checked, the returned algorithm records each option that it reads in `self._options_read`.
+        """
         algorithm = super().for_round(k)
         return algorithm.derived(_read_options=self._options_read) if self._options_to_check else algorithm
 
