@@ -2,12 +2,12 @@
 
 import gc
 import os
+import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
-from hypothesis.internal.conjecture import providers
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("FEDSIM_CORES", "1")  # tests run beside each other: their studies start no further processes
@@ -21,6 +21,7 @@ settings.register_profile("the same every time", derandomize=True, deadline=None
 settings.load_profile("the same every time")
 # Hypothesis would parse all imported modules for constants. That takes seconds, and its examples would depend on the
 # tests that have run before.
+providers = sys.modules.get("hypothesis.internal.conjecture.providers")  # Old versions have neither name.
 if hasattr(providers, "_get_local_constants"):
     providers._get_local_constants = providers.Constants
 
