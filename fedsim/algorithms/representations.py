@@ -204,6 +204,7 @@ class FedProto(OnFeatures):
     lacks: ClassVar[Mapping[str, str]] = dict.fromkeys(
         ("server", "safeguard", "robust", "compress"), "its clients send prototypes, and no change of a model"
     )
+    _model_field: ClassVar[str | None] = "own"
 
     gamma: NonNegativeFloat = 1.0
     predict: Literal["head", "nearest"] = "head"
@@ -308,9 +309,20 @@ class FedProto(OnFeatures):
 
     def local_model(self, s: PrototypeState, f: Oracle) -> torch.Tensor:
         """Return the clients' models. With `predict: nearest`, their head is replaced to pick the nearest prototype."""
-        client_models = s.own
+        replacements = self._replaced_columns(s, f)
+        if not replacements:
+            return s.own
+        # Clients that have never taken part share one stored row, which needs only one copy.
+        distinct_models = s.own[:1] if alike(s.own) else s.own
+        x = distinct_models.clone()
+        for columns, values in replacements:
+            x[:, columns] = values
+        return x.expand_as(s.own)
+
+    def _replaced_columns(self, s: PrototypeState, f: Oracle) -> list[tuple[slice, torch.Tensor]]:
+        """Return the weights and the biases of the head that picks the nearest prototype, if clients use it."""
         if self.predict == "head" or s.prototypes is None:
-            return client_models
+            return []
 
         centres = s.prototypes[0, :, :-1]  # the mean features of each class
         is_known = s.prototypes[0, :, -1] > 0  # whether any client has sent the class
@@ -322,11 +334,8 @@ class FedProto(OnFeatures):
         if n_biases != len(centres) or n_weights != centres.numel():
             raise InputError("algorithm.predict: nearest needs a linear head with one output for each class")
 
-        # Clients that have never taken part share one stored row, which needs only one copy.
-        distinct_models = client_models[:1] if alike(client_models) else client_models
-        x = distinct_models.clone()
-        x[:, weight_columns], x[:, bias_columns] = _nearest_centre_layer(centres, is_known)
-        return x.expand_as(client_models)
+        weights, biases = _nearest_centre_layer(centres, is_known)
+        return [(weight_columns, weights), (bias_columns, biases)]
 
     def models(self) -> Mapping[str, Model]:
         return {"tuned": lambda s, f: self.tuned(s.own, f)}

@@ -100,6 +100,11 @@ class RowBlocks:
         block_numbers = range(bisect_right(self.ends, begin) - 1, bisect_right(self.ends, end - 1))
         return [self._blocks[k][max(begin - self.ends[k], 0) : end - self.ends[k]] for k in block_numbers]
 
+    def address_of_shared_row(self, row: int) -> int | None:
+        """Return the memory address of a row that its whole block repeats, and None for any other row."""
+        block = self._blocks[bisect_right(self.ends, row) - 1]
+        return block.data_ptr() if isinstance(block, torch.Tensor) and alike(block) else None
+
     def uses_of_shared_rows(self) -> Counter[int]:
         """Return the number of stored blocks that repeat each row, by the memory address of that row."""
         return Counter(block.data_ptr() for block in self._blocks if isinstance(block, torch.Tensor) and alike(block))
@@ -212,6 +217,37 @@ def deferred(own: Sequence[torch.Tensor], whole: Callable[[torch.Tensor], torch.
             model_by_address[rows.data_ptr()] = whole(rows[:1].cpu())
         blocks.append(repeated(model_by_address[rows.data_ptr()], len(rows)))
     return RowBlocks(blocks)
+
+
+def combined(sources: Sequence[RowBlocks], whole: Callable[..., torch.Tensor], row_bytes: int) -> RowBlocks:
+    """Return models that are built from a row of each source when they are read. See `deferred`.
+
+    Nodes for which every source repeats the same stored row share one model.
+
+    Args:
+        sources: rows of the same nodes. Their blocks may have different borders.
+        whole: builds complete models, given the rows of some nodes from each source, on the CPU.
+        row_bytes: the size of a complete model.
+    """
+    # Each model is represented by the number of the row from which it is built.
+    row_numbers = torch.arange(len(sources[0]))
+    blocks_of_numbers = []
+    first_row_by_addresses: dict[tuple[int | None, ...], int] = {}
+    borders = sorted({border for source in sources for border in source.ends})
+    for begin, end in pairwise(borders):
+        addresses = tuple(source.address_of_shared_row(begin) for source in sources)
+        if None in addresses:
+            blocks_of_numbers.append(row_numbers[begin:end])
+        else:
+            first_row = first_row_by_addresses.setdefault(addresses, begin)
+            blocks_of_numbers.append(repeated(row_numbers[first_row : first_row + 1], end - begin))
+
+    def models_of(consecutive_rows: torch.Tensor) -> torch.Tensor:
+        begin = int(consecutive_rows[0])
+        end = begin + len(consecutive_rows)
+        return whole(*(source.between(begin, end).cpu() for source in sources))
+
+    return deferred(blocks_of_numbers, models_of, row_bytes)
 
 
 Models = torch.Tensor | RowBlocks

@@ -46,6 +46,12 @@ CASES = {
         "algorithm": {"kind": "fedrep", "personal": 1, "tune_steps": 1, **LOCAL},
         "record": {"metrics": ["consensus", "test_loss", "node_test_loss", "tuned.node_test_loss"]},
     },
+    "prototypes with statistics": {
+        "topology": {"kind": "server", "n": 9},
+        "problem": network(lambda: nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4), nn.Linear(4, 3)))(),
+        "algorithm": {"kind": "fedproto", "predict": "nearest", **LOCAL},
+        "record": {"metrics": ["consensus", "loss", "node_test_loss"]},
+    },
     "clusters with statistics": {
         "topology": {"kind": "server", "n": 7},
         "problem": network(lambda: nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3), nn.Dropout(0.3)))(),
@@ -109,6 +115,26 @@ def test_models_with_personal_layers_are_computed_in_pieces(in_blocks, monkeypat
     algorithm = CASES["fedper"]["algorithm"] | {"participants": 13}
     fedsim.run(CASES["fedper"], algorithm=algorithm, schedule={"horizon": 1}, folder=tmp_path / "run")
     assert max(counts) == 1000 // (8 * 27)
+
+
+def test_combined_rows_are_built_once_for_nodes_with_the_same_sources():
+    """The sources have different borders. Rows 0, 1, 5 and 6 repeat the same rows in both, and share one model."""
+    generator = torch.Generator().manual_seed(0)
+    left, right, other = torch.rand(3, 1, 2, generator=generator)
+    own = torch.rand(2, 2, generator=generator)
+    lefts = [repeated(left, 3), own, repeated(left, 4)]
+    rights = [repeated(right, 2), own + 1, repeated(right, 3), repeated(other, 2)]
+    models = row_blocks.combined([row_blocks.RowBlocks(lefts), row_blocks.RowBlocks(rights)], torch.sub, 8)
+    assert sorted(models.uses_of_shared_rows().values()) == [1, 2]
+    assert models[0].data_ptr() == models[6].data_ptr()
+    assert torch.equal(row_blocks.as_tensor(models), torch.cat(lefts) - torch.cat(rights))
+
+
+def test_observations_of_fedproto_read_no_range_of_clients(in_blocks, monkeypatch, tmp_path):
+    """Each range would be copied to the device, even if its clients have never taken part."""
+    monkeypatch.delattr("fedsim.engine.rounds.outputs.pieces_of_clients")
+    in_blocks()
+    assert fedsim.run(CASES["fedproto"], schedule={"horizon": 1}, folder=tmp_path / "run").observations == 2
 
 
 def test_sums_of_blocks_follow_the_tree():

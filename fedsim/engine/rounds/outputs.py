@@ -21,7 +21,7 @@ from fedsim.engine.features.order import STANDALONE, Features
 from fedsim.engine.oracle import BlockOracle
 from fedsim.engine.rounds.coroutines import drive
 from fedsim.engine.rounds.state_blocks import pieces_of_clients
-from fedsim.engine.row_blocks import Models, RowBlocks, are_large, in_blocks, selected
+from fedsim.engine.row_blocks import Models, RowBlocks, are_large, combined, in_blocks, selected
 from fedsim.engine.sums import total
 from fedsim.errors import RunError
 
@@ -100,7 +100,10 @@ class Outputs:
         if choose is not None:
             # The field is shared, `[1, models, dim + buffers]`.
             return self._chosen_models(blocks, candidates=stored_models[0], choose=choose)
-        return self._models_in_field(stored_models)
+        if not isinstance(stored_models, ClientRows):
+            return self._models_of_server(stored_models)
+        replacements = algorithm._replaced_columns(blocks[0], self._uncounted_oracles[0])  # type: ignore[attr-defined]
+        return self._models_of_clients(stored_models.blocks(), replacements)
 
     def _field_to_read_directly(self, algorithm: SyncAlgorithm) -> str | None:
         """Return the field of the state that holds large models, if a built-in method names one. This saves a copy."""
@@ -126,9 +129,25 @@ class Outputs:
         # A plain function may train, and so change buffers. The result already contains them.
         return self._trained_models(blocks, compute)
 
-    def _models_in_field(self, field: ClientRows | torch.Tensor) -> Models:
-        """Return the models in a field of the state. A call of `local_model` would copy each one from the device."""
-        return self._as_models(field.blocks()) if isinstance(field, ClientRows) else self._models_of_server(field)
+    def _models_of_clients(self, rows: list[torch.Tensor], replacements: list[tuple[slice, torch.Tensor]]) -> Models:
+        """Return the clients' models from their stored rows. A call of `local_model` would copy each to the device.
+
+        Args:
+            rows: the blocks of a field of the state, with or without buffers.
+            replacements: columns that have other values in the models, the same for all clients.
+        """
+        if not replacements and not self._lacks_buffers(rows[0]):
+            return self._as_models(rows)
+        replacements_on_cpu = [(columns, values.cpu()) for columns, values in replacements]
+
+        def whole_models(own: torch.Tensor, layers_and_buffers: torch.Tensor) -> torch.Tensor:
+            missing_buffers = layers_and_buffers[:, own.shape[1] :]
+            models = torch.cat([own, missing_buffers], dim=1)
+            for columns, values in replacements_on_cpu:
+                models[:, columns] = values
+            return models
+
+        return combined([RowBlocks(rows), self._stored_layers_and_buffers()], whole_models, self._row_bytes)
 
     def _default_models(self, blocks: Sequence[Any], algorithm: SyncAlgorithm) -> Models:
         """Return the models of an algorithm without named models: from `final_model`, or else from `local_model`.
