@@ -197,3 +197,26 @@ def test_a_single_row_is_doubled_unless_rows_are_computed_alone(rows_alone, n_co
     f = oracle(problem, [2])
     np.testing.assert_allclose(f.gradient(torch.from_numpy(POINTS[2:])), CURVATURES[2:] * (POINTS[2:] - CENTRES[2:]))
     assert len(gradient.call_args.args[0]) == n_computed
+
+
+def test_a_partial_pass_is_counted_exactly_and_timed_as_a_whole_one(monkeypatch):
+    """The nodes have 4, 6 and 8 records. So 9 used records take 3 passes, 6 take one, and 0 take none."""
+    problem = network()
+    monkeypatch.setattr(problem, "statistic", lambda *_: (torch.zeros(3, 1), [9, 6, 0]))
+    f = oracle(problem, [0, 1, 2])
+    timed = []
+    f.hooks.computed = (lambda nodes, passes, records: timed.append((nodes.tolist(), passes, records.tolist())),)
+    f.statistic(None, start(problem, 3))
+    assert f.counts == Counts(forwards=15)
+    assert timed == [([1], 1, [6]), ([0], 3, [12])]
+
+
+def test_only_available_nodes_in_the_mask_compute_and_pay():
+    """Node 1 is unavailable, and node 0 is outside the mask of the gradient. Their rows are zero."""
+    f = oracle(Quadratic(CURVATURES, CENTRES), [0, 1, 2])
+    f.here = np.array([True, False, True])
+    points = torch.from_numpy(POINTS)
+    gradient = f.gradient(points, rows=np.array([False, True, True]))
+    np.testing.assert_allclose(gradient, CURVATURES * (POINTS - CENTRES) * [[0], [0], [1]])
+    np.testing.assert_allclose(f.hessian_product(points, points), CURVATURES * POINTS * [[1], [0], [1]])
+    assert (f.counts.gradients, f.counts.hessian_products) == (1, 2)
