@@ -117,3 +117,21 @@ def test_the_stored_selection_has_the_keys_that_apply():
     assert grid["at"] == "end"
     search = as_facts(Select(to="loss=0.5", cost="bytes", trials=9), [7], [])
     assert (search["cost"], search["sampler"], search["seeds"]) == ("bytes", "tpe", [7])
+
+
+def test_a_missing_last_value_is_a_failure_in_halving_without_intervals(tmp_path):
+    """Only `record.intervals` can skip a metric, so the earlier value must not replace it."""
+    runs = study(tmp_path, [("A", 0, [9, 5, math.nan])]).runs
+    assert score_at(Select(metric="loss"), runs, "round", 2) == [math.inf]
+
+
+def test_speed_decides_no_tie_for_the_highest_loss(tmp_path):
+    """The second cell has this loss first, which is no merit."""
+    worst = chosen(tmp_path, [[1, 3, 8], [1, 8, 8]], {}, metric="loss", best="highest")
+    assert (worst.cell, worst.decided) == ({"algorithm.eta": 0}, "their order alone")
+
+
+def test_negative_losses_are_no_rounding_errors(tmp_path):
+    """A loss need not tend to zero, so values below zero do not tie."""
+    best = chosen(tmp_path, [[9, -1, -1], [9, 4, -5]], {}, metric="loss")
+    assert (best.cell, best.value, best.ties) == ({"algorithm.eta": 1}, -5, [])

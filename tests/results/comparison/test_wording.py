@@ -205,3 +205,24 @@ def test_a_budget_per_node_is_used_if_its_total_stopped_the_run(tmp_path):
     (run,) = study(tmp_path, [("A", 0, [9, 5, 3, 2], facts)]).runs
     assert not ends_before(run, "gradients_per_node", 1.5)
     assert ends_before(run, "gradients_per_node", 2)
+
+
+def test_the_last_row_answers_for_the_final_value(tmp_path):
+    """Rows are numbered from 0."""
+    (run,) = study(tmp_path, [("A", 0, [9, 5, 3])]).runs
+    assert FINAL.answering_row(run) == 2
+
+
+def test_a_diverged_run_answers_only_for_a_budget_that_it_passed_while_sound(tmp_path):
+    """Both runs end at 30 bytes. The finished one has diverged at an unknown time, so it has no answer at all."""
+    runs = [("failed", 0, [9, 5, 3, 70], DIVERGED), ("finished", 0, [9, 5, 3, 2], {"diverged": True})]
+    failed, finished = study(tmp_path, runs).runs
+    assert [usable_row_at(failed, "bytes", budget) for budget in (25, 35)] == [2, None]
+    assert usable_row_at(finished, "bytes", 25) is None
+
+
+def test_a_run_ends_early_only_below_the_budget_of_a_recorded_cost(tmp_path):
+    """The run ends at 20 bytes, and has no simulated time."""
+    (run,) = study(tmp_path, [("A", 0, [9, 5, 3])]).runs
+    assert [ends_before(run, "bytes", budget) for budget in (15, 20, 25)] == [False, False, True]
+    assert not ends_before(run, "cluster_seconds", 25)
