@@ -166,11 +166,12 @@ class ExactDiffusion(BoundedStep):
         """Run one round: one gradient, one mixing."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         half = s.x - self.step * g
+        # The exchange needs this memory, because all nodes hold their variables at the same time.
+        del g
         # `half` is the point after the gradient step, and `s.half` is that point of the last round.
-        corrected = half + s.x - s.half
+        averaged = await self.average(half + s.x - s.half, k)
         # z is the model before the prox. Without a prox, `s.z - s.x` is 0.
-        z = s.z - s.x + await self.average(corrected, k)
-        del corrected  # before the prox needs memory
+        z = s.z - s.x + averaged
         return DiffusionState(f.prox(z, self.step), z, half, memory)
 
     async def average(self, v: torch.Tensor, k: int) -> torch.Tensor:

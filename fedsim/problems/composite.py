@@ -51,8 +51,10 @@ class Term(ABC):
 
 def soft(v: torch.Tensor, threshold: float) -> torch.Tensor:
     """Return `sign(v) max(|v| - threshold, 0)`. Zeros are +0.0, and nan stays nan."""
-    shrunk = torch.sign(v) * (v.abs() - threshold)
-    return torch.where(v.abs() <= threshold, torch.zeros_like(v), shrunk)
+    # A comparison and `torch.where` would take much longer than this arithmetic.
+    magnitudes = torch.relu(v.abs() - threshold)
+    # Adding 0.0 turns -0.0 into 0.0.
+    return magnitudes.copysign(v) + 0.0
 
 
 @dataclass(frozen=True)
