@@ -16,6 +16,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedsim.engine.bounds import Spent
+from fedsim.engine.states import deduplicate_shared_fields
 from fedsim.engine.streams import RoundDraws, Streams
 from fedsim.errors import InputError, RunError
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
 Block = Coroutine[Any, Any, Any]
 Begin = Callable[..., Block]  # returns the coroutine of a block, given its state or x0, its oracle and its draws
+OnResult = Callable[[Sequence[Any]], None]
 # The concrete type comes first, because it is the fastest to test.
 COROUTINE_TYPES = CoroutineType, Coroutine, Generator
 SAME_FLOW = "Control flow may depend on the round and on shared values, but not on rows"
@@ -54,7 +56,15 @@ class Player:
             oracle.trained = ()  # Forget the models that local training has returned in the previous round.
         coroutines = list(map(start_or_round, inputs, oracles, self._draws_by_block))
         inputs.clear()
-        return drive(coroutines, self)
+        return drive(coroutines, self, self._free_shared_copies)
+
+    def _free_shared_copies(self, finished_states: Sequence[Any]) -> None:
+        """Let the block that has just finished use the shared fields of the first block.
+
+        Every block computes the same shared values. With one node in each block, all copies of a server's model would
+        take as much memory as a variable of all nodes.
+        """
+        deduplicate_shared_fields([finished_states[0], finished_states[-1]])
 
     def answer(self, requests: list[Any]) -> list[Any]:
         """Return the answer of the network to each block."""
@@ -95,8 +105,11 @@ class Player:
         """Continue from a checkpoint."""
 
 
-def drive(blocks: Sequence[Block], network: LocalNetwork | Player) -> list[Any]:
+def drive(blocks: Sequence[Block], network: LocalNetwork | Player, on_result: OnResult | None = None) -> list[Any]:
     """Return the results of all blocks.
+
+    Args:
+        on_result: gets the results so far whenever one of several blocks has finished.
 
     Raises:
         RunError: the blocks make different requests.
@@ -109,7 +122,7 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player) -> list[Any]:
         return [drive_one(blocks[0], network)]
     answers: list[Any] = [None] * len(blocks)
     while True:
-        requests, results = _resume_all(blocks, answers)
+        requests, results = _resume_all(blocks, answers, on_result)
         if not requests:
             return results
         if results:
@@ -121,7 +134,7 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player) -> list[Any]:
         del requests  # Their values can be freed while the blocks compute.
 
 
-def _resume_all(blocks: Sequence[Block], answers: list[Any]) -> tuple[list[Any], list[Any]]:
+def _resume_all(blocks: Sequence[Block], answers: list[Any], on_result: OnResult | None) -> tuple[list[Any], list[Any]]:
     """Send each block's coroutine its answer, and run it until its next request or its end.
 
     Return the requests of the coroutines that wait, and the results of those that have finished.
@@ -138,6 +151,8 @@ def _resume_all(blocks: Sequence[Block], answers: list[Any]) -> tuple[list[Any],
             requests.append(block.send(answer))
         except StopIteration as end:
             results.append(end.value)
+            if on_result is not None:
+                on_result(results)
         except Spent as end:
             budget_ends.append(end)
         except BaseException:

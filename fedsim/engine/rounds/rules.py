@@ -103,6 +103,9 @@ class CheckedPlayer(Player):
     def cloned_if_custom(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.clone()
 
+    def _free_shared_copies(self, finished_states: Sequence[Any]) -> None:
+        """Keep the shared fields of all blocks, because the checks need each state as the algorithm returned it."""
+
     def play(self, step: int, start_or_round: Begin, inputs: list[Any], oracles: Sequence[BlockOracle]) -> list[Any]:
         """Run the start or a round as `Player` does, and check that the custom algorithm follows the rules.
 
