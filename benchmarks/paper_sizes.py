@@ -104,11 +104,11 @@ def private(scale: float) -> Scenario:
 
 
 def network(
-    shape: str, hidden: int, algorithm: dict[str, Any], rounds: int, scale: float, *, every_round: bool = False
+    shape: str, hidden: int, algorithm: dict[str, Any], rounds: int, scale: float, *, every: int = 1
 ) -> Scenario:
     """Return the scenario of a network with 111 parameters for each hidden unit.
 
-    It has metrics at both ends, or with `every_round` after each round, which is the default of fedsim.
+    It has metrics after `every` rounds. The default is that of fedsim, and the script reads it from the scenario.
     """
     problem = {"kind": "module", "hidden": [hidden], "dtype": "float32", "data": data_of(shape, scale)}
     return {
@@ -116,7 +116,7 @@ def network(
         "problem": {**problem, "partition": {"kind": "column", "column": "client"}},
         "algorithm": algorithm,
         "schedule": {"horizon": rounds},
-        "record": {"every": 1 if every_round else rounds},
+        "record": {"every": every},
     }
 
 
@@ -135,8 +135,8 @@ def cases() -> dict[str, Callable[[float], Scenario]]:
     for method in ("fedavg", "scaffold", "ditto"):
         scenarios[f"clients/{method}"] = partial(network, "clients", 9000, {"kind": method, **LOCAL}, 10)
     many_clients = partial(network, "many-clients", 90, {"kind": "fedavg", **LOCAL})
-    scenarios["many-clients/fedavg"] = partial(many_clients, 10, every_round=True)
-    scenarios["many-clients/fedavg-two-rows"] = partial(many_clients, 100)
+    scenarios["many-clients/fedavg"] = partial(many_clients, 10)
+    scenarios["many-clients/fedavg-two-rows"] = partial(many_clients, 100, every=100)
     for method in ("decentralized_sgd", "gradient_tracking", "choco_sgd"):
         algorithm = {"kind": method, **METHODS.get(method, {}), "eta": 0.05, "batch": {"size": 10}}
         scenarios[f"nodes/{method}"] = partial(network, "nodes", 9000, algorithm, 6)

@@ -243,12 +243,12 @@ def with_server(scenario: dict[str, Any]) -> None:
         control = next_control
         if k % scenario["record"]["every"] == 0:
             clients.observe(server)
-    if kind == "ditto":
-        print(consensus(kept.values(), clients.start, n))
+            if kind == "ditto":
+                print(consensus(kept.values(), clients.start, n))
 
 
 def on_ring(scenario: dict[str, Any]) -> None:
-    """Run D-SGD, gradient tracking or CHOCO-SGD, with metrics at the start and at the end."""
+    """Run D-SGD, gradient tracking or CHOCO-SGD, with metrics at the start and every `record.every` rounds."""
     clients = Clients(scenario)
     method = scenario["algorithm"]
     x = clients.start.repeat(scenario["topology"]["n"], 1)
@@ -258,22 +258,26 @@ def on_ring(scenario: dict[str, Any]) -> None:
 
     memory = last = torch.zeros_like(x) if method["kind"] != "decentralized_sgd" else x[:0]
     clients.observe(x.mean(0))
-    for _ in range(scenario["schedule"]["horizon"]):
+    for k in range(1, scenario["schedule"]["horizon"] + 1):
         if method["kind"] == "gradient_tracking":
             new = torch.stack([clients.gradient(row, node) for node, row in enumerate(x)])
             memory = mixed(memory + new - last)
             last = new
             x = mixed(x.sub_(memory, alpha=method["eta"]))
-            continue
-        for node, row in enumerate(x):
-            row.sub_(clients.gradient(row, node), alpha=method["eta"])
+        else:
+            for node, row in enumerate(x):
+                row.sub_(clients.gradient(row, node), alpha=method["eta"])
+                if method["kind"] == "choco_sgd":
+                    change = row - memory[node]
+                    places = change.abs().topk(len(change) // 100, sorted=False).indices
+                    memory[node, places] += change[places]
             if method["kind"] == "choco_sgd":
-                change = row - memory[node]
-                places = change.abs().topk(len(change) // 100, sorted=False).indices
-                memory[node, places] += change[places]
-        x = x.add_(mixed(memory).sub_(memory), alpha=method["gamma"]) if method["kind"] == "choco_sgd" else mixed(x)
-    clients.observe(x.mean(0))
-    print(consensus(x, clients.start, len(x)))
+                x.add_(mixed(memory).sub_(memory), alpha=method["gamma"])
+            else:
+                x = mixed(x)
+        if k % scenario["record"]["every"] == 0:
+            clients.observe(x.mean(0))
+            print(consensus(x, clients.start, len(x)))
 
 
 if __name__ == "__main__":
