@@ -13,6 +13,7 @@ from fedsim.algorithms.steps import quality_constants
 from fedsim.api.algorithm import Auto, Constant, Draws, Oracle, Sampling, Setting
 from fedsim.api.ranges import Share
 from fedsim.api.requests import Packet, Rows, Shared
+from fedsim.api.rows import elementwise
 from fedsim.api.step_sizes import StepSize
 from fedsim.compression.compressors import Compression, RandomK, TopK, compressed
 from fedsim.errors import InputError
@@ -64,7 +65,8 @@ class CompressedGradients(WithServer):
     def news(self, s: KnownState, f: Oracle, rng: Draws) -> Packet:
         """Return the clients' messages at the server's point."""
         g = f.own(f.gradient(s.x, self.batch, rng))
-        return compressed(self.compress, g - s.known, rng, "compress", self._sizes)
+        change = elementwise(torch.sub, g, s.known)
+        return compressed(self.compress, change, rng, "compress", self._sizes)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,16 +114,19 @@ class EF21(CompressedGradients):
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Take the server's step, then correct its estimates of the clients' gradients by compressed changes."""
-        estimates = s.known
-        mean_estimate = s.mean
-        after_step = KnownState(x=s.x - self.eta * mean_estimate, known=estimates, mean=mean_estimate)
-
-        compressed_changes = self.news(after_step, f, rng)  # the gradients at the new point, minus their estimates
+        # The gradients at the new point, minus their estimates.
+        compressed_changes = self.news(self._after_step(s), f, rng)
         mean_change = await self.mean(compressed_changes, f)
-        new_estimates = estimates + compressed_changes.dense
+        new_estimates = elementwise(torch.add, s.known, compressed_changes.dense)
         # The mean only covers the participants, so it counts with their share of all clients.
-        new_mean_estimate = mean_estimate + self.share(f) * mean_change
-        return KnownState(x=after_step.x, known=new_estimates, mean=new_mean_estimate)
+        new_mean_estimate = elementwise(torch.add, s.mean, self.share(f) * mean_change)
+        # The step is computed again, because each block of clients would otherwise hold a copy during the exchange.
+        return KnownState(x=self._after_step(s).x, known=new_estimates, mean=new_mean_estimate)
+
+    def _after_step(self, s: KnownState) -> KnownState:
+        """Return the state after the server's step along its mean estimate."""
+        x = elementwise(torch.sub, s.x, self.eta * s.mean)
+        return KnownState(x=x, known=s.known, mean=s.mean)
 
 
 @dataclass(frozen=True, kw_only=True)
