@@ -16,8 +16,9 @@ M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 M_MMAP_MAX = -4
 
-LARGE_MODEL = 16 << 20  # bytes of a model above which its memory is returned to the system when it is free
+LARGE_MODEL = 8 << 20  # bytes of a model above which its memory is returned to the system when it is free
 LARGE_STATE = 128 << 20  # the same for the models of all nodes together
+LARGE_BLOCK = 16 << 20  # in both cases, other blocks of this size are returned, too
 
 
 def fit_memory_to(model_bytes: int, nodes: int = 1) -> None:
@@ -29,13 +30,19 @@ def fit_memory_to(model_bytes: int, nodes: int = 1) -> None:
     Args:
         nodes: the number of models that every round replaces.
     """
-    if model_bytes < LARGE_MODEL and nodes * model_bytes < LARGE_STATE:
+    if model_bytes >= LARGE_MODEL:
+        _map_blocks_from(min(model_bytes, LARGE_BLOCK))
+    elif nodes * model_bytes >= LARGE_STATE:
+        _map_blocks_from(LARGE_BLOCK)
+    else:
         # No block gets a memory mapping of its own, so all stay on the heap and are reused.
         set_allocator({M_MMAP_MAX: 0})
-    else:
-        # Large blocks get mappings of their own, which are returned when freed. 2^16 is glibc's default limit.
-        set_allocator({M_MMAP_MAX: 1 << 16, M_MMAP_THRESHOLD: LARGE_MODEL})
-        release_free_memory()
+
+
+def _map_blocks_from(n_bytes: int) -> None:
+    """Give each block of at least this size a mapping of its own, which is returned when the block is freed."""
+    set_allocator({M_MMAP_MAX: 1 << 16, M_MMAP_THRESHOLD: n_bytes})  # 2^16 mappings are glibc's default limit.
+    release_free_memory()
 
 
 def release_free_memory() -> None:
