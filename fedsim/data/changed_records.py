@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -224,10 +223,7 @@ def _counted_classes(data: Data) -> NDArray[np.int64]:
     numbers = np.arange(len(data.classes))
     if data.label_values is not None:  # The classes of a frame are its distinct labels.
         return numbers[data.label_values != IGNORED]
-    # `as_data` appends the negative ignored label to the classes 0, 1, ... Real negative labels are sorted first.
-    is_negative = [bool(re.fullmatch(r"-\d+", name)) and name not in data.class_names for name in data.classes]
-    has_appended_class = data.task == "multiclass" and is_negative[-1] and not is_negative[0]
-    return numbers[:-1] if has_appended_class else numbers
+    return numbers[:-1] if data.has_ignored_class else numbers
 
 
 def _trigger_mask(change: RecordChange, shape: tuple[int, ...], key: str) -> NDArray[np.bool_]:

@@ -1,5 +1,7 @@
 """Records that a script holds become the same data, whatever holds them."""
 
+from dataclasses import replace
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -225,3 +227,11 @@ def test_flipped_labels_leave_the_ignored_label_out(ignored, is_frame, tmp_path)
     with changing(Changes(RecordChange(kind="flip_labels"), (0,), {}, tmp_path)):
         flipped = with_changes(data, [np.arange(4)], seed=0)
     assert [int(data.classes[label]) for label in flipped.labels] == [2, 1, 0, ignored]
+
+
+def test_a_class_with_a_negative_name_is_flipped_like_any_other(tmp_path):
+    """Only the declaration of the data makes a class the ignored one."""
+    data = replace(as_data((np.arange(3.0)[:, None], np.arange(3))), classes=("+1", "0", "-1"))
+    with changing(Changes(RecordChange(kind="flip_labels"), (0,), {}, tmp_path)):
+        flipped = with_changes(data, [np.arange(3)], seed=0)
+    assert flipped.labels.tolist() == [2, 1, 0]
