@@ -109,7 +109,7 @@ class DeComFL(SyncAlgorithm):
         x = s.x.expand(len(f.nodes), -1)
         slopes = []
         for z in directions:
-            slopes.append(self._slopes_along(z, x, f, rng))
+            slopes.append(self._slopes_along(z, x, f, rng))  # [clients, directions]
             x = self.step(x, slopes[-1], z, f)
 
         # Only slopes are sent. Everybody repeats the steps with their means, from the common model.

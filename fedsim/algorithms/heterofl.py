@@ -332,7 +332,7 @@ class HeteroFL(WithEta):
         n_clients_by_parameter = is_trained.sum(dim=0)
         for n_clients in n_clients_by_parameter[n_clients_by_parameter >= self.min_clients].unique().tolist():
             has_these_clients = n_clients_by_parameter == n_clients
-            is_member = is_trained[:, has_these_clients][:, 0]
-            rows = changes[is_member][:, has_these_clients]
+            is_their_client = is_trained[:, has_these_clients][:, 0]  # these columns are all equal
+            rows = changes[is_their_client][:, has_these_clients]
             mean[0, has_these_clients] = applied(self.robust, rows, s.change[0].cpu()[has_these_clients], f.rng)
         return mean.to(s.x.device)

@@ -282,7 +282,10 @@ class Adam(_Rule):
         return x - step * self.weight_decay * x_without_biases, g
 
     def _update_corrections(self, old: torch.Tensor, new: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Advance the bias corrections of each parameter, which are moments 2 and 3, and return them."""
+        """Advance the bias corrections of each parameter, which are moments 2 and 3, and return them.
+
+        After t steps, a correction is `c = 1 - beta^t`. The next one is therefore `beta c + (1 - beta)`.
+        """
         new[:, 2] = self.beta1 * old[:, 2] + (1.0 - self.beta1)
         new[:, 3] = self.beta2 * old[:, 3] + (1.0 - self.beta2)
         return new[:, 2], new[:, 3]

@@ -131,7 +131,7 @@ def _are_adjacent(blocks: Sequence[torch.Tensor]) -> bool:
 
 @njit(cache=True)
 def sums(values):  # pragma: no cover - compiled
-    """Return the sum of each row of `[rows, dim]`, in four lanes, in double precision."""
+    """Return the sum of each row of `[rows, dim]` in double precision, from four interleaved partial sums (lanes)."""
     out = np.empty(values.shape[0], np.float64)
     for row in range(values.shape[0]):
         a = 0.0

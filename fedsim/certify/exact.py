@@ -88,11 +88,13 @@ def solve(matrix: Exact, right: Exact, tolerance: Fraction) -> Exact | None:
     """
     n_unknowns = matrix.shape[1]
     reduced, pivots = _reduced_echelon_form(np.hstack([matrix, right]), n_unknowns, tolerance)
-    residuals = reduced[len(pivots) :, n_unknowns:]
+    rank = len(pivots)
+    # The rows without a pivot are the equations `0 = residual`.
+    residuals = reduced[rank:, n_unknowns:]
     if any(abs(residual) > tolerance for residual in residuals.ravel()):
         return None
     solution = zeros(n_unknowns, right.shape[1])
-    solution[pivots] = reduced[: len(pivots), n_unknowns:]
+    solution[pivots] = reduced[:rank, n_unknowns:]
     return solution
 
 

@@ -290,7 +290,9 @@ def convexity_weight_basis(n_points: int, n_past_points: int, rho_squared: Any) 
     has_function_values = rho_squared is not None
     basis = []
     # Along a cycle from the optimum through one or two points, the function values cancel.
-    for begin, count in ((0, n_points), (n_points + 1, n_past_points)):
+    decrease_block = (0, n_points)
+    bound_block = (n_points + 1, n_past_points)
+    for begin, count in (decrease_block, bound_block):
         optimum = begin + count
         for a, b in product(range(begin, optimum), repeat=2):
             visits_one_point = a == b

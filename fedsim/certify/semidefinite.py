@@ -92,7 +92,8 @@ def _maximise_margin_balanced(blocks: list[Array]) -> Array:
 def _maximise_margin(blocks: list[Array]) -> Array:
     """Return the `theta` with the largest `t` such that every `sum_k theta_k block_k - t I` is semidefinite.
 
-    The traces of the weighted sums add up to at most 1, which keeps theta bounded.
+    Each block is `[weights, m, m]`, and gives a plain inequality if m is 1. The traces of the weighted sums add up to
+    at most 1, which keeps theta bounded.
     """
     import clarabel
     from scipy.sparse import csc_matrix
@@ -100,12 +101,12 @@ def _maximise_margin(blocks: list[Array]) -> Array:
     library: Any = clarabel  # clarabel has no type annotations
     # The unknowns are theta and then t. Clarabel requires `right_hand_side - constraints @ unknowns` to lie in the
     # cones, so the blocks have a minus sign, and t has a plus sign.
-    matrices = [block for block in blocks if block.shape[1] != 1]
+    matrix_blocks = [block for block in blocks if block.shape[1] != 1]
     scalar_rows = [np.append(-block[:, 0, 0], 1.0) for block in blocks if block.shape[1] == 1]
     traces = np.sum([np.trace(block, axis1=1, axis2=2) for block in blocks], axis=0)
     trace_row = np.append(traces, 0.0)
-    constraints = np.vstack([*map(_triangle_rows, matrices), *scalar_rows, trace_row])
-    cones = [library.PSDTriangleConeT(block.shape[1]) for block in matrices]
+    constraints = np.vstack([*map(_triangle_rows, matrix_blocks), *scalar_rows, trace_row])
+    cones = [library.PSDTriangleConeT(block.shape[1]) for block in matrix_blocks]
     cones.append(library.NonnegativeConeT(len(scalar_rows) + 1))
     right_hand_side = np.zeros(len(constraints))
     right_hand_side[-1] = 1.0  # bounds the sum of the traces

@@ -74,14 +74,15 @@ def _slowest_with(
     """Search for the slowest problem and network with n nodes. Return `(rate, instance)`.
 
     `mean` and `disagreement` are the method's recursions for the nodes' mean and for their disagreement. Each step
-    keeps the `N_KEPT` slowest instances, and tries equally many random neighbours of each.
+    keeps the `N_KEPT` slowest instances, and tries `N_KEPT` random neighbours of each.
     """
     instances = _random_instances(assumptions, n, rng)
     rates = spectral_radii(mean, disagreement, instances)
     for climb in range(N_CLIMBS):
         slowest = np.argsort(-rates)[:N_KEPT]
         radius = 0.7**climb  # The changes become ever smaller.
-        neighbours = _random_neighbours(assumptions, instances[np.repeat(slowest, N_KEPT)], radius, rng)
+        origin_of_neighbour = np.repeat(slowest, N_KEPT)
+        neighbours = _random_neighbours(assumptions, instances[origin_of_neighbour], radius, rng)
         instances = instances[slowest].followed_by(neighbours)
         rates = np.concatenate([rates[slowest], spectral_radii(mean, disagreement, neighbours)])
     top = int(rates.argmax())

@@ -90,9 +90,11 @@ def text_of(documented: Any) -> str:
 
 def _meanings(cls: type, names: list[str]) -> dict[str, str]:
     """Return the descriptions of these attributes in the docstring of a class."""
-    described = inspect.cleandoc(cls.__doc__ or "").partition("Attributes:\n")[2].partition("\n\n")[0]
+    docstring = inspect.cleandoc(cls.__doc__ or "")
+    after_heading = docstring.partition("Attributes:\n")[2]
+    attributes_section = after_heading.partition("\n\n")[0]
     # The indentation shows where an entry starts, also for attributes that a subclass has removed.
-    parts = re.split(r"^    (\w+(?:, \w+)*): ", described, flags=re.MULTILINE)
+    parts = re.split(r"^    (\w+(?:, \w+)*): ", attributes_section, flags=re.MULTILINE)
     # After the text before the first entry, the parts alternate between the names of an entry and its meaning.
     meanings = {}
     for heads, meaning in zip(parts[1::2], parts[2::2], strict=True):
@@ -222,9 +224,9 @@ def _as_inline_yaml(value: Any) -> str:
     if is_dataclass(value):
         # Of a component, only write the kind and the keys that differ from its defaults.
         values = field_values(value)
-        keys = {f.name: values[f.name] for f in fields(value) if values[f.name] != f.default}
+        changed = {field.name: values[field.name] for field in fields(value) if values[field.name] != field.default}
         kind = getattr(value, "kind", None)
-        value = keys if kind is None else {"kind": kind, **keys}
+        value = changed if kind is None else {"kind": kind, **changed}
     if isinstance(value, dict):
         return "{" + ", ".join(f"{key}: {_as_inline_yaml(inner)}" for key, inner in value.items()) + "}"
     if isinstance(value, list | tuple):

@@ -197,7 +197,7 @@ def read_spells(file: Path, topology: Topology) -> Spells:
     missing = [name for name in topology.names if name not in intervals]
     if missing:
         raise InputError(f"{where}: no line for node {missing[0]!r} ({len(missing)} are missing)")
-    # Sorting starts and ends separately gives alternating times, unless periods overlap.
+    # Starts and ends are sorted separately: [(5, 7), (0, 2)] becomes [0, 2, 5, 7]. An overlap makes a time decrease.
     times = [np.sort(np.array(intervals[name]), axis=0).ravel() for name in topology.names]
     for name, node_times in zip(topology.names, times, strict=True):
         if (np.diff(node_times) < 0).any():

@@ -316,7 +316,8 @@ def with_keys(component: Any, changes: Mapping[str, Any], base: Path, at: Key) -
         raise refusal([(at, f"{cls.__name__} has no keys that a sweep can change. Sweep over a list of objects")])
     field_of_key = {key: argument.name for key, argument in zip(_scenario_keys(cls), _init_fields(cls), strict=True)}
     values = {}
-    for key in dict.fromkeys(dotted.partition(".")[0] for dotted in changes):
+    outer_keys = dict.fromkeys(dotted.partition(".")[0] for dotted in changes)  # in order, without repetitions
+    for key in outer_keys:
         if key not in field_of_key:
             message = f"unknown key{did_you_mean(key, field_of_key)}; known: {', '.join(field_of_key)}"
             raise refusal([((*at, key), message)])
@@ -615,9 +616,11 @@ def _wrong_value_message(item: dict[str, Any]) -> str:
     """Return the message for a value of a wrong type, or outside its range."""
     given = item["input"]
     value = json.dumps(given) if isinstance(given, bool) else quoted(given)
-    text = f"{item['msg'][0].lower()}{item['msg'][1:]} ({value} given)"
+    pydantic_message = item["msg"]
+    text = f"{pydantic_message[0].lower()}{pydantic_message[1:]} ({value} given)"
     if item["type"] == "literal_error":
-        text += did_you_mean(str(given), re.findall(r"'([^']*)'", item["ctx"]["expected"]))
+        allowed_values = re.findall(r"'([^']*)'", item["ctx"]["expected"])  # from a text like "'a', 'b' or 'c'"
+        text += did_you_mean(str(given), allowed_values)
     looks_like_number = isinstance(given, str) and re.match(r"\s*[-+.]*\d", given)
     if looks_like_number and item["type"] in ("int_type", "float_type"):
         text += "; write it without quotes"
