@@ -178,7 +178,7 @@ class RowBlocks:
         """
         spans_blocks = bisect_right(self.ends, begin) != bisect_right(self.ends, end - 1)
         if spans_blocks:
-            # The tree splits an interval after the largest power of two below its length.
+            # The tree splits an interval after the largest power of two below its length: 6 rows into 4 and 2.
             height = (end - begin - 1).bit_length()
             middle = begin + (1 << (height - 1))
             left = self._sum(begin, middle, cached_sums)
@@ -229,14 +229,15 @@ def combined(sources: Sequence[RowBlocks], whole: Callable[..., torch.Tensor], r
         whole: builds complete models, given the rows of some nodes from each source, on the CPU.
         row_bytes: the size of a complete model.
     """
-    # Each model is represented by the number of the row from which it is built.
+    # `deferred` takes a single source, so it gets row numbers, which `models_of` looks up in all sources.
     row_numbers = torch.arange(len(sources[0]))
     blocks_of_numbers = []
     first_row_by_addresses: dict[tuple[int | None, ...], int] = {}
     borders = sorted({border for source in sources for border in source.ends})
     for begin, end in pairwise(borders):
         addresses = tuple(source.address_of_shared_row(begin) for source in sources)
-        if None in addresses:
+        has_distinct_rows = None in addresses
+        if has_distinct_rows:
             blocks_of_numbers.append(row_numbers[begin:end])
         else:
             first_row = first_row_by_addresses.setdefault(addresses, begin)

@@ -45,11 +45,11 @@ def philox(c0, c1, c2, c3, k0, k1):  # pragma: no cover - compiled
     c3 = uint32(c3)
     k0, k1 = uint32(k0), uint32(k1)
     for _ in range(10):
-        p0, p1 = _M0 * uint64(c0), _M1 * uint64(c2)
-        c0 = uint32(uint32(p1 >> _32) ^ c1 ^ k0)
-        c1 = uint32(p1 & _LOW)
-        c2 = uint32(uint32(p0 >> _32) ^ c3 ^ k1)
-        c3 = uint32(p0 & _LOW)
+        product0, product1 = _M0 * uint64(c0), _M1 * uint64(c2)
+        c0 = uint32(uint32(product1 >> _32) ^ c1 ^ k0)
+        c1 = uint32(product1 & _LOW)
+        c2 = uint32(uint32(product0 >> _32) ^ c3 ^ k1)
+        c3 = uint32(product0 & _LOW)
         k0, k1 = uint32(k0 + _W0), uint32(k1 + _W1)
     return c0, c1, c2, c3
 

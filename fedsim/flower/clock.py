@@ -94,7 +94,7 @@ class AppClock:
         clients = np.array([call.client for call in exchange.calls], np.int64)
         # The clocks need the clients in ascending order.
         order = np.argsort(clients)
-        ascending = clients[order]
+        sorted_clients = clients[order]
         download_bytes = np.array(exchange.sizes, np.int64)[order]
         costs = np.array([(reply.steps, reply.samples, reply.size) for reply in replies], np.int64)
         steps, samples, upload_bytes = costs[order].T.copy()
@@ -103,11 +103,11 @@ class AppClock:
             self.has_trained_in_no_time = True  # A note tells the user that the training took no simulated time.
 
         self._clocks.play(_end_of_round())
-        self._clocks.play(_transfer(DOWN, ascending, download_bytes))
+        self._clocks.play(_transfer(DOWN, sorted_clients, download_bytes))
         if has_work.any():
             n_gradients = np.maximum(steps, 1)  # A client may report samples without any step of an optimiser.
             self._clocks.play(
-                Step(COMPUTE, nodes=ascending[has_work], count=n_gradients[has_work], size=samples[has_work])
+                Step(COMPUTE, nodes=sorted_clients[has_work], count=n_gradients[has_work], size=samples[has_work])
             )
-        self._clocks.play(_transfer(UP, ascending, upload_bytes))
+        self._clocks.play(_transfer(UP, sorted_clients, upload_bytes))
         return self._clocks.now[clients]

@@ -98,17 +98,17 @@ def averaged_metrics(replies: Sequence[Any]) -> dict[str, float]:
     """
     reported_weights = [examples_in(reply.content, default=1) for reply in replies]
     client_weights = reported_weights if any(reported_weights) else [1] * len(replies)
-    sums: dict[str, float] = {}
-    weights: dict[str, float] = {}
+    weighted_sums: dict[str, float] = {}
+    total_weights: dict[str, float] = {}
     for reply, weight in zip(replies, client_weights, strict=True):
         if weight == 0:  # The metrics of a client without examples may be nan.
             continue
         for metrics in reply.content.metric_records.values():
             for name, value in metrics.items():
                 if name not in EXAMPLES and isinstance(value, int | float):
-                    sums[name] = sums.get(name, 0.0) + weight * value
-                    weights[name] = weights.get(name, 0.0) + weight
-    return {name: total / weights[name] for name, total in sums.items()}
+                    weighted_sums[name] = weighted_sums.get(name, 0.0) + weight * value
+                    total_weights[name] = total_weights.get(name, 0.0) + weight
+    return {name: total / total_weights[name] for name, total in weighted_sums.items()}
 
 
 def act_as(node: int) -> None:

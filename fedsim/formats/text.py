@@ -163,9 +163,9 @@ def separator(lines: Sequence[str], extra_separator: str = "") -> str | None:
         return None
     without_enclosed_text = [ENCLOSED_TEXT.sub("", line) for line in lines]
     candidates = SEPARATORS + extra_separator  # Each character is one candidate.
-    lines_with = {mark: sum(mark in line for line in without_enclosed_text) for mark in candidates}
-    best = max(lines_with, key=lines_with.__getitem__)
-    return best if 2 * lines_with[best] >= len(lines) else None
+    n_lines_by_mark = {mark: sum(mark in line for line in without_enclosed_text) for mark in candidates}
+    best = max(n_lines_by_mark, key=n_lines_by_mark.__getitem__)
+    return best if 2 * n_lines_by_mark[best] >= len(lines) else None
 
 
 def split_row(where: str, line: str, delimiter: str | None) -> list[str]:

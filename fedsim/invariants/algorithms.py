@@ -483,13 +483,12 @@ def _describe_difference(name: str, expected: NDArray, actual: NDArray, nodes: N
     if name.startswith("count of "):
         return f"the {name} is {actual[0]} instead of {expected[0]}"
     differing_rows = [row for row in range(len(expected)) if expected[row].tobytes() != actual[row].tobytes()]
+    first_row = differing_rows[0]
     if len(expected) == len(nodes):
-        where = f" of node {nodes[differing_rows[0]]}"
+        where = f" of node {nodes[first_row]}"
     else:
         where = ""
-    largest_difference = float(
-        np.abs(expected[differing_rows[0]].astype(float) - actual[differing_rows[0]].astype(float)).max()
-    )
+    largest_difference = float(np.abs(expected[first_row].astype(float) - actual[first_row].astype(float)).max())
     return f"{name}{where} is different (by {largest_difference:.2g}, {len(differing_rows)} of {len(expected)} rows)"
 
 

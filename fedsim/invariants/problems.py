@@ -324,16 +324,16 @@ def _check_hessian(subject: _Subject) -> str | None:
     if subject.problem.dtype != torch.float64 or not subject.problem.has_hessian:
         return None
     direction = subject.random_vectors
-    h = 1e-6 * (1 + subject.x.norm(dim=1, keepdim=True)) / direction.norm(dim=1, keepdim=True)
-    change = (
-        subject.gradient(subject.all_nodes, subject.x + h * direction)
-        - subject.gradient(subject.all_nodes, subject.x - h * direction)
-    ) / (2 * h)
+    step = 1e-6 * (1 + subject.x.norm(dim=1, keepdim=True)) / direction.norm(dim=1, keepdim=True)
+    measured_product = (
+        subject.gradient(subject.all_nodes, subject.x + step * direction)
+        - subject.gradient(subject.all_nodes, subject.x - step * direction)
+    ) / (2 * step)
 
     # The rounding error of the difference grows with the gradients, so these widen the tolerance.
-    scale = _row_magnitudes(change) + 1e-3 * _row_magnitudes(subject.gradients_at_x)
+    scale = _row_magnitudes(measured_product) + 1e-3 * _row_magnitudes(subject.gradients_at_x)
     what = "hessian_product is not the derivative of the gradient"
-    _assert_close(what, subject.hessian_product(subject.all_nodes), change, tolerance=1e-5, scale=scale)
+    _assert_close(what, subject.hessian_product(subject.all_nodes), measured_product, tolerance=1e-5, scale=scale)
     return "the Hessian product is the derivative of the gradient (central differences)"
 
 

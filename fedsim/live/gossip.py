@@ -41,8 +41,9 @@ def starts(layout: Layout, ends: Ints) -> Ints:
     colours = nx.greedy_color(layout.topology.graph, strategy="largest_first")
     colour = np.array([colours[node] for node in range(layout.n)])
     first, second = ends[:, 0], ends[:, 1]
-    ascending = (colour[first] < colour[second]) | ((colour[first] == colour[second]) & (first < second))
-    return np.where(ascending, 0, 1)
+    first_has_lower_colour = colour[first] < colour[second]
+    first_wins_tie = (colour[first] == colour[second]) & (first < second)
+    return np.where(first_has_lower_colour | first_wins_tie, 0, 1)
 
 
 class Gossip:

@@ -133,15 +133,16 @@ class Mesh:
     def _wait_until_writable(self, rank: int) -> None:
         """Block until a peer accepts more data, and receive meanwhile. The job's watch detects peers that never do."""
         connection = self._connections[rank]
-        both = selectors.EVENT_READ | selectors.EVENT_WRITE
-        self._selector.modify(connection, both, rank)
+        read_or_write = selectors.EVENT_READ | selectors.EVENT_WRITE
+        self._selector.modify(connection, read_or_write, rank)
         ready: list[tuple[selectors.SelectorKey, int]] = []
         try:
             while not any(events & selectors.EVENT_WRITE for _, events in ready):
                 ready = self._selector.select()
                 for key, events in ready:
                     if events & selectors.EVENT_READ:
-                        self._receive(key.data)
+                        sender_rank = key.data
+                        self._receive(sender_rank)
         finally:
             self._selector.modify(connection, selectors.EVENT_READ, rank)
 

@@ -206,17 +206,17 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
     n_ready = n  # of the nodes on `ready_stack`, which can advance
     result = np.empty(len(kind), np.int64)
     n_ordered = 0
-    next_entry = begins[:-1].copy()
+    next_place = begins[:-1].copy()
     ready_stack = np.arange(n)
-    # Of each edge: the entry that sent the message under way, and the node that waits for one. -1 means none.
+    # For each edge: the kind and number of the message under way, and the node that waits for one. -1 means none.
     sent_kind = np.full(n_edges, -1)
     sent_number = np.full(n_edges, -1)
     waiting_node = np.full(n_edges, -1)
     while n_ready > 0:
         n_ready -= 1
         node = ready_stack[n_ready]
-        while next_entry[node] < begins[node + 1]:
-            entry = by_node[next_entry[node]]
+        while next_place[node] < begins[node + 1]:
+            entry = by_node[next_place[node]]
             its_edge = edge[entry]
             # Receive a message, or wait for it.
             if kind[entry] == ACCEPT or kind[entry] == ANSWER:
@@ -235,7 +235,7 @@ def _messages_first(kind, edge, offer_number, by_node, begins, n_edges):  # prag
                     waiting_node[its_edge] = -1
             result[n_ordered] = entry
             n_ordered += 1
-            next_entry[node] += 1
+            next_place[node] += 1
     return result[:n_ordered]
 
 
@@ -269,9 +269,9 @@ def play(gradient, state, coefficients, scratch, data, underway, moves):  # prag
 def play_on(state, coefficients, scratch, underway, moves, move_index):  # pragma: no cover - compiled
     """Replay moves from `move_index` on, until one needs an unknown gradient or gives a value that is not finite.
 
-    Return the number of this move, and whether all values are finite. After the last move, the number is that of all
-    moves. A move is one event of a node: READ takes the point for a gradient, APPLY uses that gradient later, and the
-    others are steps in an exchange of messages.
+    Return the index of this move, and whether all values are finite. If no move stops the replay, the index is
+    `len(moves.time)`. A move is one event of a node: READ takes the point for a gradient, APPLY uses that gradient
+    later, and the others are steps in an exchange of messages.
 
     Args:
         state, coefficients, scratch: the state of the rows, the algorithm's coefficients, and working memory.

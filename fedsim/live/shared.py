@@ -93,14 +93,16 @@ def _memory_by_peer(transport: Transport, sizes: dict[int, int]) -> dict[int, mm
     files = {}
     try:
         # In each pair, the lower rank creates the file, and the higher rank opens it.
-        for peer in sorted(peer for peer in sizes if peer > own_rank):
+        higher_peers = sorted(peer for peer in sizes if peer > own_rank)
+        for peer in higher_peers:
             with contextlib.suppress(OSError):
                 files[peer], memory[peer] = _create_file(sizes[peer])
         # Send each higher peer the path of the file, and the random id at its start. The id proves that the peer has
         # opened the same file, since ranks in containers may have different files under one path.
         own_offers = {peer: (files[peer], memory[peer][:FILE_ID_BYTES]) for peer in memory}
         offers_by_creator = transport.gather_objects(own_offers)
-        for peer in sorted(peer for peer in sizes if own_rank in offers_by_creator[peer]):
+        offering_peers = sorted(peer for peer in sizes if own_rank in offers_by_creator[peer])
+        for peer in offering_peers:
             with contextlib.suppress(OSError, ValueError):
                 file, file_id = offers_by_creator[peer][own_rank]
                 memory[peer] = _open_file(file, file_id, sizes[peer])

@@ -80,8 +80,8 @@ def _search_with_growing_slack(
         gap = upper_bound - total
         if is_chosen is not None and gap <= slack + ROUNDING_MARGIN:
             return is_chosen
-        were_all_candidates = slack > 2 * np.ptp(scores) * top_k
-        if were_all_candidates:
+        slack_admits_all_experts = slack > 2 * np.ptp(scores) * top_k
+        if slack_admits_all_experts:
             raise RunError("exact assignment: no balanced one within the group limits was found")
         slack = min(gap + ROUNDING_MARGIN, MAX_SLACK_GROWTH * slack)
 

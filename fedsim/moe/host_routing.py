@@ -180,11 +180,12 @@ def _aux_loss_gradient(
     relative_loads = problem.experts * loads / (len(scores) * problem.top_k)
     if score_func == "softmax":
         # Softmax scores are coupled, and already add up to 1.
-        return ((scores * relative_loads) - scores * (scores @ relative_loads)[:, None]).mean(axis=0)
+        token_loss = (scores @ relative_loads)[:, None]
+        return (scores * relative_loads - scores * token_loss).mean(axis=0)
     if score_func == "sigmoid":
         score_derivative = scores * (1 - scores)
     else:
-        # The derivative of sqrt(softplus) is sigmoid / (2 sqrt(softplus)). The sigmoid is computed from tanh.
+        # The derivative of sqrt(softplus) is sigmoid / (2 sqrt(softplus)), and sigmoid(z) = (1 + tanh(z / 2)) / 2.
         score_derivative = 0.5 * (1 + np.tanh((logits + bias) / 2)) / (2 * scores)
     # By the quotient rule, d loss / d s_k = (r_k - loss) / sum(s).
     score_sum = scores.sum(axis=1, keepdims=True)

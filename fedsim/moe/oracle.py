@@ -115,17 +115,17 @@ def _subgradient_biases(scores: Floats, top_k: int, rounds: int) -> Floats:
     bias = np.zeros(scores.shape[1])
     best_bias = np.zeros(scores.shape[1])
     lowest_value = np.inf
-    target = len(scores) * top_k / scores.shape[1]
+    target_load = len(scores) * top_k / scores.shape[1]
     step = 0.5 * float(scores.std())
     for n in range(1, rounds + 1):
         selected = select(scores, bias, top_k)
-        value = selected.biased_score - target * bias.sum()
+        value = selected.biased_score - target_load * bias.sum()
         if value < lowest_value:
             best_bias = bias.copy()
             lowest_value = value
-        if (selected.loads == target).all():
+        if (selected.loads == target_load).all():
             break
-        bias = bias + step / n**0.5 * (target - selected.loads) / max(target, 1.0)
+        bias = bias + step / n**0.5 * (target_load - selected.loads) / max(target_load, 1.0)
     return best_bias
 
 

@@ -46,14 +46,15 @@ def load_metrics(loads: Floats, hosts: int) -> dict[str, float]:
     relative = loads / mean_load
     # Each host has a range of consecutive experts, whose loads are added up.
     first_experts = first_experts_of_hosts(loads.shape[1], hosts)
-    per_host = np.add.reduceat(relative, first_experts, axis=1)
+    sum_by_host = np.add.reduceat(relative, first_experts, axis=1)  # `[layers, hosts]`
     experts_per_host = np.diff([*first_experts, loads.shape[1]])
+    mean_by_host = sum_by_host / experts_per_host
     return {
         "maxvio": float((relative.max(axis=1) - 1).mean()),
         "min_load": float(relative.min(axis=1).mean()),
         "overload": float((np.maximum(relative - 1, 0).sum(axis=1) / loads.shape[1]).mean()),
         "load_cv": float(relative.std(axis=1).mean()),
-        "host_maxvio": float(((per_host / experts_per_host).max(axis=1) - 1).mean()),
+        "host_maxvio": float((mean_by_host.max(axis=1) - 1).mean()),
         "dead": float((loads == 0).sum()),
     }
 
@@ -159,8 +160,8 @@ def _tie_density(biased_scores: Floats, weakest_chosen: NDArray[np.int64], runne
     """Estimate how often two experts tie for a token's last place, per token and unit of the gap, `[E, E]`.
 
     The gap is the score of a token's weakest chosen expert minus that of the next one. Its density at 0 is estimated
-    from the smallest 5 % of the gaps, or from up to 30 % if 20 gaps per expert need that many. More gaps increase the
-    systematic error, and fewer gaps increase the variance.
+    from the smallest gaps: 20 per expert, but at least 5 % and at most 30 % of all. More gaps increase the systematic
+    error, and fewer gaps increase the variance.
     """
     tokens, experts = biased_scores.shape
     rows = np.arange(tokens)

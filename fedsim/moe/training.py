@@ -454,12 +454,11 @@ class MoETraining(Step, SyncAlgorithm):
         It increases for `warmup` steps. Then it stays constant, or decreases by a cosine schedule.
         """
         if self.learning_rate_end is None or k < self.warmup:
-            return self.learning_rate * min(1.0, (k + 1) / max(1, self.warmup))
+            warmup_factor = min(1.0, (k + 1) / max(1, self.warmup))
+            return self.learning_rate * warmup_factor
         progress = min(1.0, (k + 1 - self.warmup) / (self._steps - self.warmup))
-        return (
-            self.learning_rate_end
-            + (self.learning_rate - self.learning_rate_end) * (1 + math.cos(math.pi * progress)) / 2
-        )
+        total_decrease = self.learning_rate - self.learning_rate_end
+        return self.learning_rate_end + total_decrease * (1 + math.cos(math.pi * progress)) / 2
 
     async def _clipping_factor(self, common_gradient: torch.Tensor, expert_gradients: torch.Tensor) -> float:
         """Return the factor that reduces the norm of the whole gradient to at most `clip`.
@@ -483,7 +482,9 @@ class MoETraining(Step, SyncAlgorithm):
         is_decayed = is_decayed.repeat(x.shape[1] // len(is_decayed))
         m = self.beta1 * m + (1 - self.beta1) * g
         v = self.beta2 * v + (1 - self.beta2) * g * g
-        step = (m / (1 - self.beta1 ** (k + 1))) / ((v / (1 - self.beta2 ** (k + 1))).sqrt() + self.epsilon)
+        m_correction = 1 - self.beta1 ** (k + 1)
+        v_correction = 1 - self.beta2 ** (k + 1)
+        step = (m / m_correction) / ((v / v_correction).sqrt() + self.epsilon)
         return x - rate * (step + self.weight_decay * is_decayed * x), m, v
 
 

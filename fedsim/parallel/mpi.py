@@ -80,9 +80,9 @@ class MpiTransport(Transport):
         if is_too_large_for_one_call:
             self._gather_by_messages(mine, buffers)
             return buffers
-        layout = [everything, lengths.tolist(), offsets[:-1].tolist(), self._mpi.BYTE]
-        self._wait([self._comm.Iallgatherv([mine, self._mpi.BYTE], layout)])
-        self.bytes_sent += mine.nbytes * (self.size - 1)  # the sent bytes, which the other path counts for itself
+        receive_spec = [everything, lengths.tolist(), offsets[:-1].tolist(), self._mpi.BYTE]
+        self._wait([self._comm.Iallgatherv([mine, self._mpi.BYTE], receive_spec)])
+        self.bytes_sent += mine.nbytes * (self.size - 1)
         return buffers
 
     def _gather_by_messages(self, mine: Bytes, buffers: list[Bytes]) -> None:

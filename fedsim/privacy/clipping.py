@@ -73,7 +73,8 @@ def clipped_sum(
         is_finite = _has_finite_norm(squared_norms, x.dtype)
         # Records with an infinite or nan norm cannot be clipped, so the gradients are computed again without them.
         # An infinite radius means no clipping, so all records stay.
-        if not is_finite.all() and not math.isinf(float(clip.radius)):
+        must_drop_records = not is_finite.all() and not math.isinf(float(clip.radius))
+        if must_drop_records:
             if not is_finite.any():
                 continue
             per_record = _gradients_or_differences(gradients, node, chunk_records[is_finite.numpy()], x, clip, before)

@@ -129,7 +129,7 @@ class RunFolder:
     def load_checkpoint(self, inputs: Mapping[str, str]) -> tuple[dict[str, np.ndarray], dict[str, Any]] | None:
         """Return the arrays and facts of the last intact checkpoint, or None. Print a warning if the newest is damaged.
 
-        A checkpoint is intact together with the metrics that were recorded before it.
+        A checkpoint only counts as intact if the metrics that were recorded before it are intact, too.
 
         Args:
             inputs: hashes of the inputs of the run, which must equal those in the checkpoint.
@@ -143,7 +143,8 @@ class RunFolder:
             state_file = self.path / CHECKPOINT / facts["file"]
             _refuse_other_inputs(state_file, facts, inputs)
             try:
-                if rows_hash_of(metrics.slice(0, facts["rows"]).to_pylist()) != facts["metrics"]:
+                metrics_hash = rows_hash_of(metrics.slice(0, facts["rows"]).to_pylist())
+                if metrics_hash != facts["metrics"]:
                     damages.append(f"{self.path}: its metrics are damaged (within the first {facts['rows']} rows)")
                     continue
                 arrays = _read_arrays(state_file, facts)
@@ -275,13 +276,15 @@ def to_json(facts: Any, indent: str = "") -> str:
 
     Every key has its own line. A list of plain values is on one line, since it may have 100,000 entries.
     """
-    inner = f"{indent}  "
+    inner_indent = f"{indent}  "
     if isinstance(facts, dict) and facts:
-        lines = [f"{inner}{json.dumps(str(key))}: {to_json(value, inner)}" for key, value in facts.items()]
+        lines = [
+            f"{inner_indent}{json.dumps(str(key))}: {to_json(value, inner_indent)}" for key, value in facts.items()
+        ]
         return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
-    # A list may have a million entries, but few types.
+    # A list that contains dictionaries gets a line for each entry. Testing the distinct types is fast for long lists.
     if isinstance(facts, list | tuple) and any(issubclass(kind, dict) for kind in set(map(type, facts))):
-        return "[\n" + ",\n".join(inner + to_json(value, inner) for value in facts) + f"\n{indent}]"
+        return "[\n" + ",\n".join(inner_indent + to_json(value, inner_indent) for value in facts) + f"\n{indent}]"
     try:
         return json.dumps(facts, allow_nan=False, default=str, check_circular=False)
     except ValueError:

@@ -173,8 +173,11 @@ def _complaint_about_objects(
 ) -> str:
     """Say why the Python objects that the user passes to resume a run do not fit. The text is empty if they fit.
 
-    `sections_by_variant` has the sections of the scenario that were objects in the original run. `has_missing` says
-    that the user has not passed one of them again.
+    Args:
+        sections_by_variant: the sections of the scenario that were objects in the original run.
+        for_all: the objects that the user passes for all variants, by section.
+        by_variant: the objects that the user passes for single variants.
+        has_missing: whether the user has left out an object that is needed.
     """
     needed = list(dict.fromkeys(section for sections in sections_by_variant.values() for section in sections))
     passed = {*for_all, *(section for objects in by_variant.values() for section in objects)}
@@ -182,7 +185,7 @@ def _complaint_about_objects(
     if unneeded and not has_missing:
         return f"{' and '.join(sorted(unneeded))} was not an object. Remove it"
     unknown_variants = by_variant.keys() - set(map(str, sections_by_variant))
-    if not (has_missing or unknown_variants):
+    if not has_missing and not unknown_variants:
         return ""
     if not needed:
         return "no section was an object"
@@ -257,7 +260,8 @@ def _code_references(value: Any, key: str = "") -> Iterator[str]:
     """
     if isinstance(value, Mapping):
         for name, inner in value.items():
-            if name != "name" or not isinstance(inner, str):
+            is_label = name == "name" and isinstance(inner, str)
+            if not is_label:
                 yield from _code_references(inner, str(name).rpartition(".")[2])
     elif isinstance(value, list | tuple):
         for inner in value:

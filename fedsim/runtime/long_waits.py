@@ -25,7 +25,10 @@ def announced_if_slow(what: str, remedy: str) -> Iterator[None]:
 
     def watch(cpu_seconds_at_start: float) -> None:
         while not done.wait(LONG_SECONDS / 3):
-            if not COMPILATION.active and cpu_seconds_without_compilation() - cpu_seconds_at_start > LONG_SECONDS:
+            if COMPILATION.active:
+                continue
+            cpu_seconds_used = cpu_seconds_without_compilation() - cpu_seconds_at_start
+            if cpu_seconds_used > LONG_SECONDS:
                 print(f"fedsim: computing {what}. To skip this, {remedy}", file=sys.stderr, flush=True)
                 return
 

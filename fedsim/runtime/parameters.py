@@ -168,7 +168,8 @@ def _restored_list(present: Any, saved: list[Any]) -> Any:
     values = [_restored(item, saved_item) for item, saved_item in zip(present_items, saved, strict=True)]
     if not isinstance(present, tuple):
         return values
-    return type(present)(*values) if hasattr(present, "_fields") else tuple(values)
+    is_named_tuple = hasattr(present, "_fields")
+    return type(present)(*values) if is_named_tuple else tuple(values)
 
 
 def _restored(present: Any, saved: Any) -> Any:

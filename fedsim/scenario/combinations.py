@@ -167,27 +167,27 @@ def _check_whole_rounds(sections: dict[str, Any], errors: ValidationErrors) -> N
 
 def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem, algorithm: Algorithm) -> None:
     """Raise an `InputError` if the parts of a run do not fit each other. The message names a way out."""
-    at = scenario.origin.with_source_location
+    errors_point_to = scenario.origin.with_source_location
     sections = scenario.components
     if algorithm._is_app:
-        with at("algorithm"):
+        with errors_point_to("algorithm"):
             _refuse_unsuitable_for_app(scenario, topology, problem)
     if isinstance(algorithm, ServerAlgorithm) and not topology.is_server:
         raise InputError(f"topology: {algorithm.called} needs a server. Use {{kind: server, n: ...}}")
     if topology.is_server and scenario.mixing is not None:
-        with at("mixing"):
+        with errors_point_to("mixing"):
             raise InputError("mixing: nodes with a server have no neighbours. Remove the section")
     if "privacy" in sections:
-        with at("privacy"):
+        with errors_point_to("privacy"):
             _refuse_not_private(algorithm, scenario.base)
     if "cluster" in sections:
-        with at("cluster"):
+        with errors_point_to("cluster"):
             _refuse_faults(sections["cluster"], topology, algorithm, problem.has_gradient)
             _refuse_network(sections["cluster"], algorithm)
     if "adversary" in sections:
-        with at("adversary"):
+        with errors_point_to("adversary"):
             _check_attack(sections["adversary"].kind, algorithm, scenario.base)
-    with at("algorithm"):
+    with errors_point_to("algorithm"):
         _refuse_unsuitable_algorithm(scenario, problem, algorithm)
 
 

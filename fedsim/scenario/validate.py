@@ -270,7 +270,7 @@ def checked_component(section: str, values: Mapping[str, Any], base: Path, error
 
 
 def _build_algorithm(values: Mapping[str, Any], base: Path) -> Any:
-    """Build an algorithm. The error about a missing key suggests a value, if the method's search begins with one."""
+    """Build an algorithm. If a key is missing, the error suggests the value at which its tuning would start, if any."""
     try:
         return build("algorithm", values, base)
     except InputError as error:

@@ -175,9 +175,9 @@ def _shares_of_tasks(folders: Sequence[Path], jobs: int) -> list[tuple[str, ...]
     work. With one task per run, or on a disk without locks, the runs are dealt out in turn.
     """
     names = tuple(str(folder.resolve()) for folder in folders)
-    # Without locks, two tasks must not have the same run.
     if jobs == len(names) or not can_lock(folders[0]):
         return [names[k::jobs] for k in range(jobs)]
+    # With 4 runs and 2 tasks, the orders are 0, 1, 2, 3 and 2, 3, 0, 1.
     starts = [k * len(names) // jobs for k in range(jobs)]
     return [names[start:] + names[:start] for start in starts]
 

@@ -153,7 +153,8 @@ def _differences(recorded: Mapping[str, Any], now: Mapping[str, Any]) -> Iterato
         if name == CLASS or name.startswith("_") or name not in recorded:
             continue
         if isinstance(value, Mapping) and isinstance(recorded[name], Mapping):
-            yield from ((f"{name}.{key}", old, new) for key, old, new in _differences(recorded[name], value))
+            for inner_key, old, new in _differences(recorded[name], value):
+                yield f"{name}.{inner_key}", old, new
         elif to_json(recorded[name]) != to_json(value):
             yield name, recorded[name], value
 
@@ -170,7 +171,7 @@ def extend_run(scenario: Scenario, folder: Path, progress: Progress | None) -> N
 
 
 def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
-    """Make an interrupted run with the new horizon from the finished run, unless an earlier call has done that."""
+    """Copy a finished run, and mark the copy as an interrupted run of `scenario`. Keep such a copy if it exists."""
     run = Result(folder)
     if (copy / RUN).exists() and Result(copy).facts.get("scenario_digest") == scenario.digest():
         return
@@ -178,14 +179,15 @@ def _copy_as_interrupted(scenario: Scenario, folder: Path, copy: Path) -> None:
     # Two files are not copied: the report would be outdated, and `run.json` is written last to mark a complete copy.
     shutil.copytree(folder, copy, symlinks=True, ignore=shutil.ignore_patterns(RUN, "report.html"))
     files = RunFolder(copy)
-    usable = _usable_checkpoints(run, scenario, files)
-    if usable:
-        _assign_checkpoints_to(scenario, usable, files)
+    usable_checkpoints = _usable_checkpoints(run, scenario, files)
+    if usable_checkpoints:
+        _assign_checkpoints_to(scenario, usable_checkpoints, files)
     else:
         shutil.rmtree(copy / CHECKPOINT, ignore_errors=True)
         print(f"fedsim: {folder} has no suitable checkpoint, so the run is repeated from its start", file=sys.stderr)
     inherited = {name: run.facts[name] for name in ("topology", "problem", "versions")}
-    files.write_pending(scenario, **inherited, started_with=version_of(run.facts) if usable else __version__)
+    started_with = version_of(run.facts) if usable_checkpoints else __version__
+    files.write_pending(scenario, **inherited, started_with=started_with)
 
 
 def _assign_checkpoints_to(scenario: Scenario, checkpoints: list[dict[str, Any]], files: RunFolder) -> None:

@@ -41,7 +41,7 @@ def fitted_to_problem(study: Study) -> Study:
     """Return the study with search spaces that fit its problem, and without the baselines that do not apply.
 
     Raises:
-        InputError: the problem cannot be built, no method applies, or a baseline that the user has named does not.
+        InputError: the problem cannot be built, no method applies, or a baseline named by the user does not apply.
     """
     is_fitted_already = "survey" in study.source  # This argument of `load_study` holds the findings of this function.
     if not study.baselines or is_fitted_already:
@@ -52,12 +52,12 @@ def fitted_to_problem(study: Study) -> Study:
     }
     left_out = dict(study.baselines["left_out"])
     # Baselines can only be tried with their search spaces, which depend on the constants of the problems.
-    with_spaces = _reloaded(study, constants, left_out)
-    left_out.update(_unsuitable_baselines(with_spaces, object_cache))
-    has_remaining_methods = bool(with_spaces.axes.keys() - left_out.keys())
-    refuse_left_out(with_spaces.baselines["asked"], left_out, has_remaining_methods)
+    study_with_spaces = _reloaded(study, constants, left_out)
+    left_out.update(_unsuitable_baselines(study_with_spaces, object_cache))
+    has_remaining_methods = bool(study_with_spaces.axes.keys() - left_out.keys())
+    refuse_left_out(study_with_spaces.baselines["asked"], left_out, has_remaining_methods)
     remaining_constants = {variant: values for variant, values in constants.items() if variant not in left_out}
-    return _reloaded(with_spaces, remaining_constants, left_out)
+    return _reloaded(study_with_spaces, remaining_constants, left_out)
 
 
 def _reloaded(study: Study, constants: dict[str | None, Any], left_out: dict[Any, str]) -> Study:

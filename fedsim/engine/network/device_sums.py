@@ -78,8 +78,9 @@ class Fused:
         rows = _sorted_by_falling_degree(offsets, rows)
         counts = offsets[rows + 1] - offsets[rows]
         new_offsets = np.r_[0, np.cumsum(counts)]
-        # These are the places of the chosen rows' entries in the whole matrix, one row after the other.
-        entries = np.arange(new_offsets[-1]) + np.repeat(offsets[rows] - new_offsets[:-1], counts)
+        # A row that starts at entry 7 of the whole matrix and at entry 2 of the copy has the shift 5.
+        shift_by_row = offsets[rows] - new_offsets[:-1]
+        entries = np.arange(new_offsets[-1]) + np.repeat(shift_by_row, counts)
         return Fused(*(_to_device(part, device) for part in (rows, new_offsets, columns[entries], weights[entries])))
 
     def write(self, out: torch.Tensor, values: torch.Tensor) -> None:

@@ -266,11 +266,11 @@ class Ghosts:
         }
         lengths = self._exchange_lengths(bodies)
         sends = {rank: np.frombuffer(b"".join(parts), np.uint8) for rank, parts in bodies.items()}
-        receives = {rank: np.empty(int(length.sum()), np.uint8) for rank, length in lengths.items()}
+        receives = {rank: np.empty(int(sizes.sum()), np.uint8) for rank, sizes in lengths.items()}
         wait = self._layout.transport.start(sends, receives)
-        dense = packets[0].dense
+        example_rows = packets[0].dense
         n_received_rows = len(self.positions)
-        received_rows = torch.empty(n_received_rows, *dense.shape[1:], dtype=dense.dtype).numpy()
+        received_rows = torch.empty(n_received_rows, *example_rows.shape[1:], dtype=example_rows.dtype).numpy()
 
         def finish() -> None:
             """Wait for the packets, and decode them. If they are changes of earlier copies, add these copies."""

@@ -165,14 +165,15 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
     else:
         output_prefetch_bytes = 0
     for first_column in range(0, dim, pass_width):
-        n = min(pass_width, dim - first_column)  # the columns of this pass
+        n_columns = min(pass_width, dim - first_column)
         column_offset = first_column * itemsize
         input_base = base + column_offset
-        input_prefetch_bytes = min(pass_width, dim - first_column - n) * itemsize if prefetches else 0
+        # The next pass's columns are prefetched. That pass may be narrower, or there may be none.
+        input_prefetch_bytes = min(pass_width, dim - first_column - n_columns) * itemsize if prefetches else 0
         for row in range(out.shape[0]):
             # Ask the CPU for the cache lines (64 bytes each) that will be needed soon. This changes no result.
             for line in range(0, input_prefetch_bytes, 64):
-                _fetch(input_base + addresses[first + row] + n * itemsize + line)
+                _fetch(input_base + addresses[first + row] + n_columns * itemsize + line)
             for line in range(0, output_prefetch_bytes, 64):
                 _fetch_for_writing(out_address + (row + 2) * dim * itemsize + line)
             entry = offsets[first + row]  # the next entry of this row of the matrix
@@ -187,7 +188,7 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
                 d = _pointer(input_base + addresses[columns[entry + 3]], out)
                 e = _pointer(input_base + addresses[columns[entry + 4]], out)
                 _write_five(
-                    n,
+                    n_columns,
                     total,
                     a,
                     b,
@@ -205,10 +206,10 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
                 a = _pointer(input_base + addresses[columns[entry]], out)
                 b = _pointer(input_base + addresses[columns[entry + 1]], out)
                 c = _pointer(input_base + addresses[columns[entry + 2]], out)
-                _write_three(n, total, a, b, c, weights[entry], weights[entry + 1], weights[entry + 2])
+                _write_three(n_columns, total, a, b, c, weights[entry], weights[entry + 1], weights[entry + 2])
                 entry += 3
             else:
-                _clear(n, total)
+                _clear(n_columns, total)
             # Add the remaining terms, four at a time and then singly.
             while entry + 4 <= end:
                 a = _pointer(input_base + addresses[columns[entry]], out)
@@ -216,14 +217,23 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
                 c = _pointer(input_base + addresses[columns[entry + 2]], out)
                 d = _pointer(input_base + addresses[columns[entry + 3]], out)
                 _add_four(
-                    n, total, a, b, c, d, weights[entry], weights[entry + 1], weights[entry + 2], weights[entry + 3]
+                    n_columns,
+                    total,
+                    a,
+                    b,
+                    c,
+                    d,
+                    weights[entry],
+                    weights[entry + 1],
+                    weights[entry + 2],
+                    weights[entry + 3],
                 )
                 entry += 4
             while entry < end:
-                _add(n, total, _pointer(input_base + addresses[columns[entry]], out), weights[entry])
+                _add(n_columns, total, _pointer(input_base + addresses[columns[entry]], out), weights[entry])
                 entry += 1
             if bypasses_caches:
-                _stream_to_memory(streaming_buffer, n, target)
+                _stream_to_memory(streaming_buffer, n_columns, target)
     if bypasses_caches:
         _fence()
 
@@ -257,6 +267,7 @@ def _clear(count, total):  # pragma: no cover - compiled
 
 @inner_kernel(error_model="numpy")
 def _write_five(count, total, a, b, c, d, e, wa, wb, wc, wd, we):  # pragma: no cover - compiled
+    """Write the weighted sum `wa a + ... + we e` of `count` columns to `total`, added from left to right."""
     for i in range(count):
         total[i] = ((((0.0 + wa * a[i]) + wb * b[i]) + wc * c[i]) + wd * d[i]) + we * e[i]
 

@@ -296,16 +296,16 @@ def _is_ascending(indices: Ints) -> bool:
 @njit(cache=True)
 def _counting_sort(keys, n_keys):  # pragma: no cover - compiled
     """Return the indices of a stable sort of `keys`, which are below `n_keys`. It takes linear time."""
-    # `slot` is the next free place in `order` for each key.
-    slot = np.zeros(n_keys + 1, np.int64)
+    # Each key starts after all smaller keys. For the keys 1, 0, 1, key 0 starts at place 0, and key 1 at place 1.
+    next_place = np.zeros(n_keys + 1, np.int64)
     for key in keys:
-        slot[key + 1] += 1
+        next_place[key + 1] += 1
     for key in range(n_keys):
-        slot[key + 1] += slot[key]
+        next_place[key + 1] += next_place[key]
     order = np.empty(len(keys), np.int64)
     for i in range(len(keys)):
-        order[slot[keys[i]]] = i
-        slot[keys[i]] += 1
+        order[next_place[keys[i]]] = i
+        next_place[keys[i]] += 1
     return order
 
 

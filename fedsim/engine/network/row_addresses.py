@@ -44,10 +44,10 @@ def copy_rows(places, width, target):  # pragma: no cover - compiled
 
     Rows that are already adjacent are copied together.
     """
-    i = 0
-    while i < len(places):
-        j = i + 1
-        while j < len(places) and places[j] == places[j - 1] + width:
-            j += 1
-        _copy(target + i * width, places[i], (j - i) * width)
-        i = j
+    begin = 0
+    while begin < len(places):
+        end = begin + 1
+        while end < len(places) and places[end] == places[end - 1] + width:
+            end += 1
+        _copy(target + begin * width, places[begin], (end - begin) * width)
+        begin = end

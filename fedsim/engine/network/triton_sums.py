@@ -14,6 +14,7 @@ def _sums(rows, offsets, neighbours, weights, values, out, n_rows, dim, BLOCK: t
     """Write BLOCK coordinates of one row's weighted sum over its neighbours, added left to right in float64.
 
     `offsets`, `neighbours` and `weights` are a CSR matrix of `n_rows` rows. Row i is summed into `out[rows[i]]`.
+    The program with the number `b * n_rows + i` computes block b of the coordinates of row i.
     """
     csr_row = tl.program_id(0) % n_rows
     coordinates = (tl.program_id(0) // n_rows).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)

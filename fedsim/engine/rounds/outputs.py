@@ -141,6 +141,7 @@ class Outputs:
         replacements_on_cpu = [(columns, values.cpu()) for columns, values in replacements]
 
         def whole_models(own: torch.Tensor, layers_and_buffers: torch.Tensor) -> torch.Tensor:
+            """Append the columns that the stored rows `own` lack, and then apply the replacements."""
             missing_buffers = layers_and_buffers[:, own.shape[1] :]
             models = torch.cat([own, missing_buffers], dim=1)
             for columns, values in replacements_on_cpu:

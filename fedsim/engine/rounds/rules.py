@@ -395,7 +395,8 @@ class CheckedPlayer(Player):
         if self._run.layout.size == 1 or not shared:
             return
         own_checksums = np.array([_checksum(value) for value in shared.values()], np.int64)
-        checksums = np.array([part.view(np.int64) for part in transport.all_gather(as_bytes(own_checksums))])
+        bytes_by_rank = transport.all_gather(as_bytes(own_checksums))
+        checksums = np.array([part.view(np.int64) for part in bytes_by_rank])  # `[ranks, fields]`
         for (name, value), by_rank in zip(shared.items(), checksums.T, strict=True):
             if (by_rank != by_rank[0]).any():
                 self._check_same_on_all_ranks(f"{type(state).__name__}.{name}", value)

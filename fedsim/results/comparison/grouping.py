@@ -189,11 +189,12 @@ def _look_up(root: Mapping[str, Any], dotted_key: str) -> Any:
 
 def path_titles(folders: Iterable[Path]) -> dict[Path, str]:
     """Return for each folder the end of its path, with just enough parts to distinguish all folders."""
-    places = {folder: folder.resolve() for folder in folders}
+    absolute_paths = {folder: folder.resolve() for folder in folders}
     titles: dict[Path, str] = {}
-    for depth in range(1, max((len(path.parts) for path in places.values()), default=1) + 1):
-        titles = {folder: "/".join(path.parts[-depth:]) for folder, path in places.items()}
-        if len(set(titles.values())) == len(set(places.values())):
+    max_depth = max((len(path.parts) for path in absolute_paths.values()), default=1)
+    for depth in range(1, max_depth + 1):
+        titles = {folder: "/".join(path.parts[-depth:]) for folder, path in absolute_paths.items()}
+        if len(set(titles.values())) == len(set(absolute_paths.values())):
             break
     return titles
 

@@ -126,13 +126,14 @@ def _escaped_character(c: str) -> str:
 
 def _uncommon_character(c: str) -> str:
     """Return LaTeX code for a character without a command of its own: a raised or lowered one, or a fallback."""
-    plain = unicodedata.normalize("NFKD", c).replace("\N{FRACTION SLASH}", "/").encode("ascii", "ignore").decode()
-    form = unicodedata.decomposition(c).partition(" ")[0]
-    if plain and form in ("<super>", "<sub>"):
+    decomposed = unicodedata.normalize("NFKD", c).replace("\N{FRACTION SLASH}", "/")
+    ascii_text = decomposed.encode("ascii", "ignore").decode()
+    form = unicodedata.decomposition(c).partition(" ")[0]  # A raised 2 has the decomposition "<super> 0032".
+    if ascii_text and form in ("<super>", "<sub>"):
         mark = "^" if form == "<super>" else "_"
-        return f"${mark}{{{plain}}}$"
+        return f"${mark}{{{ascii_text}}}$"
     code_point = r"{\tiny " + f"{ord(c):X}" + "}"
-    fallback = escaped(plain) if plain.strip() else code_point
+    fallback = escaped(ascii_text) if ascii_text.strip() else code_point
     # The macro prints its first argument if the engine supports the character, and otherwise its second one.
     return FALLBACK_MACRO + "{" + c + "}{" + fallback + "}"
 

@@ -91,14 +91,14 @@ def _draw_stacked_bars(axis: Axes, counts: NDArray[np.int64], node_names: Sequen
     tops = counts.cumsum(axis=1)
     bottoms = tops - counts
     # `axis.bar` would take a millisecond for each node and class.
-    for index, (bottom, top) in enumerate(zip(bottoms.T, tops.T, strict=True)):
+    for class_index, (bottom, top) in enumerate(zip(bottoms.T, tops.T, strict=True)):
         corner_y = np.column_stack([bottom, bottom, top, top])
         rectangles = list(np.stack([corner_x, corner_y], axis=2))  # `[4 corners, 2]` for each node
-        colour = CLASS_COLOURS[index % len(CLASS_COLOURS)]
+        colour = CLASS_COLOURS[class_index % len(CLASS_COLOURS)]
         axis.add_collection(PolyCollection(rectangles, facecolors=colour, linewidths=0))
     axis.set(xlabel="node", ylabel="records", xlim=(-0.7, n_nodes - 0.3), ylim=(0, 1.05 * max(1, tops.max())))
     axis.xaxis.set_major_locator(MaxNLocator(integer=True))
-    if len(node_names) == n_nodes <= MAX_NAMED_NODES:
+    if len(node_names) == n_nodes and n_nodes <= MAX_NAMED_NODES:
         axis.set_xticks(range(n_nodes), [as_label(str(name)) for name in node_names], rotation=40, ha="right")
 
 

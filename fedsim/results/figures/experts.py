@@ -137,19 +137,20 @@ def _draw_heat_map(axis: Axes, frame: pd.DataFrame) -> Any:
     """Plot loads relative to their mean, with time on the horizontal axis and one row per expert. White is the mean."""
     from matplotlib.colors import TwoSlopeNorm
 
-    family = _expert_columns(frame, "load")
+    loads = _expert_columns(frame, "load")
     # The columns are called `load.LAYER.EXPERT`, and `values` is `[columns, observations]`.
-    layers = [column.split(".")[1] for column in family]
-    values = family.to_numpy(float).T.copy()
+    layers = [column.split(".")[1] for column in loads]
+    values = loads.to_numpy(float).T.copy()
     for layer in set(layers):
         in_layer = np.array([name == layer for name in layers])
         values[in_layer] /= np.maximum(values[in_layer].mean(axis=0), 1e-12)
     time = frame["round"].to_numpy(float)
     norm = TwoSlopeNorm(vcenter=1.0, vmin=0.0, vmax=3.0)
     heat_map = axis.pcolormesh(time, np.arange(len(values)), values, cmap="RdBu_r", norm=norm, rasterized=True)
-    # A line separates the experts of two layers.
-    for place in np.flatnonzero(np.array(layers[1:]) != np.array(layers[:-1])):
-        axis.axhline(place + 0.5, color="black", linewidth=0.8)
+    # A line separates the experts of two layers. For the layers [0, 0, 1], it follows row 1.
+    is_last_of_layer = np.array(layers[1:]) != np.array(layers[:-1])
+    for row in np.flatnonzero(is_last_of_layer):
+        axis.axhline(row + 0.5, color="black", linewidth=0.8)
     axis.set_ylabel("expert" if len(set(layers)) == 1 else "experts of each layer")
     return heat_map
 
@@ -176,12 +177,14 @@ def _draw_regret(axis: Axes, runs: list[Result]) -> None:
     runs = observed(runs)
     rounds = reduce(np.intersect1d, [run.column("round") for run in runs])
     steps = rounds + 1
-    values = np.array([run.column("regret")[np.searchsorted(run.column("round"), rounds)] for run in runs])
-    median = np.median(values, axis=0)
+    rows_by_run = [np.searchsorted(run.column("round"), rounds) for run in runs]
+    # `[runs, common rounds]`
+    regrets = np.array([run.column("regret")[rows] for run, rows in zip(runs, rows_by_run, strict=True)])
+    median = np.median(regrets, axis=0)
     axis.plot(steps, median, color=COLOURS[0], label="measured (median, range over seeds)")
     if len(runs) > 1:
-        axis.fill_between(steps, values.min(axis=0), values.max(axis=0), color=COLOURS[0], alpha=0.18, linewidth=0)
-    growth_law = next((c for c in runs[0].constants if c["name"] == "regret"), None)
+        axis.fill_between(steps, regrets.min(axis=0), regrets.max(axis=0), color=COLOURS[0], alpha=0.18, linewidth=0)
+    growth_law = next((constant for constant in runs[0].constants if constant["name"] == "regret"), None)
     if growth_law:
         anchor_row = len(steps) // 10
         predicted = predicted_regret_curve(growth_law, steps[anchor_row:], median[anchor_row])

@@ -140,17 +140,18 @@ def _draw_and_write(
     scale = _colour_scale(all_frames)
     with panels(rows, columns, figure_size, paper=width is not None) as (figure, axes):
         axes_by_variant = axes.T if is_one_row else axes
+        # `updates_by_variant[variant][time]` is the function that redraws this panel.
         updates_by_variant = [
-            [_draw_updatable_panel(axis, name, frames, unit, scale, panel_inches) for axis in its_axes]
-            for (name, (frames, unit)), its_axes in zip(graphs.items(), axes_by_variant, strict=True)
+            [_draw_updatable_panel(axis, name, frames, unit, scale, panel_inches) for axis in variant_axes]
+            for (name, (frames, unit)), variant_axes in zip(graphs.items(), axes_by_variant, strict=True)
         ]
 
         def show(shown_times: Sequence[float]) -> None:
             """Draw the graphs at these times, with a common scale for the edges at each time."""
             for time_index, shown_time in enumerate(shown_times):
-                widest = _bytes_of_widest_edge(all_frames, shown_time)
+                widest_bytes = _bytes_of_widest_edge(all_frames, shown_time)
                 for updates in updates_by_variant:
-                    updates[time_index](shown_time, widest)
+                    updates[time_index](shown_time, widest_bytes)
 
         show(times)
         _add_colour_bar(figure, axes, scale, all_frames)

@@ -21,10 +21,12 @@ class FewDecades(LogLocator):
         super().__init__(numticks=6)
 
     def tick_values(self, vmin: float, vmax: float) -> Any:
-        """Return the ticks of a logarithmic axis, by the ratio of its ends.
+        """Return the ticks of a logarithmic axis, which depend on the ratio of its upper to its lower end.
 
-        Below 5, they are evenly spaced. Below 30, they are at 1, 2 and 5 times a power of ten, and below 100 at 1 and 3
-        times. A longer axis gets the usual powers of ten.
+        - Ratio below 5: evenly spaced ticks.
+        - Ratio below 30: ticks at 1, 2, 5, 10, 20, 50, ...
+        - Ratio below 100: ticks at 1, 3, 10, 30, ...
+        - Otherwise: the usual powers of ten.
         """
         low, high = sorted((vmin, vmax))
         spans_under_two_decades = 0 < low < high < 100 * low

@@ -179,13 +179,14 @@ def _smaller_automatic_step(p: Prepared, as_given: Any, key: str) -> float | Non
     `as_given` is the algorithm with the user's settings. `p.algorithm` is the same one with all values resolved.
     """
     defaults = {field.name: field.default for field in fields(as_given)} if is_dataclass(as_given) else {}
-    if defaults.get(key) != "auto" or vars(as_given)[key] == "auto":
+    has_replaced_auto = defaults.get(key) == "auto" and vars(as_given)[key] != "auto"
+    if not has_replaced_auto:
         return None
     horizon = math.ceil(p.scenario.schedule["horizon"])
     with suppress(InputError):
         with_auto = cast(Any, as_given).derived(**{key: "auto"})
         resolved = with_auto.scheduled(horizon, p.setting)
-        step = vars(resolved)[key]
-        if isinstance(step, float) and step < vars(p.algorithm)[key]:
-            return step
+        automatic_step = vars(resolved)[key]
+        if isinstance(automatic_step, float) and automatic_step < vars(p.algorithm)[key]:
+            return automatic_step
     return None

@@ -45,10 +45,10 @@ def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
     """Return a note if the final models x have drifted apart, and otherwise an empty list."""
     mean = observer.mean_of(x)
     spread = observer.mean_square(x, mean)
-    mean_squared_norm = float((mean[:, : p.problem.dim] ** 2).sum())
+    squared_norm_of_mean = float((mean[:, : p.problem.dim] ** 2).sum())
     # The models have drifted if their spread exceeds both the size of their mean and the spread at the start,
     # and if their losses are clearly worse than at the start.
-    if spread <= mean_squared_norm:
+    if spread <= squared_norm_of_mean:
         return []
     start = start_rows(p.scenario, p.problem, p.layout)
     start_spread = observer.mean_square(start, observer.mean_of(start))
@@ -56,8 +56,9 @@ def _note_on_spread(p: Prepared, x: Models, observer: Observer) -> list[str]:
         return []
     final_loss = observer.own_loss(x)
     initial_loss = observer.own_loss(x, parameters=start)  # x only provides the buffers
-    tolerated = initial_loss + (FAILED_LOSS_FACTOR - 1) * abs(initial_loss)  # This form also suits negative losses.
-    if math.isfinite(final_loss) and final_loss <= tolerated:
+    # This form also suits negative losses.
+    tolerated_loss = initial_loss + (FAILED_LOSS_FACTOR - 1) * abs(initial_loss)
+    if math.isfinite(final_loss) and final_loss <= tolerated_loss:
         return []
     note = (
         "the nodes' models have drifted apart: their mean squared distance from the mean model grew from"

@@ -242,9 +242,9 @@ class Observer:
         return [metric for _model, metric in map(self._model_and_metric, self.names)]
 
     def _default_names(self) -> list[str]:
-        """Return the metrics of a run that names none.
+        """Return the metrics to record if the scenario lists none.
 
-        Members of a group of the mean model's metrics, such as `load.3`, are left out. If the algorithm has its own
+        Metrics of the mean model with a dot in their name, such as `load.3`, are left out. If the algorithm has its own
         metrics, they replace all others. A problem that `only_ranks` can compare points, but has no loss.
         """
         ungrouped = [name for name in self._mean_model_metrics if "." not in name]
@@ -297,17 +297,17 @@ class Observer:
         makes_predictions = bool(self._problem.answer_kinds())
         if not makes_predictions:
             return []
-        prefix = name_parts["scope"]
-        suffix = name_parts["over"]  # a summary of the clients, such as "worst"
-        # Both use the records that the clients hold out: each client separately, or all of them together.
-        uses_own_records = prefix in ("own_", "pooled_")
+        scope = name_parts["scope"]
+        client_summary = name_parts["over"]  # such as "worst"
+        # These scores use the records that the clients hold out: "own_" for each client separately, "pooled_" together.
+        uses_own_records = scope in ("own_", "pooled_")
         if not self._problem.has_records("test", own=uses_own_records):
             return [tuned_on]
-        reported = on_test_records(tuned_on)
-        is_mean_over_clients = prefix == "own_" and not suffix
+        test_score = on_test_records(tuned_on)
+        is_mean_over_clients = scope == "own_" and not client_summary
         if with_worst and is_mean_over_clients:
-            return [tuned_on, reported, f"{reported}.worst"]
-        return [tuned_on, reported]
+            return [tuned_on, test_score, f"{test_score}.worst"]
+        return [tuned_on, test_score]
 
     def _optimum_without(self, left_out: NDArray[np.bool_]) -> torch.Tensor | None:
         """Return the optimum of the nodes outside the mask `left_out`, or None if it is unknown.

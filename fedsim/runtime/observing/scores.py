@@ -92,16 +92,20 @@ def _auc(p: Predictions) -> float:
     has_label = p.labels != IGNORED
     if _has_several_labels(p):
         # Labels are `[records, columns]`, and scores `[records, columns, 2]`, for no and yes.
-        binary_tasks = [(p.labels[rows, k] == 1, scores[rows, k, 1]) for k, rows in enumerate(has_label.T)]
+        binary_tasks = [
+            (p.labels[is_labelled, column] == 1, scores[is_labelled, column, 1])
+            for column, is_labelled in enumerate(has_label.T)
+        ]
     else:
+        # Labels are `[records]`, and scores `[records, classes]`.
         labels = p.labels[has_label].long()
         labelled_scores = scores[has_label]
         binary_tasks = [(labels == k, labelled_scores[:, k]) for k in labels.unique().tolist()]
-    values = []
+    aucs = []
     for is_positive, score in binary_tasks:
         if is_positive.any() and not is_positive.all():
-            values.append(_sklearn_score("roc_auc_score", is_positive, score))
-    return float(np.mean(values)) if values else math.nan
+            aucs.append(_sklearn_score("roc_auc_score", is_positive, score))
+    return float(np.mean(aucs)) if aucs else math.nan
 
 
 def _true_and_predicted_numbers(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor]]:
@@ -224,9 +228,7 @@ class Scores:
             self._functions[name] = partial(_apply_custom_score, name, score)
         self.custom_names = tuple(custom)
         self._needs_outputs = False  # whether predictions must keep the model's raw outputs for some score
-        self._notes_on_undefined: dict[
-            str, str
-        ] = {}  # for each metric, a note on the clients for which it is undefined
+        self._notes_on_undefined: dict[str, str] = {}  # for each metric, a note on the clients without a value
         self._notes_on_definitions: dict[str, str] = {}  # for each score, a note on how it averages several labels
 
     @property
@@ -359,19 +361,20 @@ class Scores:
             counted: a mask `[n]` of all nodes.
         """
         values = self._values_of_all_ranks(values_of_rank, counted)
-        ranked = np.sort(values[~np.isnan(values)])
+        ascending = np.sort(values[~np.isnan(values)])
         is_single_node = suffix.isdigit()  # Its undefined value needs no note.
-        n_undefined = 0 if is_single_node else len(values) - len(ranked)
+        n_undefined = 0 if is_single_node else len(values) - len(ascending)
         self._note_undefined(name, n_undefined=n_undefined, n_clients=len(values))
-        if len(ranked) == 0:
+        if len(ascending) == 0:
             return None
         if suffix == "spread":
             with np.errstate(over="ignore"):
-                return float(ranked.std()) if np.isfinite(ranked).all() else math.inf
+                return float(ascending.std()) if np.isfinite(ascending).all() else math.inf
         if suffix == "worst":
-            worst_first = ranked if higher_is_better(name, self.directions) else ranked[::-1]
-            return float(worst_first[: math.ceil(len(ranked) / 10)].mean())
-        return float(ranked.mean())
+            worst_first = ascending if higher_is_better(name, self.directions) else ascending[::-1]
+            n_worst = math.ceil(len(ascending) / 10)
+            return float(worst_first[:n_worst].mean())
+        return float(ascending.mean())
 
     def _values_of_all_ranks(self, values_of_rank: torch.Tensor, counted: NDArray[np.bool_]) -> NDArray[np.float64]:
         """Gather the values of the nodes in the mask `counted`, given the values `[rows]` of this rank's nodes."""

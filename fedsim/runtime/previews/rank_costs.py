@@ -63,7 +63,7 @@ def _routes_between_ranks(ends: np.ndarray, owners: np.ndarray) -> np.ndarray:
     """
     if len(ends) == 0:
         return np.empty((0, 2), np.int64)
-    # Each row has a node, its rank, and another rank that needs its model. The model travels there only once.
+    # Each row is (node, sending rank, receiving rank). Duplicates are removed, since a model is sent to a rank once.
     from_first = np.c_[ends[:, 0], owners]
     from_second = np.c_[ends[:, 1], owners[:, ::-1]]
     distinct = np.unique(np.concatenate([from_first, from_second]), axis=0)
