@@ -143,6 +143,19 @@ def test_a_resumed_run_reports_the_releases_that_it_has_reached_but_pays_for_all
     assert ledger.epsilon_so_far() == ledger.epsilon() == pytest.approx(max(by_hand(releases)))
 
 
+@pytest.mark.parametrize(("n_lost_characters", "n_kept"), [(0, 2), (1, 2), (9, 1)])
+def test_a_reopened_file_keeps_each_complete_release_on_a_line_of_its_own(tmp_path, n_lost_characters, n_kept):
+    """The last release is whole, lacks only its line end, or is cut off. The next release follows it."""
+    written = entries(MIXED[:3])
+    text = text_of(written[:2])
+    (tmp_path / FILE).write_text(text[: len(text) - n_lost_characters])
+    ledger = ledger_of([])
+    ledger.merge(ledger.open(tmp_path, again=True))
+    ledger.write(written[2:])
+    ledger.close()
+    assert (tmp_path / FILE).read_text() == text_of([*written[:n_kept], written[2]])
+
+
 def test_a_release_with_other_noise_counts_again_after_a_resume():
     """Both attempts count at once. With secure noise, every release of the file counts as reached."""
     ledger = ledger_of([])
