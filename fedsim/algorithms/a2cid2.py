@@ -52,8 +52,9 @@ class A2CiD2(AcceleratedGossip):
     batch: Sampling | None = None
 
     def dynamics(self, setting: Setting) -> Dynamics:
-        """Return the dynamics of x, xt and, with momentum, of the buffer b."""
+        """Return the dynamics of accelerated gossip, with added gradient events and an optional momentum buffer."""
         gossip = super().dynamics(setting)
+        # A gradient event moves both variables, x and xt, by `-step` times the gradient.
         with_gradients = replace(gossip, gradient_jump=np.array([-self.step, -self.step]), node_clocks=True)
         return with_momentum(with_gradients, self.step, self.momentum)
 
@@ -93,10 +94,9 @@ class GossipSGD(DynamicsAlgorithm):
     batch: Sampling | None = None
 
     def dynamics(self, setting: Setting) -> Dynamics:
-        """Return the dynamics of x and, with momentum, of the buffer b."""
-        with_gradients = replace(
-            RandomisedGossip().dynamics(setting), gradient_jump=np.array([-self.step]), node_clocks=True
-        )
+        """Return the dynamics of randomised gossip, with added gradient events and an optional momentum buffer."""
+        gossip = RandomisedGossip().dynamics(setting)
+        with_gradients = replace(gossip, gradient_jump=np.array([-self.step]), node_clocks=True)
         return with_momentum(with_gradients, self.step, self.momentum)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
@@ -105,32 +105,38 @@ class GossipSGD(DynamicsAlgorithm):
 
 
 def steps(step: float, setting: Setting) -> tuple[Constant, ...]:
-    """Return the step and, if L is known, the largest step that plain gradient descent allows."""
-    of_scenario = Constant("step", step, "from the scenario")
+    """Return the step size as a constant to report. If the smoothness L is known, add `1/L` for comparison."""
+    step_constant = Constant("step", step, "from the scenario")
     if setting.L is None:
-        return (of_scenario,)
-    return of_scenario, Constant("1/L", 1 / setting.L, "for comparison")
+        return (step_constant,)
+    return step_constant, Constant("1/L", 1 / setting.L, "for comparison")
 
 
 def with_momentum(table: Dynamics, step: float, momentum: float) -> Dynamics:
-    """Add a heavy-ball buffer b to the dynamics `table`, as their last variable.
+    """Return the dynamics `table` with a heavy-ball buffer b as an additional last variable.
 
-    A gradient event sets `b = momentum b + grad`, and moves every other variable by `-step b`. The new `gradient_map`
-    applies the part `-step momentum b`. The part `-step grad` is already in `table.gradient_jump`.
+    A gradient event must set `b = momentum b + grad`, and then `v -= step b` for every other variable v. `Dynamics`
+    does this in two stages:
+
+        gradient_map, on the old b:       v -= step momentum b;   b *= momentum
+        gradient_jump, on the gradient:   v -= step grad;         b += grad
+
+    `table.gradient_jump` must already contain `v -= step grad`.
     """
     if momentum == 0:
         return table
-    n_variables = table.k
-    gradient_map = np.eye(n_variables + 1)
-    gradient_map[:-1, -1] = -step * momentum  # the old b moves the other variables
-    gradient_map[-1, -1] = momentum  # and decays
+    b = len(table.variables)  # index of the buffer
+    gradient_map = np.eye(b + 1)
+    gradient_map[:b, b] = -step * momentum
+    gradient_map[b, b] = momentum
 
     def padded(row: np.ndarray) -> np.ndarray:
+        """Append the coefficient 0 for b."""
         return np.append(row, 0.0)
 
     return Dynamics(
         variables=(*table.variables, "b"),
-        flow=np.pad(table.flow, ((0, 1), (0, 1))),
+        flow=np.pad(table.flow, ((0, 1), (0, 1))),  # b is constant between events
         point=padded(table.point),
         residual=padded(table.residual),
         gradient_jump=np.append(table.gradient_jump, 1.0),

@@ -26,13 +26,14 @@ def neighbours(setting: Setting) -> torch.Tensor:
 
 
 def penalty_of(method: ADMM | DLM, setting: Setting) -> float:
-    """Return the penalty of a method as a number."""
+    """Return the method's penalty, or for `auto` the value of the formula `BALANCED`."""
     if method.penalty != "auto":
         return method.penalty
     setting.require(f"{method.called} with penalty: auto", "edges", "laplacian", "L", "mu")
     assert setting.L
     assert setting.mu
-    return Scales(setting.L, setting.mu, setting.laplacian_eigenvalues).penalty
+    scales = Scales(L=setting.L, mu=setting.mu, laplacian=setting.laplacian_eigenvalues)
+    return scales.penalty
 
 
 @dataclass
@@ -97,14 +98,16 @@ class ADMM(SyncAlgorithm):
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
         """Exchange the models, update the multipliers `s.a`, and solve each node's local problem.
 
-        The disagreement with the neighbours enters twice: it updates the multiplier, and it is the gradient of the
-        local problem's penalty term at the old model.
+        Up to a constant, the local problem of the class docstring is
+
+            f_i(u) + <multiplier + penalty disagreement, u> + proximal_weight ||u - x_i||^2 / 2
+
+        Completing the square turns it into a prox of f_i at the point `centre`.
         """
-        disagreement = await Mix(s.x, "laplacian")
+        disagreement = await Mix(s.x, "laplacian")  # sum_j (x_i - x_j) over the neighbours j
         penalty = float(self.penalty)
         proximal_weight = 2 * penalty * self._degrees[f.nodes].to(s.x)
         multiplier = s.a + penalty * disagreement
-        # The new model minimises `f_i(x) + (multiplier + penalty disagreement) . x + proximal_weight |x - s.x|^2 / 2`.
         centre = s.x - (penalty * disagreement + multiplier) / proximal_weight
         x = f.local_prox(centre, 1 / proximal_weight)
         return MultiplierState(x=x, a=multiplier)
@@ -147,7 +150,8 @@ class DLM(BoundedStep):
     def resolve(self, setting: Setting) -> Self:
         """Replace `penalty: auto`, and then `eta: auto`, which depends on it."""
         if self.penalty == "auto":
-            return self.derived(penalty=penalty_of(self, setting)).resolve(setting)
+            with_numeric_penalty = self.derived(penalty=penalty_of(self, setting))
+            return with_numeric_penalty.resolve(setting)
         return super().resolve(setting)
 
     def largest_step(self, setting: Setting) -> float | None:
@@ -157,15 +161,12 @@ class DLM(BoundedStep):
         return 2 / (setting.L + 2 * float(self.penalty) * largest_eigenvalue)
 
     async def round(self, s: MultiplierState, k: int, f: Oracle, rng: Draws) -> MultiplierState:
-        """Update the multipliers `s.a`, and take one gradient step on the augmented Lagrangian.
-
-        The disagreement `penalty Laplacian x` enters twice: it updates the multiplier, and it is the gradient of the
-        penalty term. So the step is `x -= step (gradient + disagreement + multiplier)`.
-        """
+        """Update the multipliers `s.a` (z in the class docstring), and take a step on the augmented Lagrangian."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
-        disagreement = self.penalty * await Mix(s.x, "laplacian")
-        multiplier = s.a + disagreement
-        return MultiplierState(s.x - self.step * (g + disagreement + multiplier), multiplier, memory)
+        penalty_gradient = self.penalty * await Mix(s.x, "laplacian")  # c Lap x
+        multiplier = s.a + penalty_gradient
+        x = s.x - self.step * (g + penalty_gradient + multiplier)
+        return MultiplierState(x=x, a=multiplier, memory=memory)
 
 
 @dataclass
@@ -235,28 +236,25 @@ class LTADMM(GradientMethod):
         return EdgeState(x=x0, s=zero, t=zero, memory=self.estimator.start(f, x0))
 
     async def round(self, s: EdgeState, k: int, f: Oracle, rng: Draws) -> EdgeState:
-        """Take `local_steps` gradient steps, exchange the models, and update the variables of the edges.
+        """Take `local_steps` gradient steps, exchange the models, and update the sums of the edges' variables.
 
-        For its edge to j, node i has the variable `z_ij = (1 - relaxation) z_ij - relaxation z_ji + 2 relaxation
-        penalty x_j`. The state only keeps sums over the neighbours j: `s.s` of `z_ij`, and `s.t` of `z_ji`.
+        In the formulas of the class docstring, `own_sum` is s, `neighbours_sum` is t, and `total_penalty` is rho d_i.
         """
-        x = s.x
-        memory = s.memory
-
-        own_sum = s.s
-        opposite_sum = s.t
-
+        own_sum, neighbours_sum = s.s, s.t
         total_penalty = self.penalty * self._degrees[f.nodes].to(s.x)
-        penalty_gradient = total_penalty * s.x - own_sum
+        penalty_gradient = total_penalty * s.x - own_sum  # constant during the local steps
+
+        x, memory = s.x, s.memory
         for local_step in range(self.local_steps):
-            g, memory = self.estimator(f, x, memory, k * self.local_steps + local_step, self.batch, rng)
+            steps_so_far = k * self.local_steps + local_step
+            g, memory = self.estimator(f, x, memory, steps_so_far, self.batch, rng)
             # A training loop's scheduler may set the step size while the gradient is computed, so read it afterwards.
             dual_step = self.step if self.dual_step is None else self.dual_step
             x = x - self.step * g - dual_step * penalty_gradient
 
-        # The Laplacian gives `degree x_i - sum_j x_j`, so this is the penalty times the sum of the neighbours' models.
-        weighted_neighbours = total_penalty * x - self.penalty * await Mix(x, "laplacian")
-        relaxation = self.relaxation
-        new_own = (1 - relaxation) * own_sum - relaxation * opposite_sum + 2 * relaxation * weighted_neighbours
-        new_opposite = (1 - relaxation) * opposite_sum - relaxation * own_sum + 2 * relaxation * total_penalty * x
-        return EdgeState(x=x, s=new_own, t=new_opposite, memory=memory)
+        # The Laplacian gives `d_i x_i - sum_j x_j`, so this is `rho sum_j x_j`.
+        weighted_models = total_penalty * x - self.penalty * await Mix(x, "laplacian")
+        a = self.relaxation
+        new_own_sum = (1 - a) * own_sum - a * neighbours_sum + 2 * a * weighted_models
+        new_neighbours_sum = (1 - a) * neighbours_sum - a * own_sum + 2 * a * total_penalty * x
+        return EdgeState(x=x, s=new_own_sum, t=new_neighbours_sum, memory=memory)

@@ -56,23 +56,22 @@ def _steps_of_paper(L: float, mu: float, chi: float) -> _Steps:
 
 
 def _implicit_step(
-    s: ADOMState, xg: torch.Tensor, yg: torch.Tensor, zg: torch.Tensor, gradient: torch.Tensor, c: _Steps
+    s: ADOMState, xg: torch.Tensor, yg: torch.Tensor, zg: torch.Tensor, d: torch.Tensor, c: _Steps
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the new x and y, which solve these two linear equations:
+    """Return the new x and y of an ADOM+ round, which solve two coupled linear equations.
 
-        x = s.x + eta alpha (xg - x) - eta (gradient - y)
-        y = s.y + theta beta (gradient - y) - theta ((yg + zg) / nu + x)
+        x = s.x + eta alpha (xg - x) - eta (d - y)
+        y = s.y + theta beta (d - y) - theta ((yg + zg) / nu + x)
 
-    The code solves the first equation for x, and inserts the result into the second.
+    The symbols are those of the docstring of `ADOMPlus`. xg is a weighted mean of `s.x` and `s.x_f`, and likewise yg
+    and zg. d is `grad f(xg) - nu xg`, and `c` has the constants.
     """
+    # The first equation gives `x = (s.x + eta alpha xg - eta d + eta y) / x_divisor`. Insert this into the second one.
     x_divisor = 1 + c.eta * c.alpha
-    y = (
-        s.y
-        + c.theta * c.beta * gradient
-        - c.theta * ((yg + zg) / c.nu + (s.x + c.eta * c.alpha * xg - c.eta * gradient) / x_divisor)
-    )
-    y = y / (1 + c.theta * c.beta + c.theta * c.eta / x_divisor)
-    x = (s.x + c.eta * c.alpha * xg - c.eta * (gradient - y)) / x_divisor
+    y_divisor = 1 + c.theta * c.beta + c.theta * c.eta / x_divisor
+    y = s.y + c.theta * c.beta * d - c.theta * ((yg + zg) / c.nu + (s.x + c.eta * c.alpha * xg - c.eta * d) / x_divisor)
+    y = y / y_divisor
+    x = (s.x + c.eta * c.alpha * xg - c.eta * (d - y)) / x_divisor
     return x, y
 
 
@@ -153,10 +152,10 @@ class ADOMPlus(SyncAlgorithm):
         return resolved.derived(_T=1)
 
     def _with_gossip_matrix(self, setting: Setting) -> Self:
-        """Store which gossip matrix the rounds use, and its condition number chi.
+        """Return a copy that knows its gossip matrix G, and the condition number chi of G.
 
-        - `_laplacian_norm=None` selects `I - W`. It applies if the user has chosen a mixing matrix W, or if W changes.
-        - Otherwise, the matrix is the Laplacian divided by `_laplacian_norm`, its largest eigenvalue.
+        By default, G is the Laplacian divided by its largest eigenvalue. If the user has chosen a mixing matrix W, or
+        if W changes between rounds, G is `I - W`. `_laplacian_norm=None` marks this second case.
         """
         if setting.mixing_changes or setting.has_mixing_section:
             setting.require(self.called, "mixing")
@@ -165,18 +164,17 @@ class ADOMPlus(SyncAlgorithm):
         return self.derived(_chi=max(1.0, largest / smallest), _laplacian_norm=largest)
 
     def _with_repeated_mixing(self, setting: Setting) -> Self:
-        """Store the number T of mixings per round, and replace chi by the condition number of all T together.
+        """Return a copy for `multi_consensus`, which repeats each mixing until the condition number is at most 2.
 
-        chi is the condition number of the gossip matrix. One mixing shrinks disagreement by the factor `1 - 1 / chi`.
-        So `chi ln 2` mixings at least halve it, which gives a condition number of at most 2.
+        One mixing shrinks disagreement by the factor `1 - 1 / chi`, so `T = ceil(chi ln 2)` mixings at least halve it.
+        In the copy, chi is the condition number of all T mixings together.
 
         Raises:
-            InputError: the mixing matrix changes between rounds.
+            InputError: the mixing matrix changes between rounds. Such a matrix may only average pairs of nodes, and
+                repeating that has no further effect.
         """
         if setting.mixing_changes:
-            # A round's matrix may only average pairs of nodes, and repeating that has no further effect.
-            # The requirement is unmet here, so `require` raises the error in its standard wording.
-            setting.require(f"{self.called} with multi_consensus", "fixed mixing")
+            setting.require(f"{self.called} with multi_consensus", "fixed mixing")  # raises the error
         n_mixings = math.ceil(self._chi * math.log(2) - 1e-12)  # a rounding error must not add a mixing
         combined_chi = 2.0 if n_mixings > 1 else self._chi
         return self.derived(_chi=combined_chi, _T=n_mixings)
@@ -207,35 +205,36 @@ class ADOMPlus(SyncAlgorithm):
         return ADOMState(x=x0, x_f=x0, y=zero, y_f=zero, z=zero, z_f=zero, m=zero)
 
     async def round(self, s: ADOMState, k: int, f: Oracle, rng: Draws) -> ADOMState:
-        """Run one iteration of Algorithm 1 of Kovalev et al. (NeurIPS 2021): one gradient and one gossip.
+        """Run one round, with one gradient and one gossip. The names follow the formulas of the class docstring.
 
-        x is the model, and y and z are dual variables. `x_f`, `y_f` and `z_f` are their momentum sequences. `s.m` is
-        the part of the last step of z that gossip has not applied (error feedback). A message has `2 * dim` numbers.
+        x is the model, and y and z are dual variables. `x_f`, `y_f` and `z_f` are their momentum sequences.
         """
-        steps = _steps_of_paper(self._L, self._mu, self._chi)
-        # The step is computed at points between each variable and its momentum sequence.
-        x_between = steps.tau1 * s.x + (1 - steps.tau1) * s.x_f
-        y_between = steps.sigma1 * s.y + (1 - steps.sigma1) * s.y_f
-        z_between = steps.sigma1 * s.z + (1 - steps.sigma1) * s.z_f
-        shifted_gradient = f.gradient(x_between) - steps.nu * x_between
-        x, y = _implicit_step(s, x_between, y_between, z_between, shifted_gradient, steps)
-        z_step = steps.gamma / steps.nu * (y_between + z_between) + s.m
-        gossiped = await self._gossip(torch.cat([z_step, y_between + z_between], dim=1))
-        gossiped_z_step, gossiped_yz = gossiped.split(z_step.shape[1], dim=1)
+        c = _steps_of_paper(self._L, self._mu, self._chi)
+        xg = c.tau1 * s.x + (1 - c.tau1) * s.x_f
+        yg = c.sigma1 * s.y + (1 - c.sigma1) * s.y_f
+        zg = c.sigma1 * s.z + (1 - c.sigma1) * s.z_f
+        d = f.gradient(xg) - c.nu * xg
+        x, y = _implicit_step(s, xg, yg, zg, d, c)
+
+        # p is the desired step of z. The part that gossip does not apply stays in m for the next round.
+        p = c.gamma / c.nu * (yg + zg) + s.m
+        # One message of `2 dim` numbers gives both `G p` and `G (yg + zg)`.
+        gossiped = await self._gossip(torch.cat([p, yg + zg], dim=1))
+        gossiped_p, gossiped_yz = gossiped.split(p.shape[1], dim=1)
 
         return ADOMState(
             x=x,
-            x_f=x_between + steps.tau2 * (x - s.x),
+            x_f=xg + c.tau2 * (x - s.x),
             y=y,
-            y_f=y_between + steps.sigma2 * (y - s.y),
-            z=s.z + steps.gamma * steps.delta * (z_between - s.z) - gossiped_z_step,
-            z_f=z_between - steps.zeta * gossiped_yz,
-            m=z_step - gossiped_z_step,
+            y_f=yg + c.sigma2 * (y - s.y),
+            z=s.z + c.gamma * c.delta * (zg - s.z) - gossiped_p,
+            z_f=zg - c.zeta * gossiped_yz,
+            m=p - gossiped_p,
         )
 
     async def _gossip(self, v: torch.Tensor) -> torch.Tensor:
-        """Apply the gossip matrix G to v. With T mixings, the result is `v - (I - G)**T v`."""
-        remainder = v
+        """Return `v - (I - G)^T v` for the gossip matrix G and T mixings. With one mixing, this is `G v`."""
+        remainder = v  # each mixing multiplies it by I - G
         for _ in range(self._T):
             if self._laplacian_norm is None:  # G = I - W, for the mixing matrix W
                 remainder = await Mix(remainder)

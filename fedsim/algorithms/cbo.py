@@ -70,17 +70,15 @@ class CBO(SyncAlgorithm):
     _problem: Any = field(default=None, init=False, repr=False)
 
     def resolve(self, setting: Setting) -> Self:
-        """Check the graph if one is used, and return a copy that knows the problem and its bounds (`box`).
-
-        Particles that start at the same point would never move, so `start` must then scatter them.
-        """
+        """Check the graph if one is used. Store the problem, its bounds, and whether `start` must scatter particles."""
         needs = ("edges", "row") if self.graph else ()  # "row" is a row-stochastic mixing matrix
         setting.require(self.called, *needs)
         problem = setting.problem
         return super().resolve(setting).derived(_scatters=setting.common_start, _box=problem.box, _problem=problem)
 
     def models(self) -> Mapping[str, Any]:
-        """Return the consensus point in place of the plain mean, which exploring particles would dominate."""
+        """Make the metrics use the consensus point, because exploring particles would dominate the plain mean."""
+        # A model with the name "server" replaces the mean model in all metrics.
         return {"server": self._consensus_of_all}
 
     async def _consensus_of_all(self, s: State, f: Oracle) -> torch.Tensor:
@@ -92,21 +90,23 @@ class CBO(SyncAlgorithm):
         return centre.expand_as(s.x)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> State:
-        """Start the particles at x0, or scatter them if x0 is the same for all, since they would then never move.
-
-        Without bounds, they get normal noise around x0. With bounds (a box), they are uniform in the box, whatever x0
-        is. `f.inside` projects them onto the constraints of the problem.
-        """
+        """Start the particles at x0. If x0 is the same for all, scatter them, because they would never move."""
         if not self._scatters:
             return State(x0)
+        dim = x0.shape[1]
         if self._box is None:
-            return State(x0 + rng.normal("scatter", x0.shape[1]).to(x0))
+            return State(x0 + rng.normal("scatter", dim).to(x0))
+        # If the problem has bounds, the particles are uniform within them, whatever x0 is.
         low, high = self._box
-        return State(f.inside(low + (high - low) * rng.uniform("scatter", x0.shape[1]).to(x0)))
+        return State(f.inside(low + (high - low) * rng.uniform("scatter", dim).to(x0)))
 
     def consensus(self, particles: torch.Tensor) -> torch.Tensor:
-        """Return the weighted mean of particles, whose last column has their values. Failed ones have no weight."""
+        """Return the consensus point `[dim]`: the mean of the particles with the weights `exp(-alpha value)`.
+
+        A row of `particles [count, dim + 1]` is a position, followed by its function value.
+        """
         positions, values = particles[:, :-1], particles[:, -1]
+        # A failed evaluation is NaN. It counts as infinity, and so gets the weight 0.
         weights = torch.softmax(-self.alpha * values.nan_to_num(torch.inf), dim=0)
         return (weights[:, None] * positions).sum(dim=0)
 

@@ -23,6 +23,13 @@ Gamma = Share | Auto
 TOP = TopK(ratio=0.3)
 GAMMA = 0.5  # gossip step size for fine compressors
 
+# Limits of the gossip step size gamma, in terms of a compressor's contraction factor delta. They were measured on
+# rings, tori, stars and complete graphs, with and without gradients. The papers' bounds are thousands of times smaller.
+_TOP_K_GAMMA_PER_DELTA = 2.5  # top-k is stable at 4 delta, and diverges at 5 to 8 delta
+_OTHER_GAMMA_PER_DELTA = 1.0  # random-k is stable at delta, and diverges at 2 delta
+# Below this relative squared error, unbiased compressors are stable at gamma = 0.5. At 1, no gamma is small enough.
+_MAX_STABLE_ERROR = 0.65
+
 
 class _Message(NamedTuple):
     """The gossip step size and the compressor of one message of a round, with their keys in the scenario."""
@@ -55,10 +62,10 @@ class Compressed(WithUpdateRule):
     def _messages(self) -> list[_Message]:
         """Return the gossip step size (gamma) and the compressor of each message that a round sends.
 
-        A message without a compressor of its own uses the option `compress`.
+        `gammas` names the two options of each message, as in `{"gamma_y": "compress_y"}`. If the compressor's option is
+        None, the message uses `compress`.
         """
         options = field_values(self)
-        compressor_key_by_gamma_key = self.gammas  # such as {"gamma_y": "compress_y"}
         return [
             _Message(
                 gamma_key=gamma_key,
@@ -66,39 +73,36 @@ class Compressed(WithUpdateRule):
                 gamma=options[gamma_key],
                 compressor=options[compressor_key] or self.compress,
             )
-            for gamma_key, compressor_key in compressor_key_by_gamma_key.items()
+            for gamma_key, compressor_key in self.gammas.items()
         ]
 
     def resolve(self, setting: Setting) -> Any:
         """Replace each gossip step size `gamma: auto` by the value that its compressor allows.
 
-        A round has one or two messages, each with a gamma and a compressor. An unbiased compressor may be too noisy for
-        any gamma. fedsim then scales its values down, and keeps a note for the user in `_scaled`.
+        If an unbiased compressor is too noisy for any gamma, fedsim first replaces it by a version with scaled-down
+        values, and keeps a note for the user.
         """
         resolved = super().resolve(setting)
         sizes = tuple(setting.tensor_sizes)
-        automatic = [message for message in self._messages() if message.gamma == "auto"]
-        too_coarse = [message for message in automatic if _needs_scaling(message.compressor, sizes)]
-        compressor_options = self._options_with_scaling(too_coarse)
-        gamma_options = _automatic_gammas(automatic, compressor_options, sizes)
-        scaling_notes = tuple(dict.fromkeys(self._scaling_note(message.compressor, sizes) for message in too_coarse))
-        return resolved.derived(**compressor_options, **gamma_options, _sizes=sizes, _scaled=scaling_notes)
+        with_auto_gamma = [message for message in self._messages() if message.gamma == "auto"]
+        too_noisy = [message for message in with_auto_gamma if _needs_scaling(message.compressor, sizes)]
+        new_compressors = self._options_with_scaling(too_noisy)
+        new_gammas = _automatic_gammas(with_auto_gamma, new_compressors, sizes)
+        notes = [self._scaling_note(message.compressor, sizes) for message in too_noisy]
+        distinct_notes = tuple(dict.fromkeys(notes))  # two messages may share a compressor
+        return resolved.derived(**new_compressors, **new_gammas, _sizes=sizes, _scaled=distinct_notes)
 
-    def _options_with_scaling(self, too_coarse: list[_Message]) -> dict[str, Compressor]:
-        """Return the new compressor options, in which the messages `too_coarse` are scaled down.
-
-        Messages with a gamma from the user stay unscaled. For example, x and y may share the compressor Q, and only x
-        needs scaling. The result is then `{"compress": scaled Q, "compress_y": Q}`, so that y does not inherit the
-        scaling.
-        """
-        scaled = {message.compressor_key: message.compressor.contraction() for message in too_coarse}
+    def _options_with_scaling(self, too_noisy: list[_Message]) -> dict[str, Compressor]:
+        """Return the compressor options to change, by name, so that only the messages `too_noisy` are scaled down."""
+        scaled = {message.compressor_key: message.compressor.contraction() for message in too_noisy}
         if not scaled:
             return {}
-        return self._compressors_with_set_gamma() | scaled
-
-    def _compressors_with_set_gamma(self) -> dict[str, Compressor]:
-        """Return the compressors of the messages whose gamma is a number, by their keys in the scenario."""
-        return {message.compressor_key: message.compressor for message in self._messages() if message.gamma != "auto"}
+        # A message with a gamma from the user must stay unscaled. Its compressor is set explicitly, because an unset
+        # `compress_y` would otherwise fall back to the scaled `compress`.
+        unscaled = {
+            message.compressor_key: message.compressor for message in self._messages() if message.gamma != "auto"
+        }
+        return unscaled | scaled
 
     def _scaling_note(self, compressor: Compressor, sizes: Sequence[int]) -> str:
         """Return the note that tells the user why fedsim scales this compressor down.
@@ -153,7 +157,10 @@ class Compressed(WithUpdateRule):
     async def _update_and_mix_copies(
         self, compressor: Compressor, v: torch.Tensor, copy: torch.Tensor, rng: Draws, name: str
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Send `Q(v - copy)`. Return the updated public copy, and the weighted sum of the neighbours' copies.
+        """Send the compressed difference `v - copy`. Return the updated copy, and its average with the neighbours.
+
+        `copy` is the public copy of v: the approximation that the neighbours have built from the messages so far.
+        `name` identifies these copies and the compressor's random numbers.
 
         fedsim mixes the copies themselves. If it added up the received messages, rounding errors would accumulate, and
         the mean of the trackers would drift away from the mean of the gradients.
@@ -169,15 +176,21 @@ def _gossip_step(v: torch.Tensor, gamma: Gamma, mixed: torch.Tensor, copy: torch
 
 
 def _needs_scaling(compressor: Compressor, sizes: Sequence[int]) -> bool:
-    """Return whether a compressor allows no stable gossip step, and can be scaled to a contraction instead."""
+    """Return whether a compressor allows no stable gossip step, and has a scaled-down version to use instead."""
     has_stable_step = allowed_gamma(compressor, sizes) != 0
-    return not has_stable_step and compressor.contraction() != compressor
+    if has_stable_step:
+        return False
+    # `contraction` returns an equal compressor if there is no scaled-down version.
+    return compressor.contraction() != compressor
 
 
 def _automatic_gammas(
     messages: list[_Message], new_compressors: Mapping[str, Compressor], sizes: Sequence[int]
 ) -> dict[str, float]:
-    """Return the gossip step size of each message by option name, for its new compressor or else its present one."""
+    """Return the value of `gamma: auto` for each message, as in `{"gamma_x": 0.5}`.
+
+    `new_compressors` has the compressors that replace those of some messages, by option name.
+    """
     gammas = {}
     for message in messages:
         compressor = new_compressors.get(message.compressor_key, message.compressor)
@@ -196,34 +209,25 @@ def _automatic_gamma(compressor: Compressor, sizes: Sequence[int]) -> float:
 def allowed_gamma(who: Compressor, sizes: Sequence[int]) -> float:
     """Return an upper limit for the gossip step size with the compressor `who`, or 0 if no stable step is known.
 
-    The limits come from measurements, because the bounds of the papers are thousands of times smaller. The
-    measurements used rings, tori, stars and complete graphs, with and without gradients. With the compressor's
-    contraction factor delta:
-
-    - Top-k is stable at 4 delta, and diverges at 5 to 8 delta. It gets 2.5 delta, which leaves a margin.
-    - Random-k is stable at delta, and diverges at 2 delta.
-    - Unbiased compressors with a relative squared error below 0.65 are stable at 0.5. They get 1, which means no
-      limit, since `gamma: auto` never exceeds 0.5. With a relative error of 1, no step is small enough.
-    - Sign compression preserves most of a typical vector, far more than its delta says, so it is treated likewise.
+    `sizes` are the sizes of the model's tensors. The result 1 means that the compressor sets no limit.
     """
     compressor = who
-    delta = compressor.quality(sizes).delta
-    if delta is None or isinstance(compressor, Sign):  # an unbiased compressor has no delta
+    delta = compressor.quality(sizes).delta  # the contraction factor, or None for an unbiased compressor
+    # Sign compression preserves far more of a typical vector than its delta says, so its typical error decides, too.
+    if delta is None or isinstance(compressor, Sign):
         typical_relative_error = compressor.usual_omega(sizes) or 0.0  # an unknown error counts as none
-        return 1.0 if typical_relative_error < 0.65 else 0.0
-    multiple = 2.5 if isinstance(compressor, TopK) else 1.0
-    return min(1.0, delta * multiple)
+        return 1.0 if typical_relative_error < _MAX_STABLE_ERROR else 0.0
+    gamma_per_delta = _TOP_K_GAMMA_PER_DELTA if isinstance(compressor, TopK) else _OTHER_GAMMA_PER_DELTA
+    return min(1.0, delta * gamma_per_delta)
 
 
 def _guaranteed_delta(quality: Quality) -> float:
-    """Return the contraction factor that a compressor guarantees: for an unbiased one, `1 - omega` or 0.
-
-    A compressor that declares neither delta nor omega has no known error, and counts as exact: the result is 1.
-    """
+    """Return a compressor's contraction factor: the delta in `E |Q(v) - v|^2 <= (1 - delta) |v|^2`, or 0 for none."""
     if quality.delta is not None:
         return quality.delta
-    if quality.omega is None:
+    if quality.omega is None:  # the compressor declares no error, and counts as exact
         return 1.0
+    # An unbiased compressor declares `E |Q(v) - v|^2 <= omega |v|^2`. From omega = 1 on, it does not contract.
     return max(0.0, 1.0 - quality.omega)
 
 
@@ -395,9 +399,9 @@ class ChocoSGD(Compressed):
         before_prox, moments = self.optimiser(s.x, g, s.moments, k, self.eta)
         before_gossip = f.prox(before_prox, self.eta)
 
-        # The call takes `s.x_hat` before the old state is freed.
+        # Large models need the memory of the old state for the exchange. So pass `s.x_hat` to the coroutine first,
+        # then free the old state, and only then start the exchange by awaiting it.
         pending_exchange = self._update_and_mix_copies(self.compress, before_gossip, s.x_hat, rng, "compress x")
-        # Large models need this memory for the exchange, which only starts when it is awaited.
         del g, before_prox
         self._free_old_state(s)
         x_hat, mixed_x_hat = await pending_exchange
@@ -406,7 +410,8 @@ class ChocoSGD(Compressed):
 
     def _free_old_state(self, s: ChocoState) -> None:
         """Free the memory of the old models, unless a subclass overrides `round` and may still read them."""
-        if type(self).round is ChocoSGD.round:
+        is_round_overridden = type(self).round is not ChocoSGD.round
+        if not is_round_overridden:
             del s.x, s.x_hat, s.half
 
 

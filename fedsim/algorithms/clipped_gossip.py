@@ -60,13 +60,15 @@ class ClippedGossip(GradientMethod):
         return ClippedState(x0, self.estimator.start(f, x0))
 
     async def round(self, s: ClippedState, k: int, f: Oracle, rng: Draws) -> ClippedState:
-        """Run one round: one gradient, one exchange."""
+        """Take a gradient step, then move towards each neighbour by the weighted, clipped difference of the models."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         stepped = s.x - self.step * g
         received = await Gather(stepped)
-        # `received.values` has one row per message, grouped by receiver.
+        # The messages are grouped by receiver. For example, the offsets [0, 2, 3] give the receivers [0, 0, 1].
         messages_per_node = np.diff(received.offsets)
-        receivers = torch.from_numpy(np.repeat(np.arange(len(stepped)), messages_per_node)).to(stepped.device)
+        receiver_rows = np.repeat(np.arange(len(stepped)), messages_per_node)
+        receivers = torch.from_numpy(receiver_rows).to(stepped.device)
         weights = torch.from_numpy(received.weights).to(stepped)[:, None]
-        pulls = weights * clipped(received.values - stepped[receivers], self.radius)
+        pulls = weights * clipped(received.values - stepped[receivers], self.radius)  # [messages, dim]
+        # Add each pull to the model of its receiver.
         return ClippedState(stepped.index_add(0, receivers, pulls), memory)

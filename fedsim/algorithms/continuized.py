@@ -51,17 +51,19 @@ class Continuized(DynamicsAlgorithm):
         - In an exchange: `y -= gamma R G` and `z -= gamma_z G`. G is the difference of the two nodes' dual gradients at
           y, and R is the effective resistance of their edge.
         """
-        eta, gamma, gamma_z, total_rate = _constants(setting)
-        eta *= total_rate  # the constants assume one event per unit of time, but there are `total_rate` events
+        eta_per_event, gamma, gamma_z, total_rate = _constants(setting)
+        eta = eta_per_event * total_rate  # there are `total_rate` events per unit of time
         # Each vector has one coefficient for y and one for z.
         only_y = np.array([1.0, 0.0])
         only_z = np.array([0.0, 1.0])
         return Dynamics(
             variables=("y", "z"),
             flow=np.array([[-eta, eta], [eta, -eta]]),
+            # A message is the dual gradient at y, and contains none of the variables themselves.
             dual=True,
-            point=only_y,  # nodes send the dual gradient at y,
-            message=np.zeros(2),  # and none of the variables themselves
+            point=only_y,
+            message=np.zeros(2),
+            # The jump of z is the same on every edge. That of y is multiplied by the edge's resistance R.
             gossip_jump=np.array([0.0, -gamma_z]),
             edge_jump=np.array([-gamma, 0.0]),
             edge_scale=setting.resistances * total_rate,  # R for rates that add up to 1
@@ -101,15 +103,14 @@ class _Constants(NamedTuple):
 def _constants(setting: Setting) -> _Constants:
     """Return the constants of Even et al. (NeurIPS 2021, appendix H), for one event per unit of time.
 
-    The method has two variables y and z, which attract each other at the rate `eta`. In an exchange, y has the step
-    size `gamma`, and z has `gamma_z`. `setting.chi1` is 1 over the smallest positive eigenvalue of the rates'
-    Laplacian, and `setting.chi2` is half the largest effective resistance of an edge.
+    The docstring of `Continuized` has the formulas. There, `spectral_gap` is `mu_g`, `largest_resistance` is `Rmax`,
+    and `gamma_z` is `gamma'`.
     """
     assert setting.L is not None
     assert setting.mu is not None
     total_rate = float(setting.rates.sum())
-    # The Laplacian has the edges' rates as weights. Dividing all rates by their sum divides its eigenvalues by
-    # that sum, and multiplies the resistances by it.
+    # For the actual rates, chi1 is 1 over the spectral gap, and chi2 is half of the largest effective resistance.
+    # Normalising the rates to the sum 1 multiplies both by `total_rate`.
     spectral_gap = 1 / (setting.chi1 * total_rate)
     largest_resistance = 2 * setting.chi2 * total_rate
     eta = math.sqrt(spectral_gap / largest_resistance * setting.mu / setting.L)

@@ -93,13 +93,11 @@ class DADAO(DynamicsAlgorithm):
     beta_t: Given = "auto"
 
     def resolve(self, setting: Setting) -> DADAO:
-        """Choose the starting values (`init`), and compute the constants that are `auto` as in `FORMULAS`.
-
-        The formulas depend on the constant nu, by default half of the strong convexity mu.
+        """Return a copy in which `init` and all constants that are `auto` have their values.
 
         Raises:
-            InputError: L or mu > 0 is missing while constants are `auto`. Or `init: theorem4`, the start of the paper's
-                Theorem 4, is used although the nodes start from different points.
+            InputError: a constant is `auto`, but an input of its formula is unknown. Or `init` is `theorem4`, although
+                the nodes start from different points.
         """
         init = self._chosen_init(setting)
         auto_names = [name for name in FORMULAS if field_values(self)[name] == "auto"]
@@ -120,8 +118,8 @@ class DADAO(DynamicsAlgorithm):
         return self.init
 
     def _require_inputs_of_formulas(self, setting: Setting) -> None:
-        """Raise an error unless L and the rates are known, and also a positive mu if nu is `auto`."""
-        if self.nu != "auto":
+        """Raise an error unless the formulas of the constants have their inputs: L, the rates, and nu or a mu > 0."""
+        if self.nu != "auto":  # mu only serves to compute nu
             setting.require("dadao", "L", "rates")
             return
         if setting.L is not None and setting.mu == 0:
@@ -174,41 +172,35 @@ class DADAO(DynamicsAlgorithm):
         )
 
     def _formula(self, name: str, setting: Setting) -> str:
-        if self._is_derived(name, setting):
+        """Return the text that reports where the value of the constant `name` comes from."""
+        if self._has_theoretical_value(name, setting):
             return FORMULAS[name]
         return "from the scenario"
 
-    def _is_derived(self, name: str, setting: Setting) -> bool:
-        """Return whether a constant has the value that the theory gives it.
-
-        The theory derives nu from mu, and all other constants from the nu of this run.
-        """
+    def _has_theoretical_value(self, name: str, setting: Setting) -> bool:
+        """Return whether the constant `name` equals the result of its formula. False if that cannot be computed."""
         if setting.L is None:
             return False
-        if name == "nu":
-            if not setting.mu:
-                return False
-            theoretical = theory(setting)
-        else:
-            theoretical = theory(setting, self.nu)
-        return field_values(self)[name] == theoretical[name]
+        if name != "nu":  # the other formulas use the nu of this run, even if the user has set it
+            return field_values(self)[name] == theory(setting, self.nu)[name]
+        if not setting.mu:
+            return False
+        return self.nu == theory(setting, nu="auto")["nu"]
 
     def guarantee(self, setting: Setting) -> Guarantee | None:
-        """Return the bound of the paper's Theorem 4 on `E sum_i ||x_i - x*||^2`: `factor exp(-rate t)` of its start.
+        """Return the bound of the paper's Theorem 4, or None unless L and a positive mu are known.
 
-        The rate comes from the proof, because the theorem states one that is too large by `sqrt 2`. Slow communication
-        divides it by `slowdown`.
-
-        The theorem assumes `init: theorem4`, exact gradients and its own constants. The result lists the unmet
-        assumptions. If only the start differs, the rate is still a guide. Otherwise, the bound is void.
+        By time t, `E sum_i ||x_i - x*||^2` is at most `factor exp(-rate t)` times its initial value.
         """
         if setting.L is None or not setting.mu:
             return None
         kappa = setting.L / setting.mu
+        # This is the rate of the proof. The theorem states one that is too large by `sqrt 2`.
         rate = 1.0 / (8 * math.sqrt(2 * kappa) * slowdown(setting))
         factor = 4 * (1 + kappa + kappa * kappa)
         source = "JMLR 26(207), Theorem 4, with the rate its proof gives"
-        changed_constants = [name for name in FORMULAS if not self._is_derived(name, setting)]
+        changed_constants = [name for name in FORMULAS if not self._has_theoretical_value(name, setting)]
+        # Stochastic gradients or other constants make the bound void. With another start, the rate is still a guide.
         is_void = self.batch is not None or bool(changed_constants)
         unmet_assumptions = self._unmet_assumptions(changed_constants)
         return Guarantee("distance", rate=rate, prefactor=factor, source=source, broken=unmet_assumptions, void=is_void)
@@ -250,12 +242,14 @@ def theory(setting: Setting, nu: float | Auto = "auto") -> dict[str, float]:
     """Return the step sizes and rates for which Theorem 4 of Nabli & Oyallon (JMLR 2025) holds.
 
     The keys are the paper's symbols, and `_t` stands for a tilde. nu is the curvature that the method subtracts from
-    each function. `auto` is half of the strong convexity mu, which must then be positive. The smoothness L must be
-    known. c >= 1 is the factor by which slow communication reduces the convergence rate.
+    each function. The caller must check that L is known, and for `nu="auto"` that mu is positive.
     """
     assert setting.L is not None
     L = setting.L
-    nu = (setting.mu or 0.0) / 2 if nu == "auto" else float(nu)
+    if nu == "auto":
+        nu = (setting.mu or 0.0) / 2
+    else:
+        nu = float(nu)
     c = slowdown(setting)
     sqrt_nu_over_L = math.sqrt(nu / L)
     return {
@@ -290,18 +284,15 @@ def _only(variable: str) -> np.ndarray:
 def _starting_coefficients(init: str, nu: float) -> np.ndarray:
     """Return the starting values of the six variables, `[6, 3]`, for the option `init`.
 
-    The rows are x, xt, y, yt, z, zt, where xt is the momentum partner of x, and so on. A row `[a, b, c]` stands for `a
-    x0 + b grad f_i(x0) + c (mean gradient)`. nu is the method's constant, by default mu / 2.
-
-    - `authors_code`: x = x0, and all others are 0.
-    - `local`: x = xt = x0, and all others are 0.
-    - `theorem4`: x = xt = x0, y = yt = grad f_i(x0) - nu x0, and z = zt = mean y - y.
+    The rows are x, xt, y, yt, z and zt. A row `[a, b, c]` means `a x0 + b grad f_i(x0) + c (mean gradient at x0)`.
     """
-    x, zero = [1.0, 0, 0], [0.0, 0, 0]
+    x0 = [1.0, 0, 0]
+    zero = [0.0, 0, 0]
     if init == "authors_code":
-        return np.array([x, zero, zero, zero, zero, zero])
+        return np.array([x0, zero, zero, zero, zero, zero])
     if init == "local":
-        return np.array([x, x, zero, zero, zero, zero])
-    y = [-nu, 1.0, 0]
-    z = [0.0, -1.0, 1.0]  # -(y_i - mean y); nu x0 cancels, because the start is common
-    return np.array([x, x, y, y, z, z])
+        return np.array([x0, x0, zero, zero, zero, zero])
+    # The remaining choice is `theorem4`.
+    y0 = [-nu, 1.0, 0]  # grad f_i(x0) - nu x0
+    z0 = [0.0, -1.0, 1.0]  # mean y0 - y0, in which nu x0 cancels because the start is common
+    return np.array([x0, x0, y0, y0, z0, z0])

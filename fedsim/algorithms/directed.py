@@ -64,9 +64,10 @@ class SGP(GradientMethod):
         return PushState(x=x0, u=x0, v=torch.ones_like(x0[:, :1]), memory=self.estimator.start(f, x0))
 
     async def round(self, s: PushState, k: int, f: Oracle, rng: Draws) -> PushState:
-        """Run one round: one gradient, one mixing."""
+        """Take a gradient step on u, and mix u and the weights v. Dividing u by v removes the bias of the mixing."""
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
-        u, v = await Mix((s.u - self.step * g, s.v), "column", models=(True, False))
+        is_model = (True, False)  # of each part of the message; v is only a number
+        u, v = await Mix((s.u - self.step * g, s.v), "column", models=is_model)
         return PushState(u / v, u, v, memory)
 
 
@@ -178,7 +179,9 @@ class AB(GradientMethod):
         return TrackerState(x=x0, y=g, g=g, memory=memory)
 
     async def round(self, s: TrackerState, k: int, f: Oracle, rng: Draws) -> TrackerState:
-        """Run one round: one gradient, two mixings."""
+        """Take a step along the trackers y and mix the models. Then update and mix the trackers."""
         x = await Mix(s.x - self.step * s.y, "row")
+        # `start` has computed gradient number 0, so round k computes number k + 1.
         g, memory = self.estimator(f, x, s.memory, k + 1, self.batch, rng)
-        return TrackerState(x, await Mix(s.y + g - s.g, "column"), g, memory)
+        y = await Mix(s.y + g - s.g, "column")
+        return TrackerState(x=x, y=y, g=g, memory=memory)

@@ -46,8 +46,10 @@ class WithUpdateRule(SyncAlgorithm):
         return step_constants(self.eta, setting)
 
     def state_metrics(self, s: Any, f: Oracle) -> Mapping[str, torch.Tensor]:
-        """Return the numbers of nonzero coordinates, if the state has the models before mixing as `half`."""
-        return nonzeros(s.half, s.x, f) if "half" in vars(s) else {}
+        """Return the numbers of nonzero coordinates of the models before mixing (`s.half`) and after it (`s.x`)."""
+        if "half" not in vars(s):  # not every subclass keeps the models before mixing
+            return {}
+        return nonzeros(s.half, s.x, f)
 
 
 @dataclass
@@ -153,7 +155,7 @@ class DProxSGT(WithUpdateRule):
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         g = clipped(g, self.clip)
         unmixed_y = s.y + g - s.g
-        self._free_fields(s, "y", "g", "half")
+        self._free_fields(s, "y", "g", "half")  # large models need this memory for the exchanges
         if self.order == "diging":  # mix x and y in one message, then step
             mixed_x, y = await self._mix_both(s.x, unmixed_y)
             after_prox, moments = self._proximal_step(mixed_x, unmixed_y, s.moments, k, f)
@@ -174,9 +176,11 @@ class DProxSGT(WithUpdateRule):
 
         The fields stay if a subclass overrides `round`, because that round may still read them.
         """
-        if type(self).round is DProxSGT.round:
-            for name in names:
-                delattr(old_state, name)
+        is_round_overridden = type(self).round is not DProxSGT.round
+        if is_round_overridden:
+            return
+        for name in names:
+            delattr(old_state, name)
 
     def _proximal_step(
         self, x: torch.Tensor, direction: torch.Tensor, moments: Any, k: int, f: Oracle
@@ -198,7 +202,10 @@ class DProxSGT(WithUpdateRule):
         return v
 
     async def final_model(self, s: TrackedState, f: Oracle) -> torch.Tensor:
-        """Return x, or the result of a proximal step from the means."""
+        """Return the output models: by default x, and with `final: prox` one exactly sparse model for all nodes.
+
+        That model is a proximal step from the mean of the models x, along the mean of the gradient trackers y.
+        """
         if self.final == "none":
             return s.x
         after_step = f.prox(await Mean(s.x) - self.eta * await Mean(s.y), self.eta)
@@ -260,14 +267,20 @@ class ProxGTSA(DProxSGT):
 
 
 def nonzeros(half: torch.Tensor, x: torch.Tensor, f: Oracle) -> dict[str, torch.Tensor]:
-    """Return the number of nonzero coordinates of every row `[rows]`, if the problem has a non-smooth term."""
+    """Return two metrics `[rows]`: the numbers of nonzero coordinates before mixing (`half`) and after it (x).
+
+    The result is empty unless the problem has a non-smooth term, such as an l1 penalty.
+    """
     if not f.has_composite:
         return {}
     return {"nonzeros_half": count_nonzeros(half), "nonzeros_x": count_nonzeros(x)}
 
 
 def step_constants(eta: float, setting: Setting) -> tuple[Constant, ...]:
-    """Return the step size and `rho = ||W - J||`, or the average contraction of a round for time-varying W."""
+    """Return the step size and rho, the factor by which one mixing shrinks the nodes' disagreement.
+
+    For a fixed mixing matrix W, rho is `||W - J||`, where J averages all nodes. If W changes, rho is an average.
+    """
     if setting.mixing_changes:
         formula = "contraction of a round, on average"
     else:

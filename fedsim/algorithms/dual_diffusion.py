@@ -55,6 +55,7 @@ class DualDiffusion(SyncAlgorithm):
     dual: Positive
 
     def resolve(self, setting: Setting) -> Self:
+        """Raise an error unless a model consists of the multiplier "y", followed by a private variable "x"."""
         if setting.problem.tensor_names != ["y", "x"] or not setting.problem.local_dim:
             raise InputError("problem: dual_diffusion needs a shared part y and a private part x. See allocation")
         return super().resolve(setting)
@@ -65,15 +66,16 @@ class DualDiffusion(SyncAlgorithm):
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Take a step in the private variables, then a step of exact diffusion in the multiplier.
 
-        A row of `s.x` has both, in the parts named "x" and "y". `self.primal` and `self.dual` are their step sizes. psi
-        is the multiplier after its gradient step, and `s.psi` is that of the last round.
+        A row of `s.x` has both: its part "x" is the private variable, and its part "y" is the multiplier.
         """
         private_columns = f.part("x")
         multiplier_columns = f.part("y")
-        z = s.x.clone()
-        z[:, private_columns] -= self.primal * f.gradient(s.x)[:, private_columns]
-        # The multiplier is maximised. `f.gradient` already negates its columns, so subtracting them is an ascent.
-        psi = z[:, multiplier_columns] - self.dual * f.gradient(z)[:, multiplier_columns]
-        corrected = z[:, multiplier_columns] + psi - s.psi
-        z[:, multiplier_columns] = (corrected + await Mix(corrected)) / 2
-        return State(z, psi)
+        point = s.x.clone()
+        point[:, private_columns] -= self.primal * f.gradient(s.x)[:, private_columns]
+
+        # psi is the multiplier after a step of gradient ascent. The sign is a minus, because `f.gradient` already
+        # negates the multiplier's columns.
+        psi = point[:, multiplier_columns] - self.dual * f.gradient(point)[:, multiplier_columns]
+        corrected = point[:, multiplier_columns] + psi - s.psi  # `s.psi` is from the last round
+        point[:, multiplier_columns] = (corrected + await Mix(corrected)) / 2
+        return State(x=point, psi=psi)

@@ -148,13 +148,15 @@ class ExactDiffusion(BoundedStep):
                 "eigenvalues are not known. Remove lazy"
             )
         smallest_eigenvalue, _ = setting.mixing_eigenvalues
-        if smallest_eigenvalue <= -1 / 3 + 1e-9:
+        if smallest_eigenvalue <= -1 / 3 + 1e-9:  # an eigenvalue of exactly -1/3 must not pass by a rounding error
             raise InputError(
                 "algorithm.lazy: false needs a mixing matrix with all eigenvalues above -1/3, but the "
                 f"smallest is {smallest_eigenvalue:.4g}, and {self.kind} would diverge. Remove lazy"
             )
 
     def largest_step(self, setting: Setting) -> float | None:
+        # The bound does not depend on the eigenvalues, but it only holds for a fixed symmetric matrix. They are None
+        # for all other matrices.
         if setting.L is None or setting.mixing_eigenvalues is None:
             return None
         return 2.0 / setting.L
@@ -163,16 +165,17 @@ class ExactDiffusion(BoundedStep):
         return DiffusionState(x=x0, z=x0, half=x0, memory=self.estimator.start(f, x0))
 
     async def round(self, s: DiffusionState, k: int, f: Oracle, rng: Draws) -> DiffusionState:
-        """Run one round: one gradient, one mixing."""
+        """Take a gradient step, correct it, average it with the neighbours, and apply the prox.
+
+        In the formulas of the class docstring, `half` is h, and `s.half` is h-, its value in the last round.
+        """
         g, memory = self.estimator(f, s.x, s.memory, k, self.batch, rng)
         half = s.x - self.step * g
-        # The exchange needs this memory, because all nodes hold their variables at the same time.
-        del g
-        # `half` is the point after the gradient step, and `s.half` is that point of the last round.
+        del g  # large models need this memory for the exchange
         averaged = await self.average(half + s.x - s.half, k)
         # z is the model before the prox. Without a prox, `s.z - s.x` is 0.
         z = s.z - s.x + averaged
-        return DiffusionState(f.prox(z, self.step), z, half, memory)
+        return DiffusionState(x=f.prox(z, self.step), z=z, half=half, memory=memory)
 
     async def average(self, v: torch.Tensor, k: int) -> torch.Tensor:
         """Return the average of v with the neighbours: `(v + W v) / 2` if `lazy` is set, and otherwise `W v`."""
