@@ -52,7 +52,7 @@ class Asynchronous(ServerAlgorithm):
     staleness: NonNegativeFloat = 0.5
 
     def resolve(self, setting: Setting) -> Self:
-        """Raise an error if `concurrency` exceeds the number of clients."""
+        """Check `concurrency`, and return a copy whose optimiser knows the model's tensors."""
         if self.concurrency is not None and self.concurrency > setting.n:
             raise InputError(
                 f"algorithm.concurrency: got {self.concurrency}, but there are only {setting.n} clients. Use at most "
@@ -83,8 +83,9 @@ class Asynchronous(ServerAlgorithm):
         return x
 
     def share(self, staleness: int, weight: float) -> float:
-        """Return `weight (1 + staleness) ** -self.staleness`."""
-        return weight * (1.0 + staleness) ** -self.staleness
+        """Return a client's `weight`, reduced for a result that is `staleness` versions of the server's model old."""
+        exponent = self.staleness  # the option of this name is p in `(1 + staleness)^-p`
+        return weight * (1.0 + staleness) ** -exponent
 
 
 @dataclass
@@ -126,8 +127,10 @@ class FedAsync(Asynchronous):
     mixing: Share = 0.6
 
     def resolve(self, setting: Setting) -> Self:
-        """Raise an error if a client's model could have a weight above 1."""
-        max_mixing = 1 / (setting.n * float(setting.problem.shares.max()))
+        """Raise an error if `mixing` times a client's weight exceeds 1: the server would move beyond that model."""
+        # The shares add up to 1, whereas the weights are 1 on average.
+        largest_weight = setting.n * float(setting.problem.shares.max())
+        max_mixing = 1 / largest_weight
         if self.mixing > max_mixing:
             raise InputError(
                 f"algorithm.mixing: got {self.mixing:g}, which is multiplied by the clients' problem.weights (1 "
@@ -141,7 +144,7 @@ class FedAsync(Asynchronous):
     def receive(
         self, s: Model, given: torch.Tensor, made: torch.Tensor, staleness: int, weight: float, client: int = 0
     ) -> Model:
-        """Mix a client's model into the server's model."""
+        """Move the server's model towards `made`, the model that a client has trained."""
         client_share = self.mixing * self.share(staleness, weight)
         return Model((1.0 - client_share) * s.x + client_share * made, s.version + 1)
 
@@ -207,10 +210,10 @@ class FedBuff(Asynchronous):
         return None if self.compress is None else compressed(self.compress, change, rng, "change", self._sizes)
 
     def start(self, x: torch.Tensor) -> Buffered:
-        """Start from the common point with an empty buffer."""
+        """Start from x with an empty buffer. A mean only needs the changes' sum, but a robust rule needs each one."""
         if self.robust is None:
             return Buffered(x, version=0, changes=torch.zeros_like(x))
-        no_changes = x[:0]
+        no_changes = x[:0]  # [0, dim]
         return RobustlyBuffered(x, version=0, changes=no_changes, count=0, last=torch.zeros_like(x))
 
     def _with_robust_change(self, s: RobustlyBuffered, change: torch.Tensor, rng: Draws | None) -> RobustlyBuffered:
@@ -241,8 +244,9 @@ class FedBuff(Asynchronous):
         """
         if isinstance(s, RobustlyBuffered):
             return self._with_robust_change(s, self.share(staleness, weight) * (made - given), rng)
-        changes = s.changes + self.share(staleness, weight) * (made - given)
+        change_sum = s.changes + self.share(staleness, weight) * (made - given)
         count = s.count + 1
         if count < self.buffer:
-            return Buffered(s.x, s.version, changes, count)
-        return Buffered(s.x + (self.server_step / count) * changes, s.version + 1, torch.zeros_like(changes))
+            return Buffered(s.x, version=s.version, changes=change_sum, count=count)
+        x = s.x + (self.server_step / count) * change_sum
+        return Buffered(x, version=s.version + 1, changes=torch.zeros_like(change_sum), count=0)

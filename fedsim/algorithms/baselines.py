@@ -63,8 +63,13 @@ class LocalOnly(OnGradients):
     compress: None = field(default=None, init=False)
 
     def notes(self, setting: Setting) -> tuple[str, ...]:
-        # Local training never uses a graph, so the other methods' note about an unused graph would be misleading.
-        return () if self.pools_records else weightless_notes(setting)
+        """Return a note if clients have the weight 0, because their own models then do not learn.
+
+        The inherited notes are left out. Local training never uses a graph, so a note about it would be misleading.
+        """
+        if self.pools_records:  # `Centralised` trains one model, and none for each client
+            return ()
+        return weightless_notes(setting)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the number of gradients in a round. There is no communication to report."""
@@ -77,8 +82,9 @@ class LocalOnly(OnGradients):
         return LocalState(x0, memory.moments, memory.steps)
 
     async def round(self, s: LocalState, k: int, f: Oracle, rng: Draws) -> LocalState:
-        """Take the local steps of one round."""
-        trained = self.with_loss(s, f).train(s.x, k, f, rng, None, Memory(s.moments, s.steps))
+        """Take the local steps of one round. Every client continues with its own model and optimiser state."""
+        trainer = self.with_loss(s, f)  # uses the custom loss of a subclass, if there is one
+        trained = trainer.train(s.x, k, f, rng, None, Memory(s.moments, s.steps))
         return LocalState(trained.x, trained.moments, s.steps + trained.steps)
 
 

@@ -63,8 +63,8 @@ class CompressedGradients(WithServer):
         return (Constant("eta", self.eta, "from the scenario"), *quality_constants(self.compress.quality(self._sizes)))
 
     def news(self, s: KnownState, f: Oracle, rng: Draws) -> Packet:
-        """Return the clients' messages at the server's point."""
-        g = f.own(f.gradient(s.x, self.batch, rng))
+        """Return the clients' messages: their gradients at `s.x` minus the estimates `s.known`, compressed."""
+        g = f.own(f.gradient(s.x, self.batch, rng))  # `own` removes the clients' weights, which the server applies
         change = elementwise(torch.sub, g, s.known)
         return compressed(self.compress, change, rng, "compress", self._sizes)
 
@@ -106,22 +106,26 @@ class EF21(CompressedGradients):
         return resolved
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> KnownState:
-        """Start with the clients' uncompressed gradients. Unseen clients compute none."""
+        """Start the server's estimates at the clients' uncompressed gradients."""
         x = await self.begin(x0, f)
-        training_clients = np.arange(f.n) < f.n - self._n_unseen if self._n_unseen else None
+        # The last `_n_unseen` clients never train, so a mask leaves them out. None selects all clients.
+        n_training = f.n - self._n_unseen
+        training_clients = (np.arange(f.n) < n_training) if self._n_unseen else None
         g = f.own(f.gradient(x, self.batch, rng, training_clients))
         return KnownState(x=x, known=g, mean=await self.mean(g, f))
 
     async def round(self, s: KnownState, k: int, f: Oracle, rng: Draws) -> KnownState:
         """Take the server's step, then correct its estimates of the clients' gradients by compressed changes."""
-        # The gradients at the new point, minus their estimates.
+        # Clients send their gradients at the new point, minus the estimates.
         compressed_changes = self.news(self._after_step(s), f, rng)
         mean_change = await self.mean(compressed_changes, f)
         new_estimates = elementwise(torch.add, s.known, compressed_changes.dense)
         # The mean only covers the participants, so it counts with their share of all clients.
         new_mean_estimate = elementwise(torch.add, s.mean, self.share(f) * mean_change)
-        # The step is computed again, because each block of clients would otherwise hold a copy during the exchange.
-        return KnownState(x=self._after_step(s).x, known=new_estimates, mean=new_mean_estimate)
+        # Computing the new point twice saves memory. The engine runs the round for blocks of clients, and each block
+        # would otherwise hold a copy of it while it waits for the mean.
+        x = self._after_step(s).x
+        return KnownState(x=x, known=new_estimates, mean=new_mean_estimate)
 
     def _after_step(self, s: KnownState) -> KnownState:
         """Return the state after the server's step along its mean estimate."""

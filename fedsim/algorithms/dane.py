@@ -60,11 +60,13 @@ class DANE(SyncAlgorithm):
         return State(x0)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
+        """Let each client minimise `f_i(u) - <correction, u> + mu ||u - x||^2 / 2`, and average the solutions."""
         g = f.gradient(s.x)
         correction = g - self.eta * await Mean(g)
-        # Each client minimises `f_i(x) - correction . x + mu ||x - s.x||^2 / 2`. For mu = 0, this is a dual gradient.
         if self.mu:
+            # Completing the square turns the local problem into a prox of f_i.
             solved = f.local_prox(s.x + correction / self.mu, 1 / self.mu)
         else:
+            # The minimiser of `f_i(u) - <correction, u>` is the dual gradient at `correction`.
             solved = f.dual_gradient(correction)
         return State((await Mean(solved)).expand_as(solved).contiguous())

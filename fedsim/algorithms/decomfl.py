@@ -18,7 +18,9 @@ from fedsim.compression import Packed
 
 def _placeholder_messages(lengths: torch.Tensor, dtype: torch.dtype) -> Packed:
     """Return messages with arbitrary content that count as traffic of `lengths [clients, 1]` numbers."""
-    is_sent = torch.arange(int(lengths.max())) < lengths
+    # For example, the lengths [[1], [3]] give the mask [[1, 0, 0], [1, 1, 1]].
+    longest = int(lengths.max())
+    is_sent = torch.arange(longest) < lengths
     arbitrary_values = is_sent.to(dtype)
     # In a pair (values, mask), only the values inside the mask count as traffic. They need no decoding.
     return Packed(lambda values: values, (arbitrary_values, is_sent))
@@ -104,19 +106,22 @@ class DeComFL(SyncAlgorithm):
         clients = np.arange(f.n) if f.cohort is None else f.cohort
         await self._download_missed_slopes(s, clients)
 
+        # Each client takes its local steps. Step t has the directions `directions_by_step[t]`, `[P, dim]`.
         shape = self.local_steps, self.directions, s.x.shape[1]
-        directions = torch.from_numpy(rng.shared("directions").standard_normal(shape)).to(s.x)
+        directions_by_step = torch.from_numpy(rng.shared("directions").standard_normal(shape)).to(s.x)
         x = s.x.expand(len(f.nodes), -1)
-        slopes = []
-        for z in directions:
-            slopes.append(self._slopes_along(z, x, f, rng))  # [clients, directions]
-            x = self.step(x, slopes[-1], z, f)
+        slopes_by_step = []
+        for z in directions_by_step:
+            slopes = self._slopes_along(z, x, f, rng)  # [clients, P]
+            slopes_by_step.append(slopes)
+            x = self.step(x, slopes, z, f)
 
-        # Only slopes are sent. Everybody repeats the steps with their means, from the common model.
+        # The clients discard their models and send only the slopes. All repeat the steps with the mean slopes.
         x = s.x
-        means = await Mean(torch.cat(slopes, dim=1))
-        for mean, z in zip(means.split(self.directions, dim=1), directions, strict=True):
-            x = self.step(x, mean, z, f)
+        all_mean_slopes = await Mean(torch.cat(slopes_by_step, dim=1))  # [1, K P]
+        mean_slopes_by_step = all_mean_slopes.split(self.directions, dim=1)
+        for mean_slopes, z in zip(mean_slopes_by_step, directions_by_step, strict=True):
+            x = self.step(x, mean_slopes, z, f)
 
         missed_rounds = s.missed + 1
         missed_rounds[0, clients] = 0
@@ -143,6 +148,7 @@ class DeComFL(SyncAlgorithm):
 
     def _slopes_along(self, z: torch.Tensor, x: torch.Tensor, f: Oracle, rng: Draws) -> torch.Tensor:
         """Return the forward differences `[rows, P]` at x along the directions `z [P, dim]`. Failed ones are 0."""
+        # Each client evaluates its x, followed by one nearby point for each direction: [rows, 1 + P, dim].
         points = torch.cat([x[:, None], x[:, None] + self.mu * z], dim=1)
         values = f.query(points, batch=f.sample(self.batch, rng))
         at_x, ahead = values[:, :1], values[:, 1:]

@@ -22,6 +22,9 @@ from fedsim.privacy.noise_multipliers import multipliers
 Share = Annotated[float, Field(gt=0, lt=1)]
 REFRESH = Charge("refresh")
 DIFFERENCE = Charge("difference")
+# Upper limit of `refresh_share: auto`. If DIFF2 cannot help, the advice gives the whole budget to full gradients. A
+# user may still set a period above 1, and the differences then need a part of the budget.
+_MAX_AUTO_REFRESH_SHARE = 0.95
 # The stable period is the T with `kappa T = 1`. Below 2, not even one difference fits between two full gradients.
 # mu: Gaussian privacy budget, d: dimension, R: rounds, k: `privacy.factor`, C2: `clip_diff`,
 # w: largest weight of a record.
@@ -134,7 +137,8 @@ class DIFF2GD(PrivateAlgorithm):
     def _with_recommendation(self, advice: Advice) -> Any:
         """Return a copy that stores the advice, and uses its period and budget share in place of `auto`."""
         period = advice.period if self.restart_period == "auto" else self.restart_period
-        share = min(advice.refresh_share, 0.95) if self.refresh_share == "auto" else self.refresh_share
+        advised_share = min(advice.refresh_share, _MAX_AUTO_REFRESH_SHARE)
+        share = advised_share if self.refresh_share == "auto" else self.refresh_share
         return self.derived(restart_period=period, refresh_share=share, _recommendation=advice)
 
     def _recommend_period_and_share(self, setting: Setting) -> Advice | None:
@@ -174,24 +178,20 @@ class DIFF2GD(PrivateAlgorithm):
         return Planned("refresh", refreshes, share), Planned("difference", setting.rounds - refreshes, 1 - share)
 
     async def start(self, x0: torch.Tensor, f: Oracle, rng: Draws) -> DIFF2State:
-        """Start at the common point, without a gradient estimate."""
+        """Start without a gradient estimate. Sample the round, from 1 on, whose model `returned: random` outputs."""
         x = await self.begin(x0)
         output_round = 1 + int(rng.shared("returned").integers(max(1, self._rounds)))
         # A `Shared` field may also hold a plain number, but the type checker only knows it as a tensor.
         return DIFF2State(x=x, x_before=x, v=torch.zeros_like(x), candidate=x, chosen=output_round)  # type: ignore[arg-type]
 
     async def round(self, s: DIFF2State, k: int, f: Oracle, rng: Draws) -> DIFF2State:
-        """Estimate the gradient v, and take a step along it.
-
-        The theory outputs the model of one random round instead of the last one, so the state keeps that model, too.
-        """
+        """Estimate the gradient v, and take a step along it."""
         v = await self.estimate(s, k, f)
-        # `routine` takes the step. Its second result is x, or a random local iterate in a subclass with local steps.
-        x, model_of_round = await self.routine(s.x, v, k, f, rng)
-        output_round = s.chosen
-        is_output_round = k + 1 == output_round  # k counts from 0, and `output_round` from 1
-        output_model = model_of_round if is_output_round else s.candidate
-        return DIFF2State(x=x, x_before=s.x, v=v, candidate=output_model, chosen=output_round)
+        x, new_candidate = await self.routine(s.x, v, k, f, rng)
+        # `returned: random` outputs the candidate of the round `s.chosen`, which counts from 1.
+        is_chosen_round = k + 1 == s.chosen
+        candidate = new_candidate if is_chosen_round else s.candidate
+        return DIFF2State(x=x, x_before=s.x, v=v, candidate=candidate, chosen=s.chosen)
 
     async def estimate(self, s: DIFF2State, k: int, f: Oracle) -> torch.Tensor:
         """Return the gradient estimate v of round k: a new private gradient, or the last v plus a difference."""
@@ -223,12 +223,15 @@ class DIFF2GD(PrivateAlgorithm):
     async def routine(
         self, x: torch.Tensor, v: torch.Tensor, k: int, f: Oracle, rng: Draws
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the next point, and the candidate for the random output model."""
+        """Take the step along the gradient estimate v. Return the next point, and a candidate for `returned: random`.
+
+        Here, both are the same. They differ in a subclass with local steps.
+        """
         x = x - float(self.eta) * (v + f.regular_gradient(x))
         return x, x
 
     def local_charges(self, k: int, f: Oracle) -> tuple[Charge, ...]:
-        """Return the releases of local data that the routine will make in this round."""
+        """Return the privacy costs of the local steps in round k. Only a subclass has such steps in `routine`."""
         return ()
 
     def local_model(self, s: DIFF2State, f: Oracle) -> torch.Tensor:
@@ -236,19 +239,21 @@ class DIFF2GD(PrivateAlgorithm):
         return (s.candidate if self.returned == "random" else s.x).expand(len(f.nodes), -1)
 
     def _clipping_rule(self, max_norm: float | torch.Tensor) -> Clip:
+        """Return the rule that clips a record's gradient, or its difference of gradients, to `max_norm`."""
+        # `inner` is the radius to which both gradients of a difference are clipped before the subtraction.
         inner = radius(self.clip_grad) if self.inner_clip else None
         return Clip(max_norm, per_layer=self.clipping == "per_layer", inner=inner)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the constants of every private method, the period T, the step, and measures of the noise.
 
-        A refresh is the full gradient of every T-th round. The rounds in between use gradient differences, with `kappa
-        = E |their noise in a step|^2 / |previous step|^2`. The noise amplifies itself if `kappa T > 1`.
+        A refresh is the full gradient of every T-th round.
         """
         period = float(self.restart_period)
         constants = [Constant("T", period, "rounds from refresh to refresh"), Constant("eta", float(self.eta), "step")]
         if setting.privacy is not None:
             constants.append(Constant("refresh_share", float(self.refresh_share), "of the budget"))
+            # kappa is the squared noise of one step, relative to the step before. It adds up over a period.
             kappa = self._noise_amplification(setting)
             constants.append(Constant("kappa T", kappa * period, "below 1: noise stays bounded"))
         if self._recommendation is not None:  # fedsim could compute a suitable period
@@ -290,7 +295,8 @@ class DIFF2GD(PrivateAlgorithm):
         Noise makes a step longer, and a longer step needs more noise in the next gradient difference. The constant
         "kappa T" measures this feedback over `restart_period` rounds. Above 1, the noise grows.
         """
-        kappa_T = next((c.value for c in self.constants(setting) if c.name == "kappa T"), 0.0)
+        kappa_T_values = (constant.value for constant in self.constants(setting) if constant.name == "kappa T")
+        kappa_T = next(kappa_T_values, 0.0)  # a run without privacy has no noise, and lacks this constant
         if kappa_T > 1 and int(self.restart_period) > 1:
             return (
                 f"kappa T = {kappa_T:.3g} > 1: the noise of differences amplifies itself. Use a shorter restart_period",

@@ -103,8 +103,11 @@ class DIFF2BVRLSGD(DIFF2GD):
         return self.local_share if self.local_steps > 1 else 0.0
 
     def local_charges(self, k: int, f: Oracle) -> tuple[Charge, ...]:
-        """Return one release by this round's worker for every local step except the first."""
-        return tuple(Charge("local", step, rate=self.batch_rate, worker=k % f.n) for step in range(1, self.local_steps))
+        """Return the privacy costs of the local steps in round k. The first step has none, as it uses no records."""
+        worker_in_turn = k % f.n
+        return tuple(
+            Charge("local", step, rate=self.batch_rate, worker=worker_in_turn) for step in range(1, self.local_steps)
+        )
 
     async def routine(
         self, x: torch.Tensor, v: torch.Tensor, k: int, f: Oracle, rng: Draws
@@ -129,8 +132,8 @@ class DIFF2BVRLSGD(DIFF2GD):
             if step == random_step:
                 random_iterate = y
         last = await _broadcast_from_worker_in_turn(y, k, f)
-        needs_second_broadcast = self.returned != "last" and random_step != self.local_steps
-        if not needs_second_broadcast:  # the random iterate is unused, or is the last one
+        # The random iterate needs no second broadcast if it is unused, or if it is the last iterate.
+        if self.returned == "last" or random_step == self.local_steps:
             return last, last
         return last, await _broadcast_from_worker_in_turn(random_iterate, k, f)
 
@@ -139,9 +142,9 @@ class DIFF2BVRLSGD(DIFF2GD):
     ) -> torch.Tensor:
         """Return the change of a minibatch gradient from `y_before` to y, clipped and with noise.
 
-        Only the worker whose turn it is in round k computes it. `charge` is the privacy cost of this release, and has
-        the sampling rate. The secret minibatch comes as one weight for each record, which is 0 if it is not sampled.
+        Only the worker whose turn it is in round k computes it. `charge` is its privacy cost.
         """
+        # The secret minibatch is sampled at the rate of the charge. Records outside of it have the weight 0.
         record_weights = await Subsample(k, charge)
         distance = torch.linalg.vector_norm(y - y_before, dim=1, keepdim=True)
         # Gradients at close points differ little, so the clipping radius (and the noise) can shrink with the distance.

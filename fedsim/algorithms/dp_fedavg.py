@@ -78,6 +78,7 @@ class DPFedAvg(PrivateAlgorithm):
     @model_validator(mode="before")
     @classmethod
     def _whole_passes(cls, section: Any) -> Any:
+        """Make `epoch` the default of `batch.kind` if `epochs` is set, as in `fedavg`."""
         return with_whole_passes(section)
 
     def __post_init__(self) -> None:
@@ -85,9 +86,12 @@ class DPFedAvg(PrivateAlgorithm):
         self._without_privacy()
 
     def _without_privacy(self) -> WithEta:
-        """Return the method without privacy, which has the local steps and the server's step of this round."""
-        options = ("eta", "optimiser", "local_steps", "epochs", "batch", "clip_grad", "server")
-        return WithEta(**{name: getattr(self, name) for name in options}).in_round(0)
+        """Return plain federated averaging with the same options. It takes the local steps and the server's step."""
+        names = ("eta", "optimiser", "local_steps", "epochs", "batch", "clip_grad", "server")
+        fedavg = WithEta(**{name: getattr(self, name) for name in names})
+        # `in_round` turns `eta` into an optimiser. During a run, the step sizes of `self` are already those of the
+        # current round, so the number 0 has no effect.
+        return fedavg.in_round(0)
 
     def resolve(self, setting: Setting) -> Any:
         """Check the sampling of clients and records, and return a copy whose optimiser is fitted to the model.
@@ -149,20 +153,20 @@ class DPFedAvg(PrivateAlgorithm):
         max_norm = radius(self.clip_model)  # infinite without `clip_model`
         if self.clip_model is not None:
             change = _clipped(change, max_norm)
-        # `Release` returns the weighted sum with noise. Dividing by the sampling rate makes this sum unbiased.
-        # `radius` is the norm before this division, because `Release` divides it by the sampling rate of the charge.
-        mean = await Release(k, change / self.client_rate, charge=self._charge, radius=max_norm)
-        x, moments = await fedavg.advance(s, k, s.x + self.server_eta * mean, f)
+        # `Release` returns the weighted sum with noise. Dividing by the sampling rate makes it an unbiased estimate of
+        # the mean over all clients. `max_norm` stays undivided, because `Release` divides the radius itself.
+        mean_change = await Release(k, change / self.client_rate, charge=self._charge, radius=max_norm)
+        x, moments = await fedavg.advance(s, k, s.x + self.server_eta * mean_change, f)
         return ServerState(x, moments)
 
 
 def _clipped(change: torch.Tensor, max_norm: float) -> torch.Tensor:
-    """Return the changes `[rows, dim]`, scaled down to the norm `max_norm`.
+    """Return the changes `[rows, dim]`, with each row scaled down to a norm of at most `max_norm`.
 
-    Changes whose squared norm overflows become 0.
+    A row becomes 0 if it contains NaN or infinity, or if its squared norm overflows in the changes' type.
     """
     squares = torch.linalg.vector_norm(change, dim=1, keepdim=True, dtype=torch.float64).square()
-    is_usable = squares < torch.finfo(change.dtype).max
+    is_usable = squares < torch.finfo(change.dtype).max  # also false for NaN
     usable_squares = torch.where(is_usable, squares, 0.0)
     # Each row gets the factor `min(1, max_norm / norm)`.
     shrinkage = factors(usable_squares, max_norm, per_layer=False, dtype=change.dtype).to(change.dtype)

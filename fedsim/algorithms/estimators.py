@@ -60,20 +60,21 @@ class FiniteDifferences:
     ) -> torch.Tensor:
         """Return the estimates `[rows, dim]` at `x [rows, dim]`. All points of one estimate use the same records.
 
-        Points outside the problem's box are moved to its boundary. Differences across the boundary are therefore
-        smaller than the slope. Directions without a function value are ignored. If x itself has no value, the estimate
-        is 0.
+        `purpose` names the random numbers of the directions. Directions without a function value are ignored. If x
+        itself has no value, the estimate is 0.
         """
         dim = x.shape[1]
         if self.directions is None:  # the number of directions is not set
             with_default_number = self.resolve(dim)
             return with_default_number(f, x, rng, purpose, batch)
-        u = self.along(rng, purpose, dim)
-        values = f.query(f.inside(self._query_points(x, u)), batch=batch)
+        u = self.along(rng, purpose, dim)  # [rows, Q, dim]
+        # `inside` moves points into the problem's box, so differences across its boundary are smaller than the slope.
+        values = f.query(f.inside(self._query_points(x, u)), batch=batch)  # [rows, 1 + Q]
         at_x, ahead = values[:, :1], values[:, 1:]
         # Unit directions have `E u u^T = I / dim`, so the estimate needs the factor dim.
         scale = dim if self.kind in ("sphere", "coordinate") else 1
-        slopes = (ahead - at_x) * (scale / (self.smoothing * self.directions))
+        # Dividing by the number of directions here makes the sum below a mean.
+        slopes = (ahead - at_x) * (scale / (self.smoothing * self.directions))  # [rows, Q]
         slopes = _without_failures(slopes)
         return (slopes[:, :, None] * u).sum(dim=1).to(x.dtype)
 
@@ -92,12 +93,15 @@ class FiniteDifferences:
         u = rng.normal(purpose, self.directions * dim, dtype=torch.float64).view(-1, self.directions, dim)
         if self.kind == "sphere":
             return u / u.norm(dim=2, keepdim=True)
-        if self.kind == "orthonormal" and len(u) > 0:
-            return torch.stack([_orthonormal(row) for row in u])
+        if self.kind == "orthonormal" and len(u) > 0:  # `stack` fails if there are no nodes
+            return torch.stack([_orthonormal(directions_of_node) for directions_of_node in u])
         return u
 
     def _random_unit_vectors(self, uniforms: torch.Tensor) -> torch.Tensor:
-        """Return the unit vectors of the coordinates that have the smallest of the random numbers `[rows, dim]`."""
+        """Return the unit vectors of distinct random coordinates, `[rows, self.directions, dim]`.
+
+        `uniforms [rows, dim]` are random numbers. Sorting them gives each row a random order of its coordinates.
+        """
         coordinates = uniforms.sort(dim=1, stable=True).indices[:, : self.directions]
         return torch.nn.functional.one_hot(coordinates, uniforms.shape[1]).double()
 
@@ -112,8 +116,8 @@ def _without_failures(slopes: torch.Tensor) -> torch.Tensor:
 def _orthonormal(u: torch.Tensor) -> torch.Tensor:
     """Return the rows of u after Gram-Schmidt orthonormalisation.
 
-    The QR decomposition uses reflections, which change signs. This function restores the signs. If they depended on u,
-    forward differences would have a nonzero mean along the first coordinates.
+    A QR decomposition gives these vectors up to their signs: Gram-Schmidt has a positive diagonal in r. The signs must
+    be restored, or forward differences would have a nonzero mean along the first coordinates.
     """
     q, r = torch.linalg.qr(u.T)
     return (q * r.diagonal().sign()).T
