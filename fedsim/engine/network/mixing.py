@@ -133,18 +133,18 @@ def _fence(_context: Any = None) -> Any:
 def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma: no cover - compiled
     """Write rows `first..first + len(out)` of `W v` to `out [count, dim]`.
 
-    `offsets`, `columns` and `weights` are this process's rows of W in CSR form. `addresses` has the start of each row
-    of v, relative to `base`: first the rows of this process, and then those received from others.
+    The work is divided into passes, each of which covers some columns of all rows. If these columns of v fit into the
+    second-level cache, each number is loaded from memory once, not once per neighbour.
 
-    If v is large, the sums are computed for a few columns at a time, so that these columns of all rows fit into the
-    second-level cache. Each number is then loaded from memory once, not once per neighbour. If this cache is too small,
-    the sums are computed for pieces of rows, and written directly to memory. The loops add five neighbours at once, as
-    in a torus or a 4-regular graph, then four, then one. Rows with three neighbours, as in a ring, need a single pass.
+    Args:
+        offsets, columns, weights: this process's rows of W in CSR form.
+        base, addresses: row j of v starts at the memory address `base + addresses[j]`. The rows of this process come
+            first, and then those received from others.
     """
     dim = out.shape[1]
     itemsize = out.itemsize
     out_address = out.ctypes.data
-    # A pass covers some columns of all rows. Try the largest multiple of 32 columns for which all rows fit the cache.
+    # Try the largest multiple of 32 columns for which all rows fit into the cache.
     pass_width = CACHE // (len(addresses) * itemsize) // 32 * 32
     # There are three modes:
     # - The input exceeds all caches (BEYOND_CACHE_BYTES), and passes are wide enough (MIN_PASS_COLUMNS): prefetch the
@@ -180,7 +180,8 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
             end = offsets[first + row + 1]
             target = out_address + row * dim * itemsize + column_offset
             total = _pointer(streaming_buffer.ctypes.data if bypasses_caches else target, out)
-            # Start the row's sum with five terms, with its only three, or with 0. This is unrolled for speed.
+            # Start the row's sum with five terms (as in a torus or a 4-regular graph), with its only three (as in a
+            # ring), or with 0. This is unrolled for speed.
             if entry + 5 <= end:
                 a = _pointer(input_base + addresses[columns[entry]], out)
                 b = _pointer(input_base + addresses[columns[entry + 1]], out)
@@ -240,9 +241,10 @@ def mix_rows(first, offsets, columns, weights, base, addresses, out):  # pragma:
 
 @inner_kernel(error_model="numpy")
 def _stream_to_memory(piece, count, target_address):  # pragma: no cover - compiled
-    """Copy `count` numbers of `piece` to a memory address. Whole cache lines (64 bytes) bypass the caches.
+    """Copy `count` numbers of `piece` to a memory address, bypassing the caches where possible.
 
-    The numbers before `lines_begin` and from `lines_end` on do not fill a line, and are copied one by one.
+    The numbers `lines_begin:lines_end` fill whole cache lines (64 bytes) of the target, and go directly to memory.
+    Those before and after them are copied one by one.
     """
     itemsize = piece.itemsize
     source_address = piece.ctypes.data
@@ -309,7 +311,9 @@ def by_position(matrix: Any, topology: Topology) -> tuple[NDArray[np.int64], NDA
 
     by_node = csr_array(matrix)
     n = topology.n
-    rows = np.repeat(topology.position, np.diff(by_node.indptr))
+    n_entries_by_node = np.diff(by_node.indptr)
+    # Find the new row and the new column of every stored entry.
+    rows = np.repeat(topology.position, n_entries_by_node)
     columns = topology.position[by_node.indices]
     order = np.argsort(rows * n + columns)  # by row, and then by column
     offsets = np.concatenate([[0], np.cumsum(np.bincount(rows, minlength=n))])

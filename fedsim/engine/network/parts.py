@@ -24,9 +24,9 @@ class _Form(NamedTuple):
 
 
 def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[Any]]) -> list[Any]:
-    """Answer requests whose messages are tuples of tensors: join each tuple, call `answer`, and split the results.
+    """Answer requests with several parts: join each tuple into one message, call `answer`, and split the results.
 
-    For `Serve` and `Collect`, the message may also be a single tensor, because their server may still return a tuple.
+    The message of `Serve` or `Collect` may also be a single tensor, since their server can still return a tuple.
 
     Args:
         requests: the request of each block.
@@ -41,7 +41,7 @@ def answered_together(requests: list[Any], answer: Callable[[list[Any]], list[An
         return _answer_serve(requests, shapes_and_types, answer)
     if isinstance(first, Collect):
         return _answer_collect(requests, shapes_and_types, answer)
-    assert shapes_and_types is not None
+    assert shapes_and_types is not None  # Other requests only get here with a tuple.
     return _split_answers(requests, shapes_and_types, answer)
 
 
@@ -72,11 +72,15 @@ def _split_answers(requests: list[Any], forms: Sequence[_Form], answer: Callable
 
 
 def _declare_reply_bytes(requests: list[Any], forms: Sequence[_Form]) -> None:
-    """Make the network count the server's reply in these shapes and types. It only asks the first request."""
+    """Make the network count the server's reply with the shapes and types in `forms`.
+
+    The network only reads `length` of the first request, so this replaces `requests[0]` in place.
+    """
     requests[0] = replace(requests[0], length=_reply_bytes_function(requests[0].length, forms))
 
 
 def _split_received(received: Any, forms: Sequence[_Form]) -> tuple[Any, ...]:
+    """Split the answer to `Gather` or `Route` into one such answer for each part of the message."""
     return tuple(replace(received, values=part) for part in _split(received.values, forms))
 
 
@@ -88,7 +92,11 @@ def _with_integers_as(dtype: torch.dtype, forms: Sequence[_Form]) -> list[_Form]
 def _reply_bytes_function(
     declared: Callable[[Any], int] | None, forms: Sequence[_Form]
 ) -> Callable[[torch.Tensor], int]:
-    """Return the function for the bytes of the server's message, in which every part has its own type."""
+    """Return a function that gives the bytes of the server's reply, given the joined reply.
+
+    `declared` is the algorithm's own function for this (`request.length`), which expects the separate parts. Without
+    one, every part counts with its shape and type in `forms`.
+    """
     if declared is None:
         return lambda _: sum(form.shape.numel() * form.dtype.itemsize for form in forms)
     return lambda result: declared(_split(result, forms))
@@ -186,10 +194,10 @@ def _forms_of_parts(v: Any) -> list[_Form] | None:
 
 
 def _joined(parts: Sequence[Part], request_name: str) -> Part:
-    """Return tensors or packets next to each other, `[rows, length]`. Each one keeps its cost in bytes.
+    """Flatten the rows of tensors or packets, and put them side by side: `[rows, total length]`.
 
-    Plain tensors of one type give a plain tensor, whose size is that cost. Otherwise the size would be wrong, so the
-    result is `Decoded`: the values, together with the true bytes of each row.
+    Plain tensors of one type give a plain tensor. For packets or mixed types, its size would not be the size of the
+    message. The result is then a `Decoded`, which also has the true bytes of each row.
     """
     tensors = [dense(part) for part in parts]
     if any(not tensor.dim() or len(tensor) != len(tensors[0]) for tensor in tensors):
@@ -205,10 +213,10 @@ def _joined(parts: Sequence[Part], request_name: str) -> Part:
 
 
 def _split(rows: Any, forms: Sequence[_Form] | None) -> Any:
-    """Return the parts of `rows [rows, length]` in their shapes and types. Without forms, there are no parts."""
+    """Undo `_joined`: cut `rows [rows, length]` into a tuple of parts. If `forms` is None, return `rows` unchanged."""
     if forms is None:
         return rows
     columns = rows.split([form.shape.numel() for form in forms], dim=1)
-    # Separate copies let a change in place of one part leave the others alone.
+    # Each part is a copy, so that changing it in place does not affect the others.
     parts = [part.to(form.dtype, copy=True) for part, form in zip(columns, forms, strict=True)]
     return tuple(part.reshape(len(part), *form.shape) for part, form in zip(parts, forms, strict=True))

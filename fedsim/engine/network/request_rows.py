@@ -101,10 +101,14 @@ def _refuse_misfit_mask(name: str, mask: NDArray, n: int) -> None:
 def served(
     request: Serve, uploads: torch.Tensor | None, clients: NDArray[np.int64]
 ) -> tuple[torch.Tensor | Packet | None, Any]:
-    """Return the replies and the memory that the function of a server computes.
+    """Call the server's function of a `Serve` request, and return its checked result `(replies, memory)`.
+
+    Args:
+        uploads: the messages of the clients; None: they send nothing.
+        clients: the node numbers of the participating clients.
 
     Raises:
-        RunError: the node of the server does not participate, or the result of the function does not fit.
+        RunError: the node of the server does not participate, or the result has a wrong type or shape.
     """
     host_node = request.at
     if host_node is not None and host_node not in clients:
@@ -124,7 +128,11 @@ def served(
 
 
 def rows_for_receivers(request: Any) -> torch.Tensor:
-    """Return the rows that neighbours receive: those of the request, or the public copies that its packet updates."""
+    """Return the rows that neighbours mix. Usually these are the values of the message.
+
+    With `copies`, the message is only a compressed change. Receivers add it to their copy of the sender's row, and mix
+    these copies.
+    """
     if request.copies is not None:
         return request.copies
     return dense(request.v)
@@ -141,7 +149,8 @@ def lengths_of(v: torch.Tensor | Packet | tuple[Any, ...]) -> NDArray[np.int64]:
         return np.sum([lengths_of(part) for part in v], axis=0)
     if not isinstance(v, torch.Tensor):
         return v.lengths()
-    return np.full(len(v), v[:1].nbytes)
+    row_bytes = v[:1].nbytes
+    return np.full(len(v), row_bytes)
 
 
 def describe(request: Request) -> str:

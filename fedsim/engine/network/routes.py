@@ -45,7 +45,10 @@ class Groups(NamedTuple):
         return np.cumsum(self.sizes) - self.sizes
 
     def n_items_before(self, destinations: Ints) -> Ints:
-        """Return for each of some destinations the number of items that go to earlier ones. The groups are sorted."""
+        """Return, for each of `destinations`, the number of items that go to a smaller position.
+
+        The groups must be sorted by destination. The result is then the index at which each destination's items start.
+        """
         offsets = np.concatenate([[0], np.cumsum(self.sizes)])
         return offsets[self.destinations.searchsorted(destinations)]
 
@@ -78,16 +81,21 @@ class Routes:
         order, groups = sorted_items(to, source, self._layout.n)  # `order` is None if the items are sorted already.
         self._charge(groups, _bytes_by_group(requests, order, groups, _item_bytes(values)), listeners)
         if self._layout.size > 1:
-            return self._split_by_block(*self._exchange_across_ranks(values, order, groups))
+            received_items, received_groups = self._exchange_across_ranks(values, order, groups)
+            return self._split_by_block(received_items, received_groups)
         # In a single process, delivering the items only means sorting them by destination.
         received_items = values if order is None else self._in_order(values, order)
         return self._split_by_block(received_items, groups)
 
     def _in_order(self, values: torch.Tensor, order: Ints) -> torch.Tensor:
+        """Return `values[order]`. The subclass for accelerators overrides this."""
         return taken(values, order)
 
     def _destinations_and_sources(self, requests: list[Any], n_items: int) -> tuple[Ints, Ints]:
-        """Check the `Route` requests, and return each item's destination and source, as in `Groups`."""
+        """Check the `Route` requests, and return the destination and the source of each item.
+
+        A destination is a position in the stored order of all nodes, whereas a source is a node number.
+        """
         destination_nodes = np.concatenate([request.to for request in requests]).astype(np.int64)
         # A request counts its sources from the first row of its block.
         pairs = zip(requests, self._blocks, strict=True)
@@ -139,18 +147,20 @@ class Routes:
     def _sort_and_exchange(
         self, items: torch.Tensor, send_order: Ints, bounds: Ints, incoming_by_rank: list[Groups]
     ) -> tuple[torch.Tensor, Groups]:
-        """Exchange items between ranks, and return this rank's items, sorted by destination and source.
+        """Exchange unsorted items between ranks. Return this rank's items, sorted, and their groups.
 
-        The second result has their groups. Items that stay on this rank are copied once, directly to their final place.
+        Items that stay on this rank bypass the transport. They are copied once, directly to their final place.
 
         Args:
             send_order, bounds: rank r gets the range `bounds[r]:bounds[r + 1]` of `items[send_order]`.
             incoming_by_rank: the groups of the items from each rank.
         """
         rank = self._layout.rank
-        # Before they are sorted, the items from other ranks come first, and those from this rank come last.
-        final_order, groups = merged([*incoming_by_rank[:rank], *incoming_by_rank[rank + 1 :], incoming_by_rank[rank]])
+        # `final_order` sorts a list that has the items from other ranks first, and the staying ones last.
+        from_other_ranks = incoming_by_rank[:rank] + incoming_by_rank[rank + 1 :]
+        final_order, groups = merged([*from_other_ranks, incoming_by_rank[rank]])
 
+        # Send all items but the staying ones.
         n_sent = np.diff(bounds)
         n_received = [incoming.sizes.sum() for incoming in incoming_by_rank]
         n_sent[rank] = n_received[rank] = 0
@@ -174,10 +184,14 @@ class Routes:
 
     def _exchange_groups(self, outgoing: Groups, item_bytes: int) -> list[Groups]:
         """Send all ranks the groups of the items that they will get. Return those that each rank has for this one."""
-        n_sent = np.diff(outgoing.destinations.searchsorted(self._layout.ranges))
+        # Each rank holds one range of the destinations. So rank r gets the groups `bounds[r]:bounds[r + 1]`.
+        bounds = outgoing.destinations.searchsorted(self._layout.ranges)
+        n_sent = np.diff(bounds)
         n_received = self._exchange_counts(n_sent, item_bytes)
+        # The groups are sent as a table `[groups, 3]` with the columns destination, source and size.
         table = self._all_to_all(torch.from_numpy(np.stack(outgoing, axis=1)), n_sent, n_received).numpy()
-        return [Groups(*rows.T) for rows in np.split(table, np.cumsum(n_received)[:-1])]
+        table_by_rank = np.split(table, np.cumsum(n_received)[:-1])
+        return [Groups(*rows.T) for rows in table_by_rank]
 
     def _exchange_counts(self, sent_counts: Ints, item_bytes: int) -> Ints:
         """Send one number to each rank, and return the number from each rank.
@@ -186,6 +200,7 @@ class Routes:
         """
         transport = self._layout.transport
         own_header = header(transport, item_bytes)
+        # Row r is the message for rank r: the words of the header, and then the count.
         messages = np.array([[*own_header.view(np.int64), count] for count in sent_counts], np.int64)
         sizes = [message.nbytes for message in messages]
         received = transport.all_to_all(as_bytes(messages), sizes, sizes).view(np.int64).reshape(messages.shape)
@@ -195,15 +210,15 @@ class Routes:
 
     def _split_by_block(self, values: torch.Tensor, groups: Groups) -> list[Routed]:
         """Split the received items, which are sorted by receiving row and then by source, into one answer per block."""
+        # Row i of this rank receives the items `offsets[i]:offsets[i + 1]`.
         offsets = groups.n_items_before(np.arange(self._layout.lo, self._layout.hi + 1))
         source_of_item = np.repeat(groups.sources, groups.sizes)
         answers = []
         for rows in self._blocks:
             begin = offsets[rows.start]
             end = offsets[rows.stop]
-            answers.append(
-                Routed(values[begin:end], offsets[rows.start : rows.stop + 1] - begin, source_of_item[begin:end])
-            )
+            offsets_in_block = offsets[rows.start : rows.stop + 1] - begin
+            answers.append(Routed(values[begin:end], offsets_in_block, source_of_item[begin:end]))
         return answers
 
     def _charge(self, groups: Groups, group_bytes: Ints, listeners: Called) -> None:
@@ -240,6 +255,7 @@ def refuse_missing_edges(requests: list[Any], blocks: Sequence[slice], layout: L
         _refuse_outside("source", source, rows.stop - rows.start, "rows in its block")
         _refuse_outside("to", to, layout.n, "nodes")
         senders = layout.nodes[rows][source]
+        # A node needs no edge to send to itself.
         missing = np.flatnonzero(~_are_linked(senders, to, layout) & (senders != to))
         if len(missing):
             raise RunError(
@@ -252,10 +268,10 @@ def _are_linked(senders: Ints, receivers: Ints, layout: Layout) -> NDArray[np.bo
     """Return for each pair of nodes whether the topology has an edge from the sender to the receiver."""
     topology, n = layout.topology, layout.n
     if topology.arcs is not None and topology.one_way:
-        # A pair of nodes is encoded as one number.
+        # The graph is directed. Each pair of nodes is encoded as one number, so that `isin` can look it up.
         tails, heads = topology.arcs.T
         return np.isin(senders * n + receivers, tails * n + heads)
-    if not topology.m:
+    if not topology.m:  # The graph has no edges.
         return np.zeros(len(receivers), bool)
     return edge_numbers(topology.edges, n, senders, receivers) >= 0
 
@@ -279,6 +295,7 @@ def sorted_items(to: Ints, source: Ints, n_nodes: int) -> tuple[Ints | None, Gro
     Item i travels from `source[i]` to `to[i]`. The sort is stable. The indices are None if the items are already
     sorted.
     """
+    # The second sort is stable, so items with the same destination stay sorted by source.
     by_source = _counting_sort(source, n_nodes)
     order = by_source[_counting_sort(to[by_source], n_nodes)]
     # A pair of nodes is encoded as one number. A group starts wherever this number changes.
@@ -312,9 +329,10 @@ def _counting_sort(keys, n_keys):  # pragma: no cover - compiled
 def merged(groups_by_rank: list[Groups]) -> tuple[Ints | None, Groups]:
     """Return the indices that sort the items from all ranks by destination and source, and the sorted groups.
 
-    The items arrive one rank after the other. Those of each rank are already sorted in this way. For example, let node
-    0 on rank 0 and node 1 on rank 1 each send one item to A and one to B. The items arrive as `[0A, 0B, 1A, 1B]`, and
-    the indices `[0, 2, 1, 3]` sort them into `[0A, 1A, 0B, 1B]`. The indices are None if the items are already sorted.
+    The items arrive rank by rank, and those of each rank are sorted. The indices are None if no item has to move.
+
+    For example, nodes 0 and 1 are on different ranks, and each sends one item to A and one to B. The items arrive as
+    `[0A, 0B, 1A, 1B]`. The indices `[0, 2, 1, 3]` sort them into `[0A, 1A, 0B, 1B]`.
     """
     arrived = Groups(*(np.concatenate(field_by_rank) for field_by_rank in zip(*groups_by_rank, strict=True)))
     group_order = np.lexsort((arrived.sources, arrived.destinations))
@@ -331,6 +349,10 @@ def _item_bytes(values: torch.Tensor) -> int:
 
 
 def _refuse_outside(name: str, numbers: Ints, count: int, what: str) -> None:
+    """Raise RunError if one of `numbers` is outside `range(count)`.
+
+    For the error message, `name` is the field of `Route` that has the numbers, and `what` names the counted things.
+    """
     if len(numbers) and not (numbers.min() >= 0 and numbers.max() < count):
         bad = numbers[(numbers < 0) | (numbers >= count)][0]
         raise RunError(f"Route: got {name} {bad}, but there are {count} {what}, numbered from 0")

@@ -40,9 +40,10 @@ def _copy(_context: Any, _to: Any, _from: Any, _count: Any = None) -> Any:
 
 @njit(cache=True, nogil=True)
 def copy_rows(places, width, target):  # pragma: no cover - compiled
-    """Copy the rows of `width` bytes at the addresses `places [rows]` to consecutive places from `target` on.
+    """Gather scattered rows of `width` bytes into one contiguous array.
 
-    Rows that are already adjacent are copied together.
+    `places [rows]` has the memory address of each row, and `target` is the address of the array. Rows that are already
+    adjacent in memory are copied together.
     """
     begin = 0
     while begin < len(places):

@@ -43,6 +43,8 @@ def write_sums(
     """
     dim = values.shape[1]
     block = min(WIDEST, max(NARROWEST, triton.next_power_of_2(dim)))
-    # CUDA allows only 65,535 programs on the other axes of a grid.
-    kernel = _sums[(len(rows) * triton.cdiv(dim, block),)]  # pyright: ignore[reportIndexIssue]
+    # One program sums one block of columns of one row. All programs lie on the first axis of the grid, because CUDA
+    # allows only 65,535 on the other axes.
+    n_programs = len(rows) * triton.cdiv(dim, block)
+    kernel = _sums[(n_programs,)]  # pyright: ignore[reportIndexIssue]
     kernel(rows, offsets, columns, weights, values, out, len(rows), dim, BLOCK=block)
