@@ -97,11 +97,16 @@ class RowBlocks:
         Block k has the rows `ends[k]:ends[k + 1]`. With `ends = [0, 4, 10]`, the rows 3:6 are the rows 3:4 of block 0
         and the rows 0:2 of block 1.
         """
-        block_numbers = range(bisect_right(self.ends, begin) - 1, bisect_right(self.ends, end - 1))
-        return [self._blocks[k][max(begin - self.ends[k], 0) : end - self.ends[k]] for k in block_numbers]
+        first_block = bisect_right(self.ends, begin) - 1
+        last_block = bisect_right(self.ends, end - 1) - 1
+        parts = []
+        for k in range(first_block, last_block + 1):
+            block_start = self.ends[k]
+            parts.append(self._blocks[k][max(begin - block_start, 0) : end - block_start])
+        return parts
 
     def address_of_shared_row(self, row: int) -> int | None:
-        """Return the memory address of a row that its whole block repeats, and None for any other row."""
+        """Return the memory address of row number `row` if its block is one expanded row, and otherwise None."""
         block = self._blocks[bisect_right(self.ends, row) - 1]
         return block.data_ptr() if isinstance(block, torch.Tensor) and alike(block) else None
 
@@ -114,7 +119,10 @@ class RowBlocks:
         return zip((slice(*ends) for ends in pairwise(self.ends)), self.blocks, strict=True)
 
     def of_each_row(self, function: Callable[[torch.Tensor], NDArray]) -> NDArray:
-        """Return the results `[rows, ...]` of a function of blocks. A row that many nodes share is computed once."""
+        """Apply a function to each block, and join its results, which have one entry per row: `[rows, ...]`.
+
+        If blocks are expanded from the same single row, the function only gets that row, and only once.
+        """
         result_by_address: dict[int, NDArray] = {}
         results = []
         for block in self.blocks:
@@ -180,7 +188,8 @@ class RowBlocks:
         if spans_blocks:
             # The tree splits an interval after the largest power of two below its length: 6 rows into 4 and 2.
             height = (end - begin - 1).bit_length()
-            middle = begin + (1 << (height - 1))
+            n_left_rows = 1 << (height - 1)
+            middle = begin + n_left_rows
             left = self._sum(begin, middle, cached_sums)
             return torch.add(left, self._sum(middle, end, cached_sums), out=empty_rows(left))
         rows = self.between(begin, end)
@@ -240,6 +249,8 @@ def combined(sources: Sequence[RowBlocks], whole: Callable[..., torch.Tensor], r
         if has_distinct_rows:
             blocks_of_numbers.append(row_numbers[begin:end])
         else:
+            # All nodes of this range have the same model. Earlier ranges with the same addresses have it too, so they
+            # all repeat one row number.
             first_row = first_row_by_addresses.setdefault(addresses, begin)
             blocks_of_numbers.append(repeated(row_numbers[first_row : first_row + 1], end - begin))
 
@@ -262,8 +273,12 @@ def in_blocks(models: Models) -> RowBlocks:
 
 def selected(candidates: torch.Tensor, choices: Iterable[int]) -> RowBlocks:
     """Return `candidates[choices]` without a copy."""
-    runs = groupby(choices)
-    return RowBlocks([repeated(candidates[choice][None], len(list(run))) for choice, run in runs])
+    blocks = []
+    # Consecutive nodes with the same choice form one block, which is expanded from the chosen row.
+    for choice, equal_choices in groupby(choices):
+        n_nodes = len(list(equal_choices))
+        blocks.append(repeated(candidates[choice][None], n_nodes))
+    return RowBlocks(blocks)
 
 
 def each_model(models: Models, device_of_shared: str) -> Iterator[torch.Tensor]:

@@ -54,7 +54,8 @@ class Runner(Protocol):
     def may_run_ahead(self) -> bool:
         """Whether the run may continue before the metrics of an observation have been computed.
 
-        These metrics may still make the run fail. So the later steps must leave nothing in its results but counts.
+        These metrics may still make the run fail, and its results must then not show the later steps. So this is only
+        allowed if those steps leave nothing but counts in the results.
         """
         return False
 
@@ -71,7 +72,7 @@ class Runner(Protocol):
         """Return every node's model `[rows, dim]` in position order, at the time `now`. This is not counted."""
 
     def named_outputs(self, name: str) -> torch.Tensor:
-        """Return the same for one of the algorithm's further models (`Algorithm.models`)."""
+        """Return `outputs` for one of the algorithm's named models (`Algorithm.models`)."""
         raise Unsupported(f"algorithm.models: only methods with rounds on all nodes have models such as {name!r}")
 
     def models(self, name: str | None = None) -> Models:
@@ -99,7 +100,7 @@ class Runner(Protocol):
         """Return the state for the digest: `[rows, ...]` in position order, shared values `[1, ...]`."""
 
     def fields(self) -> Mapping[str, np.ndarray | Kept]:
-        """Return the same, but without the rows of clients that never participated."""
+        """Return the state as `final` does, but without the rows of clients that never participated."""
         return self.final()
 
     def hashed_fields(self) -> Mapping[str, np.ndarray | Kept | RowBlocks]:
@@ -127,9 +128,10 @@ class Runner(Protocol):
         return []
 
     def traffic(self) -> np.ndarray:
-        """Return the bytes that this rank has counted on each edge, float64 `[m]`. Only runs with frames are asked.
+        """Return the bytes that this rank has counted on each edge, float64 `[m]`.
 
-        Checkpoints do not contain them, so only their increase has a meaning after `load`.
+        This is only called for runs that record frames. Checkpoints do not contain these totals, so after `load` only
+        their increase has a meaning.
         """
         raise TypeError(f"{type(self).__name__} sends nothing over edges")
 

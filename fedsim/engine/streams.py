@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from fedsim.api.algorithm import name_and_numbers
 from fedsim.system.kernels import njit
 
+# The multipliers of Philox, and the increments of its key.
 _M0 = np.uint64(0xD2511F53)
 _M1 = np.uint64(0xCD9E8D57)
 _W0 = np.uint32(0x9E3779B9)
@@ -38,7 +39,11 @@ def purpose(name: str) -> int:
 
 @njit(inline="always")
 def philox(c0, c1, c2, c3, k0, k1):  # pragma: no cover - compiled
-    """Return four uint32 numbers for a counter of four, and a key of two, uint32 numbers."""
+    """Return the four random uint32 words of Philox4x32-10 for the counter `c0..c3` and the key `k0, k1`.
+
+    Each of the 10 rounds multiplies two words to 64 bits, and mixes the products' halves with the other words and the
+    key.
+    """
     c0 = uint32(c0)
     c1 = uint32(c1)
     c2 = uint32(c2)
@@ -70,7 +75,7 @@ def pair(seed, purpose_id, node, step, draw):  # pragma: no cover - compiled
 
 @njit
 def uniform(seed, purpose_id, node, step, draw):  # pragma: no cover - compiled
-    """Return number `draw` of a stream: a uniform in [0, 1)."""
+    """Return number `draw` of a stream: a uniform in [0, 1). Pair k of the stream has the numbers 2k and 2k + 1."""
     first, second = pair(seed, purpose_id, node, step, draw >> 1)
     return second if draw & 1 else first
 
@@ -86,7 +91,7 @@ def normal_pair(seed, purpose_id, node, step, draw):  # pragma: no cover - compi
 
 @njit
 def normal(seed, purpose_id, node, step, draw):  # pragma: no cover - compiled
-    """Return number `draw` of a stream: a standard normal."""
+    """Return number `draw` of a stream: a standard normal. Pair k of the stream has the numbers 2k and 2k + 1."""
     first, second = normal_pair(seed, purpose_id, node, step, draw >> 1)
     return second if draw & 1 else first
 
@@ -111,6 +116,7 @@ def _fill(seed, purpose_id, nodes, step, is_normal, out):  # pragma: no cover - 
 
 @njit(cache=True)
 def _fill_seeds(seed, purpose_id, nodes, steps, out):  # pragma: no cover - compiled
+    """Write a 64-bit seed to `out[i]`: two words of the first draw of node `nodes[i]` at step `steps[i]`."""
     for row in range(len(out)):
         high_word, low_word, _, _ = philox(
             0, steps[row], nodes[row], purpose_id, uint64(seed) & _LOW, uint64(seed) >> _32
@@ -146,12 +152,15 @@ class Streams:
         self, what: str, nodes: NDArray[np.int64], step: int, count: int, high: NDArray[np.int64] | int
     ) -> NDArray[np.int64]:
         """Return int64 `[rows, count]` in [0, high). `high` is one number for all rows, or one for each row."""
-        top = np.broadcast_to(np.asarray(high, dtype=np.int64), (len(nodes),))[:, None]
-        return np.minimum((self.uniform(what, nodes, step, count) * top).astype(np.int64), top - 1)
+        high_by_row = np.broadcast_to(np.asarray(high, dtype=np.int64), (len(nodes),))[:, None]
+        rounded_down = (self.uniform(what, nodes, step, count) * high_by_row).astype(np.int64)
+        return np.minimum(rounded_down, high_by_row - 1)
 
     def shared(self, what: str, step: int) -> np.random.Generator:
         """Return a NumPy generator that is the same on every node."""
-        key = np.array([self.seed, (np.uint64(purpose(what)) << _32) | np.uint64(step & 0xFFFFFFFF)], dtype=np.uint64)
+        # The purpose fills the high 32 bits of this word, and the step the low ones.
+        purpose_and_step = (np.uint64(purpose(what)) << _32) | np.uint64(step & 0xFFFFFFFF)
+        key = np.array([self.seed, purpose_and_step], dtype=np.uint64)
         return np.random.Generator(np.random.Philox(key=key))
 
 
@@ -201,7 +210,7 @@ class RoundDraws:
         drawn = self._to_device(self.streams.uniform(name, self.nodes, self.step, count), dtype or self._dtype)
         if drawn.dtype is torch.float64:
             return drawn
-        # Rounding to a shorter type could give 1.
+        # Rounding to a shorter type could give 1. `1 - eps / 2` is the largest number of that type below 1.
         return drawn.clamp(max=1 - torch.finfo(drawn.dtype).eps / 2)
 
     def normal(self, purpose: Any = None, count: Any = None, *, dtype: torch.dtype | None = None) -> torch.Tensor:
@@ -218,10 +227,12 @@ class RoundDraws:
         return self.streams.shared(name, self.step)
 
     def new_name(self, is_shared: bool = False) -> str:
+        """Return a stream name that no other call has in this round, for draws of the rows or for a shared draw."""
         # A block without rows may skip calls for rows, so shared ones are counted separately.
         return self._next_numbered_name("shared" if is_shared else "rows")
 
     def fresh(self, name: str) -> str:
+        """Return "NAME, call 1" at the first call with this name in the round, then "NAME, call 2", and so on."""
         self._n_fresh_calls[name] = self._n_fresh_calls.get(name, 0) + 1
         return f"{name}, call {self._n_fresh_calls[name]}"
 
@@ -240,10 +251,11 @@ class RoundDraws:
             self._scope = outer
 
     def after_request(self) -> None:
-        """Start the numbers of the calls again. The engine calls this when the block gets an answer."""
+        """Restart the numbering of unnamed draws. The engine calls this when the block gets an answer."""
         self._n_requests += 1
 
     def _next_numbered_name(self, kind: str) -> str:
+        """Return the next name, such as "round, request 2, rows 1". `kind` is "rows", "shared" or "section"."""
         key = self._scope, self._n_requests, kind
         self._n_generated_names[key] = self._n_generated_names.get(key, 0) + 1
         return f"{self._scope}, request {self._n_requests}, {kind} {self._n_generated_names[key]}"

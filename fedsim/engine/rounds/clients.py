@@ -78,7 +78,7 @@ class Clients:
         """Run the algorithm's `start` on all clients, and return the state of all nodes before round 0.
 
         `step` is the index that selects the random numbers of the start, as the round's number does later.
-        Unseen clients get a state too, but they send and receive nothing.
+        Clients that are held out for evaluation get a state too, but they send and receive nothing.
         """
         everybody = Cohort(self._layout, np.arange(self._layout.n))
 
@@ -106,6 +106,8 @@ class Clients:
     ) -> Any:
         """Return the state of all nodes after round k. Only nodes of the mask `here [n]` participate (None: all).
 
+        If fewer than `algorithm.min_clients` take part, the state stays as it is.
+
         Args:
             needs_old_state: whether `state` may be needed again. Otherwise, clients can reuse its memory.
         """
@@ -118,12 +120,16 @@ class Clients:
         work = algorithm.work(self._oracle_of_all.problem.records[members])
         cohort = Cohort(self._layout, members, work, shared=True)  # The ranks share the clients' work evenly.
         states_of_blocks = partial(self._protected_states, state, cohort, needs_old_state)
+
+        def run_block(block_state: Any, oracle: BlockOracle, draws: RoundDraws) -> Any:
+            return algorithm.round(block_state, k, oracle, draws)
+
         try:
             # Only built-in algorithms may reuse the memory of the old state, and only if all clients replace theirs.
             is_state_replaced = not needs_old_state and len(members) == self._layout.n
             self._oracle_of_all.may_overwrite = is_state_replaced and comes_with_fedsim(algorithm)
-            return self._play(cohort, state, k, states_of_blocks, lambda s, f, rng: algorithm.round(s, k, f, rng))
-        except TooFewClients:
+            return self._play(cohort, before=state, step=k, inputs_by_block=states_of_blocks, run_block=run_block)
+        except TooFewClients:  # Too many clients were late, so the round changes nothing.
             return state
         finally:
             # A deadline may have masked out late clients during this round.
@@ -140,17 +146,20 @@ class Clients:
     def _protected_states(
         self, state: Any, cohort: Cohort, needs_old_state: bool, blocks: Sequence[slice]
     ) -> list[Any]:
-        """Return the state of each block of clients. `needs_old_state` says whether `state` must survive the round."""
+        """Return the state of each block of clients, as the input of a round.
+
+        A custom algorithm could change its input in place, so it gets copies of the tensors that are needed again. With
+        `needs_old_state`, these are all tensors.
+        """
 
         def protected(tensor: torch.Tensor) -> torch.Tensor:
-            """Return the tensor, or a copy if it is needed again and a custom algorithm could change it in place."""
             # A row that is broadcast to several clients is always needed again: all that never took part share it.
             is_broadcast_row = tensor.dim() > 0 and alike(tensor)
             is_needed_again = needs_old_state or is_broadcast_row
             return self._player.cloned_if_custom(tensor) if is_needed_again else tensor
 
         states_by_block = taken(state, cohort, blocks)
-        return copies(states_by_block, protected)  # This applies `protected` to the states' tensors.
+        return copies(states_by_block, of_tensor=protected)
 
     def _sample_clients(self, algorithm: SyncAlgorithm, state: Any, k: int) -> NDArray[np.int64]:
         """Return the clients that the algorithm selects for round k."""
@@ -175,6 +184,7 @@ class Clients:
 
         Args:
             before: the state before the round; None: this is the start.
+            step: the number of the round, or `START`. It selects the random numbers.
             inputs_by_block: returns each block's state or initial models, given the blocks' rows in the cohort.
             run_block: the algorithm's start or round. It gets a block's input, its oracle and its random draws.
 
@@ -191,8 +201,7 @@ class Clients:
                 for finish in self._network.hooks.end_blocks:
                     finish(oracles, cohort)
         finally:
-            # The blocks' oracles end with this round. The lasting oracle continues from the first one's count of
-            # random draws and its features' data.
+            # The blocks' oracles are discarded now. Keep the first one's count of minibatches and its features' data.
             self._oracle_of_all.take_over(oracles[0])
         self._free_copies_and_old_model(states, oracles)
         self.played = _Played(states, nodes_by_block=[oracle.nodes for oracle in oracles])

@@ -77,11 +77,14 @@ class Player:
         return RoundDraws(self._streams, nodes, step, self._run.start.device, self._run.problem.dtype)
 
     def cloned_if_custom(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Return a tensor that is needed again, for the algorithm. Built-in methods never change one."""
+        """Protect a tensor that the engine needs again from changes in place by the algorithm.
+
+        Built-in methods make no such changes, so they get the tensor itself. `CheckedPlayer` returns a copy.
+        """
         return tensor
 
     def watch_replaced(self, states: Sequence[Any]) -> None:
-        """Take note of the states by which the engine has replaced those of the last round."""
+        """Report that the engine has replaced the last round's states by these. Only `CheckedPlayer` needs to know."""
 
     def for_round(self, k: int) -> SyncAlgorithm:
         """Return the algorithm that runs round k."""
@@ -106,7 +109,7 @@ class Player:
 
 
 def drive(blocks: Sequence[Block], network: LocalNetwork | Player, on_result: OnResult | None = None) -> list[Any]:
-    """Return the results of all blocks.
+    """Run the coroutine of each block to its end, let `network` answer their requests, and return their results.
 
     Args:
         on_result: gets the results so far whenever one of several blocks has finished.
@@ -123,7 +126,7 @@ def drive(blocks: Sequence[Block], network: LocalNetwork | Player, on_result: On
     answers: list[Any] = [None] * len(blocks)
     while True:
         requests, results = _resume_all(blocks, answers, on_result)
-        if not requests:
+        if not requests:  # All blocks have finished.
             return results
         if results:
             raise RunError(
@@ -156,7 +159,7 @@ def _resume_all(blocks: Sequence[Block], answers: list[Any], on_result: OnResult
         except Spent as end:
             budget_ends.append(end)
         except BaseException:
-            # Python would warn of the blocks that have not started.
+            # Close all coroutines, or Python would warn that those which have not started were never awaited.
             for other in blocks:
                 other.close()
             raise
@@ -168,7 +171,7 @@ def _resume_all(blocks: Sequence[Block], answers: list[Any], on_result: OnResult
 
 
 def drive_one(block: Block, network: LocalNetwork | Player) -> Any:
-    """Return the result of a single block."""
+    """Run one coroutine to its end, let `network` answer its requests, and return its result."""
     answer = None
     try:
         while True:

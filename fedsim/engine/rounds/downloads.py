@@ -99,8 +99,9 @@ class Downloads:
     def unsent_fields(self, state: Any) -> list[str]:
         """Return the names of shared fields that clients have used in this round, but may not have received.
 
-        A client must download each field that it uses and that the round changes. It is unknown which field a download
-        contains. So if clients have received too few numbers in total, all these fields are returned.
+        A client must download each field that it uses and that the round changes (`state` is the new state). Downloads
+        carry no names, so only the total sizes can be compared. If clients lack at least one model's worth of numbers,
+        all these fields are returned, and otherwise none.
         """
         changed_fields = []
         for name in sorted(self._fields_needed_by_clients & self._fingerprint_by_field.keys()):

@@ -94,7 +94,14 @@ class Outputs:
         field = self._field_to_read_directly(algorithm)
         if not field:
             return self._computed_models(blocks, algorithm.local_model)
-        # Large models are read from the state, which saves a copy.
+        return self._models_from_field(blocks, algorithm, field)
+
+    def _models_from_field(self, blocks: Sequence[Any], algorithm: SyncAlgorithm, field: str) -> Models:
+        """Return the models that a field of the state stores, without computing them by `local_model`.
+
+        The field holds several models of the server from which clients choose, the server's only model, or a row for
+        each client.
+        """
         stored_models = getattr(blocks[0], field)
         choose = getattr(algorithm, "_model_choice", None)
         if choose is not None:
@@ -136,7 +143,7 @@ class Outputs:
             rows: the blocks of a field of the state, with or without buffers.
             replacements: columns that have other values in the models, the same for all clients.
         """
-        if not replacements and not self._lacks_buffers(rows[0]):
+        if not replacements and not self._needs_buffers_or_layers(rows[0]):
             return self._as_models(rows)
         replacements_on_cpu = [(columns, values.cpu()) for columns, values in replacements]
 
@@ -205,11 +212,10 @@ class Outputs:
         return in_blocks(self._features.complete(zeros))
 
     def _fine_tuning_oracle(self, nodes: NDArray[np.int64], whole_models: torch.Tensor) -> BlockOracle:
-        """Return an oracle whose work is not counted, with the buffers from these nodes' `whole_models`.
+        """Return an oracle whose work is not counted, with the buffers and personal layers of `whole_models`.
 
-        A whole model has the common parameters, then the personal layers (`local_dim` of the `dim` parameters), then
-        the buffers. Only oracles of a server's clients store personal layers. Other nodes keep them in their own
-        models.
+        A row of `whole_models` is `[common parameters | personal layers | buffers]`. Only oracles of a server's clients
+        store personal layers. Other nodes keep them in their own models.
         """
         problem = self._run.problem
         device = self._run.start.device
@@ -243,40 +249,42 @@ class Outputs:
         """
         run = self._run
         if run.algorithm.plays_in_cohorts and are_large(run.layout.rows, self._row_bytes):
-            copies = self._has_custom_algorithm  # It could change the rows in place.
-            for rows, s in pieces_of_clients(blocks[0], run.layout.rows, self._row_bytes, copies):
-                yield rows, s, self._uncounted_oracle(run.layout.nodes[rows])
+            needs_copies = self._has_custom_algorithm  # It could change the rows in place.
+            for rows, state in pieces_of_clients(blocks[0], run.layout.rows, self._row_bytes, copies=needs_copies):
+                yield rows, state, self._uncounted_oracle(run.layout.nodes[rows])
             return
         begin = 0
-        for s, f in zip(self._readable_states(blocks), self._uncounted_oracles, strict=True):
-            yield slice(begin, begin + len(f.nodes)), s, f
-            begin += len(f.nodes)
+        for state, oracle in zip(self._readable_states(blocks), self._uncounted_oracles, strict=True):
+            end = begin + len(oracle.nodes)
+            yield slice(begin, end), state, oracle
+            begin = end
 
     def _models_of_server(self, x: torch.Tensor) -> Models:
-        """Return the models of nodes that all use the first row of x."""
-        rows = repeated(x[:1].to("cpu", copy=not self._has_no_custom_code), self._run.layout.rows)
-        return self._features.complete(rows) if self._lacks_buffers(x) else rows
+        """Return the models of nodes that all use the first row of x, with their buffers and personal layers."""
+        needs_copy = not self._has_no_custom_code  # Custom code could change the row in place.
+        rows = repeated(x[:1].to("cpu", copy=needs_copy), self._run.layout.rows)
+        return self._features.complete(rows) if self._needs_buffers_or_layers(x) else rows
 
-    def _lacks_buffers(self, x: torch.Tensor) -> bool:
-        """Return whether features must complete these rows."""
+    def _needs_buffers_or_layers(self, x: torch.Tensor) -> bool:
+        """Return whether features must still add the nodes' buffers or personal layers to the rows x.
+
+        Rows that already end in buffers count as whole models.
+        """
         problem = self._run.problem
         is_whole = problem.buffers and x.shape[1] == problem.dim + problem.buffers
-        return bool(self._features.hooks.complete) and not is_whole
+        some_feature_completes_models = bool(self._features.hooks.complete)
+        return some_feature_completes_models and not is_whole
 
     def _with_buffers_and_layers(self, parts: list[torch.Tensor]) -> Models:
         """Return the models of all nodes, given their parameters by block. Features add buffers and personal layers."""
-        if self._lacks_buffers(parts[0]):
+        if self._needs_buffers_or_layers(parts[0]):
             parameters = self._on_observing_device(joined(parts))
             whole_models = self._features.complete(parameters)
             parts = list(in_blocks(whole_models).blocks)
         return self._as_models(parts)
 
     def _as_models(self, parts: list[torch.Tensor]) -> Models:
-        """Combine the models of all blocks into one tensor, or keep them as `RowBlocks` if a copy would be costly.
-
-        Custom code could change the models in place. So they are always copied for a custom problem, and for a custom
-        algorithm unless that is costly.
-        """
+        """Combine the models of all blocks into one tensor, or keep them as `RowBlocks` if a copy would be costly."""
         parts = [self._on_observing_device(part) for part in parts]
         has_custom_problem = not comes_with_fedsim(self._run.problem)
         if has_custom_problem:

@@ -27,6 +27,7 @@ class PerCell:
 
     @cached_property
     def _column(self) -> torch.Tensor:
+        """The value for each row, `[nodes * cells, 1]`. For two cells with the values a and b, it is a, b, a, b, ..."""
         return torch.tensor(self.values, dtype=torch.float64).repeat(self._n_nodes)[:, None]
 
     def _combined(self, operation: Callable[[Any, Any], Any], is_self_left: bool, other: Any) -> Any:
@@ -75,12 +76,16 @@ class PerCell:
         return PerCell([-value for value in self.values], self._n_nodes)
 
     def __bool__(self) -> bool:
+        """Return the truth value that all cells have. Raise TypeError if they disagree."""
         if any(self.values) != all(self.values):
             raise TypeError("the cells would take different branches")
         return all(self.values)
 
     def __eq__(self, other: object) -> Any:
-        """Compare every value. The default would silently say that none is equal."""
+        """Return whether the cells' values equal a constant. Raise TypeError if only some of them do.
+
+        Python's default would compare identities, and silently return False.
+        """
         if not isinstance(other, int | float | str):
             raise TypeError("the cells can only be compared with a constant")
         return bool(PerCell([value == other for value in self.values], self._n_nodes))
@@ -110,8 +115,9 @@ def merged(values: Sequence[Any], n: int) -> Any:
     if is_dataclass(first) and not isinstance(first, type):
         # `_changing` holds the schedules. It is skipped, because they have already set the step sizes of this round.
         names = vars(first).keys() - {"_changing"}
-        by_field = {name: [vars(value)[name] for value in values] for name in names}
-        return with_fields(first, **{name: merged(of_cells, n) for name, of_cells in by_field.items()})
+        values_by_field = {name: [vars(value)[name] for value in values] for name in names}
+        merged_fields = {name: merged(values_of_runs, n) for name, values_of_runs in values_by_field.items()}
+        return with_fields(first, **merged_fields)
     # For a mutable object, such as a list, `set` raises a TypeError. This is intended, since runs must not share one.
     are_different = len(set(values)) > 1
     if isinstance(first, float) and are_different:

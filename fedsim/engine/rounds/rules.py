@@ -90,9 +90,10 @@ class CheckedPlayer(Player):
         """Reject options that no round has read. An option may only be needed in some rounds, or on some ranks."""
         if not self._options_to_check:
             return
-        were_read = self._run.total(np.array([int(name in self._options_read) for name in self._options_to_check]))
-        for (name, advice), was_read in zip(self._options_to_check.items(), were_read, strict=True):
-            if self._has_played_round and not was_read:
+        was_read_here = np.array([int(name in self._options_read) for name in self._options_to_check])
+        totals = self._run.total(was_read_here)
+        for (name, advice), n_reading_ranks in zip(self._options_to_check.items(), totals, strict=True):
+            if self._has_played_round and not n_reading_ranks:
                 error = InputError(
                     f"algorithm.{name}: the rounds of {self._run.algorithm.called} have ignored this setting. Remove"
                     f" it, or {advice}"
@@ -133,6 +134,7 @@ class CheckedPlayer(Player):
         return states
 
     def watch_replaced(self, states: Sequence[Any]) -> None:
+        """Watch these states for changes in place, instead of those that the last round returned."""
         self._watched = []
         self._watch_inputs(states)
 
@@ -161,7 +163,10 @@ class CheckedPlayer(Player):
         self._download_checker = self._make_download_checker(inputs[0], oracles[0])
 
     def _raise_if_field_type_is_cause(self, error: RuntimeError) -> None:
-        """If a field has had the wrong type, raise a RunError that names it as the likely cause of an error."""
+        """Blame a failed step on a field of the wrong floating-point type, if `_check_fields` has noted one.
+
+        Raise a RunError that quotes this note and `error`. Without such a note, do nothing.
+        """
         causes = [note for key, note in self.violations.items() if key.startswith("type of field")]
         if causes:
             raise RunError(f"algorithm: {causes[0]}. It has failed {self._when}: {error}") from error
@@ -185,7 +190,7 @@ class CheckedPlayer(Player):
         first = requests[0]
         request_name = type(first).__name__
         calls_server = isinstance(first, Serve | Collect)
-        # Looking before and after the server's function shows which changes in place it has made itself.
+        # Report the blocks' changes in place now, so that they are not attributed to the server's function below.
         if calls_server:
             self._report_changes_in_place()
         answers = self._answer_with_downloads(requests)
@@ -389,7 +394,10 @@ class CheckedPlayer(Player):
         return advice
 
     def _compare_shared_fields(self, state: Any) -> None:
-        """Raise an error if a shared field differs between ranks. Only fields with different bits are sent."""
+        """Raise BrokenRule if a shared field differs between ranks by more than rounding.
+
+        The ranks exchange checksums first, and only send the fields whose checksums differ.
+        """
         transport = self._run.layout.transport
         shared = {name: value for name, value, is_per_node in parts_of(state) if not is_per_node}
         if self._run.layout.size == 1 or not shared:
@@ -397,8 +405,8 @@ class CheckedPlayer(Player):
         own_checksums = np.array([_checksum(value) for value in shared.values()], np.int64)
         bytes_by_rank = transport.all_gather(as_bytes(own_checksums))
         checksums = np.array([part.view(np.int64) for part in bytes_by_rank])  # `[ranks, fields]`
-        for (name, value), by_rank in zip(shared.items(), checksums.T, strict=True):
-            if (by_rank != by_rank[0]).any():
+        for (name, value), checksum_by_rank in zip(shared.items(), checksums.T, strict=True):
+            if (checksum_by_rank != checksum_by_rank[0]).any():
                 self._check_same_on_all_ranks(f"{type(state).__name__}.{name}", value)
 
     def _check_same_on_all_ranks(self, field: str, value: Any) -> None:
@@ -445,11 +453,11 @@ def _sent_values(request: Any) -> Any:
 
 
 def _looks_like_rows_of_block(n_rows: int, oracle: BlockOracle, n_blocks: int) -> bool:
-    """Return whether a shared table seems to have a row for each node of the only block, instead of all n nodes."""
+    """Return whether a shared field with `n_rows` rows seems to have one row for each node of the oracle's block."""
     if n_blocks > 1:
         return False  # Such rows would differ between the blocks, which another check reports.
     n_nodes_in_block = len(oracle.nodes)
-    # A server may well keep a table of all n clients.
+    # One row for each of all n nodes is not suspicious, because a server may keep such a table.
     return n_rows == n_nodes_in_block and n_nodes_in_block < oracle.n
 
 
@@ -493,6 +501,7 @@ def _are_same_tensors(first: torch.Tensor, other: torch.Tensor) -> bool:
         return torch.equal(first, other) or _are_close(first, other)
     if first.shape[1:] != other.shape[1:]:
         return False
+    # The numbers of rows differ. The tensors then only agree if all their rows are the same row.
     all_rows = torch.cat([first, other])
     return _are_close(first[:1].expand_as(all_rows), all_rows)
 
@@ -507,15 +516,17 @@ def _are_close(first: torch.Tensor, other: torch.Tensor) -> bool:
 
 
 def _n_rows_unless_repeated(value: Any) -> int:
-    """Return the length of the first axis of a matrix, or 1 if it repeats one row."""
+    """Return the number of rows of a tensor with two or more axes. One expanded row, or any other value, gives 1."""
     return len(value) if isinstance(value, torch.Tensor) and value.dim() > 1 and not alike(value) else 1
 
 
 def _without_repeated_rows(value: Any) -> Any:
-    """Return a shared value on the CPU, without repetitions of its row."""
+    """Return a shared value on the CPU. A tensor that is expanded from one row is reduced to that row."""
     if not isinstance(value, torch.Tensor):
         return value
-    return (value[:1] if value.dim() and alike(value) else value).detach().cpu().contiguous()
+    is_one_expanded_row = value.dim() > 0 and alike(value)
+    stored = value[:1] if is_one_expanded_row else value
+    return stored.detach().cpu().contiguous()
 
 
 def _checksum(value: Any) -> int:

@@ -138,8 +138,8 @@ class Rounds(Runner):
         is_on_cpu = links is None  # Links connect devices.
         if self._layout.size > 1 or not is_on_cpu:
             return False
-        has_default_blocks = not self._algorithm.plays_in_cohorts and block == "auto"
-        if not has_default_blocks or self._x0.numel() > SMALL:
+        has_server = self._algorithm.plays_in_cohorts
+        if has_server or block != "auto" or self._x0.numel() > SMALL:
             return False
         has_compiled_built_in_problem = comes_with_fedsim(problem) and problem.is_compiled
         has_only_supported_features = STACKABLE_FEATURES.issuperset(self._features.names)
@@ -190,14 +190,15 @@ class Rounds(Runner):
         names = [name for name, is_per_node in is_per_node_by_field.items() if is_per_node]
         # With a server, checkpoints only have rows for the clients that have participated.
         has_server = bool(self._clients)
-        if has_server:
-            checkpoint_names = []
-        else:
-            checkpoint_names = [f"state.{name}" for name in names]
+        checkpoint_names = [] if has_server else [f"state.{name}" for name in names]
         return self._features.row_names.union(names, checkpoint_names)
 
     @property
     def may_run_ahead(self) -> bool:
+        """Whether further rounds may run before the metrics of an observation have been computed.
+
+        Those metrics may still make the run fail. So no feature may record facts or logs of the further rounds.
+        """
         return not (self._hooks.facts or self._hooks.logs)
 
     def start(self) -> None:
@@ -336,8 +337,8 @@ class Rounds(Runner):
     def _copy_round_from_stack(self, k: int, siblings: Siblings) -> bool:
         """Copy the result of round k from the stack, which computes several runs of a sweep (siblings) at once.
 
-        Return False if this run must continue alone: the stack cannot compute the round, or is not trusted because its
-        earlier results differ from this run's own.
+        Return whether this has worked. It fails if the stack cannot compute the round, or if its earlier results differ
+        from this run's own. The run then leaves the stack permanently.
         """
         stack = siblings.stack
         assert stack is not None
@@ -362,11 +363,11 @@ class Rounds(Runner):
         """
         if self._has_adopted_a_round:
             return True
-        before = stack.after(k - 1)
-        assert before is not None
-        has_same_costs = before.counts == vars(self.counts)
-        has_same_draws = before.draws == self._oracles[0].draws
-        return has_same_costs and has_same_draws and states.are_identical(before.states[run_index], self._states[0])
+        previous = stack.after(k - 1)
+        assert previous is not None  # The stack has already computed round k.
+        has_same_costs = previous.counts == vars(self.counts)
+        has_same_draws = previous.draws == self._oracles[0].draws
+        return has_same_costs and has_same_draws and states.are_identical(previous.states[run_index], self._states[0])
 
     def _adopt_round(self, result: Played, run_index: int) -> None:
         """Take over this run's state, costs and messages from a round that was computed for several runs at once."""
@@ -521,7 +522,8 @@ class Rounds(Runner):
 
     def notes(self) -> list[str]:
         """Return notes for readers of the result."""
-        notes = [note for of_feature in self._hooks.notes for note in of_feature()] + self.player.notes()
+        notes = [note for notes_of_feature in self._hooks.notes for note in notes_of_feature()]
+        notes += self.player.notes()
         limit_name = self.reached_limit
         if limit_name and not self._round:
             notes += [f"the run ended before its first round, because of the limit of {limit_name}. Raise this limit"]
@@ -534,6 +536,7 @@ class Rounds(Runner):
 
     def final(self) -> dict[str, NDArray]:
         """Return the state's fields: rows `[rows, ...]`, shared values `[1, ...]`."""
+        # A `Kept` only stores the rows of clients that have participated. `whole` fills in the others.
         return {name: v.whole(self._layout.rows) if isinstance(v, Kept) else v for name, v in self.fields().items()}
 
     @property

@@ -83,6 +83,7 @@ class _StackedNetwork(LocalNetwork):
         (request,) = requests
         is_plain_mix = type(request) is Mix and request.copies is None and request.rows is None
         v: Any = request.v if is_plain_mix else None
+        # The message must be a single matrix, `[nodes * cells, dim]`.
         mixes_all_rows = isinstance(v, torch.Tensor) and v.shape[:-1] == (self._rows,)
         if not mixes_all_rows:
             raise TypeError("the cells can only mix whole rows")
@@ -161,7 +162,7 @@ def play_together(
     network = _StackedNetwork(layout, matrices, joint_counts, n_runs)
     exchanges_of_round = _record_exchanges(network, n_runs)
 
-    algorithm = merged([algorithm_of_run.in_round(0) for algorithm_of_run in algorithm_by_run], layout.n)
+    algorithm = _joint_algorithm(algorithm_by_run, k=0, n_nodes=layout.n)
     x0 = x0.repeat_interleave(n_runs, dim=0)
     state = drive_one(algorithm.start(x0, oracle, RoundDraws(streams, oracle.nodes, START)), network)
     has_schedules = any(algorithm_of_run._changing for algorithm_of_run in algorithm_by_run)
@@ -170,10 +171,11 @@ def play_together(
     for k in itertools.count():
         begun = time.perf_counter()
         if has_schedules:
-            algorithm = merged([algorithm_of_run.in_round(k) for algorithm_of_run in algorithm_by_run], layout.n)
+            algorithm = _joint_algorithm(algorithm_by_run, k, layout.n)
         exchanges_of_round.clear()
         network.at_round(k)
         state = drive_one(algorithm.round(state, k, oracle, RoundDraws(streams, oracle.nodes, k)), network)
+
         state_by_run, stored_tensors = _split_by_run(state, n_runs, layout.n)
         free_bytes -= _bytes_to_keep(stored_tensors, n_runs)
         if free_bytes < 0:
@@ -189,6 +191,11 @@ def play_together(
             is_finite=all(map(states.is_finite, stored_tensors)),
             seconds=(time.perf_counter() - begun) / n_runs,
         )
+
+
+def _joint_algorithm(algorithm_by_run: Sequence[SyncAlgorithm], k: int, n_nodes: int) -> Any:
+    """Return one algorithm that stands for all runs, with the step sizes of round k."""
+    return merged([algorithm.in_round(k) for algorithm in algorithm_by_run], n_nodes)
 
 
 def _memory_budget() -> int:
@@ -224,6 +231,7 @@ def _record_exchanges(network: LocalNetwork, n_runs: int) -> list[tuple[Any, Any
 
 
 def _counts_of_one_run(counts: Counts, n_runs: int) -> dict[str, int]:
+    """Return one run's share of the joint counts. All runs use the same messages, so `PER_EXCHANGE` is not divided."""
     return {name: count if name in PER_EXCHANGE else count // n_runs for name, count in vars(counts).items()}
 
 
@@ -233,9 +241,11 @@ def _split_by_run(state: Any, n_runs: int, n_nodes: int) -> tuple[list[Any], lis
     The new states are views of copies, which no later round can change. These copies are returned too, so that the
     caller can measure their memory and check their values.
     """
+    # The states start empty, without a call of `__init__`. The loop sets their fields.
     run_states = [object.__new__(type(state)) for _ in range(n_runs)]
     copies = []
-    views_by_tensor_id = dict[int, Sequence[torch.Tensor]]()  # so that fields that are the same tensor remain so
+    # If two fields are the same tensor, it is copied once, and they are the same tensor in the new states too.
+    views_by_tensor_id = dict[int, Sequence[torch.Tensor]]()
     for name, value, is_per_node in states.parts_of(state):
         if isinstance(value, torch.Tensor) and is_per_node:
             if id(value) not in views_by_tensor_id:

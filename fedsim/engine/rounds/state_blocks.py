@@ -31,7 +31,8 @@ def fields_in_blocks(blocks: Sequence[Any], rows: int) -> dict[str, NDArray | Ke
     large: dict[str, RowBlocks] = {}
     for name, value, is_per_node in states.parts_of(blocks[0]):
         if isinstance(value, ClientRows) and are_large(rows, value.row_bytes):
-            # The last round's rows are stored now, and would come on top of the memory that the round has freed.
+            # `value.blocks()` may have to store the last round's rows. First return the memory that the round has
+            # freed to the system, so that the two do not add up.
             release_free_memory()
             large[name] = RowBlocks(value.blocks())
         elif is_per_node and isinstance(value, torch.Tensor) and are_large(rows, value[:1].nbytes):
