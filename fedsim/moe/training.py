@@ -174,9 +174,8 @@ class MoETraining(Step, SyncAlgorithm):
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the number of parameters, the target load L, the imbalance from sampling, and the traffic.
 
-        In the texts for the user, each of T tokens selects K of E experts on n hosts, and has d numbers of `width`
-        bytes. `maxvio_floor` is the expected `max load / L - 1` of independent tokens. `bytes_per_route` is the traffic
-        of sending all tokens to their experts once, if the loads are balanced.
+        The formulas in the texts use T tokens, K experts per token, E experts and n hosts. A token has d numbers of
+        `width` bytes each.
         """
         problem = self._problem
         shape = problem.shape
@@ -186,11 +185,12 @@ class MoETraining(Step, SyncAlgorithm):
         bytes_per_token = shape.d * bytes_per_number
         share_to_other_hosts = 1 - 1 / problem.n  # with balanced loads
         crossing_bytes = tokens_per_exchange * shape.top_k * bytes_per_token * share_to_other_hosts
-        floor = theory.sampling_floor(tokens_per_step, shape.experts, shape.top_k)
+        # Even independent tokens give uneven loads. This is their expected `max load / L - 1`.
+        maxvio_floor = theory.sampling_floor(tokens_per_step, shape.experts, shape.top_k)
         return (
             Constant("parameters", problem.dim, "common weights and all experts"),
             Constant("L", tokens_per_step * shape.top_k / shape.experts, "K T / E, tokens per expert and step"),
-            Constant("maxvio_floor", floor, "of a batch, i.i.d. tokens"),
+            Constant("maxvio_floor", maxvio_floor, "of a batch, i.i.d. tokens"),
             Constant("bytes_per_route", crossing_bytes, "T K d width (1 - 1/n), one all-to-all of balanced rows"),
         )
 
@@ -260,11 +260,14 @@ class MoETraining(Step, SyncAlgorithm):
         )
 
     def _next_biases(self, s: TrainingState, load_history: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the biases and their momentum after round k, from the oldest loads `[hosts, age, layers, experts]`."""
+        """Return the biases and their momentum after round k, updated from the loads of `bias_delay` steps ago.
+
+        `load_history` is `[hosts, age, layers, experts]`, with ages from 0 to `bias_delay`.
+        """
         oldest_loads = load_history[:, -1]
         # Before round `bias_delay`, no loads are old enough. Equal loads stand in, which leave the biases unchanged.
         delayed_loads = oldest_loads if k >= self.bias_delay else torch.ones_like(oldest_loads)
-        return rules.updated(self, s.bias, s.velocity, delayed_loads, self._problem.shape.top_k, k + 1)
+        return rules.updated(self, s.bias, s.velocity, delayed_loads, self._problem.shape.top_k, step_number=k + 1)
 
     async def _accumulate_gradients(self, hosts: list[Host], f: Oracle, rng: Draws) -> NDArray[np.float64]:
         """Run all micro-batches of a step, whose gradients add up in the hosts. Return each host's mean loss."""
@@ -287,17 +290,18 @@ class MoETraining(Step, SyncAlgorithm):
         return common, torch.stack(by_host) / self._problem.n
 
     async def _with_newest_loads(self, load_history: torch.Tensor, host_loads: torch.Tensor) -> torch.Tensor:
-        """Return the history `[rows, steps, layers, E]` with this step's loads in front, and without the oldest."""
+        """Return the history `[hosts, age, layers, E]` with this step's loads in front, and without the oldest.
+
+        A host stores the total loads of all hosts, or only its own loads if `bias_sync` is "local".
+        """
         total = await self._total_loads(host_loads)
         newest = host_loads if self.bias_sync == "local" else total.expand_as(host_loads)
         return torch.cat([newest[:, None], load_history[:, :-1]], dim=1)
 
     def local_model(self, s: TrainingState, f: Oracle) -> torch.Tensor:
-        """Return one vector for each host, such that their mean has the whole model and all data for the metrics.
+        """Return one vector for each host. The metrics only see the mean of these vectors; `TrainingView` unpacks it.
 
-        A vector has the common weights, the experts, the biases, two kinds of loads, and the loss. For the four middle
-        parts, each host writes n times its values into its own slice and zeros elsewhere, so the mean lists those of
-        all hosts.
+        Experts, biases and loads must not be averaged. They are padded, so that the mean lists those of every host.
         """
         n_local_hosts = len(s.experts)
         device = s.experts.device
@@ -305,8 +309,8 @@ class MoETraining(Step, SyncAlgorithm):
         selected_loads = s.own
         loads_after_dropping = s.sent
         values_of_hosts = s.experts, s.bias, selected_loads, loads_after_dropping
-        placed = [_padded_for_gathering(values, f, device) for values in values_of_hosts]
-        return torch.cat([common_weights, *placed, s.loss.to(device)], dim=1)
+        padded = [_padded_for_gathering(values, f, device) for values in values_of_hosts]
+        return torch.cat([common_weights, *padded, s.loss.to(device)], dim=1)
 
     def metrics(self, setting: Setting) -> Mapping[str, Callable[[torch.Tensor], float | None]]:
         """Return a function for each metric, by name. `TrainingView.metric` computes and defines them.
@@ -338,12 +342,17 @@ class MoETraining(Step, SyncAlgorithm):
         expert_sizes = shape.expert_sizes()
         experts_by_layer = problem.host_experts(s.experts[row])
         experts = [[trainable_copies(expert, expert_sizes) for expert in layer] for layer in experts_by_layer]
-        capacity = None
-        if self.capacity_factor is not None:
-            sequence_length = problem.p.sequence
-            tokens = self.sequences * sequence_length
-            capacity = math.ceil(self.capacity_factor * shape.top_k * tokens / shape.experts)
+        capacity = self._expert_capacity()
         return Host(shape, common, experts, s.bias[row].numpy(), self.bias_rule, capacity, self.drop_policy)
+
+    def _expert_capacity(self) -> int | None:
+        """Return how many tokens an expert accepts from one host in a micro-batch, or None if it accepts all."""
+        if self.capacity_factor is None:
+            return None
+        shape = self._problem.shape
+        sequence_length = self._problem.p.sequence
+        tokens = self.sequences * sequence_length
+        return math.ceil(self.capacity_factor * shape.top_k * tokens / shape.experts)
 
     async def _run_micro_batch(self, hosts: list[Host], f: Oracle) -> NDArray[np.float64]:
         """Run the forward and backward pass, and return each host's weighted loss.
@@ -378,17 +387,20 @@ class MoETraining(Step, SyncAlgorithm):
     async def _forward(self, hosts: list[Host], layer: int, f: Oracle) -> _RoundTrip:
         """Send the tokens of a layer to their experts and back. Return the addresses of both directions.
 
-        `hosts` are the hosts of this process, out of `f.n` in total. `Route(items, destinations, senders)` sends each
-        item from a local host to any host. `by_row()` of its result has the items that each local host received.
+        `hosts` are the hosts of this process, out of `f.n` in total.
         """
+        # First hop: each host sends its tokens to the hosts of their experts, after announcing how many there are.
         tokens, counts = zip(*(host.dispatch(layer) for host in hosts), strict=True)
         announced, to_experts = await self._announce_counts(counts, n_hosts=f.n)
         arrived = await Route(torch.cat(tokens), *to_experts)
+
+        # Each host runs its experts. `by_row()` splits the received items by local host.
         results = [
             host.forward_experts(layer, its_tokens, its_counts.numpy(force=True))
             for host, its_tokens, its_counts in zip(hosts, arrived.by_row(), announced.by_row(), strict=True)
         ]
-        # Each result goes back to the source of its token, from the host that received the token.
+
+        # Second hop: each result returns to the host from which its token came.
         n_received_by_host = np.diff(arrived.offsets)
         to_owners = _Addresses(destinations=arrived.source, senders=np.arange(len(hosts)).repeat(n_received_by_host))
         returned = await Route(torch.cat(results), *to_owners)
@@ -399,12 +411,14 @@ class MoETraining(Step, SyncAlgorithm):
     async def _announce_counts(self, counts: Sequence[NDArray[np.int64]], n_hosts: int) -> tuple[Routed, _Addresses]:
         """Tell every host how many tokens each of its experts will get from each local host.
 
-        `counts` has each local host's number of tokens for every expert. Return the counts that the local hosts have
-        received, and the addresses of the tokens that they must send.
+        `counts[i][e]` is the number of tokens that local host i has for expert e. Experts are ordered by their hosts.
+
+        Returns:
+            The counts that the local hosts have received, and the address of every token that they will send.
         """
         n_senders = len(counts)
         # There is one message for each pair of a local sender and a destination host.
-        counts_by_pair = np.stack(counts).reshape(n_senders * n_hosts, -1)
+        counts_by_pair = np.stack(counts).reshape(n_senders * n_hosts, -1)  # `[pairs, experts of the destination]`
         destinations = np.tile(np.arange(n_hosts), n_senders)
         senders = np.arange(n_senders).repeat(n_hosts)
         announced = await Route(torch.from_numpy(counts_by_pair).to(self._problem.text.device), destinations, senders)
@@ -419,10 +433,11 @@ class MoETraining(Step, SyncAlgorithm):
     async def _aux_gradients(self, hosts: list[Host]) -> torch.Tensor:
         """Return the gradient of the auxiliary loss with respect to the experts' mean scores, `[rows, layers, E]`.
 
-        It is `aux_loss_coeff * E` times each expert's share of the selections, weighted for one micro-batch. With the
-        scope `sequence`, the result is 0, because each host differentiates that loss itself.
+        The loss is `aux_loss_coeff * E * sum_e share_e * mean_score_e`, where `share_e` is expert e's share of the
+        selections. A micro-batch has the weight `1 / accumulation`.
         """
         micro_batch_loads = torch.from_numpy(np.stack([host.micro_loads for host in hosts])).double()
+        # With the scope "sequence", each host differentiates the auxiliary loss itself.
         if not self.aux_loss_coeff or self.aux_loss_scope == "sequence":
             return torch.zeros_like(micro_batch_loads)
 
@@ -475,7 +490,10 @@ class MoETraining(Step, SyncAlgorithm):
     def _adamw(
         self, x: torch.Tensor, m: torch.Tensor, v: torch.Tensor, g: torch.Tensor, k: int, sizes: model.Sizes
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Return the weights and moments after step k (Loshchilov & Hutter, 2019). Weight decay applies to matrices."""
+        """Return the weights x and the moments m and v after step k with the gradient g (Loshchilov & Hutter, 2019).
+
+        Weight decay only applies to matrices. `sizes` has the shapes of the parameters, which show where those are.
+        """
         rate = self.rate_of_learning(k)
         is_decayed = model.weight_decay_mask(sizes, x.device).to(x.dtype)
         # `sizes` may describe one expert, while a row of x has all experts of a host. Repeat the mask for each of them.
@@ -491,12 +509,13 @@ class MoETraining(Step, SyncAlgorithm):
 def _padded_for_gathering(values: torch.Tensor, f: Oracle, device: torch.device) -> torch.Tensor:
     """Pad each local host's `values` with zeros, so that a mean over all n hosts acts as an all-gather.
 
-    A padded vector has one slice for each host. A host fills its own with n times its values.
+    For example, two hosts with the values a and b give `[2a, 0]` and `[0, 2b]`, whose mean is `[a, b]`.
     """
     flat = values.flatten(1).to(device, torch.float64)
-    placed = flat.new_zeros(len(flat), f.n, flat.shape[1])
-    placed[torch.arange(len(flat)), torch.from_numpy(f.nodes)] = flat * f.n
-    return placed.flatten(1)
+    n_local_hosts, n_values = flat.shape
+    padded = flat.new_zeros(n_local_hosts, f.n, n_values)
+    padded[torch.arange(n_local_hosts), torch.from_numpy(f.nodes)] = flat * f.n
+    return padded.flatten(1)
 
 
 def _flat_gradients(groups: list[model.Weights]) -> torch.Tensor:

@@ -49,24 +49,23 @@ class TrainingView:
     """The model, the biases and loads of all hosts, and sums over the hosts, extracted from the mean `[numbers]`."""
 
     def __init__(self, mean: NDArray[np.float64], problem: ByteLanguage, settings: Step) -> None:
-        """Unpack the mean of the vectors that the hosts report.
+        """Unpack the mean of the vectors from `MoETraining.local_model`.
 
-        A vector has the model, the biases, the loads before and after dropping tokens, and last the loss. Biases and
-        loads have one slice for each of the n hosts. A host fills only its own, with n times its values, so the mean
-        has the values of every host. Counts are rounded, because taking the mean may have made them inexact.
+        It has the model, then the biases and loads of every host, and last the mean loss.
         """
         self.problem = problem
         self.settings = settings
-        n = problem.n
         shape = problem.shape
-        size = n * shape.layers * shape.experts
-        model, bias, host_loads, sent, loss = np.split(mean, np.cumsum([problem.dim, size, size, size]))
+        shape_by_host = (problem.n, shape.layers, shape.experts)
+        size = problem.n * shape.layers * shape.experts
+        model, bias, host_loads, loads_after_dropping, loss = np.split(mean, np.cumsum([problem.dim, size, size, size]))
         self.model = model
         self.train_loss = float(loss[0])
-        self.bias = bias.reshape(n, shape.layers, shape.experts)
+        self.bias = bias.reshape(shape_by_host)
         self.mean_bias = self.bias.mean(axis=0)
-        self.loads = np.round(host_loads.reshape(n, shape.layers, shape.experts)).sum(axis=0)
-        self.loads_after_dropping = np.round(sent.reshape(n, shape.layers, shape.experts))
+        # Loads are counts, which taking the mean may have made inexact.
+        self.loads = np.round(host_loads.reshape(shape_by_host)).sum(axis=0)  # total over the hosts
+        self.loads_after_dropping = np.round(loads_after_dropping.reshape(shape_by_host))  # for each host
 
     def metric(self, name: str) -> float | None:
         """Return one metric by its name. Before the first training step, the metrics of a step are None.
@@ -112,12 +111,17 @@ class TrainingView:
         return self.problem.shape.d * (4 if self.problem.p.dtype == "float32" else 8)
 
     def _rows_between_hosts(self) -> NDArray[np.float64]:
-        """Return the number of rows sent from host to host in the last step, `[layers, n, n]`, without dropped rows."""
+        """Return the number of rows that were sent in the last step, `[layer, sender, receiver]`.
+
+        A row is a token on the way to one of its experts. Dropped rows do not count.
+        """
         n = self.problem.n
-        shape = self.problem.shape
-        return self.loads_after_dropping.reshape(n, shape.layers, n, -1).sum(axis=3).transpose(1, 0, 2)
+        # The axes are `[sender, layer, receiver, expert of the receiver]`.
+        rows_by_expert = self.loads_after_dropping.reshape(n, self.problem.shape.layers, n, -1)
+        return rows_by_expert.sum(axis=3).transpose(1, 0, 2)
 
     def _rows_to_other_hosts(self) -> NDArray[np.float64]:
+        """Return `_rows_between_hosts`, with 0 for the rows that stay on their host."""
         rows = self._rows_between_hosts()
         return rows * (1 - np.eye(self.problem.n))
 

@@ -48,15 +48,15 @@ def _size_of_mpi_job(env: Mapping[str, str]) -> int | None:
 def choose(wanted: str = "auto", environment: Mapping[str, str] | None = None) -> str:
     """Return the transport to use: `wanted`, or by default the launcher's.
 
-    With "auto", a single process ignores MPI, because Slurm sets MPI's variables in interactive shells, too.
-
     Raises:
         InputError: the wanted launcher did not start this process.
     """
     launchers = launcher_sizes(environment)
     if wanted == "auto":
+        # MPI with a single process is ignored, because Slurm sets MPI's variables in interactive shells, too.
         usable = [kind for kind, size in launchers.items() if (kind, size) != ("mpi", 1)]
         return usable[0] if usable else "local"
+    # A script that has created its own process group needs no launcher.
     if wanted == "torch" and _has_process_group():
         return wanted
     if wanted != "local" and wanted not in launchers:

@@ -43,7 +43,8 @@ HEADER = struct.Struct("<cq?i")  # kind, progress, whether it waits for others, 
 ALIVE = b"a"
 FAILED = b"f"
 BYE = b"b"
-MAX_TEXT_BYTES = 4096  # bytes of a failure's text
+MAX_TEXT_BYTES = 4096  # largest length of the text of a message
+_SECONDS_TO_BE_ENDED = 5.0  # how long a rank waits for rank 0 to end the job, after it has reported a failure
 
 
 class _Heartbeat(NamedTuple):
@@ -86,14 +87,15 @@ class Watch:
         self.checks_progress = False  # Missing progress is only a failure in a run or a training script.
         self._is_finished = False
         self._lock = threading.Lock()
-        # Number of signs of life that were sent while a kernel was compiled.
+
+        # The progress that this rank reports includes these two counters, in addition to its communications.
         self._n_heartbeats_while_compiling = 0
-        # Returns a number that grows while the run makes progress between two messages.
         self._run_progress: Callable[[], int] = lambda: 0
-        # To detect a deadlock on rank 0: how many communications it had completed at the last check, and the last time
-        # at which any rank was not waiting.
-        self._n_communications_seen = 0
-        self._last_activity = time.monotonic()
+
+        # Rank 0 detects deadlocks with these two.
+        self._n_communications_seen = 0  # `transport.calls` at the last check
+        self._last_activity = time.monotonic()  # the last time at which any rank computed or made progress
+
         self._peers = self._connect()
         self.host_suffix = self._host_suffix()
         self._thread = threading.Thread(target=self._watch, name="fedsim watch", daemon=True)
@@ -101,8 +103,10 @@ class Watch:
 
     def _host_suffix(self) -> str:
         """Return the text that follows this rank's number in messages: " (NAME)" if its host is not that of rank 0."""
-        # The only peer of another rank is rank 0.
-        is_remote = self._transport.rank > 0 and any(peer.host != self._host_name for peer in self._peers.values())
+        if self._transport.rank == 0:
+            return ""
+        # The only peer is rank 0, if it could be reached.
+        is_remote = any(peer.host != self._host_name for peer in self._peers.values())
         return f" ({self._host_name})" if is_remote else ""
 
     def set_timeout(self, timeout: float) -> None:
@@ -127,18 +131,17 @@ class Watch:
         self.checks_progress = True
 
     def fail(self, message: str) -> None:
-        """Have rank 0 end the job with this message, which normally ends this process before the call returns.
+        """Have rank 0 end the job with this message.
 
-        Rank 0 aborts the job itself. Another rank sends it the message and waits five seconds to be ended. If the call
-        returns, the caller must end the job by other means.
+        Normally, this call does not return. If it does, the caller must end the job by other means.
         """
         if self._transport.rank == 0:
-            self._end_job(message, culprit=None)  # aborts all processes, so the call normally does not return
+            self._end_job(message, culprit=None)  # aborts all processes
         is_connected = bool(self._peers)  # False if rank 0 could not be reached by TCP, or has left
         if is_connected:
             self._send_to_peers(FAILED, message.encode()[:MAX_TEXT_BYTES])
             # Rank 0 ends this process. If rank 0 has exited, the watch of this process reports it.
-            time.sleep(5.0)
+            time.sleep(_SECONDS_TO_BE_ENDED)
 
     def close(self) -> None:
         """Announce the end, so that no rank counts as failed. Stop the thread before the interpreter shuts down."""
@@ -173,8 +176,9 @@ class Watch:
                 self._send_to_peers(ALIVE, _request_as_bytes(self._transport.request))
             self._read_arriving_heartbeats(selector)
             now = time.monotonic()
-            # This process was suspended, for example on a closed laptop, and others may have been, too.
-            if now - last_pass > self._timeout / 2:
+            # A pass only takes this long if the process was suspended, for example on a closed laptop.
+            was_suspended = now - last_pass > self._timeout / 2
+            if was_suspended:
                 self._restart_timeouts(now)
             last_pass = now
             self._look_for_failures()
@@ -218,10 +222,7 @@ class Watch:
         try:
             heartbeat = _receive_heartbeat(peer.connection)
         except (OSError, struct.error):
-            if not self._is_finished:
-                # Give the launcher time to end the job itself.
-                time.sleep(self._heartbeat_seconds / 4)
-                self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", peer)
+            self._handle_lost_connection(peer)
             return False
         self._record_heartbeat(peer, heartbeat)
         is_leader = self._transport.rank == 0
@@ -234,18 +235,24 @@ class Watch:
             self._end_job_if_requests_differ(peer, peer_status=heartbeat.text)
         return True
 
+    def _handle_lost_connection(self, peer: _Peer) -> None:
+        """End the job because a peer has exited, unless the job is ending anyway."""
+        if self._is_finished:
+            return
+        # Give the launcher time to end the job itself.
+        time.sleep(self._heartbeat_seconds / 4)
+        self._end_job(f"{peer.name} has exited (it was killed, or its host is down)", culprit=peer)
+
     def _record_heartbeat(self, peer: _Peer, heartbeat: _Heartbeat) -> None:
         """Store what a peer's heartbeat reports, and restart the timeouts for the failures that this rules out."""
         now = time.monotonic()
         counts_as_progress = heartbeat.progress != peer.progress or not self.checks_progress
-        if counts_as_progress:
-            # This rules out both failures: the peer is not stuck, and the job is not deadlocked.
+        # A peer is not stuck if it makes progress, or waits for others.
+        if counts_as_progress or heartbeat.is_waiting:
             peer.last_progress_at = now
+        # The job is not deadlocked if a peer makes progress, or does not wait.
+        if counts_as_progress or not heartbeat.is_waiting:
             self._last_activity = now
-        elif heartbeat.is_waiting:
-            peer.last_progress_at = now  # A peer that waits for others is not stuck itself.
-        else:
-            self._last_activity = now  # While a peer does not wait, the job is not deadlocked.
 
         if heartbeat.kind == ALIVE:
             peer.request = heartbeat.text
@@ -256,12 +263,13 @@ class Watch:
     def _end_job_if_requests_differ(self, peer: _Peer, peer_status: str) -> None:
         """On rank 0, end the job if a waiting peer is in another communication than rank 0, since both would hang.
 
-        All ranks must make the same requests in the same order, and each counts them. `peer_status` is "NUMBER
-        REQUEST": the count and the description of the peer's current request.
+        All ranks must make the same requests in the same order, so requests with the same number must be equal.
+        `peer_status` has the number of the peer's current request, a space, and its description.
         """
         own_number, own_request = self._transport.request
         peer_number, _, peer_request = peer_status.partition(" ")
-        if own_request and peer_number == str(own_number) and peer_request != own_request:
+        have_same_number = peer_number == str(own_number)
+        if have_same_number and own_request and peer_request != own_request:
             message = (
                 f"ranks disagree on the next request: rank 0 asks for {own_request}, {peer.name} for {peer_request}"
                 f" (request {own_number})"
@@ -307,28 +315,29 @@ class Watch:
             )
 
     def _end_job(self, message: str, culprit: _Peer | None) -> None:
-        """Record a failure, and kill the rank that caused it (`culprit`) if it runs on this host.
-
-        Rank 0 then aborts the whole job. The other ranks only watch rank 0, so their culprit can only be rank 0. In
-        that case they exit by themselves. Without a culprit, they leave the end to rank 0.
-        """
+        """Report a failure once, and end the job. `culprit` is the peer that has exited or hangs, if there is one."""
         if self._is_finished:
             return
         self._is_finished = True
         prefixed_message = f"fedsim: {message}"
         with contextlib.suppress(Exception):
             self.on_failure(message)
-        # Containers may share a host name, so the connection must be within one host, too.
-        if culprit is not None and culprit.host == self._host_name and culprit.is_on_this_host:
-            with contextlib.suppress(OSError):
-                # A stopped process does not react to other signals.
-                os.kill(culprit.process, signal.SIGKILL)
+        if culprit is not None:
+            self._kill_if_on_this_host(culprit)
         if self._transport.rank == 0:
             self._send_to_peers(FAILED)
             self._transport.abort(prefixed_message)
         elif culprit is not None:
+            # Other ranks normally leave the end to rank 0. But here their only peer, rank 0 itself, has failed.
             print_last_message(prefixed_message)
             os._exit(1)
+
+    def _kill_if_on_this_host(self, peer: _Peer) -> None:
+        """Kill a peer's process with SIGKILL, because a stopped process does not react to other signals."""
+        # Containers may share a host name, so the connection must be within one host, too.
+        if peer.host == self._host_name and peer.is_on_this_host:
+            with contextlib.suppress(OSError):
+                os.kill(peer.process, signal.SIGKILL)
 
     def _send_to_peers(self, kind: bytes, text: bytes = b"") -> None:
         """Send a heartbeat, a failure or a goodbye to all peers that can still be reached."""

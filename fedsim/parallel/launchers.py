@@ -40,8 +40,10 @@ def command(kind: str, size: int) -> list[str]:
 
 def candidates() -> list[str]:
     """Return the available MPI launchers: first those of this Python environment, then those on the path."""
-    beside = [str(path) for name in NAMES if (path := Path(sys.executable).parent / name).exists()]
-    return list(dict.fromkeys([*beside, *(path for name in NAMES if (path := shutil.which(name)))]))
+    python_folder = Path(sys.executable).parent
+    in_environment = [str(python_folder / name) for name in NAMES if (python_folder / name).exists()]
+    on_path = [path for name in NAMES if (path := shutil.which(name))]
+    return list(dict.fromkeys(in_environment + on_path))  # without duplicates
 
 
 @cache
@@ -49,10 +51,10 @@ def _mpi() -> tuple[str, ...]:
     """Return the command of the first MPI launcher whose processes see each other."""
     tried = []
     for path in candidates():
-        start = (path, *flags(path))
-        size = probe(start)
+        launcher = (path, *flags(path))
+        size = probe(launcher)  # starts two processes, which report the size of their job
         if size == 2:
-            return start
+            return launcher
         outcome = "nothing" if size is None else f"2 processes that see {size}"
         tried.append(f"{path} started {outcome}")
     why = "; ".join(tried) or "none was found"
@@ -75,9 +77,12 @@ def mpi_advice() -> str:
 
 
 def probe(start: tuple[str, ...]) -> int | None:
-    """Start two processes, and return the size of their job, or None on failure. With the wrong MPI, the size is 1."""
+    """Start two processes with the launcher command `start`. Return the size of their job, or None on failure.
+
+    The size is 2 if the launcher matches the MPI that mpi4py loads. Otherwise, each process is alone, and it is 1.
+    """
     try:
-        done = finished([*start, "-n", "2", sys.executable, "-c", PROBE], 60)
+        done = finished([*start, "-n", "2", sys.executable, "-c", PROBE], timeout=60)
     except (OSError, subprocess.TimeoutExpired):
         return None
     # Launchers may mix the output of two processes within a line.

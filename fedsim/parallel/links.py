@@ -48,7 +48,7 @@ class ThroughHost:
 
 
 def own_device(devices: int, transport: Transport, name: Callable[[int], str]) -> tuple[int, bool]:
-    """Return the device of this process, and whether every process of the job has a separate one.
+    """Return the number of this process's device, and whether every process of the job has a separate device.
 
     Processes of a host use its devices in turn.
 
@@ -57,16 +57,22 @@ def own_device(devices: int, transport: Transport, name: Callable[[int], str]) -
         name: function that returns a name for device number i, unique on this host.
     """
     host = socket.gethostname()
-    earlier_hosts = transport.gather_objects(host)[: transport.rank]
-    own_number = earlier_hosts.count(host) % devices
-    chosen_by_all = transport.gather_objects((host, name(own_number)))
-    return own_number, len(set(chosen_by_all)) == len(chosen_by_all)
+    hosts_of_lower_ranks = transport.gather_objects(host)[: transport.rank]
+    rank_within_host = hosts_of_lower_ranks.count(host)
+    device_number = rank_within_host % devices
+    devices_by_rank = transport.gather_objects((host, name(device_number)))
+    are_distinct = len(set(devices_by_rank)) == len(devices_by_rank)
+    return device_number, are_distinct
 
 
 def links_between(device: torch.device, transport: Transport) -> Links | None:
-    """Return the links between the devices that the processes have chosen, or None for the CPU. All call this."""
+    """Return an object that transfers tensors between the processes' devices, or None for the CPU.
+
+    All processes call this. If the transport cannot link the devices directly, tensors are copied through host memory.
+    """
     if device.type == "cpu":
         return None
+    # Processes may number the same GPU differently, so its UUID identifies it if torch provides one.
     identity = device
     if device.type == "cuda":
         identity = getattr(torch.cuda.get_device_properties(device), "uuid", device)

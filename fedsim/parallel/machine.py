@@ -60,15 +60,16 @@ def within_memory() -> Iterator[None]:
 
             with suppress(OSError, KeyError, ValueError):  # The system may have no /proc.
                 limit = _largest_data_size()
-                soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
-                # A lower existing limit stays; a negative one means none.
-                resource.setrlimit(resource.RLIMIT_DATA, (limit if soft < 0 else min(soft, limit), hard))
-                restore.callback(resource.setrlimit, resource.RLIMIT_DATA, (soft, hard))
+                old_limit, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
+                was_unlimited = old_limit < 0
+                new_limit = limit if was_unlimited else min(old_limit, limit)
+                resource.setrlimit(resource.RLIMIT_DATA, (new_limit, hard_limit))
+                restore.callback(resource.setrlimit, resource.RLIMIT_DATA, (old_limit, hard_limit))
         yield
 
 
 def _largest_data_size() -> int:
-    """Return the bytes that this process's data would have if they grew by all available memory. Needs Linux."""
+    """Return the bytes of data that this process has now, plus those that are still available. Needs Linux."""
     text = Path("/proc/meminfo").read_text(encoding="utf-8") + Path("/proc/self/status").read_text(encoding="utf-8")
     kilobytes = dict(re.findall(r"(MemAvailable|VmData):\s*(\d+) kB", text))
     # A container or a job may have less memory than its host.
@@ -113,9 +114,9 @@ class Compilation:
 
     @contextmanager
     def counted(self) -> Iterator[None]:
-        """Count this context as compiling, for example while another process compiles the same kernel.
+        """Count the time in this context as compiling.
 
-        Slow code that replaces a kernel until it is compiled counts, too.
+        Use it while waiting for another process to compile a kernel, or while slow code stands in for that kernel.
         """
         self._begin()
         try:
@@ -247,9 +248,9 @@ def _limit_blas(threads: int) -> None:
     import numpy as np
     from threadpoolctl import threadpool_limits
 
-    # SciPy has a separate library, which is loaded on first use.
+    # SciPy has a separate BLAS library, which reads this variable when it is first loaded.
     os.environ["OPENBLAS_NUM_THREADS"] = str(threads)
-    # This call loads the library, so that it can be limited.
+    # `threadpool_limits` only limits loaded libraries. This product makes sure that NumPy's is one of them.
     np.linalg.norm(np.eye(2) @ np.eye(2))
     threadpool_limits(threads, user_api="blas")
 

@@ -36,7 +36,8 @@ def _pieces(buffer: Bytes) -> list[Bytes]:
 
 def _parts_by_rank(buffer: Bytes, lengths: list[int]) -> dict[int, Bytes]:
     """Split a buffer into the parts of the ranks, and leave out empty ones."""
-    return {rank: buffer[a:b] for rank, (a, b) in enumerate(pairwise([0, *accumulate(lengths)])) if b > a}
+    ranges = pairwise([0, *accumulate(lengths)])
+    return {rank: buffer[begin:end] for rank, (begin, end) in enumerate(ranges) if end > begin}
 
 
 class MpiTransport(Transport):
@@ -73,6 +74,8 @@ class MpiTransport(Transport):
         """Return the buffers of all ranks. The ranks exchange their lengths first."""
         lengths = np.zeros(self.size, np.int64)
         self._wait([self._comm.Iallgather(np.array([mine.nbytes], np.int64), lengths)])
+
+        # The buffers of the ranks are views of one array, which MPI fills in a single call if it can.
         offsets = np.concatenate([[0], np.cumsum(lengths)])
         everything = np.empty(int(offsets[-1]), np.uint8)
         buffers = [everything[a:b] for a, b in pairwise(offsets.tolist())]

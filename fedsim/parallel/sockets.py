@@ -42,23 +42,29 @@ class _Contact(NamedTuple):
 def meet(transport: Transport, peers: Collection[int]) -> dict[int, Peer]:
     """Return connections to those of `peers` that can be reached, by rank. All processes of the job call this.
 
-    Every process listens, and in each pair the higher rank connects to the lower one. If all of them are on one host,
-    they listen on the loopback address only.
+    In each pair of processes, the higher rank connects to the lower one.
     """
+    # All ranks get the secret of rank 0, by which they recognise connections from this job.
     token = transport.broadcast_object(secrets.token_bytes(32))
     host = socket.gethostname()
-    is_local = len(set(transport.gather_objects(_network(host)))) == 1
-    with socket.create_server(("127.0.0.1" if is_local else "", 0), backlog=transport.size) as server:
-        addresses = [] if is_local else _addresses(host)
-        contacts = transport.gather_objects(_Contact(os.getpid(), host, server.getsockname()[1], addresses))
+    networks_by_rank = transport.gather_objects(_network(host))
+    is_single_host = len(set(networks_by_rank)) == 1
+    listen_address = "127.0.0.1" if is_single_host else ""  # "" means all network interfaces
+    any_free_port = 0
+    with socket.create_server((listen_address, any_free_port), backlog=transport.size) as server:
+        addresses = [] if is_single_host else _addresses(host)
+        port = server.getsockname()[1]
+        contacts = transport.gather_objects(_Contact(os.getpid(), host, port, addresses))
         lower_ranks = {rank: contacts[rank] for rank in peers if rank < transport.rank}
         connections = _call_all(lower_ranks, hello=HELLO.pack(token, transport.rank))
         connections |= _accept_ranks(server, {rank for rank in peers if rank > transport.rank}, token)
-    # No process continues, and becomes silent, while another one still listens.
+    # Wait until all have stopped listening. Otherwise, a process that continues early would find the others silent.
     transport.barrier()
     for connection in connections.values():
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return {rank: Peer(end, contacts[rank].process, contacts[rank].host) for rank, end in connections.items()}
+    return {
+        rank: Peer(connection, contacts[rank].process, contacts[rank].host) for rank, connection in connections.items()
+    }
 
 
 def _call_all(contacts: dict[int, _Contact], hello: bytes) -> dict[int, socket.socket]:
@@ -75,21 +81,25 @@ def _network(host: str) -> bytes:
 
 
 def _call(hello: bytes, host: str, port: int, addresses: list[str]) -> socket.socket | None:
-    """Connect to a process by the name of its host, or by one of its addresses. None: it cannot be reached."""
-    for place in ("127.0.0.1" if host == socket.gethostname() else host, *addresses):
+    """Connect to a process and send it `hello`. Return the connection, or None if the process cannot be reached."""
+    first_choice = "127.0.0.1" if host == socket.gethostname() else host
+    for address in (first_choice, *addresses):
         with contextlib.suppress(OSError):
-            connection = socket.create_connection((place, port), timeout=3.0)
+            connection = socket.create_connection((address, port), timeout=3.0)
             connection.sendall(hello)
             return connection
     return None
 
 
 def _accept_ranks(server: socket.socket, missing: set[int], token: bytes) -> dict[int, socket.socket]:
-    """Return connections to the ranks that connect in time."""
+    """Accept connections from the `missing` ranks for at most `REACH` seconds, and return them by rank.
+
+    A rank identifies itself by the job's `token` and its number. It is then removed from `missing`.
+    """
     connections = {}
-    end = time.monotonic() + REACH
-    while missing and time.monotonic() < end:
-        server.settimeout(max(0.01, end - time.monotonic()))
+    deadline = time.monotonic() + REACH
+    while missing and time.monotonic() < deadline:
+        server.settimeout(max(0.01, deadline - time.monotonic()))  # A socket's timeout must be positive to wait.
         with contextlib.suppress(OSError):
             connection, _ = server.accept()
             connection.settimeout(2.0)
@@ -105,16 +115,26 @@ def _accept_ranks(server: socket.socket, missing: set[int], token: bytes) -> dic
 
 def _addresses(host: str) -> list[str]:
     """Return this host's IPv4 addresses without loopback, from its name, its routes and its network cards."""
-    addresses: dict[str, None] = {}
-    with contextlib.suppress(OSError):
-        addresses |= dict.fromkeys(str(info[4][0]) for info in socket.getaddrinfo(host, None, socket.AF_INET))
-    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        # This is an address for documentation. Nothing is sent to it, only the route is looked up.
-        probe.connect(("203.0.113.1", 9))
-        addresses[probe.getsockname()[0]] = None
+    addresses = [*_addresses_of_name(host), *_addresses_of_default_route()]
     # A cluster's internal network may have neither names nor a route to other networks.
-    addresses |= dict.fromkeys(_addresses_of_network_cards())
-    return [address for address in addresses if not address.startswith("127.")]
+    addresses += _addresses_of_network_cards()
+    distinct_addresses = dict.fromkeys(addresses)
+    return [address for address in distinct_addresses if not address.startswith("127.")]
+
+
+def _addresses_of_name(host: str) -> list[str]:
+    """Return the IPv4 addresses of a host name. The list is empty if the name cannot be resolved."""
+    with contextlib.suppress(OSError):
+        return [str(socket_address[0]) for *_, socket_address in socket.getaddrinfo(host, None, socket.AF_INET)]
+    return []
+
+
+def _addresses_of_default_route() -> Iterator[str]:
+    """Yield the address from which this host would send to other networks, if it has a route to them."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        # This address is reserved for documentation. Nothing is sent to it, only the route is looked up.
+        probe.connect(("203.0.113.1", 9))
+        yield probe.getsockname()[0]
 
 
 def _addresses_of_network_cards() -> Iterator[str]:

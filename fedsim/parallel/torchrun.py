@@ -46,7 +46,7 @@ class TorchTransport(Transport):
         import torch.distributed as dist
 
         self._dist: Any = dist
-        # By default, gloo listens on the address of the host's name, which other hosts can reach.
+        # By default, gloo listens on an address that other hosts can reach. A single host only needs the loopback "lo".
         is_single_host = os.environ.get("LOCAL_WORLD_SIZE", "") == os.environ.get("WORLD_SIZE")
         if sys.platform == "linux" and is_single_host:
             os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
@@ -144,8 +144,8 @@ class TorchTransport(Transport):
     def meet(self) -> None:
         """Wait for all processes before a collective of NCCL.
 
-        NCCL returns at once, and a process blocks later, when it reads the result. The job's watch would take it for
-        stuck, whereas it knows that a process waits here.
+        Without this barrier, a process would wait for the others later, when it reads NCCL's result. That wait is not
+        marked as one, so the job's watch would report the process as stuck.
         """
         with self._waiting_for_others():
             self._dist.barrier(group=self._group)
@@ -156,8 +156,9 @@ class TorchTransport(Transport):
         os._exit(1)
 
     def leaves_with_all(self, seconds: float) -> bool:
-        """Wait for the others for a limited time. If one process ends with an error, torchrun ends all."""
-        return comes_true(self._dist.barrier(group=self._exit_group, async_op=True).is_completed, seconds)
+        """Return whether all processes call this within `seconds`. If one exits with an error, torchrun ends all."""
+        barrier = self._dist.barrier(group=self._exit_group, async_op=True)
+        return comes_true(barrier.is_completed, seconds)
 
     def close(self) -> None:
         """Wait for all processes and end the group."""
@@ -224,6 +225,7 @@ class GroupLinks:
         arrived = rows.new_empty(sum(expected), *rows.shape[1:])
         self._transport.meet()
         self._dist.all_to_all_single(arrived, rows.contiguous(), expected, lengths, group=self._group)
-        n_sent = sum(lengths) - lengths[self._transport.rank]
-        self._transport.bytes_sent += n_sent * rows.new_empty(1, *rows.shape[1:]).nbytes
+        n_rows_to_others = sum(lengths) - lengths[self._transport.rank]
+        row_bytes = rows.new_empty(1, *rows.shape[1:]).nbytes
+        self._transport.bytes_sent += n_rows_to_others * row_bytes
         return arrived

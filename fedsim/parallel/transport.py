@@ -85,9 +85,9 @@ class Transport(Protocol):
         ...
 
     def all_to_all(self, sends: Bytes, lengths: list[int], expected: list[int]) -> Bytes:
-        """Send every rank its part of `sends` (parts of `lengths` bytes, by rank); return what arrived, by rank.
+        """Send the next `lengths[r]` bytes of `sends` to each rank r.
 
-        Both ends know the lengths: `expected[r]` bytes come from rank r.
+        Return one buffer with the `expected[r]` bytes that each rank r has sent to this one, in rank order.
         """
         ...
 
