@@ -31,6 +31,9 @@ class Advice:
 
 
 _DEFAULT_SHARE = 0.8  # of the budget for refreshes, as in the paper
+_MIN_SHARE = 0.5  # smallest recommended share for refreshes
+_MAX_SHARE = 0.95  # largest recommended share for refreshes
+_N_FIXED_POINT_STEPS = 20
 
 
 @dataclass(frozen=True)
@@ -52,10 +55,15 @@ class _NoiseModel:
     eta: float
 
     def stable_period(self, refresh_share: float) -> float:
-        """Return the period at which the noise of differences begins to amplify itself."""
+        """Return the period `T = 1 / kappa`, from which on the noise of differences amplifies itself.
+
+        `kappa = dim (relative_noise z)^2`, where z is the noise multiplier of a difference. With one difference in
+        every round, `z^2 = rounds / difference_budget`.
+        """
         # Noise of a difference, divided by its noise multiplier and the norm of the gradient.
         relative_noise = self.eta * self.sensitivity_in_radii * self.clip_diff * self.unit_weight
-        return (1 - refresh_share) * self.mu**2 / (self.dim * self.rounds * relative_noise**2)
+        difference_budget = (1 - refresh_share) * self.mu**2
+        return difference_budget / (self.dim * self.rounds * relative_noise**2)
 
     def recommended_period(self, refresh_share: float) -> int:
         """Return half of the stable period, but at most a tenth of the rounds, and at least 1."""
@@ -69,21 +77,15 @@ class _NoiseModel:
         and period depend on each other, so a fixed-point iteration finds them.
         """
         share = _DEFAULT_SHARE
-        for _ in range(20):
+        for _ in range(_N_FIXED_POINT_STEPS):
             share = self._balanced_share(share, self.recommended_period(share))
         return share
 
     def _balanced_share(self, share: float, period: int) -> float:
-        """Return the share of the privacy budget for refreshes that minimises `A / share + B / (1 - share)`.
+        """Return a better share of the privacy budget for refreshes, given the current `share` and `period`.
 
-        Every `period`-th round is a refresh, which releases a full gradient. The other rounds release differences of
-        gradients. Up to a common factor, the errors of the two are:
-
-        - A = refreshes * clip_grad^2
-        - B = period / 2 * differences * clip_diff^2 * (squared length of a step)
-
-        The length of a step is `eta` times the noise of a refresh at the current `share`. The result `sqrt(A) /
-        (sqrt(A) + sqrt(B))` is limited to the range from 0.5 to 0.95.
+        With the share s, the error is proportional to `A / s + B / (1 - s)`. A comes from the refreshes (full
+        gradients), and B from the differences of gradients. The best s is `sqrt(A) / (sqrt(A) + sqrt(B))`.
         """
         n_refreshes = math.ceil(self.rounds / period)
         n_differences = self.rounds - n_refreshes
@@ -93,8 +95,9 @@ class _NoiseModel:
         refresh_budget = share * self.mu**2  # Budgets add up as mu^2 in Gaussian differential privacy.
         refresh_noise = self.dim * n_refreshes / refresh_budget * sensitivity**2  # its expected squared norm
         root_a = math.sqrt(n_refreshes * self.clip_grad**2)
+        # The noise of a difference grows with the squared length of a step, estimated as `eta^2 * refresh_noise`.
         root_b = math.sqrt(period / 2 * n_differences * self.clip_diff**2 * self.eta**2 * refresh_noise)
-        return min(0.95, max(0.5, root_a / (root_a + root_b)))
+        return min(_MAX_SHARE, max(_MIN_SHARE, root_a / (root_a + root_b)))
 
 
 def advise(

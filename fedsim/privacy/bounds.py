@@ -102,18 +102,24 @@ def simulated_delta(
             record contributes nothing there.
     """
     # The contribution of the record in each data set, in units of the sensitivity.
-    first, second = (0.5, -0.5) if replaced else (1.0, 0.0)
+    in_first, in_second = (0.5, -0.5) if replaced else (1.0, 0.0)
     losses_if_first = np.zeros(draws)
     losses_if_second = np.zeros(draws)
     for z, rate in releases:
         noise = rng.standard_normal(draws) * z
         is_sampled = rng.random(draws) < rate
-        for losses, true_mean, other_mean in ((losses_if_first, first, second), (losses_if_second, second, first)):
-            released = noise + true_mean * is_sampled
-            log_ratio_if_true = _log_likelihood_ratio(released, true_mean, z, rate)
-            losses += log_ratio_if_true - _log_likelihood_ratio(released, other_mean, z, rate)
+        losses_if_first += _privacy_losses(noise + in_first * is_sampled, in_first, in_second, z, rate)
+        losses_if_second += _privacy_losses(noise + in_second * is_sampled, in_second, in_first, z, rate)
     # The pairs (delta, standard error) are compared by their delta.
     return max(_delta_with_error(losses_if_first, epsilon), _delta_with_error(losses_if_second, epsilon))
+
+
+def _privacy_losses(
+    output: NDArray[np.float64], true_contribution: float, other_contribution: float, z: float, rate: float
+) -> NDArray[np.float64] | float:
+    """Return the log of how much likelier each output is with the record's true contribution than with the other."""
+    log_ratio_if_true = _log_likelihood_ratio(output, true_contribution, z, rate)
+    return log_ratio_if_true - _log_likelihood_ratio(output, other_contribution, z, rate)
 
 
 def _delta_with_error(losses: NDArray[np.float64], epsilon: float) -> tuple[float, float]:

@@ -25,19 +25,18 @@ FLOAT32_MARGIN = 1 - 1e-5
 def factors(squared: torch.Tensor, radius: float, per_layer: bool, dtype: torch.dtype) -> torch.Tensor:
     """Return the clipping factors `min(1, radius / norm)`, `[m, groups]`, from the squared norms `squared [m, groups]`.
 
-    A record has one norm over all groups of parameters. With `per_layer`, each group is clipped separately to `radius /
-    sqrt(groups)`, which gives the same total bound. In float32, the radius is slightly reduced, because rounding can
-    make norms too small.
+    There are m records, and their parameters form groups. By default, all groups of a record are clipped together. With
+    `per_layer`, each group is clipped separately to `radius / sqrt(groups)`, which gives the same total bound.
     """
     if dtype == torch.float32:
-        radius *= FLOAT32_MARGIN
+        radius *= FLOAT32_MARGIN  # Rounding can make norms too small.
     groups = squared.shape[1]
     if per_layer:
         norm = squared.double().sqrt()
         radius = radius / groups**0.5
     else:
         norm = squared.double().sum(dim=1, keepdim=True).sqrt().expand(-1, groups)
-    tiny = torch.finfo(torch.float64).tiny
+    tiny = torch.finfo(torch.float64).tiny  # avoids a division by zero
     return (radius / norm.clamp(min=tiny)).clamp(max=1.0)
 
 
@@ -71,13 +70,14 @@ def clipped_sum(
         per_record = _gradients_or_differences(gradients, node, chunk_records, x, clip, before)
         squared_norms = per_record.squared_norms()
         is_finite = _has_finite_norm(squared_norms, x.dtype)
-        # Records with an infinite or nan norm cannot be clipped, so the gradients are computed again without them.
-        # An infinite radius means no clipping, so all records stay.
+        # A record with an infinite or nan norm cannot be clipped. It only stays if clipping is off (infinite radius).
         must_drop_records = not is_finite.all() and not math.isinf(float(clip.radius))
         if must_drop_records:
             if not is_finite.any():
                 continue
-            per_record = _gradients_or_differences(gradients, node, chunk_records[is_finite.numpy()], x, clip, before)
+            # Compute the gradients again without these records. A weight of 0 would not remove a nan from the sum.
+            finite_records = chunk_records[is_finite.numpy()]
+            per_record = _gradients_or_differences(gradients, node, finite_records, x, clip, before)
             squared_norms = squared_norms[is_finite]
             chunk_weights = chunk_weights[is_finite]
         total += per_record.sum(chunk_weights * _clipping_factors(squared_norms, clip, x.dtype))

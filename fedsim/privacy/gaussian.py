@@ -9,6 +9,7 @@ root of the sum of squares, even if releases depend on earlier ones. The relatio
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, cast
 
@@ -33,25 +34,30 @@ def epsilon_of(mu: float, delta: float) -> float:
 
     The relative error is at most 1e-12.
     """
-    from scipy.optimize import brentq
-
     if mu == 0 or delta_of(0.0, mu) <= delta:
         return 0.0
     if math.isinf(mu):
         return math.inf
-    top = 1.0
-    while delta_of(top, mu) > delta:
-        top *= 2
-    return cast(float, brentq(lambda e: delta_of(e, mu) - delta, 0.0, top, xtol=1e-300, rtol=RTOL, maxiter=500))
+    # delta decreases with epsilon. Find an epsilon that is large enough, and then search below it.
+    high = 1.0
+    while delta_of(high, mu) > delta:
+        high *= 2
+    return _root(lambda epsilon: delta_of(epsilon, mu) - delta, 0.0, high)
 
 
 @lru_cache(maxsize=256)
 def mu_of(epsilon: float, delta: float) -> float:
     """Return the largest mu for which a mu-GDP mechanism is (epsilon, delta)-DP, with a relative error of 1e-12."""
-    from scipy.optimize import brentq
-
+    # delta increases with mu. Find a mu that is too large, and then search below it.
     low = 1e-12
     high = 1.0
     while delta_of(epsilon, high) < delta:
         high *= 2
-    return cast(float, brentq(lambda mu: delta_of(epsilon, mu) - delta, low, high, xtol=1e-300, rtol=RTOL, maxiter=500))
+    return _root(lambda mu: delta_of(epsilon, mu) - delta, low, high)
+
+
+def _root(function: Callable[[float], float], low: float, high: float) -> float:
+    """Return the root between `low` and `high`. The absolute tolerance is negligible, so only `RTOL` matters."""
+    from scipy.optimize import brentq
+
+    return cast(float, brentq(function, low, high, xtol=1e-300, rtol=RTOL, maxiter=500))

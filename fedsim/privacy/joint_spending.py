@@ -25,9 +25,11 @@ def refuse_mixtures(sections: Iterable[tuple[str, dict[str, Any] | None]]) -> No
         InputError: the guarantees differ. The message names the runs and the difference.
     """
     private_runs = [(name, section) for name, section in sections if section is not None]
+    if not private_runs:
+        return
+    first_name, first_section = private_runs[0]
     for name, section in private_runs[1:]:
         for key in SAME:
-            first_name, first_section = private_runs[0]
             if section[key] != first_section[key]:
                 raise InputError(
                     f"privacy.{key}: got {first_section[key]!r} in {first_name}, and {section[key]!r} in {name}. "

@@ -28,6 +28,7 @@ from fedsim.system.locks import can_lock
 
 FILE = "ledger.jsonl"
 TOLERANCE = 1e-9  # allowed relative excess over the budget, for rounding
+_MAX_ACCOUNTANT_CALLS = 32  # for the epsilons of the single workers; the accountant is slow
 
 
 # A kind of release: noise multiplier z, sampling rate, and the worker whose data it uses (None for all workers).
@@ -83,13 +84,7 @@ class Ledger:
     """
 
     def __init__(self, delta: float, relation: str, exposure: Sequence[float], fresh: bool = False) -> None:
-        """Start an empty record of releases, the noisy results that use up the privacy budget.
-
-        Args:
-            relation: how two neighbouring data sets differ.
-            exposure: each worker's sensitivity, as a share of the largest one.
-            fresh: whether the noise is not reproducible, so that a repeated release counts again.
-        """
+        """Start an empty record of releases, the noisy results that use up the privacy budget."""
         self.delta = delta
         self.relation = relation
         self.exposure = np.asarray(exposure, dtype=np.float64)
@@ -104,10 +99,9 @@ class Ledger:
         self._mu_squared_by_worker = np.zeros(len(self.exposure))
         self.sampled = False  # whether any release uses Poisson sampling
 
-        # An interrupted process may have made releases after its last checkpoint. Their budget is used, but the resumed
-        # run has not reached them yet. The two totals "so far" leave them out. `merge` sets them if it finds such
-        # releases, and they are only used while `_entries_to_repeat` has entries.
+        # Releases that an interrupted process made after its last checkpoint. The resumed run has yet to repeat them.
         self._entries_to_repeat: dict[_SchedulePlace, Entry] = {}
+        # The totals without those releases. `merge` sets them, and they are only valid while there are some to repeat.
         self._counts_so_far = self._counts_by_kind
         self._mu_squared_so_far = self._mu_squared_by_worker
 
@@ -122,11 +116,10 @@ class Ledger:
         self._n_repetitions_to_test = 64  # how far the accountant looks ahead at first; halved as the budget runs out
 
     def planned(self, entries: Iterable[Entry]) -> list[Entry]:
-        """Return the entries that are new to the ledger. Also advance a resumed run's totals past these entries.
+        """Return those of the run's next releases that must be written to the ledger.
 
-        An entry describes one noisy release, and its place is its round, name, step and worker. A resumed run repeats
-        places that are already in the ledger. An exact repetition adds nothing. A repetition with other noise or
-        another cost counts as a further attempt.
+        A resumed run repeats releases that the ledger already has at the same place in the schedule. They now count as
+        reached (see `epsilon_so_far`), and are only returned if they reveal something new.
         """
         new = []
         for entry in entries:
@@ -140,19 +133,17 @@ class Ledger:
         return new
 
     def _catch_up_with(self, entry: Entry) -> None:
-        """If an interrupted process has made a release at the same position, count that one as reached."""
+        """If a release at this entry's place is waiting to be repeated, add that release to the totals so far."""
         if entry.place in self._entries_to_repeat:
             self._count_as_reached(self._entries_to_repeat.pop(entry.place))
 
     def write(self, entries: Iterable[Entry]) -> None:
-        """Add releases. They are written to disk first.
-
-        If the noise cannot be reproduced, a lost line would hide a release, so the lines must survive a power failure.
-        """
+        """Add releases: first to the file, if there is one, and then to the totals."""
         new = [(entry, _line(entry)) for entry in entries]
         if self._file is not None and new:
+            # If the noise cannot be reproduced, a line that a power failure loses would hide a release.
             self._append("".join(line for _, line in new), durable=self._has_fresh_noise)
-        # While a resumed run catches up, the ledger keeps two totals. A new release counts in both.
+        # While a resumed run repeats earlier releases, `epsilon_so_far` has separate totals. New releases count there.
         is_catching_up = bool(self._entries_to_repeat)
         for entry, line in new:
             self._add(entry, line)
@@ -179,7 +170,8 @@ class Ledger:
         """Return the increase of mu^2 that a release causes for each worker, `[n]`."""
         if entry.worker is None:
             return self._exposure_squared / entry.z**2
-        return np.where(np.arange(len(self.exposure)) == entry.worker, entry.z**-2, 0.0)
+        is_affected = np.arange(len(self.exposure)) == entry.worker
+        return np.where(is_affected, entry.z**-2, 0.0)
 
     def epsilon(self) -> float:
         """Return the epsilon of the most exposed worker."""
@@ -200,21 +192,14 @@ class Ledger:
         The numbers of releases are rounded up by at most a tenth, so that many rounds share one cached result.
 
         Args:
-            growth: no count is rounded up to more than `growth` times its value. Use it to stay within the run's
-                final counts.
+            growth: largest factor by which a count is rounded up. Use it to stay within the run's final counts.
             so_far: whether to bound `epsilon_so_far`, instead of `epsilon`.
         """
-        omits_releases_ahead = so_far and bool(self._entries_to_repeat)
-        counts = self._counts_so_far if omits_releases_ahead else self._counts_by_kind
+        counts = self._counts_so_far if so_far and self._entries_to_repeat else self._counts_by_kind
         if all(sampling_rate == 1 for _noise, sampling_rate, _worker in counts):
             # Without sampling, the exact value is cheap.
             return self.epsilon_so_far() if so_far else self.epsilon()
-        rounded_counts = Counter()
-        for kind, count in counts.items():
-            if count:
-                largest_count = count * growth + 1e-6  # The margin keeps `int` from losing one to a rounding error.
-                rounded_counts[kind] = int(min(_rounded_up(count), largest_count))
-        return self._largest_epsilon(rounded_counts)
+        return self._largest_epsilon(_rounded_counts(counts, largest_factor=growth))
 
     def _epsilon(self, counts_by_kind: Counter[_ReleaseKind], mu_squared_by_worker: NDArray[np.float64]) -> float:
         """Return the largest epsilon of any worker. Without sampling, it follows from mu^2 and needs no accountant."""
@@ -225,15 +210,14 @@ class Ledger:
     def by_worker(self) -> list[float]:
         """Return the epsilon of every worker, `[n]`.
 
-        Without sampling, epsilon follows directly from the worker's total mu^2 in Gaussian differential privacy. With
-        sampling, each different set of releases needs a call of the slow accountant. If the workers have more than 32
-        different sets, all of them get the largest epsilon.
+        With sampling, each different set of releases needs a call of the slow accountant. If that would be too many
+        calls, all workers get the largest epsilon.
         """
         if not self.sampled:
             return [epsilon_of(math.sqrt(float(mu_squared)), self.delta) for mu_squared in self._mu_squared_by_worker]
         n_workers = len(self.exposure)
         releases_by_worker = [self._events_of_worker(self._counts_by_kind, worker) for worker in range(n_workers)]
-        if len(set(releases_by_worker)) > 32:
+        if len(set(releases_by_worker)) > _MAX_ACCOUNTANT_CALLS:
             return [self.epsilon()] * n_workers
         return [total_epsilon(releases, self.delta, self.relation) for releases in releases_by_worker]
 
@@ -252,17 +236,15 @@ class Ledger:
     def _fits_sampled(self, new_counts: Counter[_ReleaseKind], budget: float) -> bool:
         """Return whether further releases fit into the budget, in a run that uses Poisson sampling.
 
-        The accountant that computes epsilon is slow, so two cheap tests come first. The releases fit if larger counts
-        are known to fit, or if they are part of the plan for which the noise was calibrated (`promised`).
+        The accountant that computes epsilon is slow, so two cheap tests come first.
         """
         counts_after = self._counts_by_kind + new_counts
+        # They fit if at least as many releases of every kind are known to fit.
         if any(counts_after <= fitting for fitting in self._known_to_fit):
             return True
-
-        if self.promised:
-            worst_case_releases = _bound_for_any_worker(counts_after)
-            if _is_contained(worst_case_releases, self.promised):
-                return True
+        # They fit if every worker stays within the plan for which the noise was calibrated.
+        if self.promised and _is_contained(_bound_for_any_worker(counts_after), self.promised):
+            return True
         return self._fits_with_look_ahead(new_counts, budget)
 
     def _fits_with_look_ahead(self, new_counts: Counter[_ReleaseKind], budget: float) -> bool:
@@ -292,10 +274,9 @@ class Ledger:
         )
 
     def _candidate_events(self, release_counts: Counter[_ReleaseKind]) -> set[Events]:
-        """Return the releases of only those workers that may have the largest epsilon. The accountant is slow.
+        """Return the releases of each worker that may have the largest epsilon, to save calls of the slow accountant.
 
-        A worker's releases are listed as `Events`: triples (noise multiplier, sampling rate, count). A list is
-        dominated, and left out, if another worker's list reveals at least as much in every kind of release.
+        A worker is left out if it is dominated: another one reveals at least as much in every kind of release.
         """
         candidates = {
             self._events_of_worker(release_counts, worker) for worker in self._most_exposed_workers(release_counts)
@@ -309,18 +290,13 @@ class Ledger:
     def _most_exposed_workers(self, counts_by_kind: Counter[_ReleaseKind]) -> list[int]:
         """Return the workers that may have the largest epsilon, given the number of releases of each kind.
 
-        A release uses the data of one worker, or of all. Workers are grouped by their single-worker releases. In each
-        group, only the worker with the largest sensitivity (`exposure`) matters, because the common releases reveal
-        most about it.
+        Workers with equal individual releases form a group. They differ only in their sensitivity (`exposure`) in the
+        releases that use the data of all workers. So the most exposed worker of a group has its largest epsilon.
         """
-        own_releases_by_worker: dict[int, list[tuple[float, float, int]]] = {}
-        for (noise_multiplier, sampling_rate, worker), count in counts_by_kind.items():
-            uses_all_workers = worker is None
-            if not uses_all_workers:
-                own_releases_by_worker.setdefault(worker, []).append((noise_multiplier, sampling_rate, count))
+        individual_releases = _individual_releases_by_worker(counts_by_kind)
         most_exposed_by_group = {}
         for worker in np.argsort(self.exposure).tolist():  # more exposed workers come later, and replace the others
-            group_key = tuple(sorted(own_releases_by_worker.get(worker, ())))
+            group_key = tuple(sorted(individual_releases.get(worker, ())))
             most_exposed_by_group[group_key] = worker
         return list(most_exposed_by_group.values())
 
@@ -369,7 +345,7 @@ class Ledger:
 
     @property
     def reached(self) -> int:
-        """Number of releases that the run has reached."""
+        """Number of releases in the ledger, without those that a resumed run has yet to repeat."""
         return len(self.entries) - len(self._entries_to_repeat)
 
     @property
@@ -424,14 +400,15 @@ class Ledger:
     def merge(self, text: str, least: int = 0, seal: bytes = b"", reached: int | None = None) -> None:
         """Load the releases of a run before its interruption. All of them use the budget.
 
-        The run resumes from a checkpoint, so it will repeat the releases made after that. Until then, those are left
-        out of the totals "so far".
+        The run resumes from a checkpoint, so it will repeat the releases made after that. Until then, `epsilon_so_far`
+        leaves them out.
 
         Args:
             text: text of the ledger file.
             least: number of releases in the file at the last checkpoint. It must still have at least as many.
             seal: the SHA-256 of these `least` releases, as stored in the checkpoint.
-            reached: number of these releases that the run had reached at the checkpoint, by default all.
+            reached: number of releases that the run will not repeat, by default `least`. It is smaller if the
+                checkpoint was saved while an already resumed run was still repeating releases.
 
         Raises:
             RunError: releases are missing or different, or a line is invalid.
@@ -440,10 +417,13 @@ class Ledger:
         entries = _entries_of(text, at_least=n_at_checkpoint)
         if self._has_fresh_noise:  # Such noise cannot be repeated, so all earlier releases count at once.
             n_reached = len(entries)
+        elif reached is None:
+            n_reached = n_at_checkpoint
         else:
-            n_reached = n_at_checkpoint if reached is None else reached
+            n_reached = reached
         for number, entry in enumerate(entries, start=1):
-            if number == n_reached + 1:
+            is_first_to_repeat = number == n_reached + 1
+            if is_first_to_repeat:
                 self._separate_totals_so_far()
             self._restore(entry, is_yet_to_be_repeated=number > n_reached)
             if number == n_at_checkpoint and seal:
@@ -451,15 +431,15 @@ class Ledger:
 
     def _restore(self, entry: Entry, is_yet_to_be_repeated: bool) -> None:
         """Add an entry from the file to the totals, and note if the resumed run has yet to repeat it."""
-        # This entry supersedes any earlier attempt at the same round, name and step. That attempt will not be repeated,
-        # so move it from `_entries_to_repeat` to the totals so far.
+        # The file may have several attempts at one place in the schedule. Only the last one waits to be repeated, so an
+        # earlier one counts as reached now.
         self._catch_up_with(entry)
         self._add(entry, _line(entry))
         if is_yet_to_be_repeated:
             self._entries_to_repeat[entry.place] = entry
 
     def _separate_totals_so_far(self) -> None:
-        """Keep the totals so far apart from now on: later releases have used the budget, but are not yet reached."""
+        """Take a snapshot of the totals for `epsilon_so_far`, before the releases to be repeated are added to them."""
         self._counts_so_far = self._counts_by_kind.copy()
         # The array needs no copy, because it is never changed in place.
         self._mu_squared_so_far = self._mu_squared_by_worker
@@ -497,10 +477,11 @@ def _reporting_write_errors() -> Iterator[None]:
 
 
 def _line(entry: Entry) -> str:
-    """Return a release as a line of JSON. It caches the part that is the same for thousands of releases."""
+    """Return a release as a line of JSON. The fields that thousands of releases share come from a cache, for speed."""
     worker = "null" if entry.worker is None else entry.worker
-    place = f'"round": {entry.round}, "step": {entry.step}, "worker": {worker}, "attempt": {entry.attempt}'
-    return f"{{{place}, {_shared_json_fields(entry.release, entry.z, entry.rate, entry.key)}}}\n"
+    varying_fields = f'"round": {entry.round}, "step": {entry.step}, "worker": {worker}, "attempt": {entry.attempt}'
+    shared_fields = _shared_json_fields(entry.release, entry.z, entry.rate, entry.key)
+    return f"{{{varying_fields}, {shared_fields}}}\n"
 
 
 @lru_cache(maxsize=256)
@@ -512,6 +493,15 @@ def _shared_json_fields(release: str, z: float, rate: float, key: str) -> str:
 def _uses_sampling(kinds: Iterable[_ReleaseKind]) -> bool:
     """Return whether any of these kinds of release has a sampling rate below 1."""
     return any(rate < 1 for _z, rate, _worker in kinds)
+
+
+def _individual_releases_by_worker(counts_by_kind: Counter[_ReleaseKind]) -> dict[int, list[tuple[float, float, int]]]:
+    """Return the releases that use the data of only one worker, as (noise multiplier, sampling rate, count)."""
+    releases_by_worker: dict[int, list[tuple[float, float, int]]] = {}
+    for (z, rate, worker), count in counts_by_kind.items():
+        if worker is not None:
+            releases_by_worker.setdefault(worker, []).append((z, rate, count))
+    return releases_by_worker
 
 
 def _bound_for_any_worker(counts_by_kind: Mapping[_ReleaseKind, int]) -> Events:
@@ -532,7 +522,10 @@ def _bound_for_any_worker(counts_by_kind: Mapping[_ReleaseKind, int]) -> Events:
 
 
 def _is_contained(a: Events, b: Events) -> bool:
-    """Return whether b contains a: a has no more sampled events of any kind, and at least as much Gaussian noise."""
+    """Return whether the events a are contained in b, and so reveal at most as much.
+
+    Sampled events are compared by their count for each z and rate. The others are compared by their total mu^2.
+    """
     sampled_counts_of_b = {(z, rate): count for z, rate, count in b if rate < 1}
     has_no_more_sampled = all(count <= sampled_counts_of_b.get((z, rate), 0) for z, rate, count in a if rate < 1)
     return _mu_squared(a) <= _mu_squared(b) and has_no_more_sampled
@@ -584,7 +577,7 @@ def read(text: str) -> tuple[dict[str, Any], list[Entry]]:
 
 
 def without_incomplete_line(text: str) -> str:
-    """Return the text without an incomplete last line."""
+    """Return the text without its last line if that is incomplete, which means that it is not valid JSON."""
     complete_lines, newline, last_line = text.rpartition("\n")
     try:
         json.loads(last_line)
@@ -602,6 +595,16 @@ def _parsed_entry(line: str, number: int) -> Entry:
     except (ValueError, TypeError):
         pass
     raise RunError(f"{FILE}, line {number}: {line[:80]!r} is not a release. The file was damaged or edited")
+
+
+def _rounded_counts(counts_by_kind: Counter[_ReleaseKind], largest_factor: float) -> Counter[_ReleaseKind]:
+    """Return the positive counts, rounded up by `_rounded_up`, but to at most `largest_factor` times their value."""
+    rounded = Counter()
+    for kind, count in counts_by_kind.items():
+        if count:
+            largest_count = count * largest_factor + 1e-6  # The margin keeps `int` from losing one to a rounding error.
+            rounded[kind] = int(min(_rounded_up(count), largest_count))
+    return rounded
 
 
 @lru_cache(maxsize=64)

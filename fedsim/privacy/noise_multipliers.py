@@ -54,12 +54,12 @@ def _calibrated(
 ) -> tuple[tuple[str, float], ...]:
     """Return the noise multiplier of each kind of release, by name, so that the plan spends exactly (epsilon, delta).
 
-    The budget is `mu^2` in Gaussian differential privacy, and each kind uses its `share` of it. With sampling, this
-    only gives an initial guess. The accountant then scales it to fit, for the neighbouring `relation` of data sets.
+    The budget is `mu^2` in Gaussian differential privacy, and each kind uses its `share` of it.
     """
     mu = mu_of(epsilon, delta)
     total_share = sum(kind.share for kind in plan)
     z = {kind.name: _first_guess(kind, kind.share / total_share, mu) for kind in plan}
+    # Without sampling, the guesses are exact. With it, the accountant finds a common factor that corrects them.
     if any(kind.rate < 1 for kind in plan):
         factor = _factor_that_spends_budget(epsilon, delta, relation, plan, z)
         z = {name: factor * value for name, value in z.items()}
@@ -115,6 +115,7 @@ def _safe_root(decreasing: Callable[[float], float]) -> float:
     """Return the root of a decreasing function, rounded towards the side on which the function is not positive."""
     from scipy.optimize import brentq
 
+    # Widen an interval around 0 until it contains the root.
     low, high = -0.25, 0.25
     while decreasing(low) < 0:
         low -= 0.5
@@ -129,14 +130,14 @@ def promised(z: dict[str, float], plan: Sequence[Planned]) -> Events:
     """Return the planned noisy messages as events for the accountant: (noise multiplier, sampling rate, count).
 
     `plan` has one entry per kind of message, and `z` the noise multiplier of each kind. Both describe the least
-    protected record or client, so the events bound the privacy loss of all. Gaussian messages without sampling compose
-    to a single one, whose noise multiplier is `1 / sqrt(sum count / z^2)`.
+    protected record or client, so the events bound the privacy loss of all.
     """
     occurring = [kind for kind in plan if kind.count]
     sum_of_inverse_squares = sum(kind.count / z[kind.name] ** 2 for kind in occurring if kind.rate == 1)
     sampled_events = tuple((z[kind.name], kind.rate, kind.count) for kind in occurring if kind.rate < 1)
     if sum_of_inverse_squares == 0:
         return sampled_events
+    # All messages without sampling compose to a single one, with `1 / z^2` equal to this sum.
     composed_z = sum_of_inverse_squares**-0.5 / (1 + 1e-12)  # slightly less noise, as a margin for rounding
     composed_event = (composed_z, 1.0, 1)  # no sampling, one release
     return composed_event, *sampled_events
@@ -150,10 +151,11 @@ def spent(privacy: Privacy, z: dict[str, float], plan: Sequence[Planned]) -> flo
 def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, float]:
     """Return the noise multiplier z of each kind of release, by the closed formula of the DIFF2 paper.
 
-    A "refresh" or a "gradient" releases a whole gradient, and a "difference" its change since the last round. The
-    formula uses Renyi DP at the single order alpha: a kind with a share of the budget gets `z^2 = alpha count / (share
-    epsilon)`, where count is the number of all rounds for differences. The constants are those of the published code,
-    which gives refreshes the share 1/1.25, and calls `2 z / (workers * fewest records of a worker)` sigma.
+    A "refresh" or a "gradient" releases a whole gradient, and a "difference" its change since the last round. With
+    Renyi DP of the single order alpha, a kind gets `z^2 = alpha * count / (share of the budget * epsilon)`.
+
+    The constants are those of the published code. There, refreshes have the share 1/1.25, and sigma means
+    `2 z / (workers * fewest records of a worker)`.
     """
     counts = {kind.name: kind.count for kind in plan}
     if not set(counts) <= {"refresh", "difference", "gradient"}:
@@ -164,9 +166,11 @@ def paper(epsilon: float, delta: float, plan: Sequence[Planned]) -> dict[str, fl
     if not counts.get("difference"):
         return {full_gradient_kind: math.sqrt(alpha * rounds / epsilon)}
     rounds_per_refresh = rounds / counts["refresh"]
-    inverse_share = 1 / next(kind.share for kind in plan if kind.name == "refresh")
-    # This is the formula above: `rounds / rounds_per_refresh` is the count, and differences get the remaining share.
+    refresh_share = next(kind.share for kind in plan if kind.name == "refresh")
+    inverse_refresh_share = 1 / refresh_share
+    inverse_difference_share = inverse_refresh_share / (inverse_refresh_share - 1)  # 1 / (1 - refresh_share)
+    # The formula counts `rounds / rounds_per_refresh` refreshes, and a difference in every round.
     return {
-        "refresh": math.sqrt(inverse_share * alpha * rounds / (rounds_per_refresh * epsilon)),
-        "difference": math.sqrt(inverse_share / (inverse_share - 1) * alpha * rounds / epsilon),
+        "refresh": math.sqrt(inverse_refresh_share * alpha * rounds / (rounds_per_refresh * epsilon)),
+        "difference": math.sqrt(inverse_difference_share * alpha * rounds / epsilon),
     }
