@@ -76,10 +76,12 @@ def levels_of_text(column: pyarrow.ChunkedArray) -> tuple[list[str], NDArray[np.
     import pyarrow
     from pyarrow import types
 
+    # Arrow's dictionary type stores a list of the distinct texts, and an index into it for each cell.
     if types.is_dictionary(column.type):
         encoded = column
     else:
         encoded = column.dictionary_encode()
+    # After this step, all chunks share one list. The result is a single array, or still consists of chunks.
     combined = encoded.unify_dictionaries().combine_chunks()
     if isinstance(combined, pyarrow.ChunkedArray):
         chunks = combined.chunks
@@ -98,12 +100,13 @@ def _array(column: pyarrow.ChunkedArray) -> NDArray[Any]:
     """Return a column as numbers, or as texts with None for missing cells. Other types stay as they are."""
     from pyarrow import types
 
+    # Arrow's dictionary type stores categories. Those that are no text are expanded to plain values.
     if types.is_dictionary(column.type) and not _is_text(column.type.value_type):
         column = column.cast(column.type.value_type)
     kind = column.type
     if types.is_dictionary(kind) or _is_text(kind):
         levels, codes = levels_of_text(column)
-        # Cells with the same text share one object.
+        # Cells with the same text share one object. The code -1 of a missing cell selects the appended None.
         return np.array([*levels, None], dtype=object)[codes]
     if types.is_null(kind):
         return np.full(len(column), np.nan)

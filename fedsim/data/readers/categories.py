@@ -53,11 +53,14 @@ def _are_small_indices(values: NDArray[Any]) -> bool:
 
 
 def _levels_of_indices(indices: NDArray[Any]) -> tuple[list[int], NDArray[np.int64]]:
-    """Return the result of `levels_of` from a table with an entry for each index, which needs no sorting."""
+    """Return the distinct values of small non-negative integers, and each cell's index among them, without sorting.
+
+    For `[3, 0, 3]`, the result is `[0, 3]` and `[1, 0, 1]`.
+    """
     is_level = np.zeros(int(indices.max()) + 1, bool)
     is_level[indices] = True
-    code_by_index = is_level.cumsum(dtype=np.int64) - 1
-    return np.flatnonzero(is_level).tolist(), code_by_index[indices.reshape(-1)]
+    rank_by_value = is_level.cumsum(dtype=np.int64) - 1
+    return np.flatnonzero(is_level).tolist(), rank_by_value[indices.reshape(-1)]
 
 
 def categories(key: str, values: NDArray[Any], name: str, remedy: str) -> Levels:
@@ -75,7 +78,11 @@ def categories(key: str, values: NDArray[Any], name: str, remedy: str) -> Levels
 
 
 def remarks(key: str, levels: Sequence[str], codes: NDArray[np.int64]) -> list[str]:
-    """Return a note if a text column has many categories for its number of records, such as names or dates."""
+    """Return a note if the text column `key` has so many categories that it may contain names or dates.
+
+    `levels` are its categories, and `codes` has each record's index among them (-1 if missing). The note needs at least
+    4 categories with at most 1.5 records each on average, or at least 50 categories with at most 5 records each.
+    """
     n_levels = len(levels)
     n_records = int((codes >= 0).sum())
     is_mostly_unique = n_levels >= 4 and 3 * n_levels >= 2 * n_records
@@ -129,13 +136,15 @@ def _refuse_misread_numbers(key: str, levels: Sequence[str], codes: NDArray[np.i
     are_mostly_numbers = is_number.sum() > len(levels) / 2
     if not are_mostly_numbers:
         return
-    most_formatted = _most_formatted([level for level, number in zip(levels, is_number, strict=True) if number])
-    word_records = np.flatnonzero((codes >= 0) & ~is_number[codes])
-    has_few_words = 0 < len(word_records) <= len(codes) / 10
-    # Plain whole numbers are names if many records have words, as in 1, 2, 3 and G, or if none has, as with long ids.
+    numbers = [level for level, number in zip(levels, is_number, strict=True) if number]
+    most_formatted = _most_formatted(numbers)
     are_all_plain_integers = most_formatted.isdecimal()  # Even the number with the most formatting has only digits.
+    word_records = np.flatnonzero((codes >= 0) & ~is_number[codes])  # the records whose cell is filled, but no number
+    has_few_words = 0 < len(word_records) <= len(codes) / 10
+    # Plain integers may be true categories: among many words, as in 1, 2, 3 and G, or without any, as long ids are.
     if are_all_plain_integers and not has_few_words:
         return
+
     # The error shows the first word, or else the number with the most formatting.
     if len(word_records):
         record = int(word_records[0])

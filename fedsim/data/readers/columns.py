@@ -47,10 +47,13 @@ class Columns(dict[str, NDArray[Any]]):
 def _matrix_columns_of_features(
     schema: pyarrow.Schema, names: Sequence[str], non_features: Collection[str]
 ) -> dict[int, int]:
-    """Return the column in the matrix of every numeric feature, by its index in the table."""
+    """Map the index in the table of each numeric feature to its column in the matrix. Unnamed columns are no features.
+
+    For a table with the columns (label, number, text, number), the result is `{1: 0, 3: 1}`.
+    """
     numeric = [index for index, field in enumerate(schema) if _is_number(field.type)]
     features = [index for index in numeric if names[index] and names[index] not in non_features]
-    return {index: number for number, index in enumerate(features)}
+    return {table_index: matrix_column for matrix_column, table_index in enumerate(features)}
 
 
 def in_one_pass(
@@ -106,17 +109,24 @@ def _store_batch(
             pyarrow's "conversion error", upon which the CSV reader reads the file in another way.
     """
     import pyarrow
-    import pyarrow.compute as pc
 
     for index, column in enumerate(batch.columns):
         if index not in matrix_columns:
             chunks_by_column[index].append(column)
             continue
         if pyarrow.types.is_integer(column.type):
-            if column.null_count and (pc.max(column).as_py() or 0) > 2**53:  # type: ignore[attr-defined]
+            if column.null_count and _exceeds_exact_floats(column):
                 raise pyarrow.ArrowInvalid("conversion error: whole numbers above 2^53 with missing cells")
             chunks_by_column[index].append(column)
         rows[:, matrix_columns[index]] = column.to_numpy(zero_copy_only=False)
+
+
+def _exceeds_exact_floats(integers: pyarrow.Array) -> bool:
+    """Return whether a column has an integer above 2^53, beyond which float64 cannot hold every whole number."""
+    import pyarrow.compute as pc
+
+    largest = pc.max(integers).as_py()  # type: ignore[attr-defined]
+    return largest is not None and largest > 2**53
 
 
 def _joined_columns(
@@ -124,9 +134,11 @@ def _joined_columns(
 ) -> list[Any]:
     """Return each column of a table, either as a view of the float matrix or as one Arrow array of its chunks.
 
-    `matrix_columns` maps the index of a numeric feature to its column in the matrix. Floats are only stored there.
-    Integers also have chunks, which keep their type and are used unless a cell is missing. All other columns only have
-    chunks.
+    `matrix_columns` maps the index of a numeric feature to its column in the matrix.
+
+    - A feature of floats has no chunks, and comes from the matrix.
+    - A feature of integers comes from its chunks, which keep their type. If a cell is missing, the matrix is used.
+    - Every other column comes from its chunks.
     """
     import pyarrow
 

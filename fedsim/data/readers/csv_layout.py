@@ -96,11 +96,11 @@ def layout(
     names, first_record = _names_and_first_record(file, rows, first_below_title, header, label)
     records = [row for row in rows[first_record:] if len(row) == len(names)]
     return Layout(
-        lines_above_row[first_record],
-        names,
-        separator,
-        quote,
-        _decimal_separator(file, names, records, separator, drop),
+        n_lines_above=lines_above_row[first_record],
+        names=names,
+        separator=separator,
+        quote=quote,
+        decimal_mark=_decimal_separator(file, names, records, separator, drop),
     )
 
 
@@ -120,7 +120,8 @@ def _detect_quote(lines: Sequence[str]) -> str:
 
     It is a single quote if at least half of the lines have a cell in single quotes, and no line has a double quote.
     """
-    n_single_quoted = sum(bool(re.search(r"(^|[;\t|,])\s*'[^']*'\s*($|[;\t|,])", line)) for line in lines)
+    single_quoted_cell = r"(^|[;\t|,])\s*'[^']*'\s*($|[;\t|,])"  # 'text' between separators or the ends of the line
+    n_single_quoted = sum(bool(re.search(single_quoted_cell, line)) for line in lines)
     if 2 * n_single_quoted >= len(lines) and not any('"' in line for line in lines):
         return "'"
     return '"'
@@ -142,9 +143,10 @@ def _detect_separator(lines: Sequence[str], quote: str) -> str:
 
 
 def _has_groups_of_numbers(lines: Sequence[str]) -> bool:
-    """Return whether at least half as many cells as there are lines contain three or more blank-separated numbers."""
+    """Return whether tabs often separate groups of numbers, as in `1 2 3<tab>4 5 6`: one group for every two lines."""
+    three_or_more_numbers = r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*"
     cells = [cell for line in lines for cell in line.split("\t")]
-    n_groups = sum(bool(re.fullmatch(r"\s*[-+.\d]+( +[-+.\d]+){2,}\s*", cell)) for cell in cells)
+    n_groups = sum(bool(re.fullmatch(three_or_more_numbers, cell)) for cell in cells)
     return 2 * n_groups >= len(lines)
 
 
@@ -168,16 +170,19 @@ def _most_regular_separator(lines: Sequence[str]) -> str:
     decide, since they include the header.
     """
     scores = dict[str, float]()
-    matches_at_top = dict[str, int]()
+    usual_counts = dict[str, int]()
     for mark in SEPARATORS:
-        scores[mark], usual_count = _regularity(mark, lines)
-        matches_at_top[mark] = sum(line.count(mark) == usual_count for line in lines[:2])
+        scores[mark], usual_counts[mark] = _regularity(mark, lines)
     best_score = max(scores.values())
     if best_score == 0:
         return ""
-    candidates = [mark for mark in SEPARATORS if scores[mark] >= 0.9 * best_score]
+    nearly_best = [mark for mark in SEPARATORS if scores[mark] >= 0.9 * best_score]
+
+    def n_regular_top_lines(mark: str) -> int:
+        return sum(line.count(mark) == usual_counts[mark] for line in lines[:2])
+
     # A character may occur inside a cell of every record, as in `A|B`. Unlike the separator, it is not in the header.
-    return max(candidates, key=matches_at_top.__getitem__)
+    return max(nearly_best, key=n_regular_top_lines)
 
 
 def _regularity(separator: str, lines: Sequence[str]) -> tuple[float, int]:
@@ -187,8 +192,10 @@ def _regularity(separator: str, lines: Sequence[str]) -> tuple[float, int]:
     first line can raise it above 1.
     """
     n_lines_by_count = Counter(line.count(separator) for line in lines if separator in line)
+    # Of equally frequent counts, the largest one is taken.
     usual_count = max(n_lines_by_count, key=lambda count: (n_lines_by_count[count], count), default=0)
-    if 2 * n_lines_by_count.total() < len(lines):
+    n_lines_with_separator = n_lines_by_count.total()
+    if 2 * n_lines_with_separator < len(lines):
         return 0.0, usual_count
     n_regular = n_lines_by_count[usual_count]
     # The first line decides between equally good candidates, because column names rarely contain separators.
@@ -228,22 +235,26 @@ def _names_and_first_record(
 ) -> tuple[tuple[str, ...], int]:
     """Return the names of the columns, and the index of the first record.
 
-    `top` is the index of the first row with the usual width. The names are in a shorter row above it, or in this row
-    itself. If the table has no header, the names are the column numbers. `header` is the user's setting (None: detect
-    it).
+    `top` is the index of the first row with the usual width. `header` is the user's setting (None: detect it).
     """
     first_row = rows[top]
     below = [row for row in rows[top + 1 :] if len(row) == len(first_row) and any(row)]
-    above = next((row for row in reversed(rows[:top]) if any(row)), [])
     kind_by_cells = _kind_of_first_row(first_row, below)
-    # A header with fewer cells than the records stands above the first full row.
-    has_short_header = len(above) < len(first_row) and sum(map(bool, above)) > 1
+
+    # The names may be in a shorter row above the first full row, which is then a record.
+    row_above = next((row for row in reversed(rows[:top]) if any(row)), [])
+    has_short_header = len(row_above) < len(first_row) and sum(map(bool, row_above)) > 1
     may_have_header = header is not False
     may_be_record = kind_by_cells is not _RowKind.HEADER
     if may_have_header and has_short_header and may_be_record:
-        return _padded_names(file, above, [first_row, *below]), top
+        return _padded_names(file, row_above, [first_row, *below]), top
+
+    # Otherwise, the first full row has the names, or the table has no header and its columns are numbered.
     must_detect = header is None
-    has_no_header = _is_record_by_label(file, first_row, below, label, kind_by_cells) if must_detect else not header
+    if must_detect:
+        has_no_header = _is_record_by_label(file, first_row, below, label, kind_by_cells)
+    else:
+        has_no_header = not header
     if has_no_header:
         return tuple(map(str, range(len(first_row)))), top
     if must_detect:
@@ -286,10 +297,10 @@ def _padded_names(file: str, names: Sequence[str], records: Sequence[Sequence[st
 def _is_record_by_label(
     file: str, first: Sequence[str], below: Sequence[Sequence[str]], label: str, kind_by_cells: _RowKind
 ) -> bool:
-    """Return whether the first row is a record rather than a header, with the column to predict as a clue.
+    """Return whether the first row is a record rather than a header.
 
-    `label` is the name or the number of that column. It decides if the cells are ambiguous. It also overrules them if
-    it is a name that only the first row contains.
+    There are two clues. `kind_by_cells` says what the row's cells look like. `label` is the column to predict: a name
+    that occurs in the row suggests a header, and a column number that does not occur in it suggests a record.
 
     Raises:
         InputError: the row could be either.
@@ -302,6 +313,7 @@ def _is_record_by_label(
         return False
     if kind_by_cells is not _RowKind.AMBIGUOUS:
         return kind_by_cells is _RowKind.RECORD
+    # The cells are ambiguous, so the label has to decide.
     if not (suggests_header or suggests_record):
         raise InputError(
             f"data.header: the first line of {file.removeprefix('data.file: ')}, {few(map(repr, first), 5)}, may"
@@ -314,7 +326,8 @@ def _pattern_of_column(cells: Sequence[str]) -> re.Pattern[str] | None:
     """Return the pattern that most cells of a column match, `DATE` or `NUMBER`, or None for text."""
     present = [cell for cell in cells if cell not in MISSING]
     for pattern in (DATE, NUMBER):
-        if present and 2 * sum(bool(pattern.fullmatch(cell)) for cell in present) > len(present):
+        n_matching = sum(bool(pattern.fullmatch(cell)) for cell in present)
+        if 2 * n_matching > len(present):
             return pattern
     return None
 
@@ -323,14 +336,7 @@ def _kind_of_first_row(first: Sequence[str], below: Sequence[Sequence[str]]) -> 
     """Tell a header from a record, by comparing the cells of the first row with the columns below."""
     if not below:
         return _RowKind.HEADER
-    cells_with_pattern = []  # first cells above numbers or dates, each with its column's pattern, `NUMBER` or `DATE`
-    text_cell_recurs = []  # for each first cell above text, whether it occurs again in its column
-    for cell, column in zip(first, zip(*below, strict=True), strict=False):
-        pattern = _pattern_of_column(column)
-        if pattern and cell not in MISSING:
-            cells_with_pattern.append((cell, pattern))
-        elif not pattern and cell:
-            text_cell_recurs.append(cell in column)
+    cells_with_pattern, text_cell_recurs = _compare_with_columns(first, below)
     if not cells_with_pattern:
         is_record = _is_word_row_a_record(text_cell_recurs, n_rows_below=len(below))
         return _RowKind.RECORD if is_record else _RowKind.HEADER
@@ -346,16 +352,43 @@ def _kind_of_first_row(first: Sequence[str], below: Sequence[Sequence[str]]) -> 
     return _kind_of_numeric_row([cell for cell, _ in cells_with_pattern])
 
 
+def _compare_with_columns(
+    first: Sequence[str], below: Sequence[Sequence[str]]
+) -> tuple[list[tuple[str, re.Pattern[str]]], list[bool]]:
+    """Describe the filled cells of the first row in two lists, according to the columns below them.
+
+    Returns:
+        For each cell above numbers or dates: the cell, and the pattern of its column, `NUMBER` or `DATE`.
+        For each cell above text: whether it occurs again in its column.
+    """
+    cells_with_pattern = []
+    text_cell_recurs = []
+    for cell, column in zip(first, zip(*below, strict=True), strict=False):
+        pattern = _pattern_of_column(column)
+        if pattern and cell not in MISSING:
+            cells_with_pattern.append((cell, pattern))
+        elif not pattern and cell:
+            text_cell_recurs.append(cell in column)
+    return cells_with_pattern, text_cell_recurs
+
+
 def _is_word_row_a_record(recurs: Sequence[bool], n_rows_below: int) -> bool:
-    """Return whether a first row of only words is a record. At least half of them must recur in their columns."""
+    """Return whether a first row of only words is a record. `recurs` says which of them occur again in their columns.
+
+    At least half of the words must recur, and at least three rows must follow.
+    """
     return any(recurs) and 2 * sum(recurs) >= len(recurs) and n_rows_below > 2
 
 
 def _kind_of_numeric_row(numbers: Sequence[str]) -> _RowKind:
-    """Tell a header from a record by its numbers. Names of columns must be whole, not negative, and ascending."""
+    """Tell a header from a record by the numbers in a row.
+
+    The row is a record unless its numbers are whole, not negative, and never decrease. It is a header if they increase
+    and look like years (2019, 2020) or indices (0, 1, 2). The remaining rows are ambiguous.
+    """
     if not all(re.fullmatch(r"\d+(\.0)?", cell) for cell in numbers):
         return _RowKind.RECORD
-    steps = {int(float(b)) - int(float(a)) for a, b in pairwise(numbers)}
+    steps = {int(float(right)) - int(float(left)) for left, right in pairwise(numbers)}
     if any(step < 0 for step in steps):
         return _RowKind.RECORD
     is_single_or_repeats = not steps or 0 in steps
@@ -393,7 +426,10 @@ def _decimal_separator(
 def _numeric_columns(
     names: Sequence[str], records: Sequence[Sequence[str]], drop: Collection[str]
 ) -> dict[str, list[str]]:
-    """Return the filled cells, without blanks, of each used column in which nine in ten of them are numbers."""
+    """Return the cells of the numeric columns by name, without missing cells and without blanks inside the cells.
+
+    A column counts as numeric if at least 90% of its filled cells look like numbers. Those in `drop` are left out.
+    """
     columns = dict[str, list[str]]()
     for name, cells in zip(names, zip(*records, strict=True), strict=False):
         present = [cell for cell in cells if cell not in MISSING]

@@ -37,6 +37,8 @@ CACHED_BLOCK_BYTES = 1 << 19
 """Number of bytes that pyarrow parses at once. Larger blocks would not fit into the processor's cache."""
 LONG_LINE_BLOCK_BYTES = 1 << 26
 """Size of the blocks after a line has turned out to be longer than a block."""
+EXACT_DIGITS = 15
+"""A float64 holds every whole number with up to this many digits exactly."""
 NO_NUMBER = {"None", "<NA>", "#NA", "-nan", "-NaN", "n.a.", "-", ".", "--"}
 """Further texts that count as missing in columns of numbers. In text columns, they may be categories."""
 
@@ -79,13 +81,19 @@ def csv_columns(
 
 @contextmanager
 def _without_reports_of_decoding() -> Iterator[None]:
-    """Hide the traceback that pyarrow prints if a wrong row is not UTF-8. It also raises an error for this row."""
-    report = sys.unraisablehook
-    sys.unraisablehook = lambda failure: None if failure.exc_type is UnicodeDecodeError else report(failure)
+    """Hide the traceback that pyarrow prints if a malformed row is not UTF-8. pyarrow still raises an error for it."""
+    original_hook = sys.unraisablehook
+
+    def report_unless_decoding(failure: Any) -> None:
+        if failure.exc_type is not UnicodeDecodeError:
+            original_hook(failure)
+
+    # Python passes exceptions that cannot be raised, such as those in pyarrow's callbacks, to this hook.
+    sys.unraisablehook = report_unless_decoding
     try:
         yield
     finally:
-        sys.unraisablehook = report
+        sys.unraisablehook = original_hook
 
 
 def _detect_layout_and_read(
@@ -106,7 +114,7 @@ def _detect_layout_and_read(
         raise InputError(f"{name}: names of columns are not in UTF-8. Save the file as such (of Excel: CSV UTF-8).")
     if form.separator == " ":
         return _separated_by_blanks(file, form)
-    return _read_by_arrow(file, form, {label, *drop})
+    return _read_by_arrow(file, form, non_features={label, *drop})
 
 
 def _extended_to_twenty_lines(start: bytes, file: BinaryIO) -> bytes:
@@ -138,8 +146,13 @@ class _ArrowReader:
         return pyarrow.csv.read_csv(source, **self.options(types, only))
 
     def options(self, types: dict[str, Any], only: Sequence[str] = ()) -> dict[str, Any]:
-        """Return the keyword arguments of pyarrow's CSV readers. They skip rows that consist of separators."""
+        """Return the keyword arguments of pyarrow's CSV readers. `types` and `only` name columns by index, as "3"."""
         form = self.form
+
+        def treat_row_of_wrong_width(row: Any) -> str:
+            has_content = row.text.strip(form.separator + " \t")  # anything besides separators and blanks
+            return "error" if has_content else "skip"
+
         # pyarrow gets numbers instead of names, because names may repeat. `named_columns` reports this later.
         places = [str(place) for place in range(len(form.names))]
         reading = pyarrow.csv.ReadOptions(
@@ -152,7 +165,7 @@ class _ArrowReader:
             delimiter=form.separator,
             quote_char=form.quote,
             newlines_in_values=self.has_quoted_cells,
-            invalid_row_handler=lambda row: "error" if row.text.strip(form.separator + " \t") else "skip",
+            invalid_row_handler=treat_row_of_wrong_width,
         )
         conversion = pyarrow.csv.ConvertOptions(
             null_values=MISSING,
@@ -183,7 +196,7 @@ def _read_by_arrow(file: BinaryIO, form: Layout, non_features: Collection[str]) 
         return streamed_columns
     # The file is small, or streaming has failed, so read it in one piece.
     file.seek(0)
-    whole_table = reader.table(_fastest_source(file), {})
+    whole_table = reader.table(_fastest_source(file), types={})
     whole_table = _with_exact_long_integers(whole_table, file, reader)
     return _cleaned_columns(whole_table.columns, matrix=None, form=form)
 
@@ -214,17 +227,19 @@ def _try_streaming(
 
 def _types_and_length(file: BinaryIO, start: bytes, reader: _ArrowReader) -> tuple[dict[str, Any], int]:
     """Return the column types of a large file and its estimated number of records, from its first bytes `start`."""
-    end = _end_of_last_row(start, reader.form.quote.encode())
-    first_rows = reader.table(io.BytesIO(start[:end]), {})
-    first_rows = _with_exact_long_integers(first_rows, io.BytesIO(start[:end]), reader)
+    sample_size = _end_of_last_row(start, reader.form.quote.encode())  # in bytes; `start` may end within a row
+    first_rows = reader.table(io.BytesIO(start[:sample_size]), types={})
+    first_rows = _with_exact_long_integers(first_rows, io.BytesIO(start[:sample_size]), reader)
     types = {field.name: _type_for_streaming(field.type) for field in first_rows.schema}
     file_size = file.seek(0, io.SEEK_END)
-    return types, len(first_rows) * file_size // max(1, end)
+    expected_records = len(first_rows) * file_size // max(1, sample_size)
+    return types, expected_records
 
 
 def _end_of_last_row(content: bytes, quote: bytes) -> int:
     """Return the position after the last line break that is outside of quotes, or 0 if there is none."""
     end = content.rfind(b"\n") + 1
+    # A line break after an odd number of quotes is inside a cell, so the one before it is tried.
     while end > 0 and content.count(quote, 0, end) % 2 == 1:
         end = content.rfind(b"\n", 0, end - 1) + 1
     return end
@@ -234,25 +249,34 @@ def _with_exact_long_integers(table: pyarrow.Table, file: BinaryIO, reader: _Arr
     """Return a table in which whole numbers of 64 bits and more, such as client ids, are exact.
 
     Arrow reads them as floating point, in which different ids could become equal. So these columns are read again, as
-    text. They become uint64 if they fit, and otherwise stay text. The name of each column is its index, such as "3".
+    text. They become uint64 if they fit, and otherwise stay text.
     """
-    long_columns = [
-        field.name
-        for field, column in zip(table.schema, table.columns, strict=True)
-        if pyarrow.types.is_floating(field.type) and (pc.max(column).as_py() or 0) >= 2**63  # type: ignore[attr-defined]
-    ]
+    long_columns = [name for name in table.column_names if _has_floats_beyond_int64(table[name])]
     if not long_columns:
         return table
     file.seek(0)
     texts = reader.table(_fastest_source(file), dict.fromkeys(long_columns, pyarrow.string()), only=long_columns)
     for name in long_columns:
-        if pc.all(pc.match_substring_regex(texts[name], r"^\s*\d+\s*$")).as_py():  # type: ignore[attr-defined]
-            try:
-                column = pc.utf8_trim_whitespace(texts[name]).cast(pyarrow.uint64())  # type: ignore[attr-defined]
-            except pyarrow.ArrowInvalid:
-                column = texts[name]
-            table = table.set_column(int(name), name, column)
+        has_only_digits = pc.all(pc.match_substring_regex(texts[name], r"^\s*\d+\s*$")).as_py()  # type: ignore[attr-defined]
+        if has_only_digits:
+            index = int(name)  # The reader names each column by its index.
+            table = table.set_column(index, name, _as_uint64_if_it_fits(texts[name]))
     return table
+
+
+def _has_floats_beyond_int64(column: pyarrow.ChunkedArray) -> bool:
+    if not pyarrow.types.is_floating(column.type):
+        return False
+    largest = pc.max(column).as_py()  # type: ignore[attr-defined]
+    return largest is not None and largest >= 2**63
+
+
+def _as_uint64_if_it_fits(digits: pyarrow.ChunkedArray) -> pyarrow.ChunkedArray:
+    """Return a text column of whole numbers as uint64, or unchanged if a number is too large for this type."""
+    try:
+        return pc.utf8_trim_whitespace(digits).cast(pyarrow.uint64())  # type: ignore[attr-defined]
+    except pyarrow.ArrowInvalid:
+        return digits
 
 
 def _fastest_source(file: BinaryIO) -> Any:
@@ -274,7 +298,10 @@ def _may_have_quotes(file: BinaryIO, quote: bytes) -> bool:
 
 
 def _type_for_streaming(kind: pyarrow.DataType) -> pyarrow.DataType:
-    """Return the type with which to read a whole column, given its type at the beginning of the file."""
+    """Return the type with which to read a whole column, given its type at the beginning of the file.
+
+    Text gets Arrow's dictionary type, which stores each distinct text once, and an index for each cell.
+    """
     if not pyarrow.types.is_string(kind):
         return kind
     return pyarrow.dictionary(pyarrow.int32(), pyarrow.string())
@@ -301,9 +328,8 @@ def _separated_by_blanks(file: BinaryIO, form: Layout) -> dict[str, NDArray[Any]
         keep_default_na=False,
         **precision,
     )
-    return _cleaned_columns(
-        pyarrow.Table.from_pandas(frame.rename(columns=str), preserve_index=False).columns, None, form
-    )
+    columns = pyarrow.Table.from_pandas(frame.rename(columns=str), preserve_index=False).columns
+    return _cleaned_columns(columns, matrix=None, form=form)
 
 
 def _cleaned_columns(columns: list[Any], matrix: Matrix | None, form: Layout) -> dict[str, NDArray[Any]]:
@@ -338,17 +364,17 @@ def _cleaned_column(column: Any, decimal_mark: str, has_name: bool) -> Any:
 def _without_empty_rows(arrays: dict[str, NDArray[Any]], matrix: Matrix | None) -> dict[str, NDArray[Any]]:
     """Remove the rows in which all cells are missing.
 
-    `matrix` has the numeric columns as one array, which saves a copy later. It only fits if no row is removed. The
-    result is then a `Columns`, a dictionary that also carries the matrix.
+    `matrix` has the numeric columns as one array, which saves a copy later. The result only carries it if no row is
+    removed.
     """
     if not arrays:
         return arrays
-    is_empty_row: Any = True
-    # The search usually ends with the first column, which has no missing cell.
+    is_empty_row: Any = True  # becomes a mask `[N]` of the rows that are missing in all columns so far
     for values in arrays.values():
+        # `missing_cells` would also count infinite numbers.
         is_missing = np.isnan(values) if values.dtype.kind == "f" else missing_cells(values)
         is_empty_row = is_empty_row & is_missing
-        if not is_empty_row.any():
+        if not is_empty_row.any():  # Usually, the first column already shows that no row is empty.
             return arrays if matrix is None else Columns(arrays, matrix)
     return {name: values[~is_empty_row] for name, values in arrays.items()}
 
@@ -358,15 +384,16 @@ def _text_or_numbers(column: pyarrow.ChunkedArray, decimal_mark: str) -> NDArray
 
     The numbers are integers if all are whole and none is missing, and otherwise floats.
     """
+    # Only the distinct texts are converted. `codes` has each cell's index among them, or -1 if the cell is missing. The
+    # index -1 selects the None or NaN that is appended below.
     levels, codes = levels_of_text(column)
     texts = [_trimmed(text) for text in levels]
     numbers = _as_numbers(texts, decimal_mark)
-    # The code -1 of a missing cell selects the appended last entry.
     if numbers is None:
         cells = [None if text in MISSING else text for text in texts]
         return np.array([*cells, None], dtype=object)[codes]
     values = np.append(numbers, np.nan)[codes]
-    exact_integer = r"[-+−]?\d{1,15}"  # A float64 holds 15 digits exactly.
+    exact_integer = rf"[-+−]?\d{{1,{EXACT_DIGITS}}}"
     are_whole = all(re.fullmatch(exact_integer, text) for text in texts if text not in MISSING)
     return values.astype(np.int64) if are_whole and not np.isnan(values).any() else values
 
@@ -395,7 +422,7 @@ def _parse_number(text: str, decimal_mark: str) -> float | None:
     """
     if text in MISSING or text in NO_NUMBER:
         return np.nan
-    if len(text) > 15 and text.isdecimal():
+    if len(text) > EXACT_DIGITS and text.isdecimal():
         # Large identifiers that differ by 1 would become equal in floating point.
         return None
     if decimal_mark == "," and "." in text:

@@ -86,7 +86,7 @@ def table_columns(path: Path, *, header: bool | None = None, label: str = "", dr
         return _of_arff(path, where)
     if ending in EXCEL:
         # Excel sheets may have titles and empty rows, which the CSV reader handles.
-        rows = _read_frame(path, where, "read_excel", {})
+        rows = _read_frame(path, where, reader_name="read_excel", arguments={})
         content = rows.to_csv(index=False, header=False).encode()
         return csv_columns(content, name=where, header=header, label=label, drop=drop)
     if ending in ARROW:
@@ -102,10 +102,15 @@ def _refuse_other_formats(path: Path, ending: str, where: str) -> None:
         raise InputError(f"{where} is not a CSV file. Set data.kind: {'npz' if ending == '.npz' else 'libsvm'}.")
     if ending not in CONVERSIONS:
         return
-    # The name stands inside quotes of the shell and of another language, where no escaping suits all of them.
+    # The command quotes the file's name both for the shell and for Python or R, and no escaping suits all of them. So
+    # the user is asked to rename a file whose name has special characters.
     has_plain_name = re.fullmatch(r"\w[\w .,+()-]*", path.name)
-    file = path if has_plain_name else Path(f"table{ending}")
-    advice = "Convert it" if has_plain_name else f"Name it table{ending}, and run"
+    if has_plain_name:
+        file = path
+        advice = "Convert it"
+    else:
+        file = Path(f"table{ending}")
+        advice = f"Name it table{ending}, and run"
     command = CONVERSIONS[ending].format(file=file.name, stem=file.stem)
     raise InputError(f"{where}: fedsim does not read {ending} files. {advice}:\n  {command}")
 
@@ -154,6 +159,7 @@ def _read_frame(path: Path, where: str, reader_name: str, arguments: dict[str, A
     try:
         return _read_by_pandas(path, where, reader_name, arguments)
     except ImportError as error:
+        # pandas quotes the missing package in its message, as in 'xlrd' or `Import xlrd`.
         mention = re.search(r"['`](?:Import )?(\w+)['`]", str(error))
         package = mention[1] if mention else "the package that pandas names"
         raise InputError(
@@ -232,10 +238,14 @@ def _with_text_as_objects(column: np.ndarray) -> np.ndarray:
 
 
 def _as_declared_categories(values: NDArray, declaration: str) -> NDArray:
-    """Return the values of a nominal attribute of ARFF as text, spelt as in its declaration, such as `{01, 02}`."""
+    """Return the values of a nominal attribute of ARFF as text, even if the CSV reader has made numbers of them.
+
+    The declaration gives the spelling: with `{01, 02}`, the number 1 becomes "01". Missing cells become None.
+    """
     if values.dtype.kind not in "fiu":
         return values
-    spelling_by_number = {_as_read_from_csv(level): level for level in re.findall(r"[-+.\w]+", declaration)}
+    declared_levels = re.findall(r"[-+.\w]+", declaration)
+    spelling_by_number = {_as_read_from_csv(level): level for level in declared_levels}
     texts = [None if np.isnan(value) else spelling_by_number.get(float(value), f"{value:g}") for value in values]
     return np.array(texts, dtype=object)
 
@@ -244,18 +254,21 @@ def _of_arff(path: Path, where: str) -> Columns:
     """Return the columns of an ARFF file, the format of Weka and OpenML. Nominal attributes become text."""
     with opened(path, where) as file:
         text = file.read().decode("utf-8-sig", "replace")
+    # The head declares the columns in lines such as `@attribute colour {red, blue}`. The records follow the line
+    # `@data`, and `%` starts a comment line.
     head, *after_head = re.split(r"(?im)^\s*@data.*$", text, maxsplit=1)
-    body = "".join(after_head)
+    body = "".join(after_head)  # empty if there is no line `@data`
     attributes = [match.groups() for line in head.splitlines() if (match := ATTRIBUTE.match(line.strip()))]
     rows = [line for line in body.splitlines() if line.strip() and not line.lstrip().startswith("%")]
     if not attributes or not rows:
         raise InputError(f"{where} is not a readable ARFF file: it needs lines with @attribute and @data.")
-    arrays = _arff_arrays(rows, len(attributes), where, quote='"' if '"' in body else "'")
+    quote = '"' if '"' in body else "'"
+    arrays = _arff_arrays(rows, len(attributes), where, quote)
     columns = Columns()
-    for values, (quoted_name, kind) in zip(arrays, attributes, strict=True):
+    for values, (quoted_name, declared_type) in zip(arrays, attributes, strict=True):
         name = quoted_name.strip("'\"").replace("\\'", "'")
-        is_nominal = kind.startswith("{")
-        columns[name] = _as_declared_categories(values, kind) if is_nominal else values
+        is_nominal = declared_type.startswith("{")
+        columns[name] = _as_declared_categories(values, declared_type) if is_nominal else values
     return columns
 
 
@@ -274,13 +287,11 @@ def _arff_arrays(rows: list[str], n_attributes: int, where: str, quote: str) -> 
 
 
 def _as_read_from_csv(text: str) -> float | None:
-    """Return the number that the CSV reader makes of a category's text, or None if it stays text.
-
-    Among words, only true and false become numbers. Words never reach `float`, which would accept "nan" and "inf".
-    """
+    """Return the number that the CSV reader makes of a category's text, or None if it stays text."""
+    # Words must not reach `float`, which would accept "nan" and "inf".
+    if text.isalpha():
+        return {"true": 1.0, "false": 0.0}.get(text.lower())
     try:
-        if not text.isalpha():
-            return float(text)
-        return {"true": 1.0, "false": 0.0}[text.lower()]
-    except (KeyError, ValueError):
+        return float(text)
+    except ValueError:
         return None
