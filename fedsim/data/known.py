@@ -61,8 +61,8 @@ class Bundled(KnownSource):
         values = np.ascontiguousarray(table[:, :-1])
         labels = table[:, -1].copy()
         feature_names = self.features
-        are_pixels = self.constant == "keep"  # Only the images of digits keep constant features.
-        # A partition can split the records by any feature, unless the features are pixels.
+        are_pixels = self.constant == "keep"  # This identifies `Digits`, the only bundled set of images.
+        # A partition can split the records by one of the `columns`. These are the features, unless they are pixels.
         columns = {} if are_pixels else dict(zip(feature_names, values.T, strict=True))
         task: Task = "regression"
         if self.classes:
@@ -322,7 +322,9 @@ def read_idx(path: Path) -> NDArray[np.uint8]:
     content = path.read_bytes()
     if path.suffix == ".gz":
         content = gzip.decompress(content)
-    # The fourth byte is the number of axes. Their lengths follow as big-endian numbers of four bytes each.
-    dims = content[3]
-    shape = np.frombuffer(content, dtype=">u4", count=dims, offset=4)
-    return np.frombuffer(content, dtype=np.uint8, offset=4 + 4 * dims).reshape(shape)
+    # The header starts with four bytes, of which the last is the number of axes. The length of each axis follows as a
+    # big-endian number of four bytes.
+    n_axes = content[3]
+    shape = np.frombuffer(content, dtype=">u4", count=n_axes, offset=4)
+    header_size = 4 + 4 * n_axes
+    return np.frombuffer(content, dtype=np.uint8, offset=header_size).reshape(shape)

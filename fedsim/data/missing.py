@@ -36,20 +36,23 @@ def refuse_missing(columns: Mapping[str, NDArray[Any]], name: str, label: str, r
     Raises:
         InputError: cells are missing. The message lists the number of missing values in each column and the remedies.
     """
-    gaps = {key: is_missing for key, values in columns.items() if (is_missing := missing_cells(values)).any()}
-    if not gaps:
+    findings = {}  # a part of the message for each column with missing cells
+    for key, values in columns.items():
+        is_missing = missing_cells(values)
+        if is_missing.any():
+            findings[key] = (
+                f"column {key!r} has {int(is_missing.sum())} missing or infinite value(s), the first in record"
+                f" {int(np.argmax(is_missing))}"
+            )
+    if not findings:
         return
-    findings = [
-        f"column {key!r} has {int(is_missing.sum())} missing or infinite value(s), the first in record"
-        f" {int(np.argmax(is_missing))}"
-        for key, is_missing in gaps.items()
-    ]
-    if remedy and not any(_has_infinite(columns[key]) for key in gaps):
+    # The key `missing` does not help against infinite values.
+    if remedy and not any(_has_infinite(columns[key]) for key in findings):
         advice = "set missing: drop (leave out these records) or missing: mean (fill them)"
     else:
         advice = "fill them, remove those records"
-    features = [key for key in gaps if key != label]
-    raise InputError(f"data {name!r}: {few(findings)}; {advice}{_advice_to_drop(features)}")
+    droppable = [key for key in findings if key != label]
+    raise InputError(f"data {name!r}: {few(findings.values())}; {advice}{_advice_to_drop(droppable)}")
 
 
 def _has_infinite(values: NDArray[Any]) -> bool:
@@ -118,8 +121,11 @@ def filled(data: Data, training: NDArray[np.int64] | None = None) -> Data:
     """
     if not data.gaps:
         return data
-    is_training = np.zeros(len(data), bool)
-    is_training[slice(None) if training is None else training] = True
+    if training is None:
+        is_training = np.ones(len(data), bool)
+    else:
+        is_training = np.zeros(len(data), bool)
+        is_training[training] = True
     fill_values = [_fill_value(data, gap, is_training) for gap in data.gaps]
     test = None if data.held_out is None else _with_gaps_filled(data.held_out, fill_values)
     return replace(_with_gaps_filled(data, fill_values), held_out=test)
@@ -172,8 +178,11 @@ def gaps_of_records(gaps: tuple[Gap, ...], records: NDArray[np.int64], count: in
 
 
 def gaps_of_features(gaps: tuple[Gap, ...], kept: NDArray[np.bool_]) -> tuple[Gap, ...]:
-    """Return the missing cells of the features that the mask `kept` selects, with their new feature indices."""
-    new_indices = np.cumsum(kept) - 1
+    """Return the gaps of the data that keep only the features which the mask `kept [d]` selects.
+
+    A gap lists the features of a column with missing cells. They are renumbered, and a gap that loses all is left out.
+    """
+    new_indices = np.cumsum(kept) - 1  # the index of each kept feature among the kept ones
     renumbered = []
     for gap in gaps:
         kept_features = gap.features[kept[gap.features]]

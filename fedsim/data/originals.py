@@ -36,7 +36,8 @@ class Rows:
         return len(self._arrays[0])
 
     def __getitem__(self, place: int) -> tuple[Any, ...]:
-        return tuple(self._map_arrays(lambda column: getattr(column, "iloc", column)[place]))
+        # pandas selects by position with `iloc`. Other arrays are indexed directly.
+        return tuple(self._map_arrays(lambda array: getattr(array, "iloc", array)[place]))
 
     @property
     def are_numbers(self) -> bool:
@@ -83,20 +84,25 @@ def _is_inputs_and_labels(given: Any) -> bool:
 
 
 def table_of(given: Any, split_name: str, name: str, label: Label) -> Data:
-    """Return the records of a Dataset or of a tuple of arrays, without reading any."""
+    """Return a Dataset or a tuple of arrays as `Data` whose features read the records on request. None is read yet.
+
+    Messages call the split `split_name`, and the whole data `name`. `label` says where a record has its label.
+    """
     dataset = dataset_of(given, split_name)
     if not len(dataset):
         raise InputError(f"{split_name}: it has no records")
 
     def read(places: list[int]) -> list[Any]:
-        if getattr(dataset, "__getitems__", None):
+        if getattr(dataset, "__getitems__", None):  # A torch Dataset may offer this method to read a whole batch.
             return dataset.__getitems__(places)
         return [dataset[place] for place in places]
 
     read_stacked_batch = dataset.stacked if isinstance(dataset, Rows) and dataset.are_numbers else None
     # These data sets compute a record only when it is read.
     lazy_datasets = tuple(source for source in hugging_face.sources(dataset) if not isinstance(source, list | Rows))
-    records: Any = Originals(read, np.arange(len(dataset)), label, read_stacked_batch, lazy_datasets)
+    records: Any = Originals(
+        read, places=np.arange(len(dataset)), label=label, stacked=read_stacked_batch, datasets=lazy_datasets
+    )
     columns = hugging_face.columns(dataset)
     # The NaN labels and the task "regression" are placeholders until a partition asks for labels (`with_labels`).
     return Data(features=records, labels=np.full(len(dataset), np.nan), columns=columns, name=name, task="regression")
@@ -105,11 +111,10 @@ def table_of(given: Any, split_name: str, name: str, label: Label) -> Data:
 def with_labels(data: Data, partition: str | None) -> Data:
     """Return the data with one label for each record, which a partition can use.
 
-    Only unconverted records (`Originals`) still need their labels read. If they have none and `partition` is None, the
-    data are returned unchanged.
+    Only the records for a custom step (`Originals`) are read here. Other data have their labels already.
 
     Args:
-        partition: the kind of a partition that cannot work without labels, or None if it may.
+        partition: the kind of the partition if it needs labels. With None, data without labels are returned unchanged.
 
     Raises:
         InputError: this partition needs labels, and the records have none.
@@ -118,7 +123,8 @@ def with_labels(data: Data, partition: str | None) -> Data:
     if not isinstance(records, Originals):
         return data
     labels = _read_labels(records)
-    if labels.size == len(data):
+    has_one_label_per_record = labels.size == len(data)
+    if has_one_label_per_record:
         return _with_classes_or_targets(data, labels.reshape(-1))
     if partition is None:
         return data
@@ -130,8 +136,14 @@ def with_labels(data: Data, partition: str | None) -> Data:
 
 def _read_labels(records: Originals) -> NDArray[Any]:
     """Read all records and return their labels. The array is empty if the labels are neither numbers nor text."""
+
+    def read_label(place: int) -> Any:
+        record = records.fetch(np.array([place]))[0]
+        return label_in(record, records.label)
+
+    # A Dataset may use random numbers. With a fixed seed, all processes read the same labels.
     with seeded(0):
-        values = [label_in(records.fetch(np.array([place]))[0], records.label) for place in range(len(records))]
+        values = [read_label(place) for place in range(len(records))]
     try:
         return np.asarray(as_labels(values))
     except InputError:

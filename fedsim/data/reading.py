@@ -21,6 +21,7 @@ from fedsim.system.generators import generator_states, seeded
 from fedsim.system.memory import memory
 
 SHARE = 0.25  # share of the memory up to which all inputs of a Dataset are loaded at once
+RECORDS_PER_COMPARISON = 256  # A second reading is compared with the first in parts of at most this size.
 TOO_LARGE = "its records are too large for the memory"
 RANDOM = "its Dataset uses random numbers"
 UNSEEDED = "its Dataset returns other records each time"
@@ -37,8 +38,12 @@ class Pairs(NamedTuple):
 
 def is_pair(data: Any) -> bool:
     """Return whether data are a pair of all inputs and all labels, and not a list of two records."""
-    is_two = isinstance(data, tuple | list) and len(data) == 2
-    return is_two and (isinstance(data[0], Mapping) or hasattr(data[0], "shape")) and _has_axis(data[1])
+    has_two_items = isinstance(data, tuple | list) and len(data) == 2
+    if not has_two_items:
+        return False
+    # Inputs are an array, or a dictionary of arrays. Labels are a list or an array.
+    may_be_inputs = isinstance(data[0], Mapping) or hasattr(data[0], "shape")
+    return may_be_inputs and _has_axis(data[1])
 
 
 def _has_axis(labels: Any) -> bool:
@@ -134,7 +139,10 @@ def _of_arrays(inputs: Any, labels: Any) -> Pairs:
 
 
 def _tensor_or_batches(inputs: Inputs) -> torch.Tensor | Batches:
-    """Return a single input as it is, and named inputs as a reader of batches."""
+    """Return the inputs of all records in a form for `Data.features`, which cannot be a dictionary.
+
+    A tensor stays as it is. A dictionary of tensors becomes a `Batches`, which selects the same rows from each of them.
+    """
     if isinstance(inputs, torch.Tensor):
         return inputs
     counts = {name: len(values) for name, values in inputs.items()}
@@ -147,11 +155,12 @@ def _tensor_or_batches(inputs: Inputs) -> torch.Tensor | Batches:
         rows = torch.tensor(places, dtype=torch.int64)
         return {name: values[rows] for name, values in inputs.items()}, None
 
-    return _lazy_batches(read, max(counts.values()), inputs, why="it has named inputs")
+    n_records = max(counts.values())  # All counts are equal.
+    return _lazy_batches(read, n_records, inputs, why="it has named inputs")
 
 
 def _lazy_batches(read: Callable[[list[int]], Any], count: int, first: Inputs, why: str) -> Batches:
-    """Return `count` records that are read on demand. Messages quote `why`.
+    """Return `count` records that `read` loads on demand. `why` tells the user why they are not stored as one array.
 
     `first` is the input of one record, which shows the shape. If it is a dictionary, only its keys are used.
     """
@@ -202,8 +211,7 @@ class _RecordReader:
 def _of_dataset(dataset: Any, split_name: str, keys: Keys) -> Pairs:
     """Return the records of a Dataset: in memory if they fit and never change, and else as a reader of batches.
 
-    Three checks of rising cost look for a reason to read in batches. The reason is a text for messages. `keys` picks
-    the inputs and the label from records that are dictionaries.
+    `keys` picks the inputs and the label from records that are dictionaries.
     """
     count = len(dataset)
     reader = _RecordReader(dataset, split_name, keys)
@@ -213,6 +221,8 @@ def _of_dataset(dataset: Any, split_name: str, keys: Keys) -> Pairs:
     first = as_inputs(raw_first_input)
     notes = _notes_on_bytes(raw_first_input)
     read = partial(reader.batch, first=first)
+
+    # Three checks of rising cost look for a reason to read in batches, which is a text for messages.
     # First check: has reading one record shown signs of change?
     reason_for_batches = None if detector is None else detector.why_records_may_change()
     # Second check: do all records fit into the memory?
@@ -228,6 +238,7 @@ def _of_dataset(dataset: Any, split_name: str, keys: Keys) -> Pairs:
         if reason_for_batches is None:
             return Pairs(_tensor_or_batches(inputs), labels, notes)
 
+    # The inputs will be read in batches. The labels of all records are still needed now, for the partition.
     notes += _notes_on_unseeded_randomness(split_name, reason_for_batches, detector)
     labels, label_notes = _labels_of_large(reader, is_constant) if is_large else (reader.all_labels(), ())
     return Pairs(_lazy_batches(read, count, first, reason_for_batches), labels, notes + label_notes)
@@ -291,13 +302,17 @@ class _ChangeDetector:
 
 
 def _why_second_reading_differs(read: Callable[[list[int]], Any], inputs: Inputs, labels: Labels) -> str | None:
-    """Read all records again, and return a reason if they differ. Parts limit the memory."""
-    n_parts = math.ceil(len(labels) / 256)
-    all_arrays = tree_leaves((inputs, labels))
+    """Read all records again. Return the reason `UNSEEDED` if they differ from `inputs` and `labels`, or else None.
+
+    The records are read in small parts, so that they are never all in memory twice.
+    """
+    n_parts = math.ceil(len(labels) / RECORDS_PER_COMPARISON)
+    first_reading = tree_leaves((inputs, labels))  # a flat list: an array for each input, and one for the labels
     for places in np.array_split(np.arange(len(labels)), n_parts):
-        for all_values, new_values in zip(all_arrays, tree_leaves(read(places.tolist())), strict=True):
-            old_values = np.asarray(all_values[places])
-            if not np.array_equal(old_values, np.asarray(new_values), equal_nan=old_values.dtype.kind == "f"):
+        for whole_array, new_values in zip(first_reading, tree_leaves(read(places.tolist())), strict=True):
+            old_values = np.asarray(whole_array[places])
+            may_have_nan = old_values.dtype.kind == "f"
+            if not np.array_equal(old_values, np.asarray(new_values), equal_nan=may_have_nan):
                 return UNSEEDED
     return None
 
@@ -305,26 +320,35 @@ def _why_second_reading_differs(read: Callable[[list[int]], Any], inputs: Inputs
 def _stored_labels(dataset: Any, read_record: Callable[[int], tuple[Any, Any]], label: str | None) -> Labels | None:
     """Return the labels from an attribute or column of a Dataset, or None. This avoids reading all inputs.
 
-    The stored labels are trusted if they agree with the first and the last record. This sample is enough, because they
-    only decide the partition and the weights of nodes. Training reads its labels together with the inputs.
+    `label` is the name of this attribute or column. If it is None, the usual names are tried.
     """
     columns = hugging_face.columns(dataset)
     for name in LABELS if label is None else (label,):
         stored = columns.get(name, getattr(dataset, name, None))
         if isinstance(stored, Sized) and len(stored) == len(dataset):
             labels = as_labels(stored)
-            first_and_last = [0, len(dataset) - 1]
-            # A transform may change the labels.
-            read_labels = as_labels([read_record(place)[1] for place in first_and_last])
-            if read_labels.dtype == labels.dtype and np.array_equal(
-                np.asarray(labels[first_and_last]), np.asarray(read_labels)
-            ):
+            if _match_first_and_last_record(labels, read_record, n_records=len(dataset)):
                 return labels
     return None
 
 
+def _match_first_and_last_record(stored: Labels, read_record: Callable[[int], tuple[Any, Any]], n_records: int) -> bool:
+    """Return whether the first and the last record have their `stored` labels. A transform may have changed them.
+
+    Two records are enough, because stored labels only decide the partition and the weights of nodes. Training reads its
+    labels together with the inputs.
+    """
+    first_and_last = [0, n_records - 1]
+    read_labels = as_labels([read_record(place)[1] for place in first_and_last])
+    if read_labels.dtype != stored.dtype:
+        return False
+    return np.array_equal(np.asarray(stored[first_and_last]), np.asarray(read_labels))
+
+
 def _is_too_large(record: Inputs, count: int) -> bool:
-    return count * sum(part.nbytes for part in tree_leaves(record)) > SHARE * memory()
+    """Return whether `count` inputs of the size of `record` would take more than the allowed share of the memory."""
+    bytes_per_record = sum(part.nbytes for part in tree_leaves(record))
+    return count * bytes_per_record > SHARE * memory()
 
 
 def _is_bytes(values: Any) -> bool:

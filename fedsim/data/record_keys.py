@@ -89,10 +89,13 @@ class Keys:
         return next((key for key in label_keys if key in record), None)
 
     def _further_inputs(self, record: Mapping[str, Any], usable_keys: list[str], input_key: str) -> list[str]:
-        """Return the usable keys of a record that the network gets besides its main input, `input_key`.
+        """Return the usable keys that the network gets besides its main input, `input_key`. Tokenizer keys come first.
 
-        It gets the keys that its `forward` names. With `**kwargs`, it also gets all arrays. For the input `input_ids`,
-        it gets a tokenizer's other outputs, unless its named arguments rule them out. These outputs come first.
+        The network gets:
+
+        - the keys that its `forward` names as arguments;
+        - a tokenizer's other outputs, if the input is `input_ids` and `forward` may take any name;
+        - all arrays, if `forward` has `**kwargs`.
         """
         argument_names = self._accepted.names if self._accepted else ()
         has_kwargs = self._accepted is not None and self._accepted.has_kwargs_parameter
@@ -113,9 +116,8 @@ class Keys:
     ) -> list[str]:
         """Return the keys that could be the main input, the most likely one first. A key may occur twice.
 
-        A candidate is named like an argument of the model, or like one of the usual `INPUTS`. The candidates are ranked
-        by `drawbacks`, and ties keep their order. If no name fits but only one key is usable, that key is the
-        candidate.
+        A candidate is named like an argument of the model, or like one of the usual `INPUTS`. If no name fits but only
+        one key is usable, that key is the candidate.
         """
         first_argument = argument_names[:1]  # a tuple, which is empty if the model names no arguments
 
@@ -128,7 +130,7 @@ class Keys:
             return is_text, is_not_first_argument, predates_transform
 
         candidates = [key for key in (*first_argument, *INPUTS, *argument_names) if key in usable_keys]
-        candidates.sort(key=drawbacks)
+        candidates.sort(key=drawbacks)  # False sorts before True, and ties keep their order.
         if not candidates and len(usable_keys) == 1:
             candidates = usable_keys
         return candidates
@@ -150,10 +152,9 @@ class Keys:
 
 
 def _argument_for(input_key: str, argument_names: tuple[str, ...], taken: Collection[str]) -> str:
-    """Return the name of the model's argument that gets the main input.
+    """Return the name under which the model gets its main input. `taken` has the names of its further inputs.
 
-    It is the argument named like the input's key. If there is none, it is the first one, unless another input has
-    `taken` that. In all other cases, the input is passed under its key.
+    This is the input's own key, unless the model has no argument of that name and its first argument is still free.
     """
     if not argument_names or input_key in argument_names:
         return input_key

@@ -37,7 +37,8 @@ class RecordLists(Sequence[NDArray[np.int64]]):
     @classmethod
     def evenly(cls, records: NDArray[np.integer[Any]], n: int) -> RecordLists:
         """Return the records in `n` parts of equal size, up to one record. The first parts are the larger ones."""
-        return cls(records, len(records) // n + (np.arange(n) < len(records) % n))
+        smaller_size, n_larger_parts = divmod(len(records), n)
+        return cls(records, sizes=smaller_size + (np.arange(n) < n_larger_parts))
 
     @property
     def sizes(self) -> NDArray[np.int64]:
@@ -58,11 +59,11 @@ class RecordLists(Sequence[NDArray[np.int64]]):
 
     def _are_sorted(self) -> bool:
         """Return whether each node's list ascends: in the joined array, numbers only drop where a new list starts."""
-        descents = np.flatnonzero(self.records[1:] < self.records[:-1]) + 1
+        # These are the positions in `records` whose number is smaller than the one before it.
+        drops = np.flatnonzero(self.records[1:] < self.records[:-1]) + 1
         list_starts = self.ends  # Each list starts where the one before it ends.
-        # This tests whether all descents are among the starts, by a binary search.
-        nearest_starts = list_starts[np.searchsorted(list_starts, descents)]
-        return bool((nearest_starts == descents).all())
+        start_at_or_after_drop = list_starts[np.searchsorted(list_starts, drops)]
+        return bool((start_at_or_after_drop == drops).all())
 
     def __len__(self) -> int:
         return len(self.ends) - 1

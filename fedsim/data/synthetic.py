@@ -120,7 +120,7 @@ class SyntheticRegression(Synthetic):
 
     def fill_features_and_draw_labels(self, a: Features, seed: int) -> Labels:
         """Fill the features `a [n, samples, dim]` in place, and return noisy linear targets `[n, samples]`."""
-        node_vectors = np.empty((len(a), 2, self.dim))
+        node_vectors = np.empty((len(a), 2, self.dim))  # `u_i` and `v_i` of each node
         unit_noise = np.empty((len(a), self.samples))
         fill_with_normals(seed, self.kind, (node_vectors, a, unit_noise))
         weight_deviations = node_vectors[:, 0]
@@ -157,7 +157,6 @@ class SyntheticClassification(Synthetic):
 
     def fill_features_and_draw_labels(self, a: Features, seed: int) -> Labels:
         """Fill `a [n, samples, dim]` with the sampled features, and return the labels `[n, samples]`."""
-        shape = (self.classes, self.dim)
         n = len(a)
         # Each node has the deviation of its weights for every class, and then the shift of its features.
         node_vectors = np.empty((n, self.classes + 1, self.dim))
@@ -166,12 +165,14 @@ class SyntheticClassification(Synthetic):
             rng.standard_normal(out=node_vectors[node])
             rng.standard_normal(out=a[node])
             noise[node] = rng.gumbel(size=noise.shape[1:])
-        weight_deviations = node_vectors[:, :-1]
-        feature_shifts = node_vectors[:, -1:]
-        w = self.shared(seed).standard_normal(shape) + self.heterogeneity * weight_deviations
+        weight_deviations = node_vectors[:, :-1]  # `[n, classes, dim]`
+        feature_shifts = node_vectors[:, -1:]  # `[n, 1, dim]`
+        common_weights = self.shared(seed).standard_normal((self.classes, self.dim))
+        node_weights = common_weights + self.heterogeneity * weight_deviations
         a += self.shift * feature_shifts
-        # The largest sum of a logit and Gumbel noise is a sample from the softmax.
-        return np.argmax(a @ w.transpose(0, 2, 1) + noise, axis=2)
+        # The class with the largest sum of its logit and Gumbel noise is a sample from the softmax.
+        noisy_logits = a @ node_weights.transpose(0, 2, 1) + noise  # `[n, samples, classes]`
+        return np.argmax(noisy_logits, axis=2)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -278,16 +279,21 @@ class DadaoClassification(Synthetic):
 
     def _draw_node_records(self, rng: np.random.Generator) -> tuple[Features, NDArray[np.int64]]:
         """Return one node's features `[samples, dim]` and labels `[samples]`."""
-        # Four clusters lie at the corners of a square in two features, each with its own linear map. The other
-        # features are noise.
-        corners = self.separation * rng.permutation([[-1.0, -1.0], [-1.0, 1.0], [1.0, -1.0], [1.0, 1.0]])
-        maps = rng.uniform(-1.0, 1.0, (4, 2, 2))
-        cluster = rng.permutation(np.arange(self.samples) % 4)
+        # Each of the four clusters has a centre at a corner of a square, and a random linear map of the plane.
+        n_clusters = 4
+        centres = self.separation * rng.permutation([[-1.0, -1.0], [-1.0, 1.0], [1.0, -1.0], [1.0, 1.0]])
+        linear_maps = rng.uniform(-1.0, 1.0, (n_clusters, 2, 2))
+        cluster_of_record = rng.permutation(np.arange(self.samples) % n_clusters)
+
+        # The first two features of a record are mapped and shifted into its cluster. The others stay noise.
         a = rng.standard_normal((self.samples, self.dim))
-        a[:, :2] = np.einsum("ni,nij->nj", a[:, :2], maps[cluster]) + corners[cluster]
-        redrawn = rng.random(self.samples) < self.flip
-        labels = np.where(redrawn, rng.integers(0, 2, self.samples), cluster % 2)
-        return a[:, rng.permutation(self.dim)], labels
+        a[:, :2] = np.einsum("ni,nij->nj", a[:, :2], linear_maps[cluster_of_record]) + centres[cluster_of_record]
+
+        # Clusters 0 and 2 form class 0, and clusters 1 and 3 form class 1.
+        gets_random_label = rng.random(self.samples) < self.flip
+        labels = np.where(gets_random_label, rng.integers(0, 2, self.samples), cluster_of_record % 2)
+        feature_order = rng.permutation(self.dim)
+        return a[:, feature_order], labels
 
 
 @dataclass(frozen=True, kw_only=True)
