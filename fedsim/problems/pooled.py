@@ -19,10 +19,11 @@ GRADIENT_BYTES = 64 << 20  # memory for the gradients of the nodes that are comp
 
 def _relative_record_weights(problem: Problem, shares: np.ndarray) -> np.ndarray:
     """Return the weight of each record divided by the mean weight, for nodes with these shares of the objective."""
-    # A network's `amounts` count a record with ignored labels only in part.
+    # A node's amount is its number of records. For a network, a record with ignored labels only counts in part.
     amounts = problem.amounts if isinstance(problem, ModuleProblem) else problem.records.astype(np.float64)
+    nonzero_amounts = np.where(amounts > 0, amounts, 1.0)
     # A record has the weight `share / amount` of its node. The shares add up to 1, so the mean is `1 / amounts.sum()`.
-    weight_by_node = shares * amounts.sum() / np.where(amounts > 0, amounts, 1.0)
+    weight_by_node = shares * amounts.sum() / nonzero_amounts
     return np.repeat(weight_by_node, problem.records)
 
 
@@ -125,16 +126,17 @@ class Pooled(Problem):
             objectives.append((node_losses * factors).sum())
         return torch.stack(objectives)
 
-    def _with_objective_weights(self, batch: Minibatch | None, rows: int) -> Minibatch:
+    def _with_objective_weights(self, batch: Minibatch | None, n_rows: int) -> Minibatch:
         """Return the minibatch with its weights multiplied by the records' relative weights in the objective.
 
-        The relative weights have the mean 1. Without a minibatch, each row has all records, which start with equal
-        weights that add up to 1.
+        If `batch` is None, each of the `n_rows` rows gets all records, with their weights in the objective.
         """
         if batch is None:
-            total = int(self.records[0])  # The only node has all records.
-            indices = np.broadcast_to(np.arange(total), (rows, total))
-            return Minibatch(indices.copy(), np.broadcast_to(self._relative_weights / total, (rows, total)).copy())
+            n_records = int(self.records[0])  # The only node has all records.
+            shape = (n_rows, n_records)
+            indices = np.broadcast_to(np.arange(n_records), shape).copy()
+            weights = np.broadcast_to(self._relative_weights / n_records, shape).copy()
+            return Minibatch(indices, weights)
         return Minibatch(batch.indices, batch.weights * self._relative_weights[batch.indices], batch.draws)
 
     def _mean_gradient(self, x: torch.Tensor, batch: Minibatch | None, row: int) -> torch.Tensor:
@@ -147,10 +149,14 @@ class Pooled(Problem):
     def _sum_over_nodes(
         self, x: torch.Tensor, nodes: Nodes, shares: Any, node_batches: Minibatch | None
     ) -> torch.Tensor:
-        """Return the nodes' gradients at `x [1, dim]`, weighted by their shares and added up in ascending order."""
-        # The gradients of the nodes contain their scales, which the shares must not apply a second time.
+        """Return `sum_i share_i * gradient of f_i` at `x [1, dim]`, added up in the order of `nodes`.
+
+        `shares` and `node_batches` have one entry for each of the `nodes`. Without batches, all records are used.
+        """
+        # The problem returns the gradient of `scale_i f_i`, so the scales are divided out.
         scales = self._problem.scale[nodes]
-        factors = torch.from_numpy(shares / np.where(scales > 0, scales, 1.0)).to(x)[:, None]
+        nonzero_scales = np.where(scales > 0, scales, 1.0)
+        factors = torch.from_numpy(shares / nonzero_scales).to(x)[:, None]
         total = torch.zeros_like(x)
         nodes_at_once = max(1, GRADIENT_BYTES // (x.numel() * x.element_size()))
         for begin in range(0, len(nodes), nodes_at_once):
@@ -161,9 +167,11 @@ class Pooled(Problem):
         return total
 
     def _split_by_node(self, indices: Any, weights: Any) -> tuple[Nodes, Any, Minibatch]:
-        """Return the nodes whose records a batch contains, the weights of these nodes, and their minibatches.
+        """Split one batch of pooled records into a minibatch for each node that owns some of them.
 
-        `indices` count through the pooled records of all nodes. A node's minibatch counts from its own first record.
+        Returns:
+            These nodes, the total weight of each node's records, and a minibatch with one row for each node. Its
+            indices count from the node's first record, and the weights of a row add up to 1.
         """
         pooled_indices, weights = self._sorted_without_padding(indices, weights)
         node_of_record = np.searchsorted(self._ends, pooled_indices, side="right")

@@ -14,7 +14,11 @@ Weights = Literal["uniform", "samples"] | list[NonNegativeFloat]
 
 
 def scale_of(weights: Weights, records: NDArray[np.int64]) -> NDArray[np.float64]:
-    """Return the factor of each node's mean loss in `f_i`, `[n]`, with mean 1. `records [n]` are numbers of records.
+    """Return the factors `[n]` by which each node's mean loss is multiplied in `f_i`. Their mean is 1.
+
+    Args:
+        weights: `uniform` for equal factors, `samples` for factors in proportion to `records`, or a list of n numbers.
+        records: the number of records of each node.
 
     Raises:
         InputError: the number of weights is not n, a weight is negative, or all weights are 0.

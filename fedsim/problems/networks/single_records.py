@@ -53,7 +53,8 @@ class PlainRecords:
 def _stack_leaves(batches: list[Any]) -> tuple[list[torch.Tensor | None], Any]:
     """Stack the corresponding tensors of nested batches, each of which has one record.
 
-    Return a stack for each position in the nesting, and the structure of the nesting, which all batches must share.
+    For example, m batches `(inputs [1, d], labels [1])` give the stacks `[m, 1, d]` and `[m, 1]`. An entry that is None
+    stays None. The second result is the structure that all batches must share, for `tree_unflatten`.
     """
     flattened = [tree_flatten(batch) for batch in batches]
     leaves_by_batch, structures = zip(*flattened, strict=True)
@@ -95,7 +96,9 @@ class MappedRecords(PlainRecords):
         # `loss` only replaces the parameters. The model also needs its initial buffers and attributes.
         loop.layout.load(x, loop.layout.initial_buffers)
         with loop.in_initial_state():
-            return vmap(grad(loss), in_dims=(None, record_axes), randomness="error")(x.clone(), stacks)
+            # All records use the same point, so the first argument has no axis to map over.
+            gradient_of_each_record = vmap(grad(loss), in_dims=(None, record_axes), randomness="error")
+            return gradient_of_each_record(x.clone(), stacks)
 
 
 @contextmanager
@@ -114,15 +117,12 @@ def _without_random_numbers() -> Iterator[None]:
 def is_mean_of_records(loop: Loop, record_numbers: torch.Tensor) -> bool:
     """Return whether the gradient of a batch is the weighted mean of those of its records.
 
-    A record's weight is the share of its positions that have a label. Both sides are compared after multiplication by
-    the total weight. Only one point is tested, so True is no proof.
+    A record's weight is the share of its positions that have a label. Only one point is tested, so True is no proof.
     """
-    layout = loop.layout
-    # The test uses a fixed random point near the initial model.
-    noise = torch.randn(layout.dim, generator=torch.Generator().manual_seed(0))
-    x = noise.mul_(NOISE_SCALE).to(layout.initial).add_(layout.initial)
+    x = _fixed_point_near_initial_model(loop)
     weights = loop.step.labelled_shares(loop.feed.labels[record_numbers])
-    batch_gradient = torch.empty_like(x)
+    # The test is `total weight * gradient of the batch == sum of weight * gradient of the record`.
+    scaled_batch_gradient = torch.empty_like(x)
     with seeded(0):
         weighted_sum = sum(
             float(weight) * loop.gradient_of_record(x, record)
@@ -130,13 +130,20 @@ def is_mean_of_records(loop: Loop, record_numbers: torch.Tensor) -> bool:
         )
         # `gradient_of_record` has loaded x into the model.
         with loop.in_initial_state():
-            # Equal weights leave the batch's loss as it is, and only scale it by their sum, the total weight.
+            # Equal weights multiply the batch's loss by their sum, which is the total weight.
             mean_weight = float(weights.sum()) / len(record_numbers)
             equal_weights = x.new_full(record_numbers.shape, mean_weight)
-            loop.write_gradient(record_numbers, weights=equal_weights, out=batch_gradient)
+            loop.write_gradient(record_numbers, weights=equal_weights, out=scaled_batch_gradient)
     # The results must share 40% of the digits of the model's least precise type, but never more than four digits.
     tolerance = max(1e-4, loop.effects.epsilon**0.4)
-    return close(batch_gradient, torch.as_tensor(weighted_sum), tolerance)
+    return close(scaled_batch_gradient, torch.as_tensor(weighted_sum), tolerance)
+
+
+def _fixed_point_near_initial_model(loop: Loop) -> torch.Tensor:
+    """Return the initial parameters `[dim]` plus Gaussian noise, which is the same in every call."""
+    layout = loop.layout
+    noise = torch.randn(layout.dim, generator=torch.Generator().manual_seed(0))
+    return noise.mul_(NOISE_SCALE).to(layout.initial).add_(layout.initial)
 
 
 def first_that_agrees(
@@ -197,12 +204,14 @@ def _reference_results(plain: PlainRecords, records: NDArray[np.int64]) -> list[
     """
     start = plain.loop.layout.initial
     at_start = _result_at(plain, records, start)
-    step_size = RELATIVE_STEP_LENGTH * start.norm().clamp(min=1) / at_start.gradient_sum.norm().clamp(min=1e-6)
+    step_length = RELATIVE_STEP_LENGTH * start.norm().clamp(min=1)
+    step_size = step_length / at_start.gradient_sum.norm().clamp(min=1e-6)  # The clamp avoids a division by 0.
     after_step = start - step_size * at_start.gradient_sum
     return [at_start, _result_at(plain, records, after_step)]
 
 
 def _sum_and_norms(gradients: Gradients) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the sum `[dim]` of the gradients of some records, and the norm of each."""
-    squared_norms = gradients.squared_norms()
-    return gradients.sum(torch.ones_like(squared_norms)), squared_norms.sum(dim=1).sqrt()
+    squared_norms = gradients.squared_norms()  # [records, layers]
+    unit_factors = torch.ones_like(squared_norms)
+    return gradients.sum(unit_factors), squared_norms.sum(dim=1).sqrt()

@@ -136,14 +136,18 @@ class CustomStep(Step):
             with self._autocast_context(), self._rnn_backward_context():
                 result = self.function(self.model, inputs)
         except RuntimeError as error:
-            needs_gradients = not torch.is_grad_enabled() and "does not require grad" in str(error)
-            if not needs_gradients:
+            # A loss with derivatives, such as a gradient penalty, fails in an evaluation, where autograd is off.
+            needs_autograd = not torch.is_grad_enabled() and "does not require grad" in str(error)
+            if not needs_autograd:
                 raise
-            # A loss with derivatives, such as a gradient penalty, needs them in an evaluation, too.
-            with torch.enable_grad():
-                outcome = self(inputs, labels)
-            return Outcome(*(part.detach() if isinstance(part, torch.Tensor) else part for part in outcome))
+            return self._repeat_with_autograd(inputs, labels)
         return _checked_outcome(result)
+
+    def _repeat_with_autograd(self, inputs: Any, labels: Any) -> Outcome:
+        """Call the step with autograd switched on, and return its outcome with detached tensors."""
+        with torch.enable_grad():
+            outcome = self(inputs, labels)
+        return Outcome(*(part.detach() if isinstance(part, torch.Tensor) else part for part in outcome))
 
     def outputs(self, inputs: Any, tensors: Tensors | None = None) -> Any:
         return _call_with_tensors(self.model, tensors or {}, lambda: self(inputs, None).outputs)
@@ -209,7 +213,9 @@ class DefaultStep(Step):
         """Return the loss of each record if the batch's loss is their plain mean, and otherwise the batch's loss."""
         if self.is_mean_over_records and not self.loss.skips_ignored_labels:
             return self.loss.per_record(outputs, labels)
-        return self.loss(outputs, self.loss.targets(labels) if self.loss.shifts_labels else labels)
+        # If the model predicts the next label at each position, the labels must be shifted to match its outputs.
+        aligned_labels = self.loss.targets(labels) if self.loss.shifts_labels else labels
+        return self.loss(outputs, aligned_labels)
 
     def labelled_shares(self, labels: torch.Tensor) -> torch.Tensor:
         return self.loss.labelled_shares(labels)
@@ -217,11 +223,14 @@ class DefaultStep(Step):
     def weighted(self, inputs: Any, labels: Any, weights: torch.Tensor) -> torch.Tensor:
         """Return the weighted sum of the records' losses, in which records with more labels count more.
 
-        The total weight stays that of `weights`.
+        Each weight is multiplied by the share of the record's positions that have a label. The products are then scaled
+        so that they have the same sum as `weights`.
         """
         label_weights = weights * self.labelled_shares(labels).to(weights)
-        normalisation = weights.sum() / label_weights.sum().clamp(min=torch.finfo(weights.dtype).eps ** 2)
-        return normalisation * (label_weights * self.loss.per_record(self.reader(inputs), labels)).sum()
+        min_divisor = torch.finfo(weights.dtype).eps ** 2  # avoids a division by 0 in a batch without labels
+        normalisation = weights.sum() / label_weights.sum().clamp(min=min_divisor)
+        record_losses = self.loss.per_record(self.reader(inputs), labels)
+        return normalisation * (label_weights * record_losses).sum()
 
     def in_parts(self, fetch: Fetch, parts: Sequence[torch.Tensor]) -> Outcome:
         """Pass a large batch through the model one part at a time, and compute the loss of the joined outputs.
@@ -261,6 +270,7 @@ class _Call(torch.nn.Module):
 
 
 def _call_with_tensors(model: torch.nn.Module, tensors: Tensors, function: Callable[[], Any]) -> Any:
-    """Call a function while the model has other parameters and buffers."""
+    """Return `function()`, called while `tensors` replace the model's parameters and buffers of the same names."""
+    # `functional_call` only calls modules, so `_Call` wraps the model and runs the function as its forward pass.
     named = {f"model.{name}": tensor for name, tensor in tensors.items()}
     return functional_call(_Call(model), named, (function,), tie_weights=False)

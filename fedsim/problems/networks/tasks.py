@@ -85,12 +85,16 @@ def _prepare_classes(outputs: Any, labels: Any) -> Pair:
     outputs, labels = _require_tensors("classes", outputs, labels)
     if labels.shape == outputs.shape and labels.dim() > 1:
         labels = labels.argmax(dim=1)  # one-hot labels, or probabilities
-    fits = outputs.dim() > 1 and outputs.shape[1] > 1 and outputs[:, 0].shape == labels.shape
-    if not fits or labels.is_floating_point():
+    # The shapes must be `[records, classes, ...]` for the outputs, and `[records, ...]` for the labels.
+    has_class_axis = outputs.dim() > 1 and outputs.shape[1] > 1
+    shapes_fit = has_class_axis and outputs[:, 0].shape == labels.shape
+    if not shapes_fit or labels.is_floating_point():
         advice = "Return the scores of the classes on axis 1, and the numbers of the right classes without this axis"
         raise _misfit_error("classes", outputs, labels, advice)
     labels = labels.reshape(-1).long()
-    return outputs.movedim(1, -1).reshape(-1, outputs.shape[1]), labels.masked_fill(labels < 0, IGNORED)
+    n_classes = outputs.shape[1]
+    scores_by_label = outputs.movedim(1, -1).reshape(-1, n_classes)
+    return scores_by_label, labels.masked_fill(labels < 0, IGNORED)
 
 
 def _in_same_shape(task: str, outputs: Any, labels: Any) -> tuple[torch.Tensor, torch.Tensor]:
@@ -125,7 +129,10 @@ def _prepare_numbers(outputs: Any, labels: Any) -> Pair:
 
 
 def _with_record_axis(outputs: Any, labels: Any) -> Pair:
-    """Return outputs and labels with the first axis that `squeeze()` removes from a batch of one record."""
+    """Return outputs and labels with a first axis for the records.
+
+    A step that calls `squeeze()` loses this axis if its batch has only one record. It is then added again.
+    """
     if not (isinstance(outputs, torch.Tensor) and isinstance(labels, torch.Tensor)):
         return outputs, labels
     if not labels.dim():
