@@ -38,17 +38,20 @@ def comparisons(result: Result | StudyResult) -> tuple[list[Table], list[str]]:
 
 
 def _common_budget(result: Result | StudyResult) -> tuple[str, float] | None:
-    """Return the preferred cost that all finished runs have spent, and the largest amount that all of them reached.
+    """Return a cost and an amount of it at which all finished runs can be compared, or None.
 
-    A cost is skipped if one run ended below the amount at which another run started, since they have no amount in
-    common.
+    The cost is the first one in `COSTS_BY_PREFERENCE` for which the ranges of the runs overlap. The amount is the
+    largest one that all of them have reached.
     """
     runs = [run for run in result.runs if run.status == "finished"]
+    if not runs:
+        return None
     for cost in COSTS_BY_PREFERENCE:
-        if runs and all(has_spent(run, cost) for run in runs):
-            end = min(run.last(cost) for run in runs)
-            if end >= max(run.column(cost)[0] for run in runs):
-                return cost, end
+        if all(has_spent(run, cost) for run in runs):
+            earliest_end = min(run.last(cost) for run in runs)
+            latest_start = max(run.column(cost)[0] for run in runs)
+            if earliest_end >= latest_start:
+                return cost, earliest_end
     return None
 
 

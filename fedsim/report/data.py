@@ -36,7 +36,8 @@ from fedsim.results.frames import Frames, read_frames
 from fedsim.results.result import ENDED_STATUSES, Result, StudyResult
 
 MAX_CURVE_POINTS = 200  # largest number of points of a curve
-ALL_POINTS = 20_000  # the same for one curve of every variant together
+_MIN_CURVE_POINTS = 20  # points that a curve may have, however many variants share `ALL_POINTS`
+ALL_POINTS = 20_000  # points that the variants share, for each pair of a metric and a cost
 N_COLOURS = 8  # variants that readers can tell apart; the others are grey
 MAX_DETAILED_VARIANTS = 24  # variants with curves for all menus; the others only have the first curve
 MAX_GRAPHS = 12  # variants whose frames are on the page
@@ -120,8 +121,8 @@ class _Content:
     def _variant(self, view: View, name: str, place: int) -> dict[str, Any]:
         """Return the numbers and curves of a variant, which has this `place` in the ranking of its panel (`view`).
 
-        Only the first `N_COLOURS` methods have a colour, and the others are grey. A grey variant that is ranked low
-        only gets the main metric and the main cost, which come first in their lists.
+        To keep the page small, a variant that is ranked low and drawn in grey only gets the main metric and the main
+        cost, which come first in their menus.
         """
         runs = view.lines[name]
         method = _colour_key(name, runs)
@@ -135,16 +136,19 @@ class _Content:
         return {"name": name, "look": colour_number, **numbers, "method": method, "curves": curves}
 
     def _curves_by_cost(self, runs: Sequence[Result], metric: str, costs: Sequence[str]) -> dict[str, Any]:
-        """Return the curves of a metric, with a variant's share of the points that the page may have."""
+        """Return a variant's curves of one metric against each cost. The more variants, the fewer points each has."""
         n_variants = sum(len(view.lines) for view in self.answer.views)
-        points = max(20, min(MAX_CURVE_POINTS, ALL_POINTS // n_variants))
-        return dict(_curves(runs, metric, costs, self.columns[metric]["log"], points, self.pool))
+        max_points = max(_MIN_CURVE_POINTS, min(MAX_CURVE_POINTS, ALL_POINTS // n_variants))
+        is_log = self.columns[metric]["log"]
+        return dict(_curves(runs, metric, costs, is_log, max_points, self.pool))
 
     def _take_graph(self, runs: Sequence[Result], place: int) -> dict[str, Any] | None:
-        """Return the animated graph of a variant, or None if the page or the variant's panel has enough graphs.
+        """Return the animated graph of a variant, and count it in `graphs_left`.
 
-        `place` is the variant's rank in its panel. Only the best variants get a graph, to keep the page small.
+        Only the best variants get a graph, to keep the page small. `place` is the variant's rank in its panel, from 0.
+        The result is None for the other variants, and for one without recorded frames.
         """
+        # A panel may use half of its equal share of `MAX_GRAPHS`, or three graphs if that is more.
         equal_share_of_panel = MAX_GRAPHS // len(self.answer.views)
         max_graphs_of_panel = max(3, equal_share_of_panel // 2)
         if not self.graphs_left or place >= max_graphs_of_panel:
@@ -178,7 +182,11 @@ def _menus(answer: Answer, runs: Sequence[Result]) -> tuple[list[str], list[str]
 
 
 def _colour_key(name: str, runs: Sequence[Result]) -> str:
-    """Return the name under which a line has its colour. The cells of a tuning have that of their method."""
+    """Return the name that decides the colour of a variant's curve. Curves with equal keys have the same colour.
+
+    In a tuning, all parameter values of a method share the method's name. Otherwise, the key is the variant's `name`,
+    without the dagger that refers to a footnote.
+    """
     return method_of(runs[0]) if runs[0].facts.get("is_tuning") else without_edge_mark(name)
 
 
@@ -194,8 +202,12 @@ def _colour_numbers(answer: Answer) -> dict[str, int]:
     # Each view lists its best curve first.
     curves = [_Curve(_colour_key(name, runs), runs[0]) for view in answer.views for name, runs in view.lines.items()]
     n_methods = len({curve.method for curve in curves})
-    order_methods = _in_scenario_order if n_methods <= N_COLOURS else _own_methods_first
-    distinct_methods = dict.fromkeys(order_methods(curves, answer.result))
+    if n_methods <= N_COLOURS:
+        ordered_methods = _in_scenario_order(curves, answer.result)
+    else:
+        # The colours do not suffice, so they go to the user's methods and to the best ones.
+        ordered_methods = _own_methods_first(curves, answer.result)
+    distinct_methods = dict.fromkeys(ordered_methods)
     return {method: number for number, method in enumerate(distinct_methods)}
 
 
@@ -207,7 +219,10 @@ def _in_scenario_order(curves: list[_Curve], result: Result | StudyResult) -> li
 
 
 def _own_methods_first(curves: list[_Curve], result: Result | StudyResult) -> list[str]:
-    """Return the methods of the curves, the user's own first. Those may take half of the colours."""
+    """Return the methods of the curves, with the user's methods moved in front of the baselines.
+
+    At most `N_COLOURS // 2` of the user's variants are moved, which leaves colours for the baselines.
+    """
     of_user = variants_of_user(result)[: N_COLOURS // 2]
     own_methods = [method for method, run in curves if run.variant in of_user]
     other_methods = [method for method, run in curves if run.variant not in of_user]
@@ -215,10 +230,13 @@ def _own_methods_first(curves: list[_Curve], result: Result | StudyResult) -> li
 
 
 def _changing_metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[str]:
-    """Return the metrics that change, the most informative first, without those of single nodes or experts."""
+    """Return the `recorded` metrics that change during some run, without those of single nodes or experts.
+
+    The metrics in `MAIN` come first, in that order. A privacy budget counts as a metric.
+    """
     changing = []
     for name in recorded:
-        is_of_one_node_or_expert = name.rpartition(".")[2].isdigit()
+        is_of_one_node_or_expert = name.rpartition(".")[2].isdigit()  # The name ends with a number, as in `NAME.0.3`.
         if column_of(name).kind not in ("metric", "budget") or is_of_one_node_or_expert:
             continue
         if any(run.has(name) and len(set(run.column(name))) > 1 for run in runs):
@@ -229,17 +247,18 @@ def _changing_metrics(runs: Sequence[Result], recorded: Sequence[str]) -> list[s
 def _axis_facts(runs: Sequence[Result], name: str) -> dict[str, Any]:
     """Return the label of a column, whether higher is better, and whether its axis is logarithmic.
 
-    A metric or a budget is drawn on the vertical axis, and also gets limits. The others are costs on the horizontal
-    axis.
+    Metrics and privacy budgets are drawn on the vertical axis, and also get its limits. Costs are drawn horizontally.
     """
     column = column_of(name)
     facts = {"label": column.label, "higher": is_maximised(runs, name)}
     is_cost = column.kind not in ("metric", "budget")
     if is_cost:
-        return {**facts, "log": is_spread_out([run for run in runs if not broke_off(run)], name)}
+        intact_runs = [run for run in runs if not broke_off(run)]
+        return {**facts, "log": is_spread_out(intact_runs, name)}
     has_values = any(not np.isnan(run.column(name)).all() for run in runs)
     is_log = column.kind == "metric" and has_values and has_log_axis(runs, name)
-    return {**facts, "log": is_log, "limits": default_limits(runs, name) if has_values else (None, None)}
+    limits = default_limits(runs, name) if has_values else (None, None)
+    return {**facts, "log": is_log, "limits": limits}
 
 
 def _table_cells(
@@ -271,27 +290,29 @@ def _table_cells(
 def _curves(
     runs: Sequence[Result], metric: str, costs: Sequence[str], is_log: bool, max_points: int, pool: _ArrayPool
 ) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield for each cost the median curve of a metric with its band, and the curves of runs that broke off.
+    """Yield each cost with the curves of a metric against it. A curve is a list of indices of arrays in `pool`.
 
-    The arrays of a curve are stored in `pool`, the page's list of arrays. The result only has their indices.
+    - "line" has the costs, lower ends, medians and upper ends of the band over the runs, or None if it has no values.
+    - "broken" has a separate curve for each run that diverged, failed or was killed. The band leaves these runs out.
     """
-
-    def stored(*arrays: NDArray[np.float64]) -> list[int]:
-        """Thin each array to at most `max_points` values, and return the index at which the page's `pool` stores it."""
-        count = len(arrays[0])
-        if count <= max_points:
-            shown = slice(None)
-        else:
-            shown = np.linspace(0, count - 1, max_points).round().astype(int)
-        return [pool.add(array[shown]) for array in arrays]
-
     for cost in costs:
         recorded_runs = [run for run in runs if run.has(metric) and run.has(cost)]
-        # These are the costs, the lower ends, the medians and the upper ends, or None if no run has a value.
         band_arrays = band([run for run in recorded_runs if not broke_off(run)], metric, cost, is_log)
-        broken = [stored(*visible_part(run, metric, cost)) for run in recorded_runs if broke_off(run)]
-        line = None if band_arrays is None else stored(*band_arrays)
+        broken = [
+            _store_thinned(visible_part(run, metric, cost), max_points, pool) for run in recorded_runs if broke_off(run)
+        ]
+        line = None if band_arrays is None else _store_thinned(band_arrays, max_points, pool)
         yield cost, {"line": line, "broken": broken}
+
+
+def _store_thinned(arrays: Sequence[NDArray[np.float64]], max_points: int, pool: _ArrayPool) -> list[int]:
+    """Thin arrays of equal length to at most `max_points` values, store them in `pool`, and return their indices."""
+    count = len(arrays[0])
+    if count <= max_points:
+        shown = slice(None)
+    else:
+        shown = np.linspace(0, count - 1, max_points).round().astype(int)
+    return [pool.add(array[shown]) for array in arrays]
 
 
 def _animation_data(runs: Sequence[Result], cost: str) -> dict[str, Any] | None:
@@ -355,7 +376,7 @@ def _client_data(runs: Sequence[Result], pool: _ArrayPool) -> dict[str, Any] | N
     run = next((run for run in runs if (run.folder / CLIENTS).exists() and not run.facts.get("privacy")), None)
     if run is None:
         return None
-    stride = math.ceil(len(run.clients) / MOST_CLIENTS)
+    stride = math.ceil(len(run.clients) / MOST_CLIENTS)  # The page shows at most `MOST_CLIENTS`, evenly spaced.
     frame = run.clients.iloc[::stride]
 
     metrics = {}
@@ -374,25 +395,26 @@ def _client_data(runs: Sequence[Result], pool: _ArrayPool) -> dict[str, Any] | N
 def _tuning_data(
     swept: StudyResult, select: dict[str, Any], page_question: Question, colour_numbers: dict[str, int]
 ) -> dict[str, Any] | None:
-    """Return every cell of a sweep whose runs have ended, with its median over the seeds.
+    """Return the data for the plot of a sweep's results against its parameters, or None if there are no results yet.
 
-    A cell is one combination of swept values. It is judged by the criterion in `select`, or else by the final value of
-    the page's metric.
+    The plot has an entry for each cell, a combination of swept values, whose runs have all ended. Its value is the
+    median of the criterion in `select`. Without one, the criterion is the final value of the page's metric.
     """
     criterion = Question.stored(select) if select else page_question.about_final_value()
     chosen = _chosen_parameters(select)
-    cells = []
+    entries = []
     for variant_number, (variant, runs_by_cell) in enumerate(cell_runs(swept).items()):
-        for trial, runs in enumerate(runs_by_cell, 1):
-            cell = runs[0].facts.get("cell")
-            if not cell or not all(run.status in ENDED_STATUSES for run in runs):
+        for trial, runs in enumerate(runs_by_cell, start=1):
+            swept_values = runs[0].facts.get("cell")
+            if not swept_values or not all(run.status in ENDED_STATUSES for run in runs):
                 continue
+            # A method without a curve on the page has no colour yet, and gets the number of its variant.
             colour_number = colour_numbers.get(method_of(runs[0]), variant_number)
             entry = _cell_entry(variant, runs, criterion, colour_number=colour_number, trial=trial)
-            cells.append(entry | {"selected": (variant, cell) in chosen})
+            entries.append(entry | {"selected": (variant, swept_values) in chosen})
     higher_is_better = criterion.sign < 0
     facts = {"label": label_of(criterion), "higher": higher_is_better, "isSearch": bool(select.get("trials"))}
-    return {**facts, "cells": cells} if cells else None
+    return {**facts, "cells": entries} if entries else None
 
 
 def _chosen_parameters(select: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:

@@ -110,6 +110,7 @@ def _bokeh() -> str:
         raise InputError("report: the page needs Bokeh. Install it with `pip install bokeh`")
     folder = Path(package.origin).parent / "server" / "static" / "js"
     text = "\n".join((folder / name).read_text(encoding="utf-8") for name in ("bokeh.min.js", "bokeh-api.min.js"))
+    # The text goes into a `<script>` element, in which the HTML parser would react to these two sequences.
     return text.replace("</script", r"<\/script").replace("<!--", r"<\!--")
 
 
@@ -180,8 +181,8 @@ def _name_of(result: Result | StudyResult) -> str:
 def _drawn_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
     """Return the comparison that the page draws, and notes on it.
 
-    A tuned study first tries parameters, and then runs the best ones again. While these final runs have no
-    observations, the page compares the best parameters (cells) of the tuning so far.
+    This is usually `study_answer`. But a tuned study first tries parameters, and only then runs the best ones again.
+    Until these final runs have observations, the page compares the best parameters (cells) of the tuning so far.
     """
     result = study_answer.result
     tuning = result.tuning
@@ -190,7 +191,7 @@ def _drawn_answer(study_answer: Answer) -> tuple[Answer, list[str]]:
         seeds = ", ".join(map(str, select["seeds"]))
         note = f"The tuning is not finished. These are the best cells so far, on the tuning seeds ({seeds})."
         return answer(sweeps.best_so_far(tuning, select)), [note]
-    # `Answer.notes` may also say that rows are left out, whereas the page shows all.
+    # `Answer.notes` begins with the note on the seeds. The next may say that rows are left out, but the page shows all.
     note_on_seeds = study_answer.notes[:1]
     return study_answer, [*note_on_seeds, *study_answer.caveats]
 
@@ -222,19 +223,25 @@ def _overview(study_answer: Answer) -> Table:
 
 
 def _single_answer(study_answer: Answer, runs_by_variant: RunsByVariant) -> str:
-    """Return the headline for the first variant of a panel without a comparison. With others, it is named."""
+    """Return the headline of a panel without a comparison: the result of its first variant.
+
+    The result is the answer to the study's question. If the question is about final values, the headline adds the cost,
+    or says why there is no value.
+    """
     name, its_runs = next(iter(runs_by_variant.items()))
-    prefix = f"{name}: " if len(runs_by_variant) > 1 else ""
+    prefix = f"{name}: " if len(runs_by_variant) > 1 else ""  # A lone variant needs no name.
     question = study_answer.question
     if not question.is_final:
-        return f"{prefix}{_with_unicode_signs(str(question))}: {_median_text(question.spread(its_runs))}"
+        question_text = _with_unicode_signs(str(question))
+        return f"{prefix}{question_text}: {_median_text(question.spread(its_runs))}"
     quartiles_or_reason = final_quartiles(its_runs, study_answer.metric)
     if isinstance(quartiles_or_reason, str):
         return f"{name}: {quartiles_or_reason}"
     median_value = _median_text(quartiles_or_reason)
     median_cost = _median_text(final_quartiles(its_runs, study_answer.cost))
     metric_label = column_of(study_answer.metric).label
-    return f"{prefix}Final {metric_label}: {median_value}, after {median_cost} {column_of(study_answer.cost).label}"
+    cost_label = column_of(study_answer.cost).label
+    return f"{prefix}Final {metric_label}: {median_value}, after {median_cost} {cost_label}"
 
 
 def _median_text(quartiles_or_reason: Spread) -> str:
@@ -259,12 +266,18 @@ def _headlines(study_answer: Answer, has_ended: bool, status_sentence: str) -> l
     return [_Headline(panel_title="", sentence=sentence)]
 
 
-def _verdict_sentences(verdict: Verdict, cost: str) -> tuple[str, str]:
-    """Return a headline and a second sentence. Costs come first if they are seconds, or if final values are equal."""
-    values_sentence = _with_unicode_signs(verdict.answer)
-    costs_sentence = _with_unicode_signs(verdict.costs)
-    costs_decide = costs_sentence and (verdict.is_tie or "seconds" in cost)
-    headline, detail = (costs_sentence, values_sentence) if costs_decide else (values_sentence, costs_sentence)
+def _verdict_sentences(verdict: Verdict, cost_column: str) -> tuple[str, str]:
+    """Return the headline of a comparison, and a second sentence with the rest, which may be empty.
+
+    The headline is usually the answer to the question. If the verdict also compares the effort to reach a common
+    value, that comes first if the final values are equal, or if the effort is measured in seconds.
+    """
+    answer_text = _with_unicode_signs(verdict.answer)
+    effort_text = _with_unicode_signs(verdict.costs)
+    if effort_text and (verdict.is_tie or "seconds" in cost_column):
+        headline, detail = effort_text, answer_text
+    else:
+        headline, detail = answer_text, effort_text
     # `verdict.others` has clauses on further variants, each of which begins with a semicolon.
     on_other_variants = verdict.others.removeprefix("; ")
     clauses = [clause for clause in (detail, on_other_variants) if clause]
@@ -334,12 +347,14 @@ def _status_sentence(result: Result | StudyResult) -> str:
 
 
 def _claim(result: Result | StudyResult) -> str:
+    """Return the text of `claim` in the scenario of the study, or else in that of its first run. It may be empty."""
     return result.facts.get("claim") or next((run.settings.get("claim", "") for run in result.runs), "")
 
 
 def _study_with_cells(result: Result | StudyResult) -> StudyResult | None:
     """Return the study that has the cells of a sweep: the tuning, or the result itself. None if nothing was swept."""
     swept = result.tuning or result
-    if isinstance(swept, StudyResult) and any(swept.facts.get("sweep", {}).get("axes", {}).values()):
-        return swept
-    return None
+    if not isinstance(swept, StudyResult):
+        return None
+    axes_by_variant = swept.facts.get("sweep", {}).get("axes", {})  # An axis is a swept key with its values.
+    return swept if any(axes_by_variant.values()) else None

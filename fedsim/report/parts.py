@@ -59,12 +59,10 @@ class Table:
         if sum(transposed._widths) <= PAGE_CHARACTERS:
             return [transposed]
         # Split the orientation with fewer columns, which usually gives fewer parts.
-        if len(self.columns) > len(self.rows) + 1:
-            to_split = transposed
-        else:
-            to_split = self
-        parts = [to_split._continuation(columns) for columns in split_columns(to_split._widths, PAGE_CHARACTERS)]
-        return [replace(parts[0], caption=self.caption), *parts[1:]]
+        to_split = transposed if len(transposed.columns) < len(self.columns) else self
+        column_groups = split_columns(to_split._widths, PAGE_CHARACTERS)
+        first, *others = (to_split._continuation(columns) for columns in column_groups)
+        return [replace(first, caption=self.caption), *others]  # The first caption does not say "continued".
 
     def _transposed(self) -> Table:
         heads, *body = zip(self.columns, *self.rows, strict=True)
@@ -79,10 +77,10 @@ class Table:
 
     @cached_property
     def _widths(self) -> list[int]:
-        return [
-            max(min(len(cell), MAX_UNWRAPPED_LENGTH) for cell in column) + 2
-            for column in zip(self.columns, *self.rows, strict=True)
-        ]
+        """The width of each column in characters: that of its longest cell or heading after wrapping, plus a gap."""
+        gap = 2
+        texts_by_column = zip(self.columns, *self.rows, strict=True)
+        return [min(max(map(len, texts)), MAX_UNWRAPPED_LENGTH) + gap for texts in texts_by_column]
 
     def heads_numbers(self, column: int) -> bool:
         """Return whether the heading of a column is aligned right, as all of its cells are."""
@@ -117,7 +115,8 @@ def setting_text(value: Any) -> str:
 
 
 def _exact_number(value: float) -> str:
-    is_whole = value.is_integer() and abs(value) < 1e15
+    """Format a float without rounding. Whole numbers, infinities and NaN look the same as in `number`."""
+    is_whole = value.is_integer() and abs(value) < 1e15  # `number` would round larger ones.
     return number(value) if is_whole or not math.isfinite(value) else exact_text(value)
 
 

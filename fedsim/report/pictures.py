@@ -39,7 +39,10 @@ def expert_figures(result: Result | StudyResult) -> list[Picture]:
     Each of these metrics is a family of columns, which are called `NAME.LAYER.EXPERT`.
     """
     runs = [run for run in result.runs if run.observations > 1]
-    recorded = [family for family in PER_EXPERT_METRICS if runs and runs[0].has(f"{family}.0.0")]
+    if not runs:
+        return []
+    # If a family was recorded, it has a column for expert 0 of layer 0.
+    recorded = [family for family in PER_EXPERT_METRICS if runs[0].has(f"{family}.0.0")]
     if not recorded:
         return []
     from fedsim.results.figures import experts
@@ -60,15 +63,19 @@ def expert_figures(result: Result | StudyResult) -> list[Picture]:
 def partitions(runs: dict[str, Result]) -> list[dict[str, Any]]:
     """Return the bars and the caption of each different partition of the data, at most four."""
     recorded = [run.facts.get("problem", {}).get("partition") for run in runs.values()]
+    # Dictionaries cannot be hashed, so their texts serve to find duplicates.
     distinct = list({repr(facts): facts for facts in recorded if facts}.values())
     return [_partition_bars(facts) for facts in distinct[:4]]
 
 
 def _partition_bars(facts: dict[str, Any]) -> dict[str, Any]:
-    """Return the caption of a partition, and a bar (name, records, lengths of its segments) for each node."""
+    """Return the caption and the stacked bars of a partition, given its `facts` in `run.json`.
+
+    Each node has a bar `(name, number of records, records of each class)`. With too many nodes, there are no bars.
+    """
     # The page draws these bars itself, since importing matplotlib takes as long as reading a thousand runs.
     table = np.array(facts["counts"], dtype=np.int64)  # columns: node, records, and the records of each class
-    classes = facts["header"][2:]
+    classes = facts["header"][2:]  # The header names the same columns.
     records = table[:, 1]
     records_by_class = table[:, 2:]
     caption = _partition_caption(records, n_classes=len(classes))
@@ -142,20 +149,25 @@ def _degrees_in_words(edges: np.ndarray, n_nodes: int) -> str:
 
 
 def _draw_topology_or_explain(run: Result, rates: dict[str, Any] | None) -> Picture | str:
-    """Return the figure of a run's graph, or the reason why there is none."""
+    """Return the figure of a run's graph, or a sentence that says why there is none.
+
+    `rates` are the settings of the gossip rates, which the widths of the edges show. With None, all widths are equal.
+    """
     from fedsim.topology.build import build
 
     graph = build(run.settings["topology"], run.base, seed=run.settings.get("data_seed", 0))
     if graph.is_server:
         return f"All {graph.n} nodes communicate only with a server, so there is no graph to draw."
     caption = f"{graph.name}: {graph.n} nodes, {graph.m} edges; {_degrees_in_words(graph.edges, graph.n)}"
-    rates_by_title = {graph.name: np.ones(graph.m)}
     if graph.n > MAX_DRAWN_NODES:
         return f"{caption}: too many nodes to draw."
-    if rates is not None:
+    if rates is None:
+        rates_by_title = {graph.name: np.ones(graph.m)}
+    else:
         from fedsim.topology.rates.build import build_rates
 
         unscaled = {key: value for key, value in rates.items() if key != "scale"}
         rates_by_title = {f"{rates.get('kind')} rates": build_rates(unscaled, graph, run.base).rates}
         caption += f"; edge widths show the {rates.get('kind')} gossip rates"
-    return embedded(lambda file: draw_rates(graph, rates_by_title, file), f"Drawing of the graph. {caption}.", caption)
+    alt = f"Drawing of the graph. {caption}."
+    return embedded(lambda file: draw_rates(graph, rates_by_title, file), alt, caption)

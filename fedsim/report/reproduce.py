@@ -69,13 +69,14 @@ def _scenarios_of_runs(result: Result | StudyResult) -> list[tuple[str, str]]:
 
 def _study_commands(study: StudyResult) -> list[tuple[str, list[str]]]:
     """Return the command that repeats a whole study, if `study.json` contains its scenario."""
-    source = study.facts.get("source")
+    source = study.facts.get("source")  # the scenario and the options with which the study was started
     if not source:
         return []
-    words = ["fedsim", "sweep" if "sweep" in study.facts else "run", "study.yaml"]
-    words += [f"{key}={_override_text(v)}" for key, v in source["overrides"].items()]
-    words += ["--short"] if source["short"] else []
-    line = " ".join(shell_word(word) for word in [*words, "--folder", "again"])
+    subcommand = "sweep" if "sweep" in study.facts else "run"
+    overrides = [f"{key}={_override_text(value)}" for key, value in source["overrides"].items()]
+    options = ["--short"] if source["short"] else []
+    words = ["fedsim", subcommand, "study.yaml", *overrides, *options, "--folder", "again"]
+    line = " ".join(map(shell_word, words))
     return [("The whole study, tuning included (study.yaml is printed below)", [line])]
 
 
@@ -83,6 +84,7 @@ def _override_text(value: Any) -> str:
     """Return a value as it is written after `KEY=` on the command line: as one line of YAML."""
     if isinstance(value, str):
         return value
+    # The large width prevents line breaks. After a single number, YAML adds a line with `...`, which is dropped.
     return yaml.safe_dump(value, default_flow_style=True, width=10**6).split("\n")[0]
 
 
@@ -135,15 +137,21 @@ def _notes(runs: list[Result]) -> list[str]:
             f"The scenarios of the first {MAX_SHOWN_SCENARIOS} runs are printed below. "
             "The folders of the runs contain all of them."
         )
-    named = sorted({name for run in runs for name in run.facts.get("files", {})})
-    if named:
-        bases = dict.fromkeys(run.facts["base"] for run in runs)
+    file_names = sorted({name for run in runs for name in run.facts.get("files", {})})
+    if file_names:
+        folders = ", ".join(dict.fromkeys(run.facts["base"] for run in runs))
         notes.append(
-            f"The scenarios refer to files in {', '.join(bases)}: {', '.join(named)}. To share the results, send these"
+            f"The scenarios refer to files in {folders}: {', '.join(file_names)}. To share the results, send these"
             " files, too. Put them into a folder above the copied results, or next to a scenario copied from this page."
         )
-    if any((run.facts.get("privacy") or {}).get("noise", "").startswith("from the operating") for run in runs):
+    if any(map(_has_unseeded_noise, runs)):
         notes.append(
             "The privacy noise came from the operating system's entropy. Private runs cannot be reproduced bit for bit."
         )
     return notes
+
+
+def _has_unseeded_noise(run: Result) -> bool:
+    """Return whether `run.json` says that the privacy noise of a run came from the operating system."""
+    privacy = run.facts.get("privacy") or {}
+    return privacy.get("noise", "").startswith("from the operating")

@@ -114,21 +114,15 @@ def digest_table(runs: list[Result]) -> Table:
 
 def costs(result: Result | StudyResult) -> Table | None:
     """Return the total costs of each variant: medians and quartiles over its runs."""
-    # Runs without any total are left out.
+    # Each run has one dictionary from the name of a cost to its total. Runs without any total are left out.
     totals_by_variant = {}
     for variant, runs in variants(result).items():
         totals_by_variant[variant] = [totals for totals in map(_total_costs, runs) if totals]
-    all_totals = [totals for totals_of_runs in totals_by_variant.values() for totals in totals_of_runs]
-    names = list(dict.fromkeys(cost for totals in all_totals for cost, amount in totals.items() if amount))
-    if not names:
+    all_totals = chain.from_iterable(totals_by_variant.values())
+    nonzero_costs = list(dict.fromkeys(cost for totals in all_totals for cost, amount in totals.items() if amount))
+    if not nonzero_costs:
         return None
-    rows = []
-    for variant, totals_of_runs in totals_by_variant.items():
-        cells = []
-        for cost in names:
-            amounts = [totals.get(cost, 0.0) for totals in totals_of_runs]
-            cells.append(median_with_quartiles(amounts) if amounts else "–")
-        rows.append([variant, str(len(totals_of_runs)), *cells])
+    rows = [_cost_row(variant, totals_by_run, nonzero_costs) for variant, totals_by_run in totals_by_variant.items()]
     notes = [
         "Totals over all nodes, median over runs [lower, upper quartile]. Bytes are the encoded messages between nodes;"
         " wire_bytes is the traffic between the processes of this job. Wall seconds were measured on this machine,"
@@ -136,17 +130,25 @@ def costs(result: Result | StudyResult) -> Table | None:
     ]
     if any(run.status != "finished" for run in result.runs):
         notes.append("For runs that did not finish, the table shows their costs so far.")
-    return Table("Totals of each variant", ["variant", "runs", *names], rows, notes)
+    return Table("Totals of each variant", ["variant", "runs", *nonzero_costs], rows, notes)
+
+
+def _cost_row(variant: str, totals_by_run: list[dict[str, float]], cost_names: list[str]) -> list[str]:
+    """Return a variant's name, its number of runs, and the median and quartiles of each cost over these runs."""
+    row = [variant, str(len(totals_by_run))]
+    for cost in cost_names:
+        amounts = [totals.get(cost, 0.0) for totals in totals_by_run]
+        row.append(median_with_quartiles(amounts) if amounts else "–")
+    return row
 
 
 def _total_costs(run: Result) -> dict[str, float]:
     """Return the total costs of a run by name."""
     totals = {name: float(amount) for name, amount in run.facts.get("totals", {}).items()}
-    names = ["wall_seconds"]
-    if "totals" not in run.facts:
-        # A run has no totals while it is active, or if it was killed. Its last observation is used instead.
-        names += COUNTS
-    totals |= {name: run.last(name) for name in names if run.observations and run.has(name)}
+    from_last_observation = ["wall_seconds"]
+    if "totals" not in run.facts:  # A run has no totals while it is active, or if it was killed.
+        from_last_observation += COUNTS
+    totals |= {name: run.last(name) for name in from_last_observation if run.observations and run.has(name)}
     if run.facts.get("wire_bytes"):
         totals["wire_bytes"] = float(run.facts["wire_bytes"])
     return totals
@@ -161,27 +163,38 @@ def first_run_by_variant(result: Result | StudyResult) -> dict[str, Result]:
 
 
 def constants(result: Result | StudyResult) -> list[Table]:
-    """Return the constants with their formulas. Variants with equal constants share a column."""
-    first_runs = first_run_by_variant(result)
+    """Return tables of the constants and their formulas, each with up to `MAX_VALUE_COLUMNS` columns of values."""
+    columns = _columns_of_constants(first_run_by_variant(result))
+    return [_constants_table(columns[k : k + MAX_VALUE_COLUMNS]) for k in range(0, len(columns), MAX_VALUE_COLUMNS)]
+
+
+def _columns_of_constants(run_by_variant: dict[str, Result]) -> list[tuple[str, list[dict[str, Any]]]]:
+    """Return a pair (title, constants) for each group of variants with equal constants."""
     variants_by_constants = dict[str, list[str]]()
-    for name, run in first_runs.items():
+    for name, run in run_by_variant.items():
         if run.constants:
             variants_by_constants.setdefault(repr(run.constants), []).append(name)
-    common_title = "value" if len(first_runs) == 1 else "all variants"
+    n_variants = len(run_by_variant)
+    title_for_all = "value" if n_variants == 1 else "all variants"
     columns = []
     for names in variants_by_constants.values():
-        title = common_title if len(names) == len(first_runs) else few(names, 4)
-        columns.append((title, first_runs[names[0]].constants))
-    return [_constants_table(columns[k : k + MAX_VALUE_COLUMNS]) for k in range(0, len(columns), MAX_VALUE_COLUMNS)]
+        title = title_for_all if len(names) == n_variants else few(names, most=4)
+        columns.append((title, run_by_variant[names[0]].constants))
+    return columns
 
 
 def _constants_table(columns: list[tuple[str, list[dict[str, Any]]]]) -> Table:
     """Return a table with a row for each constant, given the title and the constants of each column."""
     titles = [title for title, _ in columns]
-    by_column = [{(c["name"], c["formula"]): text_of(c["value"]) for c in constants} for _, constants in columns]
+    # A row belongs to a pair (name, formula), since variants may define the same name by different formulas.
+    cells_by_column = [
+        {(constant["name"], constant["formula"]): text_of(constant["value"]) for constant in column_constants}
+        for _, column_constants in columns
+    ]
     rows = []
-    for name, formula in dict.fromkeys(key for values in by_column for key in values):
-        rows.append([name, *(values.get((name, formula), "–") for values in by_column), formula])
+    for name, formula in dict.fromkeys(chain.from_iterable(cells_by_column)):
+        values = [cells.get((name, formula), "–") for cells in cells_by_column]
+        rows.append([name, *values, formula])
     caption = "Constants of the problems and algorithms"
     return Table(caption, ["constant", *titles, "formula"], rows, text_columns=("formula",))
 
@@ -213,8 +226,9 @@ def _shared_and_differing(all_settings: list[dict[str, Any]]) -> tuple[dict[str,
 
 
 def _shown_settings(settings: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings that the page lists, by dotted key. A section only has an entry of its own if it is empty."""
+    """Return the settings that the page lists, as a flat dictionary such as `{"topology.kind": "ring"}`."""
     shown = {name: section for name, section in settings.items() if name not in HIDDEN_SECTIONS}
+    # `dotted_items` yields each section as a whole, too. That would repeat its keys, so only empty sections are kept.
     return {key: value for key, value in dotted_items(shown) if not (isinstance(value, dict) and value)}
 
 

@@ -77,16 +77,18 @@ def _source(kind: str, run_by_variant: dict[str, Result]) -> Source:
 
 
 def _documentation(kind: str) -> str:
-    """Return the docstring of an algorithm of fedsim. A report does not execute the files of custom algorithms."""
+    """Return the docstring of a built-in algorithm. For a custom one it is empty, since a report runs no user code."""
     from fedsim.components import registry
 
-    module, _, name = registry.KINDS["algorithm"].get(kind, "").partition(":")
+    location = registry.KINDS["algorithm"].get(kind, "")  # of the form "package.module:Class"
+    module, _, class_name = location.partition(":")
     if not module:
         return ""
     # The source is only read. Importing it would import torch, which takes longer than the rest of the page.
-    source = Path(__file__).parents[2].joinpath(*module.split(".")).with_suffix(".py").read_text(encoding="utf-8")
-    for node in ast.parse(source).body:
-        if isinstance(node, ast.ClassDef) and node.name == name:
+    folder_above_fedsim = Path(__file__).parents[2]
+    file = folder_above_fedsim.joinpath(*module.split(".")).with_suffix(".py")
+    for node in ast.parse(file.read_text(encoding="utf-8")).body:
+        if isinstance(node, ast.ClassDef) and node.name == class_name:
             return ast.get_docstring(node) or ""
     return ""
 
@@ -139,9 +141,10 @@ def privacy(result: Result | StudyResult) -> tuple[list[str], list[Table]]:
 def _total_privacy_lines(total: dict[str, Any]) -> list[str]:
     """Return a line on the total privacy loss of a study, whose runs use the same data.
 
-    `total` is the entry "privacy" of the result. Only that of a study counts "runs"; otherwise there is no line.
+    `total` is the entry "privacy" in the facts of the result.
     """
-    if "runs" not in total:
+    is_total_of_study = "runs" in total  # The entry of a single run lacks this key.
+    if not is_total_of_study:
         return []
     pair = f"({rounded_up(total['epsilon_of_private_runs']):g}, {total['delta']:g})-DP"
     spent = f"{total['runs']} private runs on the same data are together {pair}"
@@ -178,13 +181,14 @@ def _privacy_table(run_by_variant: dict[str, Result]) -> Table:
         "refused": "refused",
     }
     facts_by_variant = {name: run.facts["privacy"] for name, run in run_by_variant.items()}
-    rows = [
-        [title, *(_privacy_text(key, privacy_facts.get(key)) for privacy_facts in facts_by_variant.values())]
-        for key, title in title_by_key.items()
-    ]
+    rows = []
+    for key, title in title_by_key.items():
+        cells = [_privacy_text(key, privacy_facts.get(key)) for privacy_facts in facts_by_variant.values()]
+        has_no_values = set(cells) == {"–"}
+        if not has_no_values:
+            rows.append([title, *cells])
     notes = [
         "The table shows the first run of each variant; a single value in a row holds for all variants.",
         "∞: there is no protection from this observer, who is trusted.",
     ]
-    rows = [row for row in rows if set(row[1:]) != {"–"}]
     return Table("Privacy guarantees", ["", *facts_by_variant], rows, notes, prose=True, merges=True)

@@ -72,16 +72,16 @@ def _criterion_line(select: dict[str, Any]) -> str:
 def _effort_lines(study: StudyResult) -> list[str]:
     """Return at most one line on how many combinations of parameters ("cells") the tuning tried.
 
-    A search that chooses its cells as it runs always gets a line with its limit. Any other sweep gets one if its
-    variants had different numbers of cells, or if the scenario gives a reason for that under "unequal".
+    There is no line for the usual case, a fixed list with the same number of cells for every variant.
     """
     select = study.facts["select"]
-    is_open_search = study.facts.get("sweep", {}).get("open")
+    is_open_search = study.facts.get("sweep", {}).get("open")  # Such a search chooses its cells as it runs.
     if is_open_search:
         return [f"Every search had at most {select['trials']} cells, and ended earlier if it had converged."]
     cell_counts = {choice["cells"] for choice in select.get("choices", [])}
-    if len(cell_counts) > 1 or select.get("unequal"):
-        return [f"Variants had different numbers of cells. Reason: {select.get('unequal') or 'not given'}"]
+    reason_for_unequal_counts = select.get("unequal")  # from the scenario
+    if len(cell_counts) > 1 or reason_for_unequal_counts:
+        return [f"Variants had different numbers of cells. Reason: {reason_for_unequal_counts or 'not given'}"]
     return []
 
 
@@ -131,10 +131,11 @@ def method_of(run: Result) -> str:
 
 
 def _variant_of(run: Result) -> str:
-    """Return the name of a run's variant without its swept values. A sweep without variants has the study's name."""
+    """Return the name of a run's variant without its swept values."""
     has_swept_values = bool(run.facts.get("cell"))
     if not has_swept_values:
         return run.variant
+    # "of" names the variant that the run was made from. If the study has no variants, its own name is used.
     return run.facts.get("of") or run.facts["name"]
 
 

@@ -96,8 +96,8 @@ class Watch:
         study_answer = answer(result)
         details_html = self._details(study_answer, statuses)
         self._page_data = live_data(study_answer, details_html)
+        # The next update compares the folder with these values, and may reuse the HTML of the details.
         self._folder_snapshot = snapshot
-        # The details take long to write, so `_details` reuses their HTML while the statuses stay the same.
         self._details_html = details_html
         self._statuses = statuses
 
@@ -118,10 +118,10 @@ class Watch:
             self._statuses = None
 
     def _details(self, study_answer: Answer, statuses: list[str]) -> str:
-        """Return the HTML of the page's details, which is slow to write.
+        """Return the HTML of the sections that the page shows on request, given the current status of each run.
 
-        The HTML that `_update` stored last time is reused if the runs had the same statuses then. Once all runs have
-        ended, it is always written again, and includes the figures.
+        Writing it is slow. While some runs have not ended, it therefore has no figures, and is reused until a status
+        changes.
         """
         has_ended = all(status in ENDED_STATUSES for status in statuses)
         if statuses == self._statuses and not has_ended:
@@ -129,11 +129,15 @@ class Watch:
         return details_of(study_answer, with_figures=has_ended)
 
     def _refresh_cache_entry(self, run: Result) -> Result:
-        """Return the cached result of a run if its files are unchanged, and otherwise cache and return `run`."""
+        """Update the cache entry of a newly loaded run, and return the result to use.
+
+        If the run's files are unchanged, that is the cached result, which need not read them again. Otherwise it is
+        `run`.
+        """
         files = _file_stamps(run.folder)
         cached = self._run_cache.get(run.folder)
         current = cached.result if cached and cached.files == files else run
-        # `_read_folder` puts the status into its snapshot, since a killed run changes its status, but no file.
+        # The status is refreshed in both cases, since a killed run changes its status, but no file.
         self._run_cache[run.folder] = _CachedRun(current, files, current.status)
         return current
 
@@ -173,21 +177,28 @@ class Watch:
         frame = f'<iframe id="{frame_id}" sandbox="allow-scripts" style="width: 100%; height: 1150px; border: 0"'
         display({"text/html": f'{frame} srcdoc="{escape(page_of(data, "notebook"))}"></iframe>'}, raw=True)
         script_output = display(Javascript(""), display_id=True)
+        threading.Thread(target=self._send_updates, args=(script_output, frame_id, data), daemon=True).start()
 
-        def follow(shown: dict[str, Any]) -> None:
-            """Send new data to the displayed page at intervals, until all runs have ended or `close` is called."""
-            if not script_output:
+    def _send_updates(self, script_output: Any, frame_id: str, shown: dict[str, Any]) -> None:
+        """Send new data to the page in a notebook at intervals, until all runs have ended or `close` is called.
+
+        Args:
+            script_output: IPython's handle of the invisible output that runs the scripts, or None if there is none.
+            frame_id: the id of the page's iframe.
+            shown: the data that the page shows at first.
+        """
+        from IPython.display import Javascript
+
+        if not script_output:
+            return
+        while not shown["hasEnded"]:
+            was_closed = self._closed.wait(SECONDS_BETWEEN_UPDATES)
+            if was_closed:
                 return
-            while not shown["hasEnded"]:
-                was_closed = self._closed.wait(SECONDS_BETWEEN_UPDATES)
-                if was_closed:
-                    return
-                latest = self.data()
-                if latest is not shown:
-                    shown = latest
-                    script_output.update(Javascript(_sending_script(frame_id, latest)))
-
-        threading.Thread(target=follow, args=(data,), daemon=True).start()
+            latest = self.data()  # This is the same object as before if nothing has changed.
+            if latest is not shown:
+                shown = latest
+                script_output.update(Javascript(_sending_script(frame_id, latest)))
 
 
 def _sending_script(frame_id: str, data: dict[str, Any]) -> str:
