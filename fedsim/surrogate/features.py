@@ -21,9 +21,9 @@ BYTES_PER_STEP = 3 << 18
 
 
 def _solve_with_noise(lower: torch.Tensor, values: torch.Tensor, noise: float) -> tuple[torch.Tensor, int]:
-    """Solve `(K + noise I) alpha = values` for the lower triangle of K, which is overwritten.
+    """Return the solution alpha of `(K + noise I) alpha = values`, and how often the noise had to be increased.
 
-    While the factorisation fails, the noise grows tenfold. Return alpha, and how often that has happened.
+    `lower` is the lower triangle of K, and is overwritten. Each failed factorisation multiplies the noise by ten.
     """
     n_noise_increases = 0
     while True:
@@ -31,7 +31,8 @@ def _solve_with_noise(lower: torch.Tensor, values: torch.Tensor, noise: float) -
         factor, failure = torch.linalg.cholesky_ex(lower)
         if int(failure) == 0:
             return torch.cholesky_solve(values[:, None], factor)[:, 0], n_noise_increases
-        if noise == 0.0:  # it cannot grow, so use least squares
+        if noise == 0.0:
+            # Ten times 0 is still 0, so another attempt would fail, too. Least squares also works for a singular K.
             symmetric = lower.tril() + lower.tril(-1).T
             return torch.linalg.lstsq(symmetric, values[:, None], driver="gelsd").solution[:, 0], n_noise_increases
         lower.diagonal().sub_(noise)
@@ -66,12 +67,12 @@ class Features:
     def gradients(self, x: torch.Tensor, scales: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
         """Return the gradient of each row's surrogate at `x [k, dim]`, given scales `[k]` and weights `[k, M]`.
 
-        A surrogate is `amplitude * sum_j w_j cos(v_j . x / scale + phase_j)`, with the directions v_j. They are read
-        from memory only once for all rows, part by part. The result of a row does not depend on the other rows, bit for
-        bit.
+        A surrogate is `amplitude * sum_j w_j cos(v_j . x / scale + phase_j)`, with the directions v_j. The result of a
+        row does not depend on the other rows, bit for bit.
         """
         sums = torch.zeros_like(x)
         scaled = x / scales[:, None]
+        # The outer loop goes over parts of the features, so that each direction is read from memory once for all rows.
         for begin in range(0, len(self.phases), self._features_per_step):
             part = slice(begin, begin + self._features_per_step)
             v = self.directions[part]
@@ -86,15 +87,16 @@ class Features:
     ) -> tuple[torch.Tensor, int]:
         """Fit one weight per random feature to the function `values` at `points`, by ridge regression.
 
-        With the feature matrix `Phi [features, points]`, the weights are `Phi (Phi' Phi + noise I)^-1 values`. This
-        dual form is cheaper, as there are fewer points than features. While the matrix cannot be factorised, `noise` is
-        multiplied by ten. The second result counts these increases.
-
         If `noise` is 0 and points coincide, the weights are the least-squares solution with the smallest norm. If a
         point is not finite, neither are the weights.
+
+        Returns:
+            The weights `[M]`, and how often `noise` was multiplied by ten because a factorisation failed.
         """
-        cosines = self._cosines(points, scale)
-        gram = lower_gram(cosines, self.amplitude**2)
+        # With the features `Phi = amplitude * cosines`, the weights are `Phi' alpha`, where alpha solves
+        # `(Phi Phi' + noise I) alpha = values`. This dual form is cheaper, as there are fewer points than features.
+        cosines = self._cosines(points, scale)  # [points, M]
+        gram = lower_gram(cosines, self.amplitude**2)  # Phi Phi'
         if not bool(gram.diagonal().isfinite().all()):
             return torch.full_like(self.phases, math.nan), 0
         alpha, n_noise_increases = _solve_with_noise(gram, values, noise)

@@ -56,7 +56,10 @@ class History:
         return self._scaled_noise_for(self.value_range)
 
     def _scaled_noise_for(self, value_range: float) -> float:
-        """Return the variance of the noise after function values with this range have been scaled to [0, 1]."""
+        """Return the variance of the noise after function values with this range have been scaled to [0, 1].
+
+        It is the sum of a fixed variance and that of the function's noise, which is scaled together with the values.
+        """
         return self._scaled_noise_variance + (self._function_noise_std / (value_range or 1.0)) ** 2
 
     def add(self, points: torch.Tensor, values: torch.Tensor) -> None:
@@ -104,10 +107,12 @@ class History:
     def gradient_uncertainty(self, x: torch.Tensor, candidates: torch.Tensor) -> torch.Tensor:
         """Return the uncertainty of the gradient at `candidates [m, dim]`, for the surrogate around x, `[m]`.
 
-        It is in the units of the normalised values, because only candidates of the same window are compared.
+        It refers to function values that are scaled to [0, 1]. That is enough to compare the candidates of one call.
         """
-        chosen, _, value_range = self._nearest_with_scaled_values(x, self._n_nearest_queries)
-        return self._fit_posterior(chosen, x, value_range or 1.0).gradient_uncertainty(candidates - x)
+        indices, _, value_range = self._nearest_with_scaled_values(x, self._n_nearest_queries)
+        # If all values are equal, their range is 0, and they are not scaled.
+        posterior = self._fit_posterior(indices, x, value_range or 1.0)
+        return posterior.gradient_uncertainty(candidates - x)
 
     def mean_square_distance(self, x: torch.Tensor) -> float:
         """Return the mean squared distance of x to all queries that have a value."""
@@ -131,7 +136,12 @@ class History:
         self.kernel = Kernel(name, most_likely_scale(self.likelihoods(name, x), len(x)))
 
     def normalised(self, x: torch.Tensor, count: int | None) -> tuple[torch.Tensor, torch.Tensor, float, float]:
-        """Return points, values in [0, 1], their range and their noise for the `count` queries nearest to x."""
+        """Return the data for a fit to the `count` queries nearest to x, or to all queries if `count` is None.
+
+        Returns:
+            The points, their values scaled to [0, 1], the range of the values before scaling, and the variance of the
+            noise after scaling.
+        """
         chosen, values, value_range = self._nearest_with_scaled_values(x, count)
         return self.points[chosen], values, value_range, self._scaled_noise_for(value_range)
 
@@ -171,9 +181,10 @@ class History:
         self.n_noise_increases += posterior.n_noise_increases - n_increases_before
 
     def _n_reusable_queries(self, query_indices: torch.Tensor, value_range: float) -> int:
-        """Return the number of queries in the last fit if a new fit can extend its factorisation, and otherwise 0.
+        """Return how many queries of the last fit can be reused for a fit to `query_indices`: all of them, or 0.
 
-        The new fit uses the queries at `query_indices`, whose function values span `value_range`.
+        They can if the new fit only appends queries, and has the same kernel and noise. `value_range` is the range of
+        the new fit's function values.
         """
         if self._posterior is None or self._posterior.kernel != self.kernel:
             return 0

@@ -67,6 +67,7 @@ def squared_distances(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
     Centre the points first, to avoid cancellation.
     """
     products = a @ b.T
+    # In place: ||a_i||^2 - 2 a_i . b_j + ||b_j||^2. Rounding errors can make this negative, so it is clamped.
     return products.mul_(-2.0).add_((a * a).sum(dim=1)[:, None]).add_((b * b).sum(dim=1)[None]).clamp_(min=0.0)
 
 
@@ -77,11 +78,13 @@ def lower_gram(rows: torch.Tensor, factor: float) -> torch.Tensor:
     """
     if not len(rows):
         return rows.new_zeros((0, 0))
+    # BLAS stores matrices by columns, so `rows.T` needs no copy. `trans=1` undoes the transposition.
     return torch.from_numpy(_syrk()(factor, rows.numpy().T, trans=1, lower=1))
 
 
 @cache
 def _syrk() -> Any:
+    """Return the BLAS routine that computes one triangle of the product of a matrix with its transpose."""
     from scipy.linalg import get_blas_funcs
 
     return get_blas_funcs("syrk", dtype=np.float64)

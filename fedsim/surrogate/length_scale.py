@@ -46,10 +46,12 @@ def most_likely_scale(likelihood: torch.Tensor, dim: int) -> float:
     scales = grid(dim)
     top = int(likelihood.argmax())
     if float(likelihood.min()) == float(likelihood.max()):
-        return float(scales[N_LENGTH_SCALES // 2])  # equal likelihoods give no information
+        # Equal likelihoods give no information, so the middle of the grid is used.
+        return float(scales[N_LENGTH_SCALES // 2])
     if top in (0, N_LENGTH_SCALES - 1):
+        # A parabola needs a neighbour on both sides.
         return float(scales[top])
     shift = _peak_of_parabola(*likelihood[top - 1 : top + 2].tolist())
-    # The grid is even in the logarithm, and `shift` counts its points.
+    # `shift` is measured in steps of the grid, and each step multiplies the scale by the same factor.
     log_spacing = math.log(scales[1] / scales[0])
     return float(scales[top]) * math.exp(shift * log_spacing)

@@ -72,7 +72,8 @@ class Posterior:
         new = self._relative_points[n_old:]
         if not len(new):
             return True
-        # With the old factor L, the new one is [[L, 0], [lower_left, corner]].
+        # With the old factor L, the new one is [[L, 0], [lower_left, corner]]. Its blocks follow from
+        # `L lower_left' = cross` and `lower_left lower_left' + corner corner' = among_new`.
         cross = self.kernel.value(squared_distances(old, new))
         lower_left_transposed = torch.linalg.solve_triangular(self.factor, cross, upper=False)
         among_new = self.kernel.value(squared_distances(new, new).fill_diagonal_(0.0))
@@ -94,28 +95,38 @@ class Posterior:
         return torch.cholesky_solve(values[:, None], self.factor)[:, 0]
 
     def gradient(self, alpha: torch.Tensor) -> torch.Tensor:
-        """Return the gradient of the posterior mean at x, `[dim]`: `sum_t alpha_t q(|x - x_t|) (x_t - x)`."""
+        """Return the gradient `[dim]` of the posterior mean at the point x of `condition`, given the `weights` alpha.
+
+        It is `sum_t alpha_t q_t (x_t - x)`, where q_t is the kernel's slope between x and the data point x_t.
+        """
         return (self.kernel.slope(self._squared_norms) * alpha) @ self._relative_points
 
     def gradient_uncertainty(self, offsets: torch.Tensor) -> torch.Tensor:
         """Return how uncertain the gradient is at each of m candidates: the trace of its covariance, `[m]`.
 
-        `offsets [m, dim]` are the candidates relative to the point x of `condition`. The result is the prior trace
-        minus the variance that the n data points explain, and takes O(m n (dim + n)). The trace is used because the
-        largest eigenvalue of the covariance equals the prior variance for all candidates if n < dim.
+        `offsets [m, dim]` are the candidates relative to the point x of `condition`. The largest eigenvalue would be
+        useless here: with fewer data points than dimensions, it equals the prior variance for all candidates.
+        """
+        explained = self._explained_gradient_variance(offsets)
+        prior_trace = self.kernel.gradient_variance * offsets.shape[1]
+        return (prior_trace - explained).clamp(0.0, prior_trace)
+
+    def _explained_gradient_variance(self, offsets: torch.Tensor) -> torch.Tensor:
+        """Return by how much the n data points reduce the trace of the gradient's covariance at each offset, `[m]`.
+
+        For an offset o, this is `sum_jk w_j w_k inverse_jk (o - z_j) . (o - z_k)`. The z_j are the relative data
+        points, and w_j is the kernel's slope between o and z_j. Multiplied out, the sum takes O(m n (dim + n)).
         """
         assert self.factor is not None
-        inverse = torch.cholesky_inverse(self.factor)
-        w = self.kernel.slope(squared_distances(offsets, self._relative_points))
-        products = offsets @ self._relative_points.T
+        z = self._relative_points  # [n, dim]
+        inverse = torch.cholesky_inverse(self.factor)  # (K + noise I)^-1, [n, n]
+        w = self.kernel.slope(squared_distances(offsets, z))  # [m, n]
+        o_dot_z = offsets @ z.T  # [m, n]
         w_times_inverse = w @ inverse
-        # For an offset o, with the relative points z_j and the kernel's slopes w_j, the explained variance is
-        # `sum_jk w_j inverse_jk w_k (o - z_j) . (o - z_k)`. Its three terms have `o . o`, `o . z_j` and `z_j . z_k`.
-        offset_term = (offsets * offsets).sum(dim=1) * (w_times_inverse * w).sum(dim=1)
-        mixed_term = (((w * products) @ inverse) * w).sum(dim=1)
-        point_term = ((w @ (inverse * (self._relative_points @ self._relative_points.T))) * w).sum(dim=1)
-        prior_trace = self.kernel.gradient_variance * offsets.shape[1]
-        return (prior_trace - (offset_term - 2.0 * mixed_term + point_term)).clamp(0.0, prior_trace)
+        term_with_o_o = (offsets * offsets).sum(dim=1) * (w_times_inverse * w).sum(dim=1)
+        term_with_o_z = (((w * o_dot_z) @ inverse) * w).sum(dim=1)
+        term_with_z_z = ((w @ (inverse * (z @ z.T))) * w).sum(dim=1)
+        return term_with_o_o - 2.0 * term_with_o_z + term_with_z_z
 
 
 def log_likelihood(kernel: Kernel, lower_squares: torch.Tensor, values: torch.Tensor, noise: float) -> float:

@@ -27,6 +27,7 @@ HOOKS = "_forward_hooks", "_forward_pre_hooks"
 _TORCH_DICT_NAMES = "_parameters", "_buffers", "_modules"
 # Recurrent layers compute these lists again when they need them.
 _DERIVED = "_flat_weights", "_flat_weight_refs"
+# The search skips the attributes that torch gives to every module, except for forward hooks and one set of names.
 _UNWATCHED = frozenset((*vars(torch.nn.Module()), *_DERIVED)) - {*HOOKS, "_non_persistent_buffers_set"}
 
 
@@ -90,7 +91,8 @@ class Attributes:
         self._take_snapshots()
 
     def _register_tensors(self, model: torch.nn.Module) -> None:
-        """Register parameters and buffers before the search, which then skips their values. Watch which are frozen."""
+        """Exclude the numbers in a model's parameters and buffers from watching, but watch each `requires_grad`."""
+        # `_watch` skips all objects that are already registered.
         for path, tensor in chain(model.named_parameters("model"), model.named_buffers("model")):
             self._register_if_new(tensor, path)
         self._compared_by_value["model.requires_grad"] = _Fields([(p, "requires_grad") for p in model.parameters()])
@@ -151,8 +153,9 @@ class Attributes:
                 self._watch(value, f"{path}.{name}")
 
     def _watch_module(self, module: torch.nn.Module, path: str) -> None:
-        """Register the attributes of a module, torch's tables of hooks and parts, and everything in them."""
+        """Watch a module's attributes, and search them, its buffers and its submodules for further objects to watch."""
         self._attribute_dicts[path] = vars(module)
+        # Torch does not store parameters, buffers and submodules in `vars(module)` itself, but in one table each.
         for name in _TORCH_DICT_NAMES:
             table = getattr(module, name)
             # TorchScript keeps these tables outside of Python.
@@ -178,7 +181,10 @@ class Attributes:
         ]
 
     def take(self) -> State:
-        """Undo all changes since the start, and return them in a form that `put` can apply again."""
+        """Undo all changes since the start, and return them in a form that `put` can apply again.
+
+        Changed attributes get one entry each. A changed container, array or generator gets one for its whole content.
+        """
         state: State = {}
         for path in self.changed():
             watched = self._watched_by_path[path]
@@ -257,11 +263,12 @@ def _slots_of(value: Any) -> list[str]:
 
     The list is empty if the object has a `__dict__`, because that dictionary is watched instead.
     """
-    own_classes = [cls for cls in type(value).__mro__ if not _is_from_standard_library(cls)]
-    if hasattr(value, "__dict__") or not any("__slots__" in vars(cls) for cls in own_classes):
+    classes = [cls for cls in type(value).__mro__ if not _is_from_standard_library(cls)]
+    if hasattr(value, "__dict__") or not any("__slots__" in vars(cls) for cls in classes):
         return []
     slots = []
-    for cls in own_classes:
+    for cls in classes:
+        # Python represents each slot by a member descriptor in its class.
         slots += [name for name, member in vars(cls).items() if isinstance(member, MemberDescriptorType)]
     return [name for name in slots if hasattr(value, name)]
 
@@ -272,6 +279,7 @@ def _is_from_standard_library(cls: type) -> bool:
 
 
 def _is_writable(array: Any) -> bool:
+    """Return whether a snapshot of an array or tensor can be written back in place, as plain values in memory."""
     if isinstance(array, np.ndarray):
         return array.flags.writeable and not array.dtype.hasobject and not isinstance(array, np.memmap)
     return array.layout == torch.strided and not array.requires_grad
@@ -300,7 +308,7 @@ def _matches_snapshot(current: Any, snapshot: Any) -> bool:
         current_values = starmap(getattr, current.pairs)  # Each pair is an object and the name of its attribute.
         return all(map(is_, current_values, snapshot))
     if isinstance(current, torch.Tensor):
-        # The snapshot is a copy-on-write clone: both share their memory until the first write, and are then equal.
+        # The snapshot is a copy-on-write clone. While both share their memory, no numbers need to be compared.
         still_shares_memory = is_unwritten(current) and current.shape == snapshot.shape
         return still_shares_memory or torch.equal(current, snapshot)
     if isinstance(current, np.ndarray):

@@ -29,16 +29,16 @@ def unseen() -> Iterator[None]:
         _patched(sys, "breakpointhook", _do_nothing),
         _patched(pdb, "set_trace", _do_nothing),
     ):
-        level = logging.root.manager.disable
-        tracer = sys.gettrace()
+        previously_disabled_level = logging.root.manager.disable
+        previous_tracer = sys.gettrace()
         logging.disable()
-        # A debugger finds the breakpoints that are set on lines by tracing.
+        # Without its trace function, a debugger does not stop at the breakpoints that are set on lines.
         sys.settrace(None)
         try:
             yield
         finally:
-            sys.settrace(tracer)
-            logging.disable(level)
+            sys.settrace(previous_tracer)
+            logging.disable(previously_disabled_level)
 
 
 @contextmanager

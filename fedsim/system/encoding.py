@@ -130,7 +130,7 @@ def _tensor_of_bytes(raw: bytes, shape: list[int], dtype: torch.dtype) -> torch.
 
 
 def decoded(data: Any, objects: dict[str, Any]) -> Any:
-    """Return the value that `encoded` has encoded."""
+    """Return the value that `encoded` has encoded. `objects` has the objects that were stored as paths, by path."""
     match data:
         case ["removed"]:
             return REMOVED
@@ -140,7 +140,7 @@ def decoded(data: Any, objects: dict[str, Any]) -> Any:
             return _tensor_of_bytes(b64decode(text), shape, getattr(torch, dtype)).to(device)
         case ["array", text, dtype, shape, is_array]:
             array = np.frombuffer(b64decode(text), dtype).reshape(shape).copy()
-            return array if is_array else array[()]
+            return array if is_array else array[()]  # The empty index extracts a NumPy scalar.
         case ["namespace", attributes]:
             return SimpleNamespace(**decoded(attributes, objects))
         case ["deque", items, maxlen]:
@@ -149,5 +149,6 @@ def decoded(data: Any, objects: dict[str, Any]) -> Any:
             items = [decoded(item, objects) for item in encoded_items]
             if kind in SEQUENCES:
                 return SEQUENCES[kind](items)
-            return MAPPINGS[kind](dict(zip(items[::2], items[1::2], strict=True)))
+            keys, values = items[::2], items[1::2]
+            return MAPPINGS[kind](dict(zip(keys, values, strict=True)))
     return data

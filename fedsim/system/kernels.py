@@ -35,31 +35,38 @@ _held: set[tuple[int, str]] = set()  # the locks of this process, by thread and 
 
 @contextmanager
 def one_at_a_time(what: str) -> Iterator[None]:
-    """Admit one process of this user and host at a time. If files cannot be locked, admit all of them.
+    """Hold the lock named `what`, which admits one process of this user and host at a time.
 
-    A thread may enter again: reading stored code can import a module that reads further code.
+    If files cannot be locked, all processes are admitted. A thread that holds the lock may enter again, because reading
+    stored code can import a module that reads further code.
     """
-    holder = threading.get_ident(), what
-    with ExitStack() as stack:
-        if holder not in _held:
-            _held.add(holder)
-            stack.callback(_held.remove, holder)
-            folder = Path(tempfile.gettempdir())
-            # The folder may not be writable.
-            with suppress(OSError):
-                if can_lock(folder):
-                    lock = FileLock(folder / f"fedsim-{user()}-{what}.lock")
-                    stack.enter_context(lock.acquire(poll_interval=POLL_SECONDS))
+    thread_and_name = threading.get_ident(), what
+    with ExitStack() as on_exit:
+        if thread_and_name not in _held:
+            _held.add(thread_and_name)
+            on_exit.callback(_held.remove, thread_and_name)
+            _lock_if_possible(what, on_exit)
         yield
+
+
+def _lock_if_possible(name: str, on_exit: ExitStack) -> None:
+    """Wait for this user's file lock with this name, which `on_exit` releases. Without file locks, do nothing."""
+    folder = Path(tempfile.gettempdir())
+    # The folder may not be writable.
+    with suppress(OSError):
+        if can_lock(folder):
+            lock = FileLock(folder / f"fedsim-{user()}-{name}.lock")
+            on_exit.enter_context(lock.acquire(poll_interval=POLL_SECONDS))
 
 
 def njit(target: Any = None, *, cache: bool = False, **options: Any) -> Any:
     """Compile a function like `numba.njit`, whose first argument is the function, a signature, or missing.
 
-    Its entry points take time to compile, so by default it only has the one for Python. See also `inner_kernel` and
-    `addressable_kernel`.
+    numba wraps a function once for calls from Python, and once for calls by its address. Wrappers take time to compile,
+    so the second one is left out by default. See also `inner_kernel` and `addressable_kernel`.
     """
     if inspect.isfunction(target):
+        # The decorator was used without parentheses, as `@njit`.
         return njit(cache=cache, **options)(target)
     options = {"no_cfunc_wrapper": True, **options}
 
@@ -91,13 +98,14 @@ addressable_kernel: Any = partial(njit, cache=True, no_cfunc_wrapper=False)
 @cache
 def _cache_is_known() -> bool:
     """Return whether numba's cache has the private names that `_Cache` relies on. Say so once if it does not."""
-    # Any function serves to see the attributes of a dispatcher. It is never compiled.
-    probe: Any = numba.njit(_hash.__wrapped__)
+    # Any plain function serves to see the attributes of numba's wrapper (its dispatcher). It is never compiled.
+    dispatcher: Any = numba.njit(_hash.__wrapped__)
     methods = {*vars(caching.Cache), *vars(caching.IndexDataCacheFile)}
+    # The class does not list the attributes of its instances, but they are among the names that `__init__` uses.
     fields = set(caching.Cache.__init__.__code__.co_names)
     has_methods = {"_index_key", "_load_index"} <= methods
     has_fields = {"_cache_file", "_py_func"} <= fields
-    if "_cache" in vars(probe) and has_methods and has_fields:
+    if "_cache" in vars(dispatcher) and has_methods and has_fields:
         return True
     print(f"fedsim: numba {numba.__version__} has an unknown cache, so every run compiles its code", file=sys.stderr)
     return False
@@ -149,9 +157,10 @@ def is_saved(function: Any) -> bool:
     if not _cache_is_known():
         return False
     # The first part of a key is the signature. The others identify the machine and the code.
-    current = function._cache._index_key(None, function.targetctx.codegen())[1:]
+    key_without_signature = function._cache._index_key(None, function.targetctx.codegen())[1:]
     with suppress(OSError):
-        return any(key[1:] == current for key in function._cache._cache_file._load_index())
+        saved_keys = function._cache._cache_file._load_index()
+        return any(key[1:] == key_without_signature for key in saved_keys)
     return False
 
 
@@ -170,7 +179,12 @@ def _dependency_key(function: Callable[..., Any]) -> tuple[str, ...]:
 
 
 def _dependencies(function: Callable[..., Any]) -> tuple[set[str], set[tuple[str, str, bytes]]]:
-    """Return the files of fedsim's compiled functions that a function reaches, and the global numbers they all use."""
+    """Find the compiled functions of fedsim that a function calls, directly or through others.
+
+    Returns:
+        The source files of these callees, and the global numbers and arrays that they or the function read. Each of
+        these constants is listed as `(module, name, bytes of the value)`.
+    """
     files = set[str]()
     constants = set[tuple[str, str, bytes]]()
     seen = {function}

@@ -64,9 +64,10 @@ def _locks_new_file(folder: Path) -> bool:
 
 
 def _mount_options(device: int) -> set[str]:
-    """Return the options of the file system on a device. In `mountinfo`, the third field is the device."""
+    """Return the mount options of the file system on a device, or an empty set if they are unknown."""
     with suppress(OSError):  # Only Linux has this file.
         for line in Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines():
+            # The third field is the device, as `major:minor`. The last one has the options, as in `rw,nolock`.
             fields = line.split()
             if fields[2] == f"{os.major(device)}:{os.minor(device)}":
                 return set(fields[-1].split(","))
@@ -116,20 +117,24 @@ def _borrowing(folder_process_thread: tuple[Path, int, int]) -> Iterator[None]:
 
 
 def _try_acquire(folder: Path, seconds: float) -> BaseFileLock | None:
-    """Return the acquired lock of a folder, or None if it is still taken after `seconds`. Negative: wait without limit.
+    """Return the acquired lock of a folder, or None if it is still taken after `seconds` (negative: no limit)."""
+    if not can_lock(folder):
+        return _acquire_marker(folder, seconds)
+    lock = FileLock(folder / LOCK, thread_local=False)
+    with suppress(Timeout):
+        lock.acquire(seconds, POLL_SECONDS)
+        return lock
+    return None
 
-    If the file system cannot lock, a marker file stands in for the lock. A killed process leaves its marker behind, so
-    the wait is then always limited, and ends in an error.
+
+def _acquire_marker(folder: Path, seconds: float) -> BaseFileLock:
+    """Create the marker file that stands in for a lock on a file system without locks, and return it as a lock.
+
+    A killed process leaves its marker behind. So the wait is always limited, even if `seconds` is negative.
 
     Raises:
         RunError: another marker file is still there after the wait.
     """
-    if can_lock(folder):
-        lock = FileLock(folder / LOCK, thread_local=False)
-        with suppress(Timeout):
-            lock.acquire(seconds, POLL_SECONDS)
-            return lock
-        return None
     marker = SoftFileLock(folder / MARKER, thread_local=False)
     try:
         marker.acquire(MARKER_SECONDS if seconds < 0 else seconds, POLL_SECONDS)

@@ -20,6 +20,10 @@ LARGE_MODEL = 8 << 20  # bytes of a model above which its memory is returned to 
 LARGE_STATE = 128 << 20  # the same for the models of all nodes together
 LARGE_BLOCK = 16 << 20  # in both cases, other blocks of this size are returned, too
 
+# Version 2 of control groups has one tree for all resources, whose controller has no name. Version 1 has a separate
+# tree for memory.
+_LIMIT_FILE_BY_CONTROLLER = {"": "memory.max", "memory": "memory.limit_in_bytes"}
+
 
 def fit_memory_to(model_bytes: int, nodes: int = 1) -> None:
     """Configure glibc's `malloc` to return the freed memory of large models to the system, but keep that of small ones.
@@ -28,8 +32,10 @@ def fit_memory_to(model_bytes: int, nodes: int = 1) -> None:
     times the memory that it uses. The time for new pages is short compared with a gradient of a large model.
 
     Args:
+        model_bytes: the size of one model.
         nodes: the number of models that every round replaces.
     """
+    # A block with a separate memory mapping is not on the heap, and returns to the system as soon as it is freed.
     if model_bytes >= LARGE_MODEL:
         _map_blocks_from(min(model_bytes, LARGE_BLOCK))
     elif nodes * model_bytes >= LARGE_STATE:
@@ -99,8 +105,7 @@ def group_limits(root: Path = Path("/")) -> tuple[int, ...]:
     listing = root / "proc/self/cgroup"
     lines = listing.read_text(encoding="utf-8").splitlines() if listing.is_file() else []
     limits = []
-    # The second version of control groups has one tree for all resources, and the first one has one for memory.
-    for controller, limit_file in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
+    for controller, limit_file in _LIMIT_FILE_BY_CONTROLLER.items():
         tree = root / "sys/fs/cgroup" / controller
         group = _own_group(lines, controller)
         for folder in (group, *group.parents):
@@ -110,7 +115,10 @@ def group_limits(root: Path = Path("/")) -> tuple[int, ...]:
 
 
 def _own_group(lines: list[str], controller: str) -> Path:
-    """Return this process's folder in a controller's tree, given the lines of `/proc/self/cgroup`, or else the top."""
+    """Return this process's control group as a path within a controller's tree, or `.` if none is listed.
+
+    `lines` are those of `/proc/self/cgroup`, such as `4:memory:/jobs/7`, or `0::/jobs/7` for the controller "".
+    """
     for line in lines:
         _, controllers, path = line.split(":", 2)
         if controller in controllers.split(","):

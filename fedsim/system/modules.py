@@ -50,7 +50,10 @@ def _hooks_of(parameter: torch.Tensor) -> tuple[dict, dict]:
 
 
 def _lazy_copies_of_frozen(model: torch.nn.Module, include_dense: bool) -> dict[int, Any]:
-    """Return copy-on-write clones of the sparse frozen parameters, and optionally of the dense ones, by their ids."""
+    """Return copies of frozen parameters, by the ids of the originals, as a `memo` for `deepcopy`.
+
+    Sparse parameters are always included. With `include_dense`, dense ones are too, as copy-on-write clones.
+    """
     copies = {}
     for parameter in model.parameters():
         is_frozen = not parameter.requires_grad and type(parameter) is torch.nn.Parameter
@@ -90,7 +93,10 @@ def _make_leaf_with_hooks(parameter: torch.Tensor, gradient_hooks: dict, accumul
 
 
 def convert(module: torch.nn.Module, dtype: torch.dtype) -> None:
-    """Give the real tensors of a module this type, and complex ones its precision. `to` would make them real."""
+    """Convert a module's floating-point tensors to `dtype`, and its complex ones to the same precision.
+
+    `module.to(dtype)` would turn the complex tensors into real ones.
+    """
     complex_dtype = dtype.to_complex()
 
     def converted(tensor: torch.Tensor) -> torch.Tensor:
@@ -140,6 +146,7 @@ class DetachedCopies(TorchFunctionMode):
     """Context in which `deepcopy` also copies results of operations, without their gradients."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        # Torch sends all its calls here. Its own `__deepcopy__` raises an error for a tensor that is not a leaf.
         if func is torch.Tensor.__deepcopy__ and not args[0].is_leaf:
             return args[0].detach().clone()
         return func(*args, **(kwargs or {}))
@@ -155,16 +162,17 @@ def has_attributes(value: Any) -> bool:
 def _objects_to_copy_and_share(modules: list[Any], extra_roots: list[Any]) -> tuple[list[Any], list[Any]]:
     """Split all objects that torch modules and further roots refer to into those to copy and those to share.
 
-    The parts of a module are the objects that it reaches without passing through a function. An object must be copied
-    if it is such a part, or refers to one, directly or through other objects or functions.
+    An object must be copied if it is a part of a module, or refers to such a part, directly or indirectly.
     """
+    # The parts of a module are the objects that it reaches without passing through a function.
     parts, _ = _reachable_objects(modules, through_functions=False)
     all_objects, referrers = _reachable_objects([*modules, *extra_roots], through_functions=True)
     # Functions, methods and tuples have no state of their own. They are only copied if they lead to another part.
     part_ids = [key for key, value in parts.items() if not isinstance(value, FunctionType | MethodType | tuple)]
     ids_to_copy = _with_all_referrers(part_ids, referrers)
     to_share = [value for key, value in all_objects.items() if key not in ids_to_copy]
-    return [all_objects[key] for key in ids_to_copy], to_share
+    to_copy = [all_objects[key] for key in ids_to_copy]
+    return to_copy, to_share
 
 
 def _with_all_referrers(ids: list[int], referrer_ids: dict[int, set[int]]) -> set[int]:
@@ -228,26 +236,27 @@ def globals_of(function: FunctionType) -> dict[str, Any]:
     """
     if "site-packages" in function.__code__.co_filename or (function.__module__ or "").startswith("torch."):
         return {}
+    global_names = _names_in(function.__code__) & function.__globals__.keys()
+    return {name: function.__globals__[name] for name in global_names}
 
-    def names(code: CodeType) -> set[str]:
-        inner = (names(constant) for constant in code.co_consts if isinstance(constant, CodeType))
-        return set(code.co_names).union(*inner)
 
-    return {name: function.__globals__[name] for name in names(function.__code__) & function.__globals__.keys()}
+def _names_in(code: CodeType) -> set[str]:
+    """Return the names of the global variables and attributes that some code uses, including its nested functions."""
+    nested_names = (_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+    return set(code.co_names).union(*nested_names)
 
 
 def _unfilled_copy(function: FunctionType, replaced_ids: set[int]) -> FunctionType:
     """Return an unfinished copy of a function. `_fill_copy` later sets its closure variables, globals and defaults.
 
-    `replaced_ids` are the ids of the objects that will be replaced by copies. A closure variable that holds such an
-    object gets a new, empty cell. If a global variable holds one, the copy gets its own dictionary of globals. So
-    filling the copy does not affect the original.
+    `replaced_ids` are the ids of the objects that will be replaced by copies. The two functions must not share a
+    variable that holds such an object, because filling the copy would then change the original.
     """
+    # Each closure variable is stored in a cell. Those that will be replaced get new, empty cells.
     cells = tuple(CellType() if id(content_of(cell)) in replaced_ids else cell for cell in function.__closure__ or ())
-    scope = function.__globals__
-    if any(id(value) in replaced_ids for value in globals_of(function).values()):
-        scope = dict(scope)
-    unfilled = FunctionType(function.__code__, scope, function.__name__, None, cells)
+    has_replaced_global = any(id(value) in replaced_ids for value in globals_of(function).values())
+    global_variables = dict(function.__globals__) if has_replaced_global else function.__globals__
+    unfilled = FunctionType(function.__code__, global_variables, function.__name__, closure=cells)
     vars(unfilled).update(vars(function))
     return unfilled
 

@@ -71,16 +71,16 @@ class NodeStates:
             self._replace_state(node, state)
 
     def _replace_state(self, node: int, state: State) -> None:
-        """Replace the state of a node, and remember which attributes it changes, so that `notes` can tell the user."""
+        """Replace the state of a node. An empty state stands for the initial attributes, and is not stored."""
         if state:
             self._states[node] = state
         else:
             self._states.pop(node, None)
         for key, value in state.items():
+            # `notes` names the changed attributes. Hooks and settings that libraries store as text would clutter it.
             path, _ = key
-            # Libraries install hooks and store settings as text, which would only clutter the message.
             if not path.endswith(HOOKS) and not isinstance(value, str):
-                self._changed_names[name_of(key)] = None
+                self._changed_names[name_of(key)] = None  # The dictionary serves as an ordered set.
         self._first_node_with_state = None  # The cached lowest node with a state may be outdated.
         self.version += 1
 
@@ -108,7 +108,8 @@ class NodeStates:
     def share(self, layout: Any) -> None:
         """Send the changed states to the other ranks of a run's `layout`, and receive theirs. All ranks call this."""
         if layout.size > 1:
-            for rank, message in enumerate(layout.transport.all_gather(self._message_with(self._nodes_to_send))):
+            messages_by_rank = layout.transport.all_gather(self._message_with(self._nodes_to_send))
+            for rank, message in enumerate(messages_by_rank):
                 if rank != layout.rank:
                     self.load(message)
         self._nodes_to_send = set()
@@ -175,9 +176,10 @@ class NodeStates:
     def _encoded_entries(self, state: State, paths: dict[int, str]) -> list[Any]:
         """Return `[path, name, encoded value]` for each entry of a state that can be sent or saved.
 
-        If the state changes torch hooks, only hooks are sent. The reason: a library may install hooks and set a flag to
-        remember this. New hooks cannot be encoded, and a receiver that got only the flag would never install them.
+        `paths` has the paths of the initial model's objects, by their ids.
         """
+        # A library may install hooks, and set a flag to remember this. New hooks cannot be encoded, and a receiver that
+        # got only the flag would never install them. So if hooks have changed, all other entries are left out.
         hooks_have_changed = any(path.endswith(HOOKS) for path, _ in state)
         entries = []
         for key, value in state.items():

@@ -60,6 +60,7 @@ class Child:
     """
 
     def __init__(self, code: str) -> None:
+        # The child imports from the same folders as this process. PYTHONSAFEPATH keeps it from adding the current one.
         paths = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONSAFEPATH": "1"}
         self.process = subprocess.Popen(
             [sys.executable, "-c", code],
@@ -69,6 +70,7 @@ class Child:
             start_new_session=True,
             creationflags=GROUP,
         )
+        # `self.end()` ends the process. Otherwise, it ends when this object is freed or Python exits.
         self.end = weakref.finalize(self, _end_and_close, self.process)
 
     def send(self, question: object) -> None:
@@ -96,6 +98,7 @@ class Child:
         expired = threading.Event()
 
         def expire() -> None:
+            """End the process, which makes a waiting `send` or `receive` raise EOFError."""
             expired.set()
             end(self.process)
 
@@ -109,13 +112,14 @@ class Child:
         finally:
             timer.cancel()
             if timeout is not None:
-                timer.join()
-            # An answer in the last moment counts as late, too, because its process no longer exists.
+                timer.join()  # `expire` may be running at this moment.
+            # This error replaces the EOFError. It also replaces an answer in the last moment, whose process has ended.
             if expired.is_set():
                 raise TimeoutError
 
 
 def _end_and_close(process: subprocess.Popen[bytes]) -> None:
+    """End a process, close its pipes, and wait for it. `Popen.__exit__` does the last two."""
     end(process)
     with suppress(OSError):  # The process may have exited before it read its input.
         process.__exit__(None, None, None)

@@ -44,8 +44,8 @@ class Recycler:
         block = self._spare.pop() if self._spare else None
         if block is None or len(block) != size:
             block = np.empty(size, np.uint8)
-        # NumPy lets views refer directly to the owner of the memory. A buffer in between makes them refer to `lent`,
-        # so that its finaliser runs only after the last view is freed.
+        # `lent` must live as long as any of its views. Views of a plain `block[:]` would refer directly to `block`, and
+        # not keep `lent` alive. Views of an array that is built on the buffer `block.data` do.
         lent = np.frombuffer(block.data, np.uint8)
         finaliser = weakref.finalize(lent, _take_back, weakref.ref(self), block)
         finaliser.atexit = False  # Nothing needs recycling when the process ends.

@@ -69,8 +69,7 @@ class SharedState:
         for variable, value in self._variables_with_initial_values:
             if id(value) not in ids_in_model and not isinstance(value, (*ATOMS, FunctionType)):
                 self._mutable_variables.append((variable.name, value))
-        # `Attributes` takes snapshots of these values, and reports changes by paths such as "3.cache". The number is
-        # the variable's index in `_mutable_variables`. Larger arrays than `MAX_WATCHED_BYTES` are not watched.
+        # Each value is named by its index in `_mutable_variables`, so a change is reported by a path such as "3.cache".
         values_by_index = {
             str(number): _with_parameters(value) for number, (_, value) in enumerate(self._mutable_variables)
         }
@@ -91,7 +90,7 @@ class SharedState:
         the model always count, because nodes cannot have copies of them.
         """
         reassigned = self._reassigned_names()
-        of_datasets = ["a Dataset"] if self._has_used_generator_of_dataset() else []
+        datasets_with_used_generator = ["a Dataset"] if self._has_used_generator_of_dataset() else []
         modified, used_generators = self._changed_contents()
         notes = [
             f"all nodes of a process share {name}, and trials and metrics may change it, too. If it affects the loss, "
@@ -101,7 +100,7 @@ class SharedState:
         notes += [
             f"the random numbers of {name} do not follow the seed, so this run cannot be repeated. Use the global "
             "generators of torch, NumPy or Python"
-            for name in (*of_datasets, *used_generators)
+            for name in (*datasets_with_used_generator, *used_generators)
         ]
         return list(dict.fromkeys(notes))
 
@@ -118,12 +117,12 @@ class SharedState:
         return any(_is_generator(self._datasets, path) for path in self._datasets.changed())
 
     def _changed_contents(self) -> tuple[list[str], list[str]]:
-        """Return the names of the outer variables whose data have changed, and of those whose generators were used."""
+        """Return two lists of names: variables that were modified in place, and those with a used random generator."""
         modified, used_generators = [], []
         for path in self._contents.changed():
             # A path such as "3.cache" begins with the index of its variable.
-            number = int(re.split(r"\D", path)[0])
-            name, value = self._mutable_variables[number]
+            leading_digits = re.split(r"\D", path)[0]
+            name, value = self._mutable_variables[int(leading_digits)]
             if _is_generator(self._contents, path):
                 used_generators.append(name)
             elif _holds_users_data(value):
@@ -144,7 +143,10 @@ def _is_generator(attributes: Attributes, path: str) -> bool:
 
 
 def _with_parameters(value: Any) -> Any:
-    """Return a module together with its parameters, whose values `Attributes` would leave out."""
+    """Return a module as a pair of itself and its detached parameters, and any other value unchanged.
+
+    `Attributes` does not watch the numbers in a module's parameters, but it does watch those in the detached tensors.
+    """
     if not isinstance(value, torch.nn.Module):
         return value
     return value, [p.detach() for p in value.parameters() if not torch.nn.parameter.is_lazy(p)]

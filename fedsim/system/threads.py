@@ -23,5 +23,5 @@ def using_threads(count: int) -> Iterator[None]:
 
 
 def pool_of(count: int) -> ThreadPoolExecutor:
-    """Return a pool of threads. Each computes its operations alone, because their last bits depend on that."""
+    """Return a pool of threads in which torch starts no further threads, because that would change the rounding."""
     return ThreadPoolExecutor(count, initializer=torch.set_num_threads, initargs=(1,))

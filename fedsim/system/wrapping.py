@@ -28,9 +28,9 @@ def _wrapped_line(line: str, width: int, indent: int | None) -> str:
     If `indent` is None, they align with the second column: in `"--seed  the seed"`, with `the`.
     """
     if indent is None:
-        # The first column ends after two or more spaces. Without one, the line's own indentation counts.
-        first_column_match = re.match(r".*?\S  +|\s*", line)
-        indent = first_column_match.end() if first_column_match else 0
+        # The pattern matches up to the end of the first gap of two or more spaces, or else the line's indentation.
+        prefix = re.match(r".*?\S  +|\s*", line)
+        indent = prefix.end() if prefix else 0
     margin = " " * min(indent, width // 3)
     # Paths and options must stay whole, so that they can be copied.
     return textwrap.fill(line, width, subsequent_indent=margin, break_long_words=False, break_on_hyphens=False)
