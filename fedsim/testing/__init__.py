@@ -136,7 +136,7 @@ def _problem(sections: dict[str, Any], overrides: Sequence[str] | dict[str, Any]
         return sections["problem"]
     sections = _with_default_sections({"algorithm": {"kind": "decentralized_sgd", "eta": 0.1}, **sections}, length=1)
     scenario = study_of(None, sections, overrides, short=False).runs[0]
-    problem = build.prepare_problem(scenario, {})[-1]
+    _topology, _device, problem = build.prepare_problem(scenario, shared={})
     return problem
 
 
@@ -149,7 +149,9 @@ def _with_default_sections(sections: dict[str, Any], length: int | None) -> dict
     if "problem" not in sections:
         defaults |= {"problem": DEFAULT_PROBLEM, "data_seed": 1}
     if "topology" not in sections:
-        defaults["topology"] = default_topology(algorithm, getattr(sections.get("problem"), "n", None) or NODES)
+        # A problem that is already built has a fixed number of nodes.
+        n_nodes = getattr(sections.get("problem"), "n", None) or NODES
+        defaults["topology"] = default_topology(algorithm, n_nodes)
     if isinstance(algorithm, ServerAlgorithm):
         defaults["cluster"] = CLUSTER
     return defaults | sections
@@ -164,6 +166,7 @@ def _overrides_for_repetition(run: Scenario) -> dict[str, Any]:
     """Return the overrides that replace real clocks and secure noise, because the checks compare repeated runs."""
     overrides: dict[str, Any] = {}
     if run.schedule.get("kind") == "live":
+        # Without its `kind`, the schedule uses simulated time.
         overrides["schedule"] = {"horizon": run.schedule["horizon"]}
     if run.privacy:
         overrides["privacy.secure_noise"] = False
@@ -205,6 +208,7 @@ def _check_variants(
     reports = []
     for index in _first_index_of_each_variant(runs):
         run = runs[index]
+        # `check_algorithm` loads this run several times, each time with further overrides (`changes`).
         load_with_changes = partial(load_run, index, overrides | _overrides_for_repetition(run))
         default_length = min(math.ceil(run.schedule["horizon"]), LONGEST)
         reports.append(check_algorithm(load_with_changes, length or default_length, starts))
@@ -214,9 +218,9 @@ def _check_variants(
 
 
 def _starts_to_try(has_start: bool) -> tuple[str | None, ...]:
-    """Return the kinds of initial models to check. None stands for those of the scenario.
+    """Return the kinds of initial models to try, in this order. None stands for those of the scenario.
 
-    Unless the user has chosen a start, random models are tried, too: one for each node, and a common one.
+    Unless the user has chosen a start, random models come first: one for each node, and then a common one.
     """
     return (None,) if has_start else ("normal", "common_normal", None)
 

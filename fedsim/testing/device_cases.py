@@ -44,7 +44,8 @@ class Words(nn.Module):
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
         """Return the scores of the five tokens."""
-        return self.last(self.drop(self.recurrent(self.embed(tokens))[0][:, -1]))
+        outputs, _ = self.recurrent(self.embed(tokens))  # [batch, positions, features]
+        return self.last(self.drop(outputs[:, -1]))
 
 
 def network(make: Callable[[], nn.Module], inputs: str = "numbers", **more: Any) -> Callable[[], Network]:
@@ -60,6 +61,7 @@ def network(make: Callable[[], nn.Module], inputs: str = "numbers", **more: Any)
 
     def problem() -> Network:
         torch.manual_seed(0)
+        # A label is the record's first token, or else the index of the largest of its first three features.
         if inputs == "tokens":
             features = torch.randint(5, (n_records, 3))
             labels = features[:, 0].clone()

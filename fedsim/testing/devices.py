@@ -71,7 +71,10 @@ def _failure_of_case(name: str, case: Case, root: Path) -> str:
 
 
 def differences(case: Case, folder: Path, only_counts: bool = False, relative: float = RELATIVE) -> str:
-    """Return the columns in which the runs of a case on the CPU and on the GPU differ, or an empty text."""
+    """Run a case on the CPU and on the GPU, and describe the metrics that differ. An empty text means that all agree.
+
+    `only_counts` restricts the comparison to integer columns. `relative` is the relative tolerance.
+    """
     on_cpu = _result(case, "cpu", folder / "cpu")
     on_gpu = _result(case, "cuda", folder / "cuda")
     # In a job of several processes, only rank 0 gets the results and compares them.
@@ -80,17 +83,22 @@ def differences(case: Case, folder: Path, only_counts: bool = False, relative: f
     if on_gpu.facts["problem"]["device"] == "cpu":
         return "the problem has stayed on the CPU"
     expected = on_cpu.metrics.select_dtypes("integer" if only_counts else "number")
-    is_measured = case.get("cluster", {}).get("compute", {}).get("gradient_seconds") == "measured"
-    # Real times differ between runs. If the cluster's speeds are measured, all columns in seconds depend on them.
-    skipped_name_part = "seconds" if is_measured else "wall_seconds"
     lines = []
     for name, values in expected.items():
-        if skipped_name_part in str(name):
+        if _depends_on_real_time(str(name), case):
             continue
         actual = on_gpu.metrics[name]
         if not np.allclose(actual, values, rtol=relative, atol=ABSOLUTE, equal_nan=True):
             lines.append(f"{name} is {actual.tolist()} instead of {values.tolist()}")
     return "; ".join(lines)
+
+
+def _depends_on_real_time(column: str, case: Case) -> bool:
+    """Return whether a column of a case's metrics depends on real clocks, and therefore differs between runs."""
+    has_measured_speeds = case.get("cluster", {}).get("compute", {}).get("gradient_seconds") == "measured"
+    if has_measured_speeds:
+        return "seconds" in column
+    return "wall_seconds" in column
 
 
 def _result(case: Case, device: str, folder: Path) -> Any:
@@ -118,5 +126,6 @@ def _objects(case: Case) -> dict[str, Any]:
 
 
 def _interrupt(_name: str, now: float, _horizon: float, _row: Mapping[str, Any]) -> None:
+    """Interrupt a run once it reports a progress of 2, in rounds or in units of time."""
     if now >= 2:
         raise InterruptedError

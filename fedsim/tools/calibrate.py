@@ -65,6 +65,7 @@ def _measure_links(transport: Transport, prepared: Prepared) -> dict[str, Any]:
     """Return the section `cluster.links`: each node's speeds under load in Mbit/s, and the latency in seconds."""
     rank_of_node = prepared.topology.position  # Each process has one node, so a node's position is its rank.
     speeds = _pairwise_speeds(transport)  # by sending and receiving rank
+    # A pair is only as fast as its slower side, so a node's fastest pair is the best estimate of its own speed.
     upload = speeds.max(axis=1)[rank_of_node]
     download = speeds.max(axis=0)[rank_of_node]
     # A message must be large, so that its time shows the bandwidth and not the latency.
@@ -88,7 +89,8 @@ def _gather_by_rank(transport: Transport, own_seconds: float) -> Reals:
 def _share_under_load(transport: Transport, layout: Layout, upload: Reals, download: Reals, size: int) -> float:
     """Return the fraction of the links' speed that remains if all neighbours send `size` bytes at the same time.
 
-    `upload` and `download` have the speed of each node without this load.
+    `upload` and `download` have the speed of each node without this load. The fraction is the time that these speeds
+    predict, divided by the measured time, but at most 1.
     """
     source, target = _directed_links(layout)
     own_node = layout.topology.order[transport.rank]
@@ -108,9 +110,10 @@ def _directed_links(layout: Layout) -> NDArray[np.int64]:
     if not len(edges):
         # The clients of a server have no edges, so the processes form a ring.
         nodes = layout.topology.order
-        neighbours = np.stack([nodes, np.roll(nodes, -1)], axis=1)
-        edges = np.unique(np.sort(neighbours), axis=0)
-    return np.concatenate([edges, edges[:, ::-1]]).T.copy()
+        node_and_next = np.stack([nodes, np.roll(nodes, -1)], axis=1)
+        edges = np.unique(np.sort(node_and_next), axis=0)  # A ring of two nodes would have its edge twice.
+    reversed_edges = edges[:, ::-1]
+    return np.concatenate([edges, reversed_edges]).T.copy()
 
 
 def _predicted_seconds(
@@ -135,9 +138,8 @@ def _pairwise_speeds(transport: Transport) -> Reals:
     for source in range(transport.size):
         for target in range(transport.size):
             if source != target:
-                speeds[source, target] = LARGE_MESSAGE_BYTES / _time_on_slowest_rank(
-                    transport, _pair_exchange(transport, source, target)
-                )
+                seconds = _time_on_slowest_rank(transport, _pair_exchange(transport, source, target))
+                speeds[source, target] = LARGE_MESSAGE_BYTES / seconds
     return speeds
 
 

@@ -38,10 +38,13 @@ def replay(folder: Path) -> dict[str, Any]:
     runner.start()
     summary = recorded.summary()
     n_trace_parts = int(live["parts"])
-    runner.replay(load_trace(recorded.folder, n_trace_parts), summary["last"]["time"])
+    runner.replay(load_trace(recorded.folder, n_trace_parts), now=summary["last"]["time"])
     digest = final_digest(prepared, runner)
+
+    # The totals are the replay's counts, but the wall time is that of the recording.
     counts = reduce_counts(runner.counts.as_dict(), prepared.layout)
     totals = {**counts, "wall_seconds": summary["totals"].get("wall_seconds", 0.0)}
+    # The observer computes the metrics of the final models.
     observer = observer_of(prepared)
     observer.model_by_name = runner.named_outputs
     replayed_row = {**observer(runner.outputs()), **runner.state_metrics(), **counts}

@@ -62,8 +62,8 @@ def _parse_launcher(text: str) -> Launcher:
     kind, _, size = text.strip().partition(":")
     if kind == "local" and size in ("", "1"):
         return Launcher(kind, size=1)
-    is_launcher = kind in KINDS and kind != "local"
-    if not is_launcher or (size and not size.isdigit()):
+    is_mpi_or_torch = kind in KINDS and kind != "local"
+    if not is_mpi_or_torch or (size and not size.isdigit()):
         raise InputError(f"--on: got {text!r}. Use local, mpi:N and torch:N, such as local,mpi:2,torch:2")
     if not size or int(size) < 1:
         raise InputError(f"--on: {text!r} needs a number of processes, such as {kind}:2")
@@ -176,12 +176,13 @@ def _difference(first: Path, other: Path) -> str | None:
     from fedsim.results.result import load
 
     for first_run, other_run in zip(load(first).runs, load(other).runs, strict=True):
-        name = f"{first_run.folder.name}: " if first_run.folder != first else ""
+        # The runs of a study have subfolders, which the message names. A single run needs no name.
+        prefix = f"{first_run.folder.name}: " if first_run.folder != first else ""
         difference = _first_different_row(first_run.metrics, other_run.metrics)
         if difference:
-            return name + difference
+            return prefix + difference
         if first_run.digest != other_run.digest:
-            return f"{name}all metrics are equal, the digests are not: {first_run.digest} and {other_run.digest}"
+            return f"{prefix}all metrics are equal, the digests are not: {first_run.digest} and {other_run.digest}"
     return None
 
 
@@ -190,13 +191,13 @@ def _first_different_row(a: pd.DataFrame, b: pd.DataFrame) -> str | None:
     if list(a) != list(b) or len(a) != len(b):
         return f"{len(a)} rows of {', '.join(a)} against {len(b)} rows of {', '.join(b)}"
     columns = [name for name in a if name not in NOT_COMPARED]
-    clock = next(name for name in ("time", "round") if name in a)
-    first = {name: a[name].tolist() for name in columns}
-    second = {name: b[name].tolist() for name in columns}
+    clock = next(name for name in ("time", "round") if name in a)  # the column by which the message locates a row
+    values_a = {name: a[name].tolist() for name in columns}
+    values_b = {name: b[name].tolist() for name in columns}
     for row in range(len(a)):
-        # As texts, NaN equals NaN.
-        different = [name for name in columns if repr(first[name][row]) != repr(second[name][row])]
+        # The values are compared as texts, so that NaN equals NaN.
+        different = [name for name in columns if repr(values_a[name][row]) != repr(values_b[name][row])]
         if different:
-            parts = [f"{name} {first[name][row]!r} against {second[name][row]!r}" for name in different]
-            return f"first difference at {clock} {first[clock][row]:g}: {'; '.join(parts)}"
+            parts = [f"{name} {values_a[name][row]!r} against {values_b[name][row]!r}" for name in different]
+            return f"first difference at {clock} {values_a[clock][row]:g}: {'; '.join(parts)}"
     return None

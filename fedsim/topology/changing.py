@@ -67,14 +67,8 @@ def one_peer(topology: Topology) -> WeightSequence:
     i exchanges with the neighbour that differs in bit k. If n is a power of two, both give the exact average after
     log2(n) rounds. The edges of other graphs are divided into matchings, which are used in turn.
     """
-    n = topology.n
     nodes = np.arange(topology.n)
-    period = math.ceil(math.log2(n))
-    # A pattern has one array `[n]` for each round of the period, with the peer from which each node receives.
-    patterns = [[(nodes + 2**j) % n for j in range(period)]]
-    if n == 2**period:
-        patterns.append([nodes ^ 2**j for j in range(period)])
-    for pattern in patterns:
+    for pattern in _one_peer_patterns(topology.n):
         if all(_are_edges(topology, peers, nodes) for peers in pattern):
             return WeightSequence.in_turn([_averaging_with_peers(peers) for peers in pattern])
     if topology.one_way:
@@ -83,6 +77,20 @@ def one_peer(topology: Topology) -> WeightSequence:
             "2, i + 4, ... to every node i. Use topology: {kind: exponential, directed: true}"
         )
     return WeightSequence.in_turn([_weights_of_used_edges(topology, part) for part in split_into_matchings(topology)])
+
+
+def _one_peer_patterns(n: int) -> list[list[Ints]]:
+    """Return the pattern of the exponential graph, and that of the hypercube if n is a power of two.
+
+    `pattern[k][i]` is the peer from which node i receives in round k of a period.
+    """
+    nodes = np.arange(n)
+    period = math.ceil(math.log2(n))
+    exponential = [(nodes + 2**k) % n for k in range(period)]
+    if n != 2**period:
+        return [exponential]
+    hypercube = [nodes ^ 2**k for k in range(period)]
+    return [exponential, hypercube]
 
 
 def _are_edges(topology: Topology, senders: Ints, receivers: Ints) -> bool:
@@ -111,7 +119,8 @@ def _weights_of_used_edges(topology: Topology, used: NDArray[np.bool_], weight: 
     nodes = np.arange(topology.n)
     u, v = topology.edges[used].T
     edge_weights = np.full(2 * len(u), weight)
-    # The entries are the identity, the edges in both directions, and what these take from the diagonal.
+    # After the identity, each edge adds `weight` at (u, v) and (v, u), and subtracts it at (u, u) and (v, v).
+    # `tocsr` adds up the entries at the same position.
     rows = np.concatenate([nodes, u, v, u, v])
     columns = np.concatenate([nodes, v, u, u, v])
     entries = np.concatenate([np.ones(n), edge_weights, -edge_weights])
@@ -135,11 +144,12 @@ def drawn_matching(topology: Topology, rng: np.random.Generator) -> NDArray[np.b
     turn_of_edge = rng.permutation(topology.m)
     in_matching = np.zeros(topology.m, bool)
     remaining = np.arange(topology.m)
-    # Each pass takes all edges that precede their neighbouring edges. The greedy algorithm would take these, too.
+    # The greedy algorithm takes an edge if its turn comes before that of every remaining edge with a common node. Each
+    # pass takes all such edges at once.
     while len(remaining):
         ends = topology.edges[remaining]  # [remaining, 2]
         turns = turn_of_edge[remaining][:, None]  # [remaining, 1]
-        first_turn_at_node = np.full(topology.n, topology.m)
+        first_turn_at_node = np.full(topology.n, topology.m)  # m is later than all turns.
         np.minimum.at(first_turn_at_node, ends, turns)
         is_first_at_both_ends = (first_turn_at_node[ends] == turns).all(axis=1)
         in_matching[remaining[is_first_at_both_ends]] = True
@@ -184,7 +194,8 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
 
     def at(k: int) -> Weights:
         is_active = draws(k).random(len(parts)) < chances
-        return _weights_of_used_edges(topology, np.any(np.array(parts)[is_active], axis=0), weight)
+        is_edge_used = np.any(np.array(parts)[is_active], axis=0)
+        return _weights_of_used_edges(topology, is_edge_used, weight)
 
     return WeightSequence(at, period=None)
 
@@ -192,21 +203,29 @@ def matcha(topology: Topology, draws: Draws, agree: Agree, budget: float) -> Wei
 def _matching_probabilities(topology: Topology, parts: list[NDArray[np.bool_]], budget: float) -> dict[str, Any]:
     """Return the probability with which each matching in `parts` is used in a round, and the weight of an exchange.
 
-    `budget` limits the mean of these probabilities. The weight minimises the expected squared distance to consensus
-    after one round: the largest eigenvalue of `E (I - 11^T/n - weight Lap)^2`, where Lap is the round's Laplacian.
+    `budget` limits the mean of these probabilities.
+    """
+    laplacians = np.array([laplacian(topology, matching.astype(float)).toarray() for matching in parts])
+    chances = matching_chances(laplacians, budget, topology.name)
+    return {"chances": chances.tolist(), "weight": _best_exchange_weight(laplacians, chances, topology.n)}
+
+
+def _best_exchange_weight(laplacians: NDArray[np.float64], chances: NDArray[np.float64], n: int) -> float:
+    """Return the weight in [0, 2] that minimises the expected squared distance to consensus after one round.
+
+    Matching j has the Laplacian `laplacians[j]`, and is used with probability `chances[j]`. With the round's Laplacian
+    Lap, the contraction factor is the largest eigenvalue of `E (I - 11^T/n - weight Lap)^2`.
     """
     from scipy.optimize import minimize_scalar
 
-    laplacians = np.array([laplacian(topology, matching.astype(float)).toarray() for matching in parts])
-    chances = matching_chances(laplacians, budget, topology.name)
     mean_laplacian = np.tensordot(chances, laplacians, 1)
     # The variance is `E Lap^2 - (E Lap)^2`. It uses that the square of a matching's Laplacian is twice that Laplacian.
     laplacian_variance = 2 * np.tensordot(chances * (1 - chances), laplacians, 1)
-    centring = np.eye(topology.n) - 1 / topology.n
+    centring = np.eye(n) - 1 / n
 
     def expected_contraction(weight: float) -> float:
-        step = centring - weight * mean_laplacian
-        return float(np.linalg.eigvalsh(step @ step + weight**2 * laplacian_variance)[-1])
+        mean_step = centring - weight * mean_laplacian
+        return float(np.linalg.eigvalsh(mean_step @ mean_step + weight**2 * laplacian_variance)[-1])
 
     best: Any = minimize_scalar(expected_contraction, bounds=(0.0, 2.0), method="bounded", options={"xatol": 1e-10})
-    return {"chances": chances.tolist(), "weight": float(best.x)}
+    return float(best.x)

@@ -30,7 +30,8 @@ def extreme_eigenvalues(topology: Topology) -> tuple[float, float] | None:
     factors = _factors(kind, parameters)
     if factors is None:
         return None
-    # The eigenvalues of a product of graphs are the sums of one eigenvalue of each factor.
+    # The eigenvalues of a product of graphs are the sums of one eigenvalue of each factor. Each spectrum ascends from
+    # 0, so the smallest positive sum takes the second eigenvalue of one factor, and 0 from all others.
     spectra = [_eigenvalues(shape, size) for shape, size in factors if size > 1]
     return float(min(s[1] for s in spectra)), float(sum(s[-1] for s in spectra))
 
@@ -48,7 +49,8 @@ def chi(topology: Topology) -> tuple[float, float] | None:
     kind, parameters = _recipe(topology)
     if kind in ("star", "path"):  # In a tree, R is 1.
         return 1 / lambda_2, 0.5
-    if kind in ("ring", "complete", "hypercube"):  # edge-transitive: m R = n - 1
+    if kind in ("ring", "complete", "hypercube"):
+        # By symmetry, all edges have the same R. In every connected graph, the R of all edges add up to n - 1.
         return 1 / lambda_2, (topology.n - 1) / (2 * topology.m)
     # The only other graphs with known eigenvalues are the torus and the grid.
     sides = _sides(parameters)
@@ -122,12 +124,15 @@ def _eigenvalues(shape: str, size: int) -> Vector:
 def _torus_resistances(sides: Sequence[int]) -> list[Vector]:
     """Return the effective resistance of an edge along each axis of a torus, each as an array of one number.
 
-    Axes with a side of 1 have no edges, and are skipped. The Laplacian has an eigenvalue `lambda(k)` for each vector k
-    of frequencies, with `k_d = 2 pi j / side`. The resistance along axis d is `(1/n) sum_k |1 - e^{i k_d}|^2 /
-    lambda(k)`.
+    Axes with a side of 1 have no edges, and are skipped. The resistance along axis d is
+
+        (1/n) sum_{k != 0} |1 - e^{i k_d}|^2 / lambda(k)
+
+    Here, k has one frequency `k_d = 2 pi j / side` for each axis, and `lambda(k)` is its eigenvalue of the Laplacian.
     """
+    # For each axis, these are `|1 - e^{i k_d}|^2` for j = 0, ..., side - 1.
     numerators = [4 * np.sin(np.pi * np.arange(side) / side) ** 2 for side in sides]
-    # A ring of two nodes has one edge instead of two.
+    # They are also the eigenvalues of the axis's ring, but a ring of two nodes has one edge instead of two.
     ring_eigenvalues = [
         numerator / 2 if side == 2 else numerator for numerator, side in zip(numerators, sides, strict=True)
     ]
@@ -158,11 +163,12 @@ def _grid_resistances(sides: Sequence[int]) -> list[Vector] | None:
     height, width = sides
     eigenvalues = np.add.outer(_eigenvalues("path", height), _eigenvalues("path", width))
     eigenvalues[0, 0] = np.inf  # The constant eigenvector does not count.
+    # At the node (i, j), the eigenvector for `eigenvalues[a, b]` has the entry `down[i, a] * across[j, b]`.
     down = _path_eigenvectors(height)
     across = _path_eigenvectors(width)
     # The resistance of an edge is the sum over the eigenvectors of (difference of its ends)^2 / eigenvalue.
-    vertical = np.diff(down, axis=0) ** 2 @ (1 / eigenvalues) @ (across**2).T
-    horizontal = down**2 @ (1 / eigenvalues) @ (np.diff(across, axis=0) ** 2).T
+    vertical = np.diff(down, axis=0) ** 2 @ (1 / eigenvalues) @ (across**2).T  # [height - 1, width]
+    horizontal = down**2 @ (1 / eigenvalues) @ (np.diff(across, axis=0) ** 2).T  # [height, width - 1]
     return [vertical, horizontal]
 
 

@@ -41,6 +41,8 @@ LEAST_SLACK = 0.05  # share by which a measured mu or shift may always exceed th
 OWN_SLACK = 0.01
 # Delta at which a simulation can check the accountant, and the largest number of random numbers for it.
 TEST_DELTA, MAX_RANDOM_NUMBERS = 1e-3, 4e7
+_MAX_LOSS_SAMPLES = 1e6  # largest number of samples of the privacy loss in that simulation
+_ROUNDING_SLACK = 1e-6  # relative tolerance for rounding errors
 
 
 @dataclass(frozen=True)
@@ -124,6 +126,7 @@ def audit_run(folder: Path, trials: int = 10_000, seed: int = 0) -> Verdict:
     ledger, n_rounds = _read_ledger(folder / FILE)
     attack_verdict = audit(prepared, trials, seed, rounds=n_rounds)
     ledger_error = _ledger_error(prepared, ledger, result.facts["privacy"]["epsilon"])
+    # The attack has repeated the releases. The run's claim, however, is the epsilon of the ledger that it has saved.
     claimed_epsilon = ledger.epsilon()
     measured_lower_bound = attack_verdict.certified  # The attack shows that the true epsilon is at least this.
     failure_reason = attack_verdict.broken or ledger_error
@@ -155,29 +158,30 @@ def _ledger_error(prepared: Prepared, ledger: Ledger, reported_epsilon: float) -
         if entry.release not in plan:
             return f"round {entry.round}: the ledger has a release {entry.release!r}, which the mechanism does not make"
         noise_multiplier = mechanism.multipliers[entry.release]
-        rate = plan[entry.release].rate
-        if abs(entry.z / noise_multiplier - 1) > 1e-9 or entry.rate != rate:
+        rate = plan[entry.release].rate  # the sampling rate
+        has_other_multiplier = abs(entry.z / noise_multiplier - 1) > 1e-9  # beyond rounding errors
+        if has_other_multiplier or entry.rate != rate:
             return (
                 f"round {entry.round}: the ledger contains noise {entry.z:g} at rate {entry.rate:g}, but the mechanism"
                 f" uses {noise_multiplier:g} at {rate:g}"
             )
     if not np.array_equal(ledger.exposure, mechanism.ledger.exposure):
         return "the weights of records in the ledger differ from those of the mechanism"
-    if not math.isclose(reported_epsilon, ledger.epsilon(), rel_tol=1e-6):
+    if not math.isclose(reported_epsilon, ledger.epsilon(), rel_tol=_ROUNDING_SLACK):
         return f"the run reports epsilon {reported_epsilon:g}, but its ledger adds up to {ledger.epsilon():g}"
     return None
 
 
 def _plan(p: Prepared) -> tuple[Planned, ...]:
+    """Return the kinds of noisy releases that the algorithm plans to make."""
     return p.algorithm.plan(p.setting)  # type: ignore[attr-defined] - prepare refuses others under a privacy section
 
 
 def audit(prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int | None = None) -> Verdict:
     """Test the privacy guarantee of a prepared run by planting `trials` records with the worst possible gradient.
 
-    If the guarantee protects users, whole workers are planted instead. Otherwise, the first and the last records of
-    every worker are attacked separately, because code that works in chunks may treat them differently, and the
-    influence of real records is measured, too. The worst result counts. `rounds` defaults to the run's schedule.
+    If the guarantee protects users, whole workers are planted instead. Otherwise, the influence of real records is
+    measured, too. The worst result counts. `rounds` defaults to the run's schedule.
     """
     privacy = prepared.setting.privacy
     rounds = prepared.setting.rounds if rounds is None else rounds
@@ -185,6 +189,7 @@ def audit(prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int |
         raise InputError("audit: the run released nothing under a privacy section, so there is no guarantee to test")
     noise_multipliers = multipliers(privacy, _plan(prepared))
     protects_workers = privacy.unit == "user"
+    # The first and the last records of a worker are attacked separately, as code in chunks may treat them differently.
     planted_positions = ("all",) if protects_workers else ("first", "last")
     attacks = [
         _attack(prepared, noise_multipliers, position, trials // len(planted_positions), seed, rounds)
@@ -199,13 +204,13 @@ def audit(prepared: Prepared, trials: int = 10_000, seed: int = 0, rounds: int |
 def _verdict(attacks: list[_Attack], own_reach: dict[str, float], privacy: Privacy, seed: int) -> Verdict:
     """Combine the attacks into a verdict: their worst measurements, and all that contradicts the guarantee.
 
-    A reach says how far one record can move a noisy release, and exceeds 1 if the noise is too small for that.
-    `own_reach` is that of the run's own records, while the attacks plant test records.
+    A "reach" is the largest change of a release by one record, divided by the sensitivity that the noise covers. It
+    must not exceed 1. The attacks measure it for planted records, and `own_reach` has it for real ones.
     """
     ledger = attacks[0].ledger
     claimed_epsilon = ledger.epsilon()
     certified = _lower_bound_of_epsilon(attacks, privacy.delta)
-    # Both distances say how well an observer can tell whether a planted record is present.
+    # How far does a planted record move the releases without sampling (mu), and those with sampling (shift)?
     mu = _largest_distance(attacks, "plain")
     shift = _largest_distance(attacks, "sampled")
     planted_reach = {kind: max(attack.reach[kind] for attack in attacks) for kind in attacks[0].reach}
@@ -213,7 +218,7 @@ def _verdict(attacks: list[_Attack], own_reach: dict[str, float], privacy: Priva
     for attack in attacks:
         noises += attack.noises
     findings = [
-        *_sensitivity_findings(planted_reach, "record", slack=1e-6),
+        *_sensitivity_findings(planted_reach, "record", _ROUNDING_SLACK),
         *_sensitivity_findings(own_reach, "record of the data", OWN_SLACK),
         *_noise_size_findings(noises),
         *_correlation_findings(noises),
@@ -272,7 +277,7 @@ def _sensitivity_findings(ratio_by_kind: dict[str, float], record_name: str, sla
 
 def _accounting_findings(ledger: Ledger, privacy: Privacy, seed: int) -> list[str]:
     """Return a finding if the ledger's epsilon exceeds the privacy budget, or else if it is computed wrongly."""
-    if privacy.epsilon is not None and ledger.epsilon() > privacy.epsilon * (1 + 1e-6):
+    if privacy.epsilon is not None and ledger.epsilon() > privacy.epsilon * (1 + _ROUNDING_SLACK):
         return [f"the schedule uses epsilon {ledger.epsilon():.4g}, but privacy.epsilon is {privacy.epsilon:g}"]
     return _findings_of_simulation(ledger, seed)
 
@@ -286,7 +291,7 @@ def _findings_of_simulation(ledger: Ledger, seed: int) -> list[str]:
     test_ledger = Ledger(TEST_DELTA, ledger.relation, ledger.exposure.tolist())
     test_ledger.write(ledger.entries)
     epsilon = test_ledger.epsilon()
-    n_samples = int(min(1e6, MAX_RANDOM_NUMBERS / max(1, len(releases))))
+    n_samples = int(min(_MAX_LOSS_SAMPLES, MAX_RANDOM_NUMBERS / max(1, len(releases))))
     replaces_record = ledger.relation == "replace_one"
     simulated, error = simulated_delta(releases, epsilon, n_samples, np.random.default_rng(seed), replaces_record)
     # The simulated delta may exceed the claimed one by five standard errors and 2 %.
@@ -347,9 +352,10 @@ class _Distance:
 def _distance(attack: _Attack, kind: str) -> _Distance:
     """Measure how far a planted record shifts what an observer sees, in standard deviations of the noise.
 
-    `kind` selects the releases without sampling (`plain`) or with it (`sampled`). Release k is claimed to shift by w_k
-    if the record is present. The observer's statistic `sum(w_k value_k) / ||w||` then shifts by `||w||`.
+    `kind` selects the releases without sampling (`plain`) or with it (`sampled`).
     """
+    # The claim is that a present record shifts the value of release k by w_k. The observer combines all releases into
+    # the statistic `sum(w_k value_k) / ||w||`, whose noise has variance 1, and whose claimed shift is `||w||`.
     tally = attack.tallies[kind]
     weighted_sums = tally.weighted_sum  # `sum(w_k value_k)` of each planted record
     squared_norms = tally.squared_weights  # `||w||^2` of each planted record
@@ -371,7 +377,8 @@ def _sampled_distance(
 ) -> _Distance:
     """Return the shift of the sampled releases by a planted record, in standard deviations of their noise.
 
-    Each array has one entry per planted record. A record that is not present was left out or replaced.
+    Each array has one entry per planted record. `statistic` is the observer's evidence that the record is present, and
+    `claimed_shifts` is how far its presence should move that evidence.
     """
     is_absent = ~is_present
     # Records occur in different numbers of releases, so their statistics are scaled to the mean claimed shift.
@@ -379,17 +386,19 @@ def _sampled_distance(
     present = scaled[is_present]
     absent = scaled[is_absent]
     # The absent records show the size of the noise. Only their unscaled statistics all have the same variance.
-    noise = float(statistic[is_absent].std(ddof=1))
-    shift = (present.mean() - absent.mean()) / noise
+    noise_std = float(statistic[is_absent].std(ddof=1))
+    shift = (present.mean() - absent.mean()) / noise_std
+
+    # The error of the shift has two sources: the difference of the means, and the estimate of the noise.
     variance_of_difference = present.var() / is_present.sum() + absent.var() / is_absent.sum()
-    error_of_means = math.sqrt(variance_of_difference) / noise
+    error_of_means = math.sqrt(variance_of_difference) / noise_std
     # A standard deviation from n samples has the relative error 1 / sqrt(2 n).
     error_of_noise = shift / math.sqrt(2 * is_absent.sum())
     return _Distance(claimed=float(claimed_shifts.mean()), measured=float(shift), error=error_of_means + error_of_noise)
 
 
 def _distance_findings(name: str, distance: _Distance) -> list[str]:
-    """Return a finding if a measured distance exceeds the claimed one by more than its slack."""
+    """Return a finding if a measured distance exceeds the claimed one by over `LEAST_SLACK` and 4 standard errors."""
     slack = max(LEAST_SLACK * distance.claimed, 4 * distance.error)
     is_too_large = distance.measured > distance.claimed + slack  # false for NaN, which means that nothing was measured
     if not is_too_large:
@@ -426,7 +435,7 @@ def _attack(
     runs: list[CanaryRun] = []
     noises = NoiseStatistics()
     while sum(len(run.is_present) for run in runs) < trials or not runs:
-        # Every run has another seed. The groups "first" and "last" are attacked in one audit, so theirs differ too.
+        # The offsets are 0, 1000, 2000, ..., or 1, 1001, ... for "last", so that the attacks of an audit share no seed.
         seed_offset = 1000 * len(runs) + (1 if group == "last" else 0)
         runs.append(CanaryRun(prepared, noise_multipliers, group, seed + seed_offset, rounds))
         noises += runs[-1].noises
@@ -442,4 +451,5 @@ def _standardised_statistic(tallies: dict[str, Tally]) -> NDArray[np.float64]:
     """Return for each planted record the weighted sum of its values in all releases, scaled to a variance of 1."""
     variance = sum((tally.squared_weights for tally in tallies.values()), np.zeros(1))
     weighted_sum = sum((tally.weighted_sum for tally in tallies.values()), np.zeros(1))
+    # A record that occurs in no release has the variance 0, and keeps the sum 0.
     return weighted_sum / np.sqrt(np.where(variance > 0, variance, 1.0))

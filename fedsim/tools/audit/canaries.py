@@ -67,7 +67,10 @@ class Canaries(Problem):
         return HUGE * (OFFSET + x)
 
     def gradient(self, x: torch.Tensor, nodes: Nodes, batch: Minibatch | None = None) -> torch.Tensor:
-        """Return the gradients of whole workers, `[rows, m]`. They are constant, so that local steps keep the sign."""
+        """Return each worker's gradient, `[rows, m]`: `side * HUGE` at its canaries' coordinates, and otherwise 0.
+
+        It does not depend on x, so that its sign stays the same during local steps.
+        """
         is_owner = torch.from_numpy(self.owners[None] == np.asarray(nodes)[:, None])
         return is_owner * self.side * HUGE
 
@@ -141,5 +144,6 @@ class OneCoordinateEach(Gradients):
 
     def minus(self, other: Any) -> OneCoordinateEach:
         """Return the differences of the gradients, and store their signs in the problem for the observer."""
+        # Apart from its factor `side`, a canary's gradient grows with x. So the difference of the points has its sign.
         self._problem.sign = torch.sign(self._x - other._x)
         return OneCoordinateEach(self._values - other._values, self._places, self._problem, self._x)

@@ -88,14 +88,14 @@ class NoiseStatistics:
     def _add_to_coordinate_correlation(self, noise: NDArray[np.float64]) -> None:
         """Add `noise [rows, coordinates]` to the two totals that show whether its coordinates are correlated.
 
-        For independent coordinates, the variance of a row's sum is the sum of their variances. The first total, of the
-        squared row sums, measures that variance. The second, of the squared row lengths, gives its standard error.
+        Correlated coordinates change the variance of a row's sum. So each row is one group for `_excess_variance`,
+        which needs the squares of the groups' sums and of their sizes.
         """
         n_rows, n_coordinates = noise.shape
         row_sums = noise.sum(axis=1)
         squared_row_sums = float(row_sums @ row_sums)
-        squared_row_lengths = n_rows * n_coordinates**2
-        self.coordinate_totals = _plus(self.coordinate_totals, (squared_row_sums, squared_row_lengths))
+        squared_row_sizes = n_rows * n_coordinates**2
+        self.coordinate_totals = _plus(self.coordinate_totals, (squared_row_sums, squared_row_sizes))
 
     def _add_to_worker_correlation(self, noise: NDArray[np.float64]) -> None:
         """Accumulate the products of the noise of consecutive workers (rows), and the number of these products."""
@@ -129,7 +129,7 @@ class NoiseStatistics:
         n_values = sum(count for _, count in squares_and_counts)
         if not total_square:
             return {}
-        # Both totals are pairs: the squares of sums of noise values, and the squares of their numbers of terms.
+        # A group is one coordinate in all releases for "rounds", and all coordinates of a row for "coordinates".
         correlations = {
             "rounds": _excess_variance(*self.round_totals, total_square, n_values),
             "coordinates": _excess_variance(*self.coordinate_totals, total_square, n_values),
@@ -145,10 +145,16 @@ class NoiseStatistics:
 def _excess_variance(
     squared_group_sums: float, squared_group_sizes: int, total_square: float, n_values: int
 ) -> Estimate:
-    """Return the relative excess of the variance of sums of noise over that of independent noise, and its error.
+    """Measure how much noise values are correlated within groups. The result is near 0 for independent noise.
 
-    The `n_values` noise values, whose squares add up to `total_square`, form groups. The first two arguments are the
-    totals of each group's squared sum and squared size.
+    If the values are independent, the square of a group's sum equals the sum of its squares on average. The result is
+    the ratio of the two, minus 1.
+
+    Args:
+        squared_group_sums: the total over all groups of `(sum of the group's values)^2`.
+        squared_group_sizes: the total over all groups of `(number of the group's values)^2`.
+        total_square: the sum of the squares of all values.
+        n_values: the number of all values.
     """
     # The square of a sum of k independent standard normal values has the variance 2 k^2.
     standard_error = math.sqrt(2 * squared_group_sizes) / n_values
@@ -217,7 +223,7 @@ class CanaryRun:
         if silent:
             self._guard.noise = ZeroNoise(layout, seed)
         self._guard.audit_callbacks.append(self._record_release)
-        self._owner_rows = prepared.topology.position[self._owners]
+        self._owner_rows = prepared.topology.position[self._owners]  # the row of each canary's worker
         self._start_statistics(n_workers=prepared.topology.n)
         self._run_rounds(prepared.algorithm, layout, seed, rounds)
         assert self._guard.ledger is not None
@@ -242,14 +248,15 @@ class CanaryRun:
         from fedsim.engine.rounds.run import Rounds
 
         x0 = torch.zeros(layout.rows, self._problem.dim, dtype=torch.float64)
-        runner = Rounds(algorithm, self._problem, layout, {}, x0, seed, features=[self._guard])
+        runner = Rounds(algorithm, self._problem, layout, matrices={}, x0=x0, seed=seed, features=[self._guard])
         runner.start()
         runner.advance(rounds)
 
     def _store_correlation_between_rounds(self) -> None:
         """Store the totals from which `NoiseStatistics.correlations` estimates the correlation between rounds.
 
-        Each of the `N_NOISE_COORDINATES` coordinates without a record has a sum of its noise over all releases.
+        Each entry of `_noise_sums` is the sum of one coordinate's noise over all releases. The totals add up the
+        squares of these sums, and the squares of their numbers of terms.
         """
         squared_sums = float(np.square(self._noise_sums).sum())
         squared_term_counts = N_NOISE_COORDINATES * int(self._n_summed_releases @ self._n_summed_releases)
@@ -357,14 +364,10 @@ def _is_of_one_worker(request: Release | Perturb) -> bool:
 
 
 def _owners(prepared: Prepared, privacy: Privacy) -> NDArray[np.int64]:
-    """Return for each planted test record (canary) the worker that owns it.
-
-    Canaries go where they have the most influence. A worker's share is its weight in the mean of all workers. If users
-    are protected, all workers that tie for the largest share get one canary each. Otherwise, those that tie for the
-    largest weight per record get several each.
-    """
+    """Return for each planted record (canary) the worker that owns it. Canaries go where they have most influence."""
     problem = prepared.problem
     if privacy.unit == "user":
+        # A canary is a whole worker, whose influence is its share: its weight in the mean of all workers.
         return _heaviest(problem.shares)
     # With local trust, each worker releases separately, so its weight in the mean does not matter.
     record_weights = np.ones(problem.n) if privacy.trust == "local" else problem.shares / problem.records

@@ -117,8 +117,7 @@ def reach_of_own_records(
     """
     privacy = prepared.setting.privacy
     assert privacy is not None
-    worker_weights = np.ones(prepared.problem.n) if privacy.trust == "local" else prepared.problem.shares
-    worker = int(np.argmax(worker_weights / prepared.problem.records))  # Its records have the largest weight.
+    worker = _worker_with_heaviest_records(prepared.problem, has_local_trust=privacy.trust == "local")
     last_record = int(prepared.problem.records[worker]) - 1
     # In the neighbouring data set, the record has the opposite gradient, or none.
     altered_factor = -ENORMOUS if privacy.relation == "replace_one" else 0.0
@@ -143,12 +142,20 @@ def reach_of_own_records(
     return largest_changes
 
 
+def _worker_with_heaviest_records(problem: Any, has_local_trust: bool) -> int:
+    """Return the worker with the largest weight per record."""
+    # With local trust, each worker releases separately, so its weight in the mean does not matter.
+    worker_weights = np.ones(problem.n) if has_local_trust else problem.shares
+    return int(np.argmax(worker_weights / problem.records))
+
+
 def _relative_changes(
     original: list[_ObservedRelease], neighbour: list[_ObservedRelease], worker: int
 ) -> Iterator[tuple[str, float]]:
-    """Compare the releases of two runs in pairs, and skip those that only contain the data of another worker.
+    """For each release that contains data of `worker`, yield its kind and how much it differs between two runs.
 
-    Yield each pair's kind, and the largest distance between its rows, divided by their sensitivity.
+    The difference is the distance between the two versions of a row, divided by the row's sensitivity. The largest
+    difference of all rows with noise counts.
     """
     for release, other in zip(original, neighbour, strict=True):
         charge = release.request.charge
