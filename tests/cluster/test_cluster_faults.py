@@ -11,7 +11,7 @@ from threads import in_ranks
 from torch import nn
 
 import fedsim
-from fedsim import Shared, SyncAlgorithm
+from fedsim import Rows, Shared, SyncAlgorithm
 from fedsim.algorithms.baselines import LocalOnly
 from fedsim.api.requests import Mean
 from fedsim.cluster.churn import availability, next_available_times, presence, read_spells
@@ -264,6 +264,34 @@ def test_a_deadline_does_not_concern_observations():
         made.advance(2)
         means.append(made.outputs())
     assert means[0].equal(means[1])
+
+
+@dataclass
+class Numbered:
+    x: Rows
+
+
+class AveragedAtTheEnd(SyncAlgorithm):
+    """Node i stays at the point (i, ..., i), and queries it in every round. The result is the mean of all nodes."""
+
+    tolerates_faults = True
+
+    async def start(self, x0, f, rng):
+        return Numbered(torch.zeros_like(x0) + torch.as_tensor(f.nodes)[:, None])
+
+    async def round(self, s, k, f, rng):
+        f.query(s.x[:, None])
+        return Numbered(s.x)
+
+    async def final_model(self, s, f):
+        return (await Mean(s.x)).expand(len(s.x), -1)
+
+
+def test_nodes_that_miss_an_interrupted_round_count_in_the_result():
+    """The budget of queries ends within a round in which about half of the nodes are offline."""
+    made = played(60, {"offline": 0.5}, algorithm=AveragedAtTheEnd(), stop={"queries": 3})
+    assert made.reached_limit == "queries"
+    assert made.outputs().unique().tolist() == [3.5]
 
 
 @pytest.mark.parametrize(

@@ -416,10 +416,12 @@ class Rounds(Runner):
             old_states = []
             inputs = self._release_states()
         self._set_present_nodes(present)
-        self._states = self.player.play(k, lambda s, f, rng: algorithm.round(s, k, f, rng), inputs, self._oracles)
-        for finish in self._hooks.end_blocks:
-            finish(self._oracles, None)  # There is no cohort of clients.
-        self._set_present_nodes(None)
+        try:
+            self._states = self.player.play(k, lambda s, f, rng: algorithm.round(s, k, f, rng), inputs, self._oracles)
+            for finish in self._hooks.end_blocks:
+                finish(self._oracles, None)  # There is no cohort of clients.
+        finally:
+            self._set_present_nodes(None)  # Observations concern all nodes, even if a limit interrupts the round.
         if present is not None:
             self._restore_absent_nodes(old_states, present)
 
