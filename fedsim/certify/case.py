@@ -66,12 +66,12 @@ class Case(ABC):
     @property
     def method(self) -> dict[str, Any]:
         """The `algorithm` section of the scenario, with the actual number for each `auto`."""
-        given = self.prepared.scenario.make_algorithm()
-        given_values = field_values(given)
+        as_written = self.prepared.scenario.make_algorithm()
+        written_values = field_values(as_written)
         resolved_values = field_values(self.prepared.algorithm)
-        keys = [field.name for field in fields(given) if field.init]  # type: ignore[arg-type]
-        auto = {key: resolved_values[key] for key in keys if given_values[key] == "auto"}
-        return {**self.prepared.scenario.algorithm, **auto}
+        keys = [field.name for field in fields(as_written) if field.init]  # type: ignore[arg-type]
+        numbers_for_auto = {key: resolved_values[key] for key in keys if written_values[key] == "auto"}
+        return {**self.prepared.scenario.algorithm, **numbers_for_auto}
 
     @property
     def name(self) -> str:
@@ -138,21 +138,17 @@ class RoundCase(Case):
     def of(cls, p: Prepared, changing: bool = False) -> RoundCase:
         """Return the case of a run. With `changing`, the mixing matrix may change in every round.
 
-        The rounds are written as linear recursions, and split into one for the nodes' mean and one for their
-        disagreement. An operator of the kind "error" stands for the error of a compressor.
-
         Raises:
             Unsupported: the method has no certificate.
         """
         first_rounds, later_round, eigenvalue_ranges = _recursions_and_intervals(p)
         mean, disagreement = split(first_rounds, later_round, eigenvalue_ranges)
-        # `tied_pairs` has pairs of states of which one is the matrix times the other. A changing matrix breaks them.
         if changing:
+            # A tied pair of states satisfies `v = W u`, which only holds as long as W stays the same.
             disagreement = replace(disagreement, tied_pairs=())
         stays_at_optimum = rests_at_optimum(mean, disagreement, eigenvalue_ranges, changing)
 
-        compresses = any(operator.kind == "error" for operator in later_round.operators)
-        if compresses and not stays_at_optimum:
+        if _has_compressor(later_round) and not stays_at_optimum:
             raise Unsupported(
                 f"certify: {p.algorithm.called} does not converge to the minimiser, so the error of a "
                 "compressor is unbounded. Use compress: identity"
@@ -176,9 +172,7 @@ class RoundCase(Case):
 
         Past rounds give stronger proofs, but take longer the more inputs (gradients, messages) a round has.
         """
-        n_states = self.disagreement.n_states
-        # The recursion has a column for each state and each input.
-        n_inputs = self.disagreement.transition.shape[1] - n_states
+        n_inputs = self.disagreement.n_inputs
         if n_inputs <= MAX_INPUTS_CHEAP_PAST:  # A past round is cheap.
             return (1,)
         if n_inputs <= MAX_INPUTS_WITH_PAST:  # A past round is slow, so it is the second attempt.
@@ -208,7 +202,7 @@ class RoundCase(Case):
     @property
     def supports_worst_search(self) -> bool:
         """Whether the search for the slowest instance supports the method: it has no Laplacian and no compressor."""
-        compresses = any(operator.kind == "error" for operator in self.disagreement.operators)
+        compresses = _has_compressor(self.disagreement)
         return "laplacian" not in self.assumptions.spectrum and not compresses
 
     @property
@@ -230,17 +224,13 @@ class RoundCase(Case):
 
         It gives the eigenvalues of the Laplacian if the run uses one, and otherwise those of the mixing matrix W.
         """
-        if not self.assumptions.spectrum:
+        spectrum = self.assumptions.spectrum
+        if not spectrum:
             return ""
-        kind = "laplacian" if "laplacian" in self.assumptions.spectrum else "W"
-        low, high = self.assumptions.spectrum[kind]
-        if low == -high:
-            span = f"|eigenvalues| <= {float(high):.6g}"
-        else:
-            span = f"eigenvalues in [{float(low):.6g}, {float(high):.6g}]"
         changes = ", which may change every round" if self.assumptions.changing else ""
-        if kind == "W":
-            return f"network with {span}{changes}"
+        if "laplacian" not in spectrum:
+            return f"network with {_describe_eigenvalues(*spectrum['W'])}{changes}"
+        span = _describe_eigenvalues(*spectrum["laplacian"])
         # In a regular graph, the step sizes may depend on the number of neighbours.
         degrees = set(_degrees(self.prepared).tolist())
         regularity = f" of a graph whose nodes have {degrees.pop()} neighbours" if len(degrees) == 1 else ""
@@ -248,7 +238,9 @@ class RoundCase(Case):
 
     def with_run(self, p: Prepared) -> RoundCase:
         other = RoundCase.of(p, self.assumptions.changing)
-        return replace(other, assumptions=replace(other.assumptions, spectrum=self.assumptions.spectrum))
+        # Keep the eigenvalues of this case. They can differ from those of the run's graph, as after `with_gap`.
+        assumptions = replace(other.assumptions, spectrum=self.assumptions.spectrum)
+        return replace(other, assumptions=assumptions)
 
 
 @dataclass(frozen=True, eq=False)
@@ -344,8 +336,10 @@ def _recursions_and_intervals(p: Prepared) -> tuple[Recursion, Recursion, dict[s
         eigenvalue_ranges["W"] = p.setting.mixing_eigenvalues
     assert isinstance(p.algorithm, SyncAlgorithm)
     # Nodes with the same number of neighbours behave alike, so one of them is enough.
-    _, representatives = np.unique(_degrees(p), return_index=True)
-    first_rounds, later_round = extract(p.algorithm, p.problem, representatives.tolist(), p.setting.common_start)
+    _, one_node_per_degree = np.unique(_degrees(p), return_index=True)
+    first_rounds, later_round = extract(
+        p.algorithm, p.problem, other_nodes=one_node_per_degree.tolist(), common_start=p.setting.common_start
+    )
     if any(operator.kind == "laplacian" for operator in later_round.operators):
         eigenvalue_ranges["laplacian"] = p.setting.laplacian_eigenvalues
     intervals = {
@@ -353,6 +347,11 @@ def _recursions_and_intervals(p: Prepared) -> tuple[Recursion, Recursion, dict[s
         for kind, (low, high) in eigenvalue_ranges.items()
     }
     return first_rounds, later_round, intervals
+
+
+def _has_compressor(recursion: Recursion | ExactRecursion) -> bool:
+    """Return whether a recursion contains the error of a compressor."""
+    return any(operator.kind == "error" for operator in recursion.operators)
 
 
 def _event_network(p: Prepared, L: Fraction, mu: Fraction) -> events.Network:
@@ -390,6 +389,12 @@ def _exact_L_and_mu(p: Prepared) -> tuple[Fraction, Fraction]:
 
 def _describe_problem(L: Fraction, mu: Fraction) -> str:
     return f"problem with L = {float(L):.6g} and mu = {float(mu):.6g}"
+
+
+def _describe_eigenvalues(low: Fraction, high: Fraction) -> str:
+    if low == -high:
+        return f"|eigenvalues| <= {float(high):.6g}"
+    return f"eigenvalues in [{float(low):.6g}, {float(high):.6g}]"
 
 
 def _rounded_outwards(eigenvalue: float, side: int) -> Fraction:

@@ -91,17 +91,18 @@ def _multipliers_for(speed: Fraction, float_inequalities: Inequalities, solver: 
 
 
 def _rounded_down(speed: float, digits: int) -> Fraction:
-    """Return a speed, rounded down to some digits."""
-    unit = Fraction(10) ** (math.floor(math.log10(speed)) - digits + 1)
-    return math.floor(Fraction(speed) / unit) * unit
+    """Return a speed, rounded down to this number of significant digits: 0.01239 with 3 digits gives 0.0123."""
+    exponent_of_first_digit = math.floor(math.log10(speed))
+    unit_of_last_digit = Fraction(10) ** (exponent_of_first_digit - digits + 1)
+    return math.floor(Fraction(speed) / unit_of_last_digit) * unit_of_last_digit
 
 
 def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64]]:
-    """Return the input of the solver: an array `[unknowns, m, m]` for each matrix that must be positive definite.
+    """Return the input of the solver for this speed of convergence: a list of blocks `[unknowns, m, m]`.
 
-    Such a matrix is `sum_k theta[k] block[k]`, with unknown numbers theta. A multiplier is an unknown matrix, with one
-    theta for each element of its basis. Its `forms` give its term in each inequality, for this speed of convergence.
-    Its `cone` may constrain it, for example to be positive, which gives further blocks.
+    A block demands that `sum_k theta[k] block[k]` is positive definite. The unknowns theta are the coefficients of all
+    multipliers in their bases, one multiplier after the other. There is a block for each inequality, followed by those
+    that constrain a single multiplier, for example to be positive.
     """
     multipliers = list(inequalities.multipliers(speed))
     offsets = np.cumsum([0, *(len(multiplier.basis) for multiplier in multipliers)])
@@ -109,12 +110,13 @@ def _blocks(inequalities: Inequalities, speed: float) -> list[NDArray[np.float64
     inequality_blocks = [np.zeros((n_unknowns, size, size)) for size in inequalities.sizes]
     cone_blocks = []
     for multiplier, begin, end in zip(multipliers, offsets, offsets[1:], strict=False):
+        its_unknowns = slice(begin, end)
         basis = multiplier.basis.astype(float)
         for inequality, form in multiplier.forms.items():
-            inequality_blocks[inequality][begin:end] = form(basis)
+            inequality_blocks[inequality][its_unknowns] = form(basis)
         for constraint in _cone_constraints(multiplier.cone, basis):
             block = np.zeros((n_unknowns, *constraint.shape[1:]))
-            block[begin:end] = constraint
+            block[its_unknowns] = constraint
             cone_blocks.append(block)
     return [*inequality_blocks, *cone_blocks]
 
@@ -151,13 +153,15 @@ def proves(inequalities: Inequalities, speed: Fraction, theta: NDArray[np.float6
     Each multiplier adds a term to the matrices of some inequalities. All these matrices must be positive definite.
     """
     inequality_matrices = [zeros(size, size) for size in inequalities.sizes]
+    begin = 0
     for multiplier in inequalities.multipliers(speed):
         # `theta` has the coefficients of all multipliers, one after the other.
-        coefficients = exactly(theta[: len(multiplier.basis)])
-        theta = theta[len(multiplier.basis) :]
-        matrix = np.tensordot(coefficients, multiplier.basis, axes=1)
+        end = begin + len(multiplier.basis)
+        coefficients = exactly(theta[begin:end])
+        begin = end
+        multiplier_value = np.tensordot(coefficients, multiplier.basis, axes=1)
         for inequality, form in multiplier.forms.items():
-            inequality_matrices[inequality] = inequality_matrices[inequality] + form(matrix)
-        if not _is_in_cone(matrix, multiplier):
+            inequality_matrices[inequality] = inequality_matrices[inequality] + form(multiplier_value)
+        if not _is_in_cone(multiplier_value, multiplier):
             return False
     return all(map(positive_definite, inequality_matrices))

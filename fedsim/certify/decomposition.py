@@ -119,9 +119,13 @@ def _without_known_operators(
     zero_before: NDArray[np.bool_],
     zero_after: NDArray[np.bool_],
 ) -> ExactRecursion:
-    """Return a recursion in exact fractions, without the operators that only multiply by a known factor.
+    """Return a recursion in exact fractions, with the results of known operators substituted.
 
-    The masks mark the states that are 0 before and after the rounds.
+    Args:
+        recursion: the recursion in floats.
+        factor_by_kind: the known operators, which only multiply their argument. With `{"W": 1}`, mixing does nothing.
+        zero_before: mask of the states that are 0 before the rounds.
+        zero_after: mask of the states that are 0 after the rounds.
     """
     exact = _in_fractions(recursion)
     exact.transition[zero_after] = 0
@@ -180,19 +184,22 @@ def _substitution(
 def _minimal_recursion(first: ExactRecursion, later: ExactRecursion) -> ExactRecursion:
     """Return the recursion of the `later` rounds with as few states and inputs as possible.
 
-    `first` leads from x0 to the state where `later` begins. The result also lists its `tied_pairs`: pairs of states u
-    and v that always satisfy `v = W u` for a mixing matrix W.
+    `first` leads from x0 to the state where `later` begins. The result only has states that can be reached from there,
+    and that influence an operator or the output. Its `tied_pairs` are the states u and v that always satisfy `v = W u`.
     """
     tolerance = max(first.tolerance, later.tolerance)
-    x0_and_nonzero_inputs = np.concatenate([[True], _nonzero_inputs(first, identity(1))])  # a mask of columns
-    starts = first.transition[:, x0_and_nonzero_inputs]
-    reachable, reachable_basis = _reachable_part(later, starts, tolerance)
+    # `first.transition` has a column for x0, and one for each input. Only those that can be nonzero lead to a start.
+    is_nonzero_input = _nonzero_inputs(first, state_basis=identity(1))
+    is_start_column = np.concatenate([[True], is_nonzero_input])
+    starts = first.transition[:, is_start_column]  # [states, starts]
+    reachable, states_from_reachable = _reachable_part(later, starts, tolerance)
     minimal, minimal_from_reachable = _observable_part(reachable, tolerance)
 
-    # Express the first rounds in the new states, to find the pairs of states that mixing ties together.
-    minimal_starts = minimal_from_reachable @ _existing_solution(reachable_basis, starts, tolerance)
-    column_selection = identity(len(x0_and_nonzero_inputs))[:, x0_and_nonzero_inputs]
-    minimal_first = first.in_coordinates(column_selection, minimal_starts)
+    # The search for tied pairs needs the first rounds in the new states, too.
+    reachable_starts = _existing_solution(states_from_reachable, starts, tolerance)  # [reachable states, starts]
+    minimal_starts = minimal_from_reachable @ reachable_starts  # [minimal states, starts]
+    column_selection = identity(len(is_start_column))[:, is_start_column]
+    minimal_first = first.in_coordinates(old_from_new=column_selection, transition=minimal_starts)
     return replace(minimal, tied_pairs=tuple(_pairs_tied_by_mixing(minimal_first, minimal)))
 
 
@@ -216,8 +223,9 @@ def _observable_part(recursion: ExactRecursion, tolerance: Fraction) -> tuple[Ex
     Returns:
         The smaller recursion, and the matrix `[new states, old states]` that gives its states.
     """
-    projection = _observable_rows(recursion, tolerance)
-    right_inverse = _existing_solution(projection, identity(len(projection)), tolerance)
+    projection = _observable_rows(recursion, tolerance)  # [new states, old states]
+    # Old states with the same projection behave alike, so any right inverse can lead back to the old states.
+    right_inverse = _existing_solution(projection, identity(len(projection)), tolerance)  # [old states, new states]
     old_from_new = _block_diagonal(right_inverse, identity(recursion.n_inputs))
     reduced_transition = projection @ recursion.transition @ old_from_new
     return recursion.in_coordinates(old_from_new, reduced_transition), projection
@@ -233,8 +241,8 @@ def _reachable_states_and_inputs(
     """
     from_states, from_inputs = np.hsplit(recursion.transition, [recursion.n_states])
     space = invariant_space(from_states, starts, tolerance)
-    is_nonzero = np.zeros(0, bool)  # equals no real mask, so the first pass cannot end the loop if there are inputs
-    # Nonzero inputs enlarge the space, and a larger space can make further inputs nonzero.
+    is_nonzero = np.zeros(0, bool)  # The mask of the previous pass. It is empty before the first one.
+    # Nonzero inputs enlarge the space, and a larger space can make further inputs nonzero. Repeat until none is new.
     while True:
         now_nonzero = _nonzero_inputs(recursion, space)
         if np.array_equal(is_nonzero, now_nonzero):
@@ -260,21 +268,21 @@ def _observable_rows(recursion: ExactRecursion, tolerance: Fraction) -> Exact:
 
 
 def _pairs_tied_by_mixing(first: ExactRecursion, later: ExactRecursion) -> Iterator[Operator]:
-    """Find pairs of states of which one is always the mixing matrix times the other. Yield each as an `Operator`.
+    """Yield the pairs of combinations of states u and v that always satisfy `v = W u`, each as an `Operator`.
 
-    LEAD has such a pair: one state is the sum of all vectors before mixing, and the other is the sum of the results.
-    `first` is the recursion of the first rounds, which must establish the relation. Each `later` round must keep it.
+    This holds if u only accumulates vectors before mixing, and v the same vectors after mixing, as in LEAD. It must be
+    so in the `first` rounds and in each `later` round. W stands for the mixing matrix or the Laplacian.
     """
     n_states, n_states_and_inputs = later.transition.shape
     states = identity(n_states_and_inputs)[:n_states]
-    # Row i has the change of state i in a later round, next to its value after the first rounds. Two combinations of
-    # the states are tied if one of them collects arguments of the matrix, and the other the corresponding results.
+    # Row i is what state i accumulates: `[its change in a later round | its value after the first rounds]`.
     changes = np.hstack([later.transition - states, first.transition])
     for kind in ("W", "laplacian"):
         later_arguments, later_values = _rows_of_operators(later, kind)
         if len(later_arguments) == 0:
             continue
         first_arguments, first_values = _rows_of_operators(first, kind)
+        # These rows get the same two groups of columns as `changes`.
         arguments = _block_diagonal(later_arguments, first_arguments)
         values = _block_diagonal(later_values, first_values)
         for unmixed, mixed in _matching_combinations(changes, arguments, values, later.tolerance):
@@ -306,17 +314,18 @@ def _rows_of_operators(recursion: ExactRecursion, kind: str) -> tuple[Exact, Exa
 def _nonzero_inputs(recursion: ExactRecursion, state_basis: Exact) -> NDArray[np.bool_]:
     """Return for each operator whether its result can be nonzero, if the state is in the span of `state_basis`.
 
-    The results of gradients and compression errors can always be nonzero. Mixing needs a nonzero argument for that. So
-    does a subgradient: if the nodes do not disagree on the point of a prox, they do not disagree on its result.
+    Gradients and compression errors can always be nonzero. Mixing and subgradients need a nonzero argument. For a
+    subgradient, the reason is that nodes with the same input of a prox get the same result.
     """
     n_operators = len(recursion.operators)
-    state_columns = np.ones(state_basis.shape[1], bool)
-    states_and_results = _block_diagonal(state_basis, identity(n_operators))
+    # The new coordinates are the vectors of `state_basis`, which all count, and the operators' results.
+    old_from_new = _block_diagonal(state_basis, identity(n_operators))
+    all_basis_vectors = np.ones(state_basis.shape[1], bool)
     is_nonzero = np.zeros(n_operators, bool)
     for place, operator in enumerate(recursion.operators):
         # An argument depends only on the state and on earlier results, which are already decided.
-        nonzero_columns = np.concatenate([state_columns, is_nonzero])
-        argument_coefficients = (operator.argument @ states_and_results)[nonzero_columns]
+        nonzero_columns = np.concatenate([all_basis_vectors, is_nonzero])
+        argument_coefficients = (operator.argument @ old_from_new)[nonzero_columns]
         has_nonzero_argument = (abs(argument_coefficients) > recursion.tolerance).any()
         is_nonzero[place] = operator.kind in ("gradient", "error") or has_nonzero_argument
     return is_nonzero
@@ -377,15 +386,15 @@ def _nodes_can_agree(disagreement: ExactRecursion, spectrum: dict[str, Interval]
 
 
 def _sample_eigenvalues(recursion: ExactRecursion, spectrum: dict[str, Interval]) -> Iterator[dict[str, Fraction]]:
-    """Yield a grid of eigenvalues within `spectrum`, each point as `{name of the matrix: eigenvalue}`.
+    """Yield enough eigenvalues to test for a fixed point in all of `spectrum`, as `{name of the matrix: eigenvalue}`.
 
-    The linear equations of a fixed point are solvable if some of their determinants are 0. These are polynomials in the
-    eigenvalues. A polynomial that is 0 at `degree + 1` values is 0 in the whole interval.
+    A fixed point exists if certain determinants are 0. These are polynomials in the eigenvalues. A polynomial that is
+    0 at `degree + 1` values is 0 in the whole interval, so a grid with that many values for each matrix is enough.
     """
-    applied = {operator.kind for operator in recursion.operators}
-    matrix_names = [name for name in spectrum if name in applied]
-    n_tied_pairs = len(recursion.tied_pairs)  # pairs of states of which one is a matrix times the other
-    max_degree = len(recursion.operators) + n_tied_pairs  # each adds at most 1
+    used_kinds = {operator.kind for operator in recursion.operators}
+    matrix_names = [name for name in spectrum if name in used_kinds]
+    # Each operator and each tied pair gives at most one equation with an eigenvalue in it.
+    max_degree = len(recursion.operators) + len(recursion.tied_pairs)
     n_samples = max_degree + 1
     grids = []
     for name in matrix_names:

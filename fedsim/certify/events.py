@@ -87,21 +87,22 @@ def split(dynamics: Dynamics, common_start: bool) -> tuple[Table, Table]:
         Unsupported: the table has features without a known inequality, or the minimiser is not a fixed point.
     """
     _refuse_unsupported_features(dynamics)
-    exact, start_columns, tolerance = _in_fractions(dynamics)  # numbers below `tolerance` count as 0
-    x0, own_gradient, mean_gradient = start_columns  # a node's start combines these three vectors
+    table, start_columns, tolerance = _in_fractions(dynamics)  # numbers below `tolerance` count as 0
+    # Each vector says how much of x0, of the node's gradient, or of the mean gradient the variables start with.
+    x0, own_gradient, mean_gradient = start_columns
+    readouts = [table.point, table.residual, table.output]
+
+    # Averaged over the nodes, their own gradients are the mean gradient, and exchanges cancel.
+    entering_mean = [table.gradient_jump, x0, own_gradient + mean_gradient]
+    mean = _minimal_table(table, entering=entering_mean, readouts=readouts, tolerance=tolerance)
+
+    # Of the start, only what differs between the nodes enters their disagreement.
     differing_starts = [own_gradient] if common_start else [x0, own_gradient]
-    # `columns` are the vectors that can enter the state, and `rows` read from the state. The mean gets what the
-    # nodes' starts have in common, and the disagreement what differs. Exchanges only affect the disagreement.
-    read_by_node = [exact.point, exact.residual, exact.output]
-    mean = _minimal_table(
-        exact, columns=[exact.gradient_jump, x0, own_gradient + mean_gradient], rows=read_by_node, tolerance=tolerance
-    )
+    entering_disagreement = [table.gradient_jump, table.gossip_jump, *differing_starts]
     disagreement = _minimal_table(
-        exact,
-        columns=[exact.gradient_jump, exact.gossip_jump, *differing_starts],
-        rows=[*read_by_node, exact.message],
-        tolerance=tolerance,
+        table, entering=entering_disagreement, readouts=[*readouts, table.message], tolerance=tolerance
     )
+
     _check_minimiser_is_fixed_point(mean, disagreement, tolerance)
     return replace(mean, gossip_jump=0 * mean.gossip_jump), disagreement  # exchanges do not change the mean
 
@@ -168,26 +169,36 @@ def _fractions_by_name(blocks: dict[str, Array]) -> tuple[dict[str, Exact], Frac
     return exact, tolerance
 
 
-def _minimal_table(table: Table, columns: list[Exact], rows: list[Exact], tolerance: Fraction) -> Table:
+def _minimal_table(table: Table, entering: list[Exact], readouts: list[Exact], tolerance: Fraction) -> Table:
     """Return a method's table of coefficients with as few variables as possible.
 
-    `columns` are the vectors that can enter the state (starts and jumps), and `rows` read from the state. Only what the
-    flow reaches from the columns, and what then influences a row, is kept. Numbers below `tolerance` count as 0.
+    `entering` has the vectors that are added to the state (starts and jumps). `readouts` has the rows that read from
+    it, such as the output. Numbers below `tolerance` count as 0.
     """
-    space = invariant_space(table.flow, np.stack(columns).T, tolerance)
-    left_inverse = solve(space.T @ space, space.T, tolerance)
-    assert left_inverse is not None, "a basis is independent"
-    reachable_flow = left_inverse @ table.flow @ space
-    reachable_rows = np.stack(rows) @ space
-    # `invariant_space` works with columns, so the rows are transposed and back.
-    observed = invariant_space(reachable_flow.T, reachable_rows.T, tolerance).T
-    right_inverse = solve(observed, identity(len(observed)), tolerance)
-    assert right_inverse is not None, "its rows are independent"
-    return table.in_coordinates(observed @ left_inverse, space @ right_inverse)
+    # Keep the directions that the flow can reach from the entering vectors.
+    old_from_reachable = invariant_space(table.flow, np.stack(entering).T, tolerance)
+    reachable_from_old = solve(old_from_reachable.T @ old_from_reachable, old_from_reachable.T, tolerance)
+    assert reachable_from_old is not None, "a basis is independent"
+    reachable_flow = reachable_from_old @ table.flow @ old_from_reachable
+    reachable_readouts = np.stack(readouts) @ old_from_reachable
+
+    # Of these, keep those that ever influence a readout. `invariant_space` takes columns, hence the transposes.
+    new_from_reachable = invariant_space(reachable_flow.T, reachable_readouts.T, tolerance).T
+    reachable_from_new = solve(new_from_reachable, identity(len(new_from_reachable)), tolerance)
+    assert reachable_from_new is not None, "its rows are independent"
+    return table.in_coordinates(
+        new_from_old=new_from_reachable @ reachable_from_old, old_from_new=old_from_reachable @ reachable_from_new
+    )
 
 
 def _has_fixed_point(table: Table, point: int, gradient: int, must_be_zero: list[Exact], tolerance: Fraction) -> bool:
-    """Return whether there is a fixed point of the flow and all events with this gradient point and model."""
+    """Return whether some state v satisfies these linear equations, up to `tolerance`.
+
+    - The flow leaves v unchanged: `flow @ v = 0`.
+    - A gradient event leaves v unchanged: `residual @ v = -gradient`.
+    - The point of the gradient and the output both equal `point`.
+    - Each row of `must_be_zero` gives `row @ v = 0`.
+    """
     rows = np.vstack([table.flow, table.residual, table.point, table.output, *must_be_zero])
     values = [0] * len(table.flow) + [-gradient, point, point] + [0] * len(must_be_zero)
     return solve(rows, exactly(values)[:, None], tolerance) is not None
@@ -236,21 +247,24 @@ class _VariablesByInequality(NamedTuple):
 class EventInequalities:
     """The inequalities: decrease of `V` for the mean and the disagreement, lower bounds of both, and two scalars."""
 
-    limit: ClassVar[float] = 8.0
+    limit: ClassVar[float] = 8.0  # upper limit of the search for a speed
     network: Network
     mean: Table
     disagreement: Table
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """Sizes of the six matrices.
+        """Sizes of the six matrices, which have a row for each variable of their inequality.
 
-        With the state v, the gradient u and the message m, the first four have the variables (v, u),
-        (v, u, v / Lam, Lam m), (v, u) and (v, u, v / Lam). The other two matrices are single numbers.
+        v is the state, u the gradient, m the message, and Lam the Laplacian of the rates.
         """
         p = len(self.mean.flow)
         q = len(self.disagreement.flow)
-        return p + 1, 2 * q + 2, p + 1, 2 * q + 1, 1, 1
+        mean_decrease = mean_bound = p + 1  # v, u
+        disagreement_decrease = 2 * q + 2  # v, u, v / Lam, Lam m
+        disagreement_bound = 2 * q + 1  # v, u, v / Lam
+        gradient_jump = exchange_jump = 1
+        return mean_decrease, disagreement_decrease, mean_bound, disagreement_bound, gradient_jump, exchange_jump
 
     def in_floats(self) -> EventInequalities:
         return replace(
@@ -293,9 +307,8 @@ class EventInequalities:
         one_over_n = self.network.one_over_n
 
         def squared_jumps(P: Array, variables: _Variables) -> Array:
-            return one_over_n * _scaled_product(
-                _squared_jump(P, jump), variables.gradient_plus_residual, variables.gradient_plus_residual
-            )
+            e = variables.gradient_plus_residual
+            return one_over_n * _scaled_product(_squared_jump(P, jump), e, e)
 
         def mean_decrease(P: Array) -> Array:
             variables = variables_of.mean_decrease
@@ -304,7 +317,7 @@ class EventInequalities:
 
         forms = {
             _MEAN_DECREASE: mean_decrease,
-            # The nodes' disagreement in e.
+            # The squares of e are summed over the nodes, so the disagreement in e counts, too.
             _DISAGREEMENT_DECREASE: lambda P: -squared_jumps(P, variables_of.disagreement_decrease),
             _MEAN_BOUND: lambda P: _bilinear_form(variables_of.mean_bound.state, P, variables_of.mean_bound.state),
         }
@@ -322,9 +335,8 @@ class EventInequalities:
         share_of_other_nodes = 1 - self.network.one_over_n
 
         def squared_gradient_jumps(P: Array, variables: _Variables) -> Array:
-            return share_of_other_nodes * _scaled_product(
-                _squared_jump(P, gradient_jump), variables.gradient_plus_residual, variables.gradient_plus_residual
-            )
+            e = variables.gradient_plus_residual
+            return share_of_other_nodes * _scaled_product(_squared_jump(P, gradient_jump), e, e)
 
         def decrease(P: Array) -> Array:
             """Return `-(speed * T + expected rate of change of T)` for the term `T = v' P v`, as a quadratic form."""
@@ -338,12 +350,15 @@ class EventInequalities:
             squared_exchanges = 2 * _scaled_product(_squared_jump(P, gossip_jump), laplacian_times_message, message)
             return -(without_exchanges + first_order_exchanges + squared_exchanges)
 
+        def lower_bound(P: Array) -> Array:
+            v = variables_of.disagreement_bound.state
+            return _bilinear_form(v, P, v)
+
         forms = {
+            # The squares of e are summed over the nodes, so the mean of e counts, too.
             _MEAN_DECREASE: lambda P: -squared_gradient_jumps(P, variables_of.mean_decrease),
             _DISAGREEMENT_DECREASE: decrease,
-            _DISAGREEMENT_BOUND: lambda P: _bilinear_form(
-                variables_of.disagreement_bound.state, P, variables_of.disagreement_bound.state
-            ),
+            _DISAGREEMENT_BOUND: lower_bound,
         }
         return Multiplier(basis=symmetric_basis(len(gradient_jump)), cone="free", forms=forms)
 
@@ -380,14 +395,13 @@ class EventInequalities:
         return Multiplier(basis=symmetric_basis(len(gradient_jump)), cone="free", forms=forms)
 
     def _bounds_of_jumps(self, variables_of: _VariablesByInequality) -> Iterator[Multiplier]:
-        """Yield two positive unknowns s that bound how much events raise the Lyapunov function's term `v' P Lam^+ v`.
+        """Yield two positive unknowns s, one for gradient events and one for exchanges.
 
-        Lam is the Laplacian of the rates. Each s must satisfy `s >= jump' P jump`, and then reduces the decrease:
+        Each s is an upper bound of `jump' P jump`, for the Lyapunov function's term `v' P Lam^+ v`. Lam is the
+        Laplacian of the rates. The squared jumps then raise this term by at most:
 
-        - for gradient events by `chi1 s e^2`, where e is the gradient plus a residual, and `chi1 = 1 / lambda_2(Lam)`;
-        - for exchanges by `2 chi2 s m Lam m`, where m is the message, and `2 chi2` the largest effective resistance.
-
-        `forms` has the term of s in each inequality.
+        - `chi1 s e^2` for gradient events, where e is the gradient plus a residual;
+        - `2 chi2 s m Lam m` for exchanges, where m is the message.
         """
         mean = variables_of.mean_decrease
         disagreement = variables_of.disagreement_decrease
@@ -397,18 +411,16 @@ class EventInequalities:
             e = variables.gradient_plus_residual
             return -chi1 * s * np.outer(e, e)
 
+        def cost_of_exchanges(s: Array) -> Array:
+            return -2 * chi2 * _scaled_product(s, disagreement.laplacian_times_message, disagreement.message)
+
         gradient_forms = {
             _MEAN_DECREASE: lambda s: cost_of_gradient_events(s, mean),
             _DISAGREEMENT_DECREASE: lambda s: cost_of_gradient_events(s, disagreement),
             _GRADIENT_JUMP: lambda s: s,
         }
         yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=gradient_forms)
-        exchange_forms = {
-            _DISAGREEMENT_DECREASE: lambda s: (
-                -2 * chi2 * _scaled_product(s, disagreement.laplacian_times_message, disagreement.message)
-            ),
-            _EXCHANGE_JUMP: lambda s: s,
-        }
+        exchange_forms = {_DISAGREEMENT_DECREASE: cost_of_exchanges, _EXCHANGE_JUMP: lambda s: s}
         yield Multiplier(basis=SCALAR_BASIS, cone="positive", forms=exchange_forms)
 
     def _laplacian_multipliers(self, variables_of: _VariablesByInequality) -> Iterator[Multiplier]:
@@ -439,29 +451,38 @@ class EventInequalities:
             laplacian_x=variables_of.disagreement_bound.state,
         )
 
-    def _convexity_multiplier(self, speed: Any, variables_of: tuple[_Variables, ...]) -> Multiplier:
+    def _convexity_multiplier(self, speed: Any, variables_of: _VariablesByInequality) -> Multiplier:
         """Return the unknown weights of the convexity inequalities, and of the Lyapunov function's values of f.
 
-        They form one block diagonal matrix, which `_basis_of_function_weights` describes.
+        They form one matrix with three diagonal blocks. `_IN_DECREASE` and `_IN_BOUND` weight the convexity
+        inequalities in the decrease and in the lower bound. `_OF_VALUES` is the weight of the function values.
         """
         L = self.network.L
         factors = smooth_convexity(L, self.network.mu)
 
-        def form_in(inequality: int) -> Form:
-            """Return the function that maps the matrix of weights to its term in one inequality of the proof."""
-            variables = variables_of[inequality]
-            point, gradient = variables.point[None], variables.gradient[None]
-            convexity_terms = convexity_form(point, gradient, factors)
-            if inequality in (_MEAN_BOUND, _DISAGREEMENT_BOUND):
-                return lambda weights: convexity_terms(weights[..., _IN_BOUND, _IN_BOUND])
+        def convexity_with_optimum(variables: _Variables) -> Form:
+            """Return the weighted sum of the inequalities between the current point and the optimum."""
+            return convexity_form(variables.point[None], variables.gradient[None], factors)
+
+        def form_in_decrease(variables: _Variables) -> Form:
+            convexity_terms = convexity_with_optimum(variables)
             return lambda weights: (
                 convexity_terms(weights[..., _IN_DECREASE, _IN_DECREASE])
                 - weights[..., _OF_VALUES, _OF_VALUES] * variables.bound_on_change_of_values(L)
             )
 
+        def form_in_bound(variables: _Variables) -> Form:
+            convexity_terms = convexity_with_optimum(variables)
+            return lambda weights: convexity_terms(weights[..., _IN_BOUND, _IN_BOUND])
+
         basis = _basis_of_function_weights(speed, value_factor=factors.linear)
-        inequalities = (_MEAN_DECREASE, _DISAGREEMENT_DECREASE, _MEAN_BOUND, _DISAGREEMENT_BOUND)
-        return Multiplier(basis, "positive", {inequality: form_in(inequality) for inequality in inequalities})
+        forms = {
+            _MEAN_DECREASE: form_in_decrease(variables_of.mean_decrease),
+            _DISAGREEMENT_DECREASE: form_in_decrease(variables_of.disagreement_decrease),
+            _MEAN_BOUND: form_in_bound(variables_of.mean_bound),
+            _DISAGREEMENT_BOUND: form_in_bound(variables_of.disagreement_bound),
+        }
+        return Multiplier(basis=basis, cone="positive", forms=forms)
 
 
 @dataclass(frozen=True, eq=False)
@@ -484,12 +505,13 @@ class _Variables:
 
     @classmethod
     def of(cls, table: Table, n_variables: int) -> _Variables:
-        """Return the unit rows of the variables: (v, u), followed by v / Lam and Lam m if the inequality has them.
+        """Return each variable of an inequality as a unit row of length `n_variables`.
 
-        Without Lam m, the last row stands in for it. For the mean, this is harmless because its `gossip_jump` is 0.
+        The order is: state v, gradient u, v / Lam, Lam m. If an inequality lacks v / Lam, its rows are empty. If it
+        lacks Lam m, the last row stands in for it. For the mean, this is harmless because its `gossip_jump` is 0.
         """
         unit_rows = identity(n_variables).astype(table.flow.dtype)
-        p = len(table.flow)
+        p = len(table.flow)  # the length of v
         return cls(
             table,
             state=unit_rows[:p],
@@ -514,12 +536,18 @@ class _Variables:
         return self.table.point @ self.state
 
     def drift(self, P: Array, left: Array, speed: Any) -> Array:
-        """Return `speed left' P v + 2 left' P dv`, with the first-order change dv by the flow and gradient events."""
+        """Return `speed * T` plus the first-order change of `T = left' P v` by the flow and by gradient events.
+
+        `left` is the state v, or `v / Lam`. Both factors of T change alike, so T changes by `2 left' P dv`.
+        """
         dv = self.table.flow @ self.state + np.outer(self.table.gradient_jump, self.gradient_plus_residual)
         return symmetrised(left.T @ P @ (speed * self.state + 2 * dv))
 
     def exchange(self, P: Array, weight: Array) -> Array:
-        """Return `2 v' P gossip weight`, the first-order change by exchanges."""
+        """Return `2 v' P gossip_jump weight`, the first-order change of a term of the Lyapunov function by exchanges.
+
+        With the message m, `weight` is `Lam m` for the term `v' P v`, and m for the term `v' P Lam^+ v`.
+        """
         return 2 * symmetrised(self.state.T @ P @ np.outer(self.table.gossip_jump, weight))
 
     def bound_on_change_of_values(self, L: Any) -> Array:
@@ -531,15 +559,18 @@ class _Variables:
         table = self.table
         gradient = self.gradient
         flow_move = table.point @ table.flow @ self.state
-        # A gradient event moves the point by `gradient_step * e`, where e is the gradient plus a residual.
+
+        # A gradient event moves the point by `gradient_step * e`.
         gradient_step = table.point @ table.gradient_jump
-        first_order = symmetrised(np.outer(gradient, flow_move + gradient_step * self.gradient_plus_residual))
-        second_order = L / 2 * gradient_step**2 * np.outer(self.gradient_plus_residual, self.gradient_plus_residual)
-        # An exchange moves it by `gossip_step` times the difference of two messages.
+        e = self.gradient_plus_residual
+        first_order = symmetrised(np.outer(gradient, flow_move + gradient_step * e))
+        second_order = L / 2 * gradient_step**2 * np.outer(e, e)
+
+        # An exchange moves the point by `gossip_step` times the difference of two messages m. The sum of both terms
+        # over the edges is `gossip_step <Lam m, gradient> + L gossip_step^2 <Lam m, m>`.
         gossip_step = table.point @ table.gossip_jump
-        message, laplacian_times_message = self.message, self.laplacian_times_message
-        # Summed over the edges, its two terms are `step <Lam m, gradient>` and `L step^2 <Lam m, m>`, for messages m.
-        exchanges = gossip_step * symmetrised(np.outer(laplacian_times_message, gradient + L * gossip_step * message))
+        m, laplacian_m = self.message, self.laplacian_times_message
+        exchanges = gossip_step * symmetrised(np.outer(laplacian_m, gradient + L * gossip_step * m))
         return first_order + second_order + exchanges
 
 
@@ -585,5 +616,5 @@ def _squared_jump(P: Array, jump: Array) -> Array:
 
 
 def _scaled_product(number: Array, a: Array, b: Array) -> Array:
-    """Return a number `[..., 1, 1]` times the quadratic form `a b`."""
+    """Return `number` `[..., 1, 1]` times the symmetric matrix of the product `(a @ x) (b @ x)` of two rows."""
     return number * symmetrised(np.outer(a, b))

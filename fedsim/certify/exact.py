@@ -12,6 +12,7 @@ Exact = NDArray[Any]  # of Fraction and int
 MAX_DENOMINATOR = 10**6  # largest denominator of the fraction that replaces a float, such as 1/10 for 0.1
 DIGITS = 12  # significant digits of a short decimal, and decimal places to which other floats are rounded
 ROUNDING_TOLERANCE = Fraction(1, 10**9)
+_FLOAT_ACCURACY = 1e-15  # relative rounding error up to which a float represents a fraction
 N_ATTEMPTS = 4  # attempts to prove definiteness
 EIGENVALUE_ACCURACY = 1e-14  # relative accuracy of eigenvalues
 
@@ -26,11 +27,12 @@ def as_simple_fraction(value: float) -> Fraction | None:
     short_fraction = Fraction(value).limit_denominator(MAX_DENOMINATOR)
     short_decimal = Fraction(f"{value:.{DIGITS}g}")
     for candidate in (short_fraction, short_decimal):
-        # A small value may be a difference such as 1 - 0.999, with the rounding error of a number near 1.
-        # So the tolerance for a simple fraction is at least 1e-15. For other candidates, it is relative to the value.
-        is_simple = candidate.denominator <= MAX_DENOMINATOR
-        scale = max(1.0, abs(value)) if is_simple else abs(value)
-        if abs(float(candidate) - value) <= 1e-15 * scale:
+        if candidate.denominator <= MAX_DENOMINATOR:
+            # A small value may be a difference such as 1 - 0.999, with the rounding error of a number near 1.
+            magnitude = max(1.0, abs(value))
+        else:
+            magnitude = abs(value)
+        if abs(float(candidate) - value) <= _FLOAT_ACCURACY * magnitude:
             return candidate
     return None
 
@@ -117,17 +119,17 @@ def null_space(matrix: Exact, tolerance: Fraction) -> Exact:
     reduced, pivots = _reduced_echelon_form(matrix, width, tolerance)
     free = [column for column in range(width) if column not in pivots]
     basis = zeros(width, len(free))
+    # Each basis vector sets one free unknown to 1 and the other free ones to 0. The equations determine the rest.
     basis[free] = identity(len(free))
     basis[pivots] = -reduced[: len(pivots), free]
     return basis
 
 
 def positive_definite(matrix: Exact) -> bool:
-    """Return whether a symmetric matrix is proved to be positive definite, in exact arithmetic.
+    """Return whether a symmetric matrix M is proved to be positive definite, in exact arithmetic.
 
-    The proof is diagonal dominance, if necessary after a transformation to approximate eigenvectors, scaled by their
-    eigenvalues. The eigenvectors are floats and can be inaccurate: for any square U, `U M U'` is positive definite only
-    if M is.
+    The proof is diagonal dominance. If M lacks it, the test is repeated for `U M U'`, with a U that brings it close to
+    the identity. U may be inaccurate: for any square U, `U M U'` is positive definite only if M is.
     """
     assert all(isinstance(entry, int | Fraction) for entry in matrix.ravel()), "a float would prove nothing"
     for _attempt in range(N_ATTEMPTS):
@@ -135,13 +137,13 @@ def positive_definite(matrix: Exact) -> bool:
         is_dominant = all(2 * row[i] > sum(abs(row)) for i, row in enumerate(matrix))
         if is_dominant:
             return True
-        values, axes = np.linalg.eigh(matrix.astype(float))
-        if not values[-1] > 0:
+        eigenvalues, eigenvectors = np.linalg.eigh(matrix.astype(float))
+        largest = eigenvalues[-1]
+        if not largest > 0:
             return False
-        # Bring the matrix close to the identity for the next attempt.
-        smallest_reliable = EIGENVALUE_ACCURACY * values[-1]  # Smaller eigenvalues are lost in rounding errors.
-        scaled_axes = axes / np.sqrt(np.maximum(values, smallest_reliable))
-        U = exactly(scaled_axes.T)
+        smallest_reliable = EIGENVALUE_ACCURACY * largest  # Smaller eigenvalues are lost in rounding errors.
+        scaled_eigenvectors = eigenvectors / np.sqrt(np.maximum(eigenvalues, smallest_reliable))
+        U = exactly(scaled_eigenvectors.T)
         matrix = U @ matrix @ U.T
     return False
 

@@ -90,24 +90,32 @@ def _sums_over_pairs(weights: Array) -> tuple[Array, Array]:
     row_sums = _diagonal(weights.sum(axis=-1)[..., :-1])
     column_sums = _diagonal(weights.sum(axis=-2)[..., :-1])
     differences = row_sums + column_sums - between_points - _transposed(between_points)
-    slopes = _transposed(between_points) - column_sums
-    return differences, slopes
+    linear_terms = _transposed(between_points) - column_sums
+    return differences, linear_terms  # D and S
 
 
 def error_bound_form(error: Operator) -> Form:
-    """Return `|e|^2 - (1 - delta) |v|^2` for the error e of a compressor with the input v."""
-    return lambda weight: (
-        weight * (np.outer(error.value, error.value) - (1 - error.delta) * np.outer(error.argument, error.argument))
-    )
+    """Return the form `weight (|e|^2 - (1 - delta) |v|^2)` for the error e of a compressor with the input v.
+
+    The compressor guarantees that the expression in brackets is at most 0, in expectation.
+    """
+    e, v = error.value, error.argument
+    return lambda weight: weight * (np.outer(e, e) - (1 - error.delta) * np.outer(v, v))
 
 
 def eigenvalue_form(argument: Array, value: Array, low: Any, high: Any) -> Form:
-    """Return `-(w - low z)' R (high z - w)` with w = W z, for eigenvalues of W between low and high."""
+    """Return the form `(w - low z)' R (w - high z)` of a multiplier R, for the argument z and the value `w = W z`.
+
+    It is at most 0 if R is positive definite, and the eigenvalues of W lie between `low` and `high`.
+    """
     return lambda R: symmetrised((value - low * argument).T @ R @ (value - high * argument))
 
 
 def symmetry_form(argument: Array, value: Array) -> Form:
-    """Return `z' K w` for a skew-symmetric K. It is 0, because W is symmetric."""
+    """Return the form `z' K w` of a skew-symmetric multiplier K, for the argument z and the value `w = W z`.
+
+    It is 0, because W is symmetric.
+    """
     return lambda K: symmetrised(argument.T @ K @ value)
 
 

@@ -35,6 +35,7 @@ TOLERANCE = 1e-9
 # Largest number of vectors. A round that makes one call for each coordinate needs more vectors than there are
 # coordinates, for any number of them.
 MAX_WIDTH = 512
+_FIRST_WIDTH = 32  # length of the unit vectors in the first attempt
 
 
 class Operator(NamedTuple):
@@ -103,7 +104,7 @@ def extract(
     """
     algorithm = _with_recording_compressors(algorithm)
     # The length of the unit vectors doubles until there is a coordinate for each unknown.
-    width = 32
+    width = _FIRST_WIDTH
     while True:
         try:
             return _extract_at_width(algorithm, problem, other_nodes, common_start, width)
@@ -114,14 +115,12 @@ def extract(
                     f"certify: {algorithm.called}: its first rounds use more than {MAX_WIDTH} vectors, or a number that"
                     " grows with the dimension. Certificates need few gradients and messages in a round"
                 ) from None
-        except Exception as error:
-            if isinstance(error, Unsupported):
-                where = ""
-            else:
-                # The algorithm's own code failed on the simulated node.
-                where = f"one row of unit vectors gives {type(error).__name__}: "
-            name = algorithm.called
-            raise Unsupported(f"certify: {name}: {where}{error}") from error
+        except Unsupported as error:
+            raise Unsupported(f"certify: {algorithm.called}: {error}") from error
+        except Exception as error:  # The algorithm's own code failed on the simulated node.
+            raise Unsupported(
+                f"certify: {algorithm.called}: one row of unit vectors gives {type(error).__name__}: {error}"
+            ) from error
 
 
 def _extract_at_width(
@@ -133,11 +132,14 @@ def _extract_at_width(
     The later round is then checked with random vectors, also on `other_nodes`, which might compute differently.
     """
     tape: Any = _Tape(width, problem)
-    state = tape.run_coroutine(algorithm.start(tape.new_unknowns(1), tape, tape.draws))
+    x0 = tape.new_unknowns(1)
+    state = tape.run_coroutine(algorithm.start(x0, tape, tape.draws))
     for k in range(N_FIRST_ROUNDS):
         state = tape.run_coroutine(algorithm.round(state, k, tape, tape.draws))
-    first = tape.recursion(algorithm, state, np.array([common_start]))
-    later = _recorded_round(algorithm, state, N_FIRST_ROUNDS, _Tape(width, problem))
+    # The only state before the first rounds is x0.
+    first = tape.recursion(algorithm, state, is_shared=np.array([common_start]))
+
+    later = _recorded_round(algorithm, state, k=N_FIRST_ROUNDS, tape=_Tape(width, problem))
     _check_on_random_vectors(later, algorithm, state, problem, other_nodes, width)
     return first, later
 
@@ -149,7 +151,7 @@ def _check_on_random_vectors(
 
     def predicts(k: int, magnitude: float, node: int = 0) -> bool:
         """Return whether the recursion predicts round k of a node, on random vectors of this magnitude."""
-        tape = _Tape(width, problem, magnitude, node)
+        tape = _Tape(width, problem, random_scale=magnitude, node=node)
         simulated = _recorded_round(algorithm, state, k, tape)
         return _predicts_simulation(recursion, simulated, random_inputs=torch.cat(tape.issued_vectors).numpy())
 
@@ -158,7 +160,7 @@ def _check_on_random_vectors(
             raise Unsupported(
                 "its rounds are not one linear recursion. Remove decaying steps, clipping, Adam and similar settings"
             )
-    if not all(predicts(N_FIRST_ROUNDS, 1.0, node) for node in other_nodes):
+    if not all(predicts(k=N_FIRST_ROUNDS, magnitude=1.0, node=node) for node in other_nodes):
         raise Unsupported(
             "it depends on the number of neighbours, which differs between the nodes. Use a regular "
             "graph, such as a ring"
@@ -204,16 +206,17 @@ def _check_coefficients_stay(old_state: Any, new_state: Any) -> None:
 def _predicts_simulation(recursion: Recursion, simulated: Recursion, random_inputs: Matrix) -> bool:
     """Return whether a recursion predicts the vectors that a round has computed from random inputs.
 
-    The round got the rows of `random_inputs` as its state and as its operators' results. `recursion` has coefficients
-    of these rows. `simulated` has the same layout, but holds the computed vectors themselves.
+    Args:
+        recursion: has a row of coefficients `[inputs]` for each computed vector.
+        simulated: has the computed vectors `[width]` themselves in the place of these rows.
+        random_inputs: `[inputs, width]`, the vectors that the round got as its state and as its operators' results.
     """
 
     def is_predicted(coefficients: Matrix, values: Matrix) -> bool:
         tolerance = TOLERANCE * np.abs(random_inputs).max()
-        has_coefficient_for_each_input = coefficients.shape[-1] == len(random_inputs)
-        return has_coefficient_for_each_input and np.allclose(
-            coefficients @ random_inputs, values, rtol=0, atol=tolerance
-        )
+        if coefficients.shape[-1] != len(random_inputs):
+            return False
+        return np.allclose(coefficients @ random_inputs, values, rtol=0, atol=tolerance)
 
     if [operator.kind for operator in recursion.operators] != [operator.kind for operator in simulated.operators]:
         return False
@@ -290,20 +293,20 @@ class _Tape:
         raise Unsupported(f"it uses {name} of its oracle, which has no known inequality")
 
     def new_unknowns(self, count: int) -> torch.Tensor:
-        """Return `count` new vectors side by side, `[1, count * width]`, and add them to the list `issued_vectors`.
-
-        The vectors are random if the tape has a `_random_scale`. Otherwise they are the next unused unit vectors.
-        """
+        """Return `count` new vectors side by side, `[1, count * width]`, and add them to `issued_vectors`."""
+        n_earlier = len(self.issued_vectors)
         for _ in range(count):
-            if self._random_scale is not None:
-                self.issued_vectors.append(
-                    torch.from_numpy(self._random_scale * self._rng.standard_normal((1, self.width)))
-                )
-            elif len(self.issued_vectors) < self.width:
-                self.issued_vectors.append(torch.from_numpy(np.eye(1, self.width, len(self.issued_vectors))))
-            else:
-                raise _TooNarrow
-        return torch.cat(self.issued_vectors[len(self.issued_vectors) - count :], dim=1)
+            self.issued_vectors.append(torch.from_numpy(self._next_vector()))
+        return torch.cat(self.issued_vectors[n_earlier:], dim=1)
+
+    def _next_vector(self) -> Matrix:
+        """Return a random vector `[1, width]` if the tape has a `_random_scale`, and else the next unit vector."""
+        if self._random_scale is not None:
+            return self._random_scale * self._rng.standard_normal((1, self.width))
+        n_issued = len(self.issued_vectors)
+        if n_issued >= self.width:
+            raise _TooNarrow
+        return np.eye(1, self.width, k=n_issued)
 
     def record_operator(
         self, kind: OperatorKind, argument: torch.Tensor, value: torch.Tensor, delta: float = 1.0
@@ -317,11 +320,11 @@ class _Tape:
 
         `is_shared` marks the parts of the initial state that are equal on all nodes.
         """
-        # If the j-th unknown was the unit vector e_j, entry j of a computed vector is its coefficient of that unknown.
-        # Entries beyond the number of unknowns are then unused. Random vectors use all their entries.
-        uses_unit_vectors = self._random_scale is None
-        n_unknowns = len(self.issued_vectors)
-        n_entries = n_unknowns if uses_unit_vectors else self.width
+        if self._random_scale is None:
+            # Entry j of a computed vector is its coefficient of the j-th unit vector. The remaining entries are unused.
+            n_entries = len(self.issued_vectors)
+        else:
+            n_entries = self.width
         tensors = [value for _name, value, _is_per_node in parts_of(state) if isinstance(value, torch.Tensor)]
         state_rows = torch.cat([tensor.reshape(-1, self.width) for tensor in tensors if tensor.numel()])
         model = algorithm.local_model(state, self)  # type: ignore[arg-type]
@@ -353,7 +356,7 @@ class _Tape:
         return x
 
     def local_prox(self, v: torch.Tensor, step: torch.Tensor | float) -> torch.Tensor:
-        """Return `v - step g`, where g is the gradient at this point."""
+        """Return the prox of the node's function as `v - step g`. The new unknown g is the gradient at this result."""
         g = self.new_unknowns(1)
         self.record_operator("gradient", v - step * g, g)
         return v - step * g
@@ -433,6 +436,7 @@ def _operator_of(request: Any) -> tuple[OperatorKind, torch.Tensor]:
     """
     message: Any = getattr(request, "v", None)
     if isinstance(request, Mix):
+        # With compressed messages, the nodes mix public copies of their vectors, and not the messages themselves.
         sent = dense(message if request.copies is None else request.copies)
         if request.matrix not in ("W", "laplacian"):
             raise Unsupported(f"it mixes with {request.matrix!r}. Certificates support W and laplacian")

@@ -84,10 +84,10 @@ class Unrolled:
 
     @classmethod
     def of(cls, recursion: ExactRecursion, rounds: int) -> Unrolled:
-        """Apply a recursion several times, and express every vector as a row over the unknowns.
+        """Apply a recursion `rounds` times, and express every vector as a row over the unknowns.
 
-        The unknowns are `[first state | operators' results of round 0 | of round 1 | ...]`. The Lyapunov function takes
-        a state and the results of `rounds - 1` rounds: `before` begins at the first state, and `after` at the second.
+        The unknowns are the first state s0 and the operators' results a0, a1, ... of each round. With three rounds,
+        the Lyapunov function gets `before = [s0, a0, a1]` and `after = [s1, a1, a2]`, where s1 is the second state.
         """
         n_states = recursion.n_states
         n_results = recursion.n_inputs  # of the operators in one round
@@ -97,14 +97,14 @@ class Unrolled:
         operators_by_round = []
         for number in range(rounds):
             begin = n_states + number * n_results
-            inputs = np.vstack([state, unknowns[begin : begin + n_results]])
+            state_and_results = np.vstack([state, unknowns[begin : begin + n_results]])
             operators = recursion.operators
-            state = recursion.transition @ inputs
+            state = recursion.transition @ state_and_results
             if number == 0:
                 # Two states u and v may always satisfy `v = W u`. The proof can use that like a mixing step.
                 operators = (*operators, *recursion.tied_pairs)
                 second_state = state
-            operators_by_round.append(tuple(operator.in_coordinates(inputs) for operator in operators))
+            operators_by_round.append(tuple(operator.in_coordinates(state_and_results) for operator in operators))
         before = unknowns[: len(unknowns) - n_results]
         after = np.vstack([second_state, unknowns[n_states + n_results :]])
         return cls(before, after, tuple(operators_by_round))
@@ -114,10 +114,12 @@ class Unrolled:
         return [o for of_round in self.rounds[rounds] for o in of_round if o.kind == kind]
 
     def rows(self, kind: str, rounds: slice = slice(None)) -> tuple[Array, Array]:
-        """Return the arguments and values of these operators, `[count, v]` each."""
+        """Return the arguments and the values of the operators of one kind, `[operators, unknowns]` each."""
         operators = self.operators(kind, rounds)
-        no_rows = self.before[:0]
-        return np.array([o.argument for o in operators] or no_rows), np.array([o.value for o in operators] or no_rows)
+        no_rows = self.before[:0]  # Unlike an empty list, it has the right number of columns.
+        arguments = np.array([operator.argument for operator in operators] or no_rows)
+        values = np.array([operator.value for operator in operators] or no_rows)
+        return arguments, values
 
     def in_floats(self) -> Unrolled:
         """Return the same rounds in floating point."""
@@ -150,10 +152,12 @@ class RoundInequalities:
         cls, assumptions: Assumptions, mean: ExactRecursion, disagreement: ExactRecursion, memory: int
     ) -> RoundInequalities:
         """Return the inequalities for a `V` that includes `memory` past rounds."""
-        return cls(
-            assumptions,
-            tuple(Unrolled.of(side, rounds) for rounds in (memory + 1, memory) for side in (mean, disagreement)),
-        )
+        # The decrease involves the current round, too. The order is that of the numbers of the inequalities.
+        mean_decrease = Unrolled.of(mean, memory + 1)
+        disagreement_decrease = Unrolled.of(disagreement, memory + 1)
+        mean_bound = Unrolled.of(mean, memory)
+        disagreement_bound = Unrolled.of(disagreement, memory)
+        return cls(assumptions, (mean_decrease, disagreement_decrease, mean_bound, disagreement_bound))
 
     @property
     def sizes(self) -> tuple[int, ...]:
@@ -227,18 +231,20 @@ class RoundInequalities:
             block = decrease_block if inequality in (_MEAN_DECREASE, _DISAGREEMENT_DECREASE) else bound_block
             points, gradients = unrolled_rounds.rows(kind)
             forms[inequality] = _on_diagonal_block(convexity_form(points, gradients, factors), block)
-        # Only if the minimiser is a fixed point can the Lyapunov function contain function values.
-        minimiser_is_fixed_point = self.assumptions.minimiser_is_fixed_point
-        basis = convexity_weight_basis(n_points, n_past_points, rho_squared if minimiser_is_fixed_point else None)
-        yield Multiplier(basis, "positive", forms)
-        # All nodes have the same composite term. Its inequalities also hold for the disagreement alone.
-        if kind == "subgradient" and minimiser_is_fixed_point:
+
+        if not self.assumptions.minimiser_is_fixed_point:
+            # Then the Lyapunov function cannot contain function values.
+            basis_without_values = convexity_weight_basis(n_points, n_past_points, rho_squared=None)
+            yield Multiplier(basis_without_values, "positive", forms)
+            return
+        yield Multiplier(convexity_weight_basis(n_points, n_past_points, rho_squared), "positive", forms)
+        if kind == "subgradient":
+            # All nodes have the same composite term. Its inequalities also hold for the disagreement alone.
             disagreement_forms = {
                 inequality: forms[inequality] for inequality in (_DISAGREEMENT_DECREASE, _DISAGREEMENT_BOUND)
             }
-            yield Multiplier(
-                convexity_weight_basis(n_points, n_past_points, rho_squared=None), "positive", disagreement_forms
-            )
+            basis_without_values = convexity_weight_basis(n_points, n_past_points, rho_squared=None)
+            yield Multiplier(basis_without_values, "positive", disagreement_forms)
 
     def _network_multipliers(
         self, inequality: int, matrix_name: str, interval: tuple[Any, Any]
@@ -288,13 +294,14 @@ def convexity_weight_basis(n_points: int, n_past_points: int, rho_squared: Any) 
     """
     size = n_points + n_past_points + 2
     has_function_values = rho_squared is not None
+    # The rows and columns are `[points of the decrease, optimum, points of the lower bound, optimum]`.
+    points_of_decrease = range(n_points)
+    points_of_bound = range(n_points + 1, size - 1)
     basis = []
-    # Along a cycle from the optimum through one or two points, the function values cancel.
-    decrease_block = (0, n_points)
-    bound_block = (n_points + 1, n_past_points)
-    for begin, count in (decrease_block, bound_block):
-        optimum = begin + count
-        for a, b in product(range(begin, optimum), repeat=2):
+    for points in (points_of_decrease, points_of_bound):
+        optimum = points.stop
+        # Along a cycle from the optimum through one or two points, the function values cancel.
+        for a, b in product(points, repeat=2):
             visits_one_point = a == b
             if visits_one_point or has_function_values:
                 basis.append(_cycle_weights(size, optimum, a, b))
@@ -314,7 +321,8 @@ def _weights_for_value_at(a: int, n_points: int, n_past_points: int, rho_squared
     weights = np.zeros((size, size), object)
     # The decrease `rho^2 V(now) - V(next)` contains rho^2 f at this point, minus f at the point one round later.
     optimum = n_points
-    one_round_later = a + n_points - n_past_points
+    points_per_round = n_points - n_past_points
+    one_round_later = a + points_per_round
     weights[a, optimum] = rho_squared
     weights[optimum, one_round_later] = 1
     # The lower bound contains f once.

@@ -88,14 +88,16 @@ def _case_of_method(
     optimised, or empty. If `settings` has no value for this key, the search starts at 0.5 / L.
     """
     assert constants.L is not None
-    cls = registry.find("algorithm", name, Path())
-    if not issubclass(cls, SyncAlgorithm):
+    algorithm_class = registry.find("algorithm", name, Path())
+    if not issubclass(algorithm_class, SyncAlgorithm):
         raise InputError(f"certify: {name} is asynchronous and needs communication rates. Give a scenario")
-    if "laplacian" in cls.needs:
+    if "laplacian" in algorithm_class.needs:
         raise InputError(f"certify: {name} uses the Laplacian of a graph. Give a scenario")
-    if optimised_step and not any(key.startswith(f"{optimised_step}=") for key in settings):
+    needs_first_value = optimised_step and not any(setting.startswith(f"{optimised_step}=") for setting in settings)
+    if needs_first_value:
         settings = [f"{optimised_step}={0.5 / constants.L:g}", *settings]
-    study = load_study(from_numbers({"kind": name}, constants), overrides=[f"algorithm.{key}" for key in settings])
+    scenario = from_numbers({"kind": name}, constants)
+    study = load_study(scenario, overrides=[f"algorithm.{setting}" for setting in settings])
     try:
         prepared = prepare(study.runs[0])
     except InputError as error:

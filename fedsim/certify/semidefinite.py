@@ -31,11 +31,15 @@ class Solver:
             blocks: for each constraint, a stack `[unknowns, m, m]` of symmetric matrices. A number that must be
                 positive has m = 1.
         """
-        blocks = [block for block in blocks if block.shape[1]]
-        # Each block is rescaled by a change of basis. If an earlier call succeeded, reuse its scalings and try once.
-        has_succeeded = bool(self._scalings)
-        scalings = self._scalings if has_succeeded else [np.eye(block.shape[1]) for block in blocks]
-        for _ in range(1 if has_succeeded else N_SCALING_ATTEMPTS):
+        blocks = [block for block in blocks if block.shape[1]]  # An empty matrix constrains nothing.
+        # A scaling is a change of basis that makes a block better conditioned. Each attempt improves the scalings.
+        if self._scalings:  # An earlier call has succeeded with these.
+            scalings = self._scalings
+            n_attempts = 1
+        else:
+            scalings = [np.eye(block.shape[1]) for block in blocks]
+            n_attempts = N_SCALING_ATTEMPTS
+        for _ in range(n_attempts):
             attempt = _attempt(blocks, scalings)
             if attempt is None:
                 return None
@@ -76,14 +80,19 @@ def _attempt(blocks: list[Array], scalings: list[Array]) -> _Attempt | None:
 def _whitening(eigenvalues: Array, eigenvectors: Array, largest_of_all: float) -> Array:
     """Return U such that `U M U'` is about the identity, for the M with these ascending eigenvalues and eigenvectors.
 
-    Eigenvalues are raised to a floor if they are tiny compared with the largest one of M, or of all matrices.
+    Tiny and negative eigenvalues are raised to a floor. `largest_of_all` is the largest eigenvalue of all constraints.
     """
-    floor = MIN_RELATIVE_EIGENVALUE * max(float(eigenvalues[-1]), MIN_RELATIVE_EIGENVALUE * largest_of_all)
+    # If all of M is tiny or negative, the other matrices set the scale.
+    scale = max(float(eigenvalues[-1]), MIN_RELATIVE_EIGENVALUE * largest_of_all)
+    floor = MIN_RELATIVE_EIGENVALUE * scale
     return (eigenvectors / np.sqrt(np.maximum(eigenvalues, floor))).T
 
 
 def _maximise_margin_balanced(blocks: list[Array]) -> Array:
-    """Return the `theta` of `_maximise_margin`. Each coefficient's matrices are scaled to a largest entry of 1."""
+    """Call `_maximise_margin` with unknowns of similar magnitude, and return `theta` in the original units.
+
+    For each unknown k, the matrices `block[k]` are divided by their largest absolute entry over all blocks.
+    """
     scales = np.max([np.abs(block).max(axis=(1, 2)) for block in blocks], axis=0)
     scales[scales == 0] = 1.0
     return _maximise_margin([block / scales[:, None, None] for block in blocks]) / scales
@@ -99,8 +108,8 @@ def _maximise_margin(blocks: list[Array]) -> Array:
     from scipy.sparse import csc_matrix
 
     library: Any = clarabel  # clarabel has no type annotations
-    # The unknowns are theta and then t. Clarabel requires `right_hand_side - constraints @ unknowns` to lie in the
-    # cones, so the blocks have a minus sign, and t has a plus sign.
+    # The unknowns are `[theta, t]`. The rows are `[entries of the matrices, plain inequalities, sum of the traces]`.
+    # Clarabel requires `right_hand_side - constraints @ unknowns` to lie in the cones, so rows hold `t I - sum`.
     matrix_blocks = [block for block in blocks if block.shape[1] != 1]
     scalar_rows = [np.append(-block[:, 0, 0], 1.0) for block in blocks if block.shape[1] == 1]
     traces = np.sum([np.trace(block, axis1=1, axis2=2) for block in blocks], axis=0)

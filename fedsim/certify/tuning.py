@@ -70,9 +70,9 @@ def _first_faster(
 
 
 def with_gap(case: RoundCase, gap: float) -> RoundCase:
-    """Return the case for networks with another spectral gap.
+    """Return the case for mixing matrices whose largest eigenvalue, apart from 1, is `1 - gap`.
 
-    A symmetric interval of eigenvalues stays symmetric. Other intervals keep their lower end.
+    A symmetric interval of eigenvalues stays symmetric. Any other keeps its lower end, but at most the new upper end.
     """
     low, high = case.assumptions.spectrum["W"]
     new_high = 1 - Fraction(gap).limit_denominator(10**6)

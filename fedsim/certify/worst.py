@@ -17,6 +17,7 @@ NODE_COUNTS = (2, 3)
 N_DRAWN = 400  # random instances
 N_KEPT = 8  # slowest instances, which are improved
 N_CLIMBS = 25  # steps of the local search
+_RADIUS_DECAY = 0.7  # factor by which each step of the local search shrinks its random changes
 
 
 @dataclass(frozen=True, eq=False)
@@ -80,7 +81,7 @@ def _slowest_with(
     rates = spectral_radii(mean, disagreement, instances)
     for climb in range(N_CLIMBS):
         slowest = np.argsort(-rates)[:N_KEPT]
-        radius = 0.7**climb  # The changes become ever smaller.
+        radius = _RADIUS_DECAY**climb
         origin_of_neighbour = np.repeat(slowest, N_KEPT)
         neighbours = _random_neighbours(assumptions, instances[origin_of_neighbour], radius, rng)
         instances = instances[slowest].followed_by(neighbours)
@@ -108,12 +109,13 @@ def spectral_radii(mean: ExactRecursion, disagreement: ExactRecursion, instances
 def _round_matrix(recursions: list[ExactRecursion], selectors: list[Array], instances: Instances) -> Array:
     """Return the matrix that maps the states before a round to those after it, `[instances, states, states]`.
 
-    Each recursion gives its next states from its states and inputs (such as gradients). Its selector is the matrix that
-    picks these from the vector of all states, followed by all inputs.
+    The next states depend on the states and on the inputs, such as gradients. For a quadratic problem, the inputs are
+    linear in the states, and can be eliminated. A selector picks a recursion's variables from `[states, inputs]`.
     """
     n_states = sum(recursion.n_states for recursion in recursions)
     # Solve `state_coefficients @ states + input_coefficients @ inputs = 0` for the inputs.
-    state_coefficients, input_coefficients = np.split(_equations(recursions, selectors, instances), [n_states], axis=2)
+    equations = _equations(recursions, selectors, instances)
+    state_coefficients, input_coefficients = np.split(equations, [n_states], axis=2)
     minus_inputs_from_states = np.linalg.solve(input_coefficients, state_coefficients)
     transition = np.concatenate(
         [
@@ -136,9 +138,11 @@ def _without_unreachable_states(
     """
     n_states = round_matrix.shape[-1]
     argument, value = _operator_rows([relation] * len(selectors), selectors)
-    violations = (value - instances.eigenvalues[:, :, None] * argument)[..., :n_states]
-    projector_onto_violations = np.linalg.pinv(violations) @ violations
-    # Both are `[instances, states, states]`. The subtraction turns the eigenvalue 1 of the violations into 0.
+    # Along an eigenvector, W multiplies by its eigenvalue. The relation only involves states, and no inputs.
+    mixed_argument = instances.eigenvalues[:, :, None] * argument
+    violations = (value - mixed_argument)[..., :n_states]  # [instances, eigenvectors, states]
+    projector_onto_violations = np.linalg.pinv(violations) @ violations  # [instances, states, states]
+    # The subtraction turns the eigenvalue 1 of the violations into 0.
     return round_matrix - projector_onto_violations
 
 
@@ -184,15 +188,22 @@ def _equations_of_kind(
 ) -> list[Array]:
     """Return the equations `value - matrix @ argument = 0` for each operator of one kind, such as "gradient".
 
-    Each of the k recursions describes a round along one eigenvector of the network, and lists the same operators in the
-    same order. Its selector picks its variables from all unknowns. `matrix` is `[instances, k, k]`, and each result is
-    `[instances, at most k, unknowns]`.
+    Args:
+        kind: the kind of operator.
+        matrix: `[instances, k, k]`, the operator as a matrix, in a basis of k eigenvectors of the network.
+        recursions: one for each eigenvector. They all list the same operators in the same order.
+        selectors: for each recursion, the matrix that picks its variables from all unknowns.
+
+    Returns:
+        An array `[instances, at most k, unknowns]` for each operator.
     """
-    by_recursion = [[part for part in recursion.operators if part.kind == kind] for recursion in recursions]
+    operators_by_eigenvector = [
+        [operator for operator in recursion.operators if operator.kind == kind] for recursion in recursions
+    ]
     equations = []
-    for parts_of_one_operation in zip(*by_recursion, strict=True):
-        argument, value = _operator_rows(parts_of_one_operation, selectors)
-        is_used = argument.any(axis=1) | value.any(axis=1)  # A part that is always 0 needs no equation.
+    for operator_along_each_eigenvector in zip(*operators_by_eigenvector, strict=True):
+        argument, value = _operator_rows(operator_along_each_eigenvector, selectors)
+        is_used = argument.any(axis=1) | value.any(axis=1)  # A direction in which both are always 0 needs no equation.
         equations.append((value - matrix @ argument)[:, is_used])
     return equations
 
@@ -218,8 +229,10 @@ def _random_instances(assumptions: Assumptions, n: int, rng: np.random.Generator
     """
 
     def between(low: float, high: float, count: int) -> Array:
-        values = rng.choice([low, high], (N_DRAWN, count))
-        return np.where(rng.random((N_DRAWN, count)) < 0.5, values, rng.uniform(low, high, (N_DRAWN, count)))
+        shape = (N_DRAWN, count)
+        ends = rng.choice([low, high], shape)
+        is_at_end = rng.random(shape) < 0.5
+        return np.where(is_at_end, ends, rng.uniform(low, high, shape))
 
     # The remaining eigenvalue is always 1, and belongs to the constant vector.
     eigenvalues = between(*assumptions.spectrum.get("W", (0.0, 0.0)), n - 1)
