@@ -71,6 +71,7 @@ def _described_kinds(section_schema: dict[str, Any]) -> dict[str, str]:
 def _enumerated_kinds(section_schema: dict[str, Any]) -> dict[str, str]:
     """Return `{kind: description}` for a section whose kinds share one class, so that its schema only names them."""
     kind = section_schema["properties"]["kind"]
+    # If the key accepts other values, too, the names are its first alternative.
     choices = kind.get("enum") or kind["anyOf"][0]["enum"]
     return {choice: SUMMARIES[choice] for choice in choices}
 
@@ -82,7 +83,7 @@ def traits_by_algorithm() -> dict[str, dict[str, str]]:
 
 
 def as_columns(rows: dict[str, dict[str, str]]) -> str:
-    """Format a table as aligned lines of text with a heading."""
+    """Format `{name of the row: {heading: text}}` as a table of aligned lines. All rows have the same headings."""
     first_row = next(iter(rows.values()))
     table = [["", *first_row]]
     table += [[name, *row.values()] for name, row in rows.items()]
@@ -104,13 +105,14 @@ def describe(section: str, kind: str) -> str:
     if section == "topology":
         from fedsim.topology.generators import generator_of_kind, keys_of_kind
 
+        # A function that generates the graph has the description, and a separate class has the keys.
         documented = generator_of_kind(kind)
         keys_class = keys_of_kind(kind)
     else:
         documented = keys_class = _class_of(section, kind)
-    lines = _key_lines(keys_class)
+    key_lines = _key_lines(keys_class)
     text = text_of(documented) or kind
-    return "\n".join([text, "", "keys", *lines]) if lines else text
+    return "\n".join([text, "", "keys", *key_lines]) if key_lines else text
 
 
 def _cluster_file(name: str) -> str:

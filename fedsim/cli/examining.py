@@ -19,6 +19,9 @@ from fedsim.system.wrapping import wrapped
 if TYPE_CHECKING:
     from fedsim.topology.rates.table import RatesTable
 
+_MAX_NODES_WITHOUT_PROGRESS = 300  # On larger graphs, `rates` may take long, and shows the solver's progress.
+_MAX_NODES_IN_FIGURE = 2000
+
 
 def check(
     scenario: ScenarioFile,
@@ -78,20 +81,20 @@ def certify(
 
     step_size_key = "eta"
     varied_key = tune or (step_size_key if plot else "")  # the parameter that is tuned or plotted, if any
-    all_cases = cases(what, Constants(L, mu, sigma, eigenvalues, composite), changing, short, varied_key)
+    constants = Constants(L, mu, sigma, eigenvalues, composite)
+    all_cases = cases(what, constants, changing=changing, short=short, free=varied_key)
     for case in all_cases:
-        tuned_case = case
         if tune:
-            tuned_case, _speed = tuned(case, tune)
-        answer = fedsim.certify.answer.certify(tuned_case)
+            case, _speed = tuned(case, tune)
+        answer = fedsim.certify.answer.certify(case)
         case_name = answer.case.name if len(all_cases) > 1 else None
-        file = write(answer, _worst_instance_file(out, case_name))
+        worst_file = write(answer, _worst_instance_file(out, case_name))  # None if there is no worst instance
         if as_json:
-            print(to_json(answer.as_dict(file)))
-        else:
-            _print_certificate(answer, file, case_name)
-            if tune:
-                print(f"Best {tune}: {tuned_case.value(tune):.3g}")
+            print(to_json(answer.as_dict(worst_file)))
+            continue
+        _print_certificate(answer, worst_file, heading=case_name)
+        if tune:
+            print(f"Best {tune}: {case.value(tune):.3g}")
     if plot:
         from fedsim.certify.pictures import draw
 
@@ -142,7 +145,7 @@ def verify(
         is_first = next(outcome_numbers) == 0
         print(_launcher_line(outcome, is_reference=is_first), flush=True)
 
-    outcomes = verification.verify(scenario, on, overrides or (), short, None if as_json else print_outcome)
+    outcomes = verification.verify(scenario, on, overrides or (), short, progress=None if as_json else print_outcome)
     summary = verification.as_json(outcomes)
     if as_json:
         print(to_json(summary))
@@ -201,11 +204,10 @@ def rates(
     from fedsim.topology.rates.table import rates_table
 
     graph = build(topology, Path.cwd())
-    may_take_long = graph.n > 300
-    if may_take_long and not as_json:
+    if graph.n > _MAX_NODES_WITHOUT_PROGRESS and not as_json:
         _show_solver_progress()
     table = rates_table(graph, set_, prune, caps, solver)  # type: ignore[arg-type]
-    if as_json and out is None:
+    if as_json and out is None:  # With --json, the rates are only written to a file that the user names.
         print(to_json(table.as_dict()))
         return
     file = out or _default_rates_file(graph.name)
@@ -233,11 +235,11 @@ def _default_rates_file(graph_name: str) -> Path:
 
 
 def _draw_best_rates(table: RatesTable, out: Path) -> list[Path]:
-    """Draw the uniform and the best rates, and return the files. A graph of over 2,000 nodes gets no figure."""
+    """Draw the uniform and the best rates, and return the files. A very large graph gets no figure."""
     from fedsim.results.figures.draw import draw_rates
 
-    drawn = {name: table.schemes[name].rates for name in dict.fromkeys(("uniform", table.best))}
-    return draw_rates(table.topology, drawn, out) if table.topology.n <= 2000 else []
+    rates_by_scheme = {name: table.schemes[name].rates for name in ("uniform", table.best)}
+    return draw_rates(table.topology, rates_by_scheme, out) if table.topology.n <= _MAX_NODES_IN_FIGURE else []
 
 
 def _print_rates(table: RatesTable) -> None:

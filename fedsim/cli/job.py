@@ -13,10 +13,10 @@ from fedsim.results.folder import RUN, continuation, to_json
 
 @contextmanager
 def summary_on_error(as_json: bool) -> Iterator[None]:
-    """Handle an error or an interruption of the run inside this context, and raise it again.
+    """Pass on an error or an interruption of the run inside this context, with what is known about its results.
 
-    With `--json`, the JSON summary of the run is printed first, with its status. In a job, only rank 0 prints.
-    An interruption becomes an error that contains the folder, because typer would only return an exit code.
+    With `as_json`, rank 0 first prints the JSON summary of the failed run. Ctrl-C becomes a `RunError` that contains
+    the folder of the results, if there are any. Otherwise, typer would reduce it to an exit code.
     """
     from fedsim.results.result import STUDY, load
 
@@ -56,7 +56,8 @@ def results_folder_hint(error: BaseException) -> str:
 
 
 def leave_job(error: BaseException | None) -> None:
-    """End this process's part in a job of several processes. Light commands have not loaded the communication."""
+    """End this process's part in a job of several processes. `error` is the reason, or None for a regular end."""
+    # A command that has not imported this module is in no job, and need not wait for the import.
     if "fedsim.parallel.collectives" in sys.modules:
         sys.modules["fedsim.parallel.collectives"].end(error)
 

@@ -48,11 +48,13 @@ def keys_of_section(cls: type) -> list[Key]:
     if not is_dataclass(cls):
         return []
     types = get_type_hints(cls, include_extras=True)
-    has_one_kind = len(get_args(types.get("kind"))) == 1
-    arguments = [field for field in fields(cls) if field.init and not (field.name == "kind" and has_one_kind)]
-    meanings = _inherited_meanings(cls, [field.name for field in arguments])
+    key_fields = [field for field in fields(cls) if field.init]
+    has_one_kind = len(get_args(types.get("kind"))) == 1  # as in `kind: Literal["sgd"]`
+    if has_one_kind:
+        key_fields = [field for field in key_fields if field.name != "kind"]
+    meanings = _inherited_meanings(cls, [field.name for field in key_fields])
     keys = []
-    for field in arguments:
+    for field in key_fields:
         meaning = meanings.get(field.name, "")
         # A method that inherits a key but does not support it says so in the key's description.
         is_unsupported = meaning.startswith("not available")
@@ -75,12 +77,16 @@ def _inherited_meanings(cls: type, names: list[str]) -> dict[str, str]:
 
 
 def _name_in_scenarios(name: str, type_: Any) -> str:
-    """Return the name of a key in scenarios, which can be a keyword of Python, such as `from`."""
-    if get_origin(type_) is Annotated:
-        marks = get_args(type_)[1:]
-    else:
-        marks = ()
-    return next((mark.alias for mark in marks if isinstance(mark, FieldInfo) and mark.alias), name)
+    """Return the name of a field in scenarios: the pydantic alias in its type, or else its own name.
+
+    An alias allows a key that is a keyword of Python, such as `from`.
+    """
+    if get_origin(type_) is not Annotated:
+        return name
+    for mark in get_args(type_)[1:]:
+        if isinstance(mark, FieldInfo) and mark.alias:
+            return mark.alias
+    return name
 
 
 def text_of(documented: Any) -> str:
@@ -89,16 +95,19 @@ def text_of(documented: Any) -> str:
 
 
 def _meanings(cls: type, names: list[str]) -> dict[str, str]:
-    """Return the descriptions of these attributes in the docstring of a class."""
+    """Return `{name: description}` for those of the `names` that the class's docstring lists under `Attributes:`.
+
+    An entry can describe several attributes, as in `low, high: the bounds.`
+    """
     docstring = inspect.cleandoc(cls.__doc__ or "")
     after_heading = docstring.partition("Attributes:\n")[2]
     attributes_section = after_heading.partition("\n\n")[0]
     # The indentation shows where an entry starts, also for attributes that a subclass has removed.
     parts = re.split(r"^    (\w+(?:, \w+)*): ", attributes_section, flags=re.MULTILINE)
-    # After the text before the first entry, the parts alternate between the names of an entry and its meaning.
+    entries = zip(parts[1::2], parts[2::2], strict=True)  # `parts` is ["", names, meaning, names, meaning, ...].
     meanings = {}
-    for heads, meaning in zip(parts[1::2], parts[2::2], strict=True):
-        for name in heads.split(", "):
+    for names_of_entry, meaning in entries:
+        for name in names_of_entry.split(", "):
             if name in names:
                 meanings[name] = " ".join(meaning.split()).rstrip(";.")
     return meanings
@@ -182,12 +191,14 @@ def _union_text(types: list[Any]) -> str:
 
 
 def _kinds(type_: Any) -> tuple[str, ...]:
+    """Return the values of the key `kind` that select this dataclass. Other types have none."""
     if isinstance(type_, type) and is_dataclass(type_):
         return kinds_of(type_)
     return ()
 
 
 def _member_text(type_: Any) -> str:
+    """Describe a member of a union that is no literal and has no `kind`. Such a dataclass is just a section."""
     if isinstance(type_, type) and is_dataclass(type_):
         return "section"
     return values_of(type_)
@@ -222,11 +233,7 @@ def default_of(field: Field[Any]) -> str:
 def _as_inline_yaml(value: Any) -> str:
     """Return a value as it is written in a YAML file, on one line."""
     if is_dataclass(value):
-        # Of a component, only write the kind and the keys that differ from its defaults.
-        values = field_values(value)
-        changed = {field.name: values[field.name] for field in fields(value) if values[field.name] != field.default}
-        kind = getattr(value, "kind", None)
-        value = changed if kind is None else {"kind": kind, **changed}
+        value = _kind_and_changed_keys(value)
     if isinstance(value, dict):
         return "{" + ", ".join(f"{key}: {_as_inline_yaml(inner)}" for key, inner in value.items()) + "}"
     if isinstance(value, list | tuple):
@@ -236,3 +243,11 @@ def _as_inline_yaml(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     return str(value)
+
+
+def _kind_and_changed_keys(component: Any) -> dict[str, Any]:
+    """Return a dataclass as a section: its kind, if it has one, and the keys that differ from their defaults."""
+    values = field_values(component)
+    changed = {field.name: values[field.name] for field in fields(component) if values[field.name] != field.default}
+    kind = getattr(component, "kind", None)
+    return changed if kind is None else {"kind": kind, **changed}

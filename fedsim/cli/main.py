@@ -76,8 +76,8 @@ def main() -> None:
     try:
         code = app(standalone_mode=False)
         if code == EXIT_CODE_INTERRUPTED:
-            raise KeyboardInterrupt
-        leave_job(None)
+            raise KeyboardInterrupt  # typer has caught Ctrl-C. The handler below reports it.
+        leave_job(error=None)
         sys.exit(code if isinstance(code, int) else 0)  # The exit code of `typer.Exit`.
     except (FedsimError, Stopped) as error:
         # `Stopped` means that all processes have stopped after a checkpoint, so they can leave together.
@@ -123,7 +123,7 @@ def _exit_if_explainable(error: Exception) -> None:
 
 
 def _after_typer(trace: TracebackType | None) -> TracebackType | None:
-    """Return the part of a traceback that starts in the command."""
+    """Return the part of a traceback after the last frame of typer, or all of it if it has no such frame."""
     after_typer = trace
     while trace is not None:
         if "typer" in Path(trace.tb_frame.f_code.co_filename).parts:

@@ -196,14 +196,14 @@ def compare(
     from fedsim.results.comparison.tables import as_json as to_json_text
     from fedsim.results.comparison.tables import written
 
-    has_explicit_output = format is not None or bool(as_json or out)
-    wants_terminal_table = not (has_explicit_output or clients) and sys.stdout.isatty()
+    needs_plain_text = format is not None or bool(as_json or out or clients)
+    wants_terminal_table = not needs_plain_text and sys.stdout.isatty()
     format = format or "markdown"
     if format not in ("markdown", "csv", "latex"):
         raise InputError(f"--format: got {format!r}. Use markdown, csv or latex")
     if clients:
         _refuse_options_for_variants(to, at, reference, pivot)
-        frame, text = _comparison_of_clients(folders, columns, format, as_json)
+        frame, text = _comparison_of_clients(folders, metric=columns, format=format, as_json=as_json)
     else:
         frame = fedsim.results.compare.compare(folders, to=to, at=at, reference=reference, columns=columns, pivot=pivot)
         text = to_json_text(frame) if as_json else written(frame, format)  # type: ignore[arg-type]

@@ -63,7 +63,7 @@ def _print_for_terminal(result: Any, files: list[Path]) -> None:
 def _print_main_files(folder: Path, files: list[Path]) -> None:
     """Print the folder, one file of each kind, and the command for a report if none was written."""
     print(f"results  {folder}")
-    # Figures come in several formats, so only the first file of each label is shown.
+    # Figures come in several formats. The first file of each label is shown: in reverse, it overwrites the others.
     first_file_by_label = {LABEL_BY_SUFFIX.get(file.suffix, "figure"): file for file in reversed(files)}
     for label, file in first_file_by_label.items():
         print(f"{label:<8} {file}")
@@ -119,9 +119,11 @@ def _print_notes(result: Any, further: Iterable[str] = ()) -> None:
 
 def _stale_notes(result: Any) -> list[str]:
     """Return a note if a study's folder has runs of earlier commands, which a reader could take for its results."""
-    if "runs" not in result.facts:
+    is_study = "runs" in result.facts
+    if not is_study:
         return []
-    stale = sorted({file.parent.name for file in result.folder.glob(f"*/{RUN}")} - set(result.facts["runs"]))
+    runs_in_folder = {file.parent.name for file in result.folder.glob(f"*/{RUN}")}
+    stale = sorted(runs_in_folder - set(result.facts["runs"]))
     return [f"these runs are from earlier commands, and no part of the results: {few(stale)}"] if stale else []
 
 
@@ -144,13 +146,16 @@ def _print_for_pipe(result: Any, files: list[Path]) -> None:
 
 
 def _piped_text(name: str, value: float) -> str:
-    """Return a count with all its digits, and the value of any other column with six."""
+    """Return a value of the column `name`: a count with all its digits, and any other with six significant ones."""
     is_count = column_of(name).kind != "metric" and float(value).is_integer()
-    return str(int(value)) if is_count else f"{with_guarantee_kept(name, value, digits=6):.6g}"
+    if is_count:
+        return str(int(value))
+    shown_value = with_guarantee_kept(name, value, digits=6)  # This rounds a privacy loss up, and leaves other values.
+    return f"{shown_value:.6g}"
 
 
 def _print_table_and_get_conclusion(result: Any) -> str:
-    """Print the table of a study, and return its conclusion."""
+    """Print the table of a study, and return its conclusion. If that fails, print why and return an empty text."""
     # These import pandas, which a single run does not need.
     from fedsim.results.compare import compare
     from fedsim.results.comparison.choices import question_of

@@ -17,6 +17,9 @@ from fedsim.system.debuggers import before_debugging
 if TYPE_CHECKING:
     from fedsim.runtime.play import Progress
 
+MAX_METRICS = 4  # metrics that fit on a line
+_MIN_SECONDS_FOR_SPEED = 1e-3  # wall time of a run above which its speed is shown
+
 
 @contextmanager
 def run_progress_display(wanted: bool, silent: bool = False) -> Iterator[Progress | None]:
@@ -60,7 +63,7 @@ class _RunDisplay:
         For a run, `row` is its latest observation. For a sweep, `row` counts the "failed" runs, and `now` counts the
         ended ones.
         """
-        while self._compilation_tasks:
+        while self._compilation_tasks:  # Progress means that the compilation is over.
             self.bar.remove_task(self._compilation_tasks.pop())
         total = None if math.isinf(horizon) else horizon
         if name not in self._task_of_run:
@@ -119,7 +122,7 @@ class _SweepDisplay:
     def start(self, name: str, sweep: dict[str, Any]) -> None:
         """Show an empty bar for the runs of a sweep, and the command with which you can watch its folder."""
         self._hint = f"\nwatch    fedsim watch {shell_word(sweep['folder'])}"
-        self(name, 0, sweep["runs"], {"failed": 0})
+        self(name, n_ended=0, n_runs=sweep["runs"], status={"failed": 0})
 
     def __call__(self, name: str, n_ended: float, n_runs: float, status: dict[str, Any]) -> None:
         """Show how many runs have ended, and the best parameters so far. This is a progress callback."""
@@ -155,15 +158,16 @@ def _sweep_progress_logger(pause: float = 30.0) -> Progress:
         """Print how many runs have ended and how long the others will take, unless the last line is too recent."""
         nonlocal last_printed, n_ended_at_start
         if n_ended_at_start is None:
-            n_ended_at_start = n_ended  # These runs say nothing about the speed.
+            n_ended_at_start = n_ended  # Runs that had ended before the first call do not count for the speed.
         now = time.perf_counter()
-        if now - last_printed >= pause:
-            n_timed_runs = max(n_ended - n_ended_at_start, 1)
-            seconds_left = (now - start_time) * (n_runs - n_ended) / n_timed_runs
-            best = _best_values_text(status)
-            line = f"{_ended_runs_text(n_ended, n_runs, status)}; about {seconds_left:.0f} s left{best}"
-            print(line, file=sys.stderr, flush=True)
-            last_printed = now
+        if now - last_printed < pause:
+            return
+        n_timed_runs = max(n_ended - n_ended_at_start, 1)
+        seconds_left = (now - start_time) * (n_runs - n_ended) / n_timed_runs
+        best = _best_values_text(status)
+        line = f"{_ended_runs_text(n_ended, n_runs, status)}; about {seconds_left:.0f} s left{best}"
+        print(line, file=sys.stderr, flush=True)
+        last_printed = now
 
     return print_progress
 
@@ -187,13 +191,10 @@ def _observation_text(now: float, row: dict[str, Any]) -> str:
     for a resumed run.
     """
     events = row["gradients"] + row["dual_gradients"] + row["communications"]
-    if row["wall_seconds"] > 1e-3:
+    if row["wall_seconds"] > _MIN_SECONDS_FOR_SPEED:
         speed = f"  {events / row['wall_seconds']:,.0f} events/s"
     else:
         speed = ""
     values = {name: v for name, v in row.items() if isinstance(v, float) and column_of(name).kind == "metric"}
     metrics = [f"{name} {value:.2e}" for name, value in values.items()]
     return f"t={now:g}{speed}  {'  '.join(metrics[:MAX_METRICS])}"
-
-
-MAX_METRICS = 4  # metrics that fit on a line

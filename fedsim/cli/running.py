@@ -49,7 +49,10 @@ def run(
 
 
 def _folder_of_first_attempt(folder: Path | None) -> Path | None:
-    """Return the folder of a requeued job, or None if its first attempt has left no run there."""
+    """Return the folder to resume if a scheduler has restarted (requeued) this job, or None if it has no run yet.
+
+    Only rank 0 looks at the folder, which may be on its disk, and passes the result to all other ranks.
+    """
     from fedsim.results.result import STUDY
     from fedsim.study.rank_agreement import on_root
 

@@ -37,15 +37,19 @@ def table(heads: Sequence[str], rows: Iterable[Sequence[Cell]], n_text_columns: 
     for k, head in enumerate(heads):
         if k < n_text_columns:
             rich_table.add_column(_styled_cell(head), justify="left", overflow="fold")
-            continue
-        longest_line = max((len(line) for row in cells for line in row[k].plain.splitlines()), default=1)
-        longest_word = max(map(len, head.split()), default=0)
-        rich_table.add_column(
-            _styled_cell(head), justify="right", min_width=max(longest_line, longest_word), overflow="fold"
-        )
+        else:
+            min_width = _width_of_numbers(head, [row[k] for row in cells])
+            rich_table.add_column(_styled_cell(head), justify="right", min_width=min_width, overflow="fold")
     for row in cells:
         rich_table.add_row(*row)
     return rich_table
+
+
+def _width_of_numbers(head: str, cells: Sequence[Text]) -> int:
+    """Return the smallest width of a column at which no cell is wrapped, and the heading only between its words."""
+    longest_line = max((len(line) for cell in cells for line in cell.plain.splitlines()), default=1)
+    longest_word = max(map(len, head.split()), default=0)
+    return max(longest_line, longest_word)
 
 
 def _styled_cell(cell: Cell) -> Text:
@@ -60,9 +64,9 @@ def _print_lines(console: Console, lines: Iterable[str], style: str = "") -> Non
 
 
 def swept_values_text(cell: Mapping[str, Any]) -> str:
-    """Return a cell, which is a point of a sweep's grid, as `name=value, ...`.
+    """Return a point of a sweep's grid as `name=value, ...`, with short names for its dotted keys.
 
-    The name is the last part of the dotted key. If several keys share that, it is the key without its first part.
+    `algorithm.optimiser.step` becomes `step`, or `optimiser.step` if another key also ends in `step`.
     """
     from fedsim.scenario.grid import value_as_text
 
@@ -91,22 +95,22 @@ def print_answer(result: Result | StudyResult) -> None:
 def _rendered_answer(study_answer: Answer, count: int, width: int) -> Group:
     """Return the answer of a study for the terminal: a table of the `count` best variants, notes and conclusion.
 
-    A view is one comparison of the variants. There is one for each value of a swept key, such as the number of nodes.
-    Several views get a column each, a single one gets a full table, and without a view there is no table.
+    Each of the answer's `views` compares the variants at one value of a swept key, such as the number of nodes.
     """
     parts: list[Text | Table] = [Text()]
     sentences = study_answer.sentences
-    n_shown = 0
-    if len(study_answer.views) > 1:
+    if len(study_answer.views) > 1:  # Each view gets one column.
         # The question is the title of the table, so the sentences need not begin with it.
         sentences = [sentence.replace(f"{study_answer.question}: ", "", 1) for sentence in sentences]
         heads, rows = study_answer.overview(count)
         parts += [Text(str(study_answer.question)), *_side_by_side(heads, rows, width)]
         n_shown = len(rows)
-    elif study_answer.views:
+    elif study_answer.views:  # A single view gets a full table.
         heads, rows = study_answer.table(study_answer.views[0], count)
         parts.append(_table_with_selected_parameters(study_answer, heads, rows, width))
         n_shown = len(rows)
+    else:
+        n_shown = 0
 
     parts += [Text(printable(note), "dim") for note in _notes_below_table(study_answer, n_shown)]
     parts.append(Text())
@@ -142,7 +146,8 @@ def _side_by_side(heads: list[str], rows: Rows, width: int) -> list[Table]:
     for k, head in enumerate(heads):
         unbreakable_texts = head.split() + [row[k] for row in cells]  # A heading can be wrapped between its words.
         column_widths.append(COLUMN_GAP + max(map(len, unbreakable_texts)))
-    columns_of_tables = split_columns([min(column_widths[0], NAME_WIDTH), *column_widths[1:]], width)
+    column_widths[0] = min(column_widths[0], NAME_WIDTH)  # Long names of variants are wrapped.
+    columns_of_tables = split_columns(column_widths, width)
     return [_table_of_columns(heads, cells, columns) for columns in columns_of_tables]
 
 
@@ -151,7 +156,10 @@ def _table_of_columns(heads: Sequence[str], rows: Sequence[Sequence[Cell]], colu
 
 
 def _table_with_selected_parameters(study_answer: Answer, heads: list[str], rows: Rows, width: int) -> Table:
-    """Return the table of a single panel. For a tuned study, a column shows each variant's selected parameters."""
+    """Return a table with a row for each variant, for a study with a single comparison (view).
+
+    If the study has tuned its variants, the second column shows the parameters that it has selected.
+    """
     padding = 2 * COLUMN_GAP * len(heads)
     room_for_numbers = width - NAME_WIDTH - padding
     table_rows = _fitting_cells(rows, room=room_for_numbers)
@@ -205,6 +213,7 @@ def print_comparison(frame: pd.DataFrame) -> None:
 
 def _column_widths(section: Section) -> list[int]:
     """Return the characters that each column needs, if values take two lines and long names are wrapped."""
+    # This transposes the table. Each column starts with its heading.
     names, *value_columns = zip(section.flat_headings, *section.rows, strict=True)
     widths = [min(max(map(len, names)), NAME_WIDTH)]
     for head, *values in value_columns:
