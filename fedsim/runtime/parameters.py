@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 CLASS = "class"
 # Step sizes of more rounds are not recorded one by one. They follow from the scenario.
 MAX_RECORDED_ROUNDS = 10_000
+_UNCONVERTIBLE = object()  # stands for a value that cannot be written as JSON
 
 
 def parameters_of(algorithm: Algorithm) -> dict[str, Any]:
@@ -71,7 +72,8 @@ def _algorithm_as_started(
 ) -> Algorithm:
     """Return the run's algorithm with the parameters that were recorded at its start.
 
-    A parameter that is neither recorded nor set in the scenario gets the default of the version that started the run.
+    A recorded value comes first, then a value in the scenario, and last the default of the version that started the
+    run (`old_defaults`).
     """
     section = prepared.scenario.algorithm or {}
     parameters = {name: value for name, value in old_defaults.items() if name not in section}
@@ -109,12 +111,12 @@ def _read_start_facts(folder: Path) -> dict[str, Any]:
     facts = files.read_run()
     if not has_started(facts):
         return {}
-    checkpoint = next(iter(files.checkpoints()), {})
+    newest_checkpoint = next(iter(files.checkpoints()), {})
     version = version_of(facts)
     return {
         "version": version,
         "notes": notes_on_continuation(facts),
-        "parameters": checkpoint.get("parameters") or facts.get("parameters", {}),
+        "parameters": newest_checkpoint.get("parameters") or facts.get("parameters", {}),
         "defaults": _defaults_of_first_version(folder, facts) if version == "0.1.0" else {},
         "multipliers": facts.get("privacy", {}).get("multipliers"),
     }
@@ -138,27 +140,25 @@ def _as_json_data(value: Any) -> Any:
         return {str(key): _as_json_data(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
         return [_as_json_data(inner) for inner in value]
-    if not is_dataclass(value) or isinstance(value, type):
+    if not is_dataclass(value) or isinstance(value, type):  # `is_dataclass` also accepts the class itself.
         return _UNCONVERTIBLE
-    parts = {field.name: _as_json_data(getattr(value, field.name, _UNCONVERTIBLE)) for field in fields(value)}
-    return {
-        CLASS: f"{type(value).__module__}:{type(value).__qualname__}",
-        **{name: part for name, part in parts.items() if not _has_unconvertible(part)},
-    }
+    converted = {field.name: _as_json_data(getattr(value, field.name, _UNCONVERTIBLE)) for field in fields(value)}
+    usable_fields = {name: plain for name, plain in converted.items() if not _has_unconvertible(plain)}
+    return {CLASS: _class_name(value), **usable_fields}
 
 
-_UNCONVERTIBLE = object()
+def _class_name(value: Any) -> str:
+    """Return the name of a value's class as it is saved: "module:Class"."""
+    return f"{type(value).__module__}:{type(value).__qualname__}"
 
 
 def _has_unconvertible(plain: Any) -> bool:
-    """Return whether a result of `_as_json_data` contains an object that it could not convert."""
+    """Return whether a result of `_as_json_data` is `_UNCONVERTIBLE`, or contains it at any depth."""
     if isinstance(plain, Mapping):
-        inner = plain.values()
-    elif isinstance(plain, list):
-        inner = plain
-    else:
-        inner = ()
-    return plain is _UNCONVERTIBLE or any(map(_has_unconvertible, inner))
+        return any(map(_has_unconvertible, plain.values()))
+    if isinstance(plain, list):
+        return any(map(_has_unconvertible, plain))
+    return plain is _UNCONVERTIBLE
 
 
 def _restored_list(present: Any, saved: list[Any]) -> Any:
@@ -183,7 +183,7 @@ def _restored(present: Any, saved: Any) -> Any:
     if CLASS not in saved:
         return _restored_dict(present, saved)
     # A dataclass was saved, with the name of its class under `CLASS`, but `present` is not a dataclass.
-    empty_instance = _instance_of_saved_class(None, saved[CLASS])
+    empty_instance = _instance_of_saved_class(present=None, name=saved[CLASS])
     if empty_instance is None:  # The class is not available.
         return present
     return _restored_dataclass(empty_instance, saved)
@@ -210,13 +210,14 @@ def _restored_dict(present: Any, saved: Mapping[str, Any]) -> dict[Any, Any]:
 
 
 def _instance_of_saved_class(present: Any, name: str | None) -> Any:
-    """Return an empty instance of the dataclass `name` ("module:Class") if `present` has another class.
+    """Return an empty instance of the saved dataclass `name` ("module:Class"), for the caller to fill.
 
-    The classes differ if an update of fedsim has changed a default. `present` is returned if they agree, or if the
-    named class is not available. Only classes of fedsim are imported, because a folder must not decide which code runs.
+    Return `present` instead if it already has this class, or if the class is not available. The classes differ if an
+    update of fedsim has changed a default.
     """
-    is_unchanged = name == f"{type(present).__module__}:{type(present).__qualname__}"
-    if name is None or is_unchanged or not name.startswith("fedsim."):
+    if name is None or name == _class_name(present):
+        return present
+    if not name.startswith("fedsim."):  # The folder of a run must not decide which code is imported.
         return present
     module, _, qualified = name.partition(":")
     try:
@@ -224,7 +225,7 @@ def _instance_of_saved_class(present: Any, name: str | None) -> Any:
     except (ImportError, AttributeError):
         return present
     if isinstance(cls, type) and is_dataclass(cls):
-        return object.__new__(cls)
+        return object.__new__(cls)  # `__init__` is not called, so no field is set.
     return present
 
 

@@ -85,31 +85,34 @@ def privacy_guard_of(p: Prepared) -> Guard | None:
     budget = _epsilon_budget(p)
     seed = _noise_seed(p.scenario)
     guard = Guard(privacy, noise_multipliers, p.problem, p.layout, seed, budget)
-    is_noise_calibrated_to_budget = privacy is not None and budget == privacy.epsilon  # `stop.epsilon` may be lower.
+    # The noise is calibrated to `privacy.epsilon`. The budget is lower if `stop.epsilon` is.
+    is_noise_calibrated_to_budget = privacy is not None and budget == privacy.epsilon
     if guard.ledger is not None and is_noise_calibrated_to_budget:
-        # `promised` are the planned releases, which fit into the budget. The ledger checks the budget, and need not
-        # compute epsilon while the run stays within this plan.
+        # The planned releases then fit into the budget. The ledger, which checks the budget, is told of them, so that
+        # it need not compute epsilon while the run stays within this plan.
         guard.ledger.promised = promised(noise_multipliers, p.algorithm.plan(p.setting))
     return guard
 
 
 def _epsilon_budget(p: Prepared) -> float | None:
     """Return the lower one of `privacy.epsilon` and `stop.epsilon`, or None if the run has neither."""
-    promised = p.setting.privacy.epsilon if p.setting.privacy else None
+    guaranteed = p.setting.privacy.epsilon if p.setting.privacy else None
     stop_at = (p.scenario.stop or {}).get("epsilon")
-    return min((float(bound) for bound in (promised, stop_at) if bound is not None), default=None)
+    return min((float(bound) for bound in (guaranteed, stop_at) if bound is not None), default=None)
 
 
 def _noise_seed(scenario: Scenario) -> int:
     """Return another seed for every scenario, because noise that is common to two releases could be subtracted."""
     hashed = hashlib.sha256(f"noise {scenario.digest()}".encode())
-    return int(hashed.hexdigest()[:16], 16)
+    return int(hashed.hexdigest()[:16], 16)  # the first 64 bits
 
 
 def clock_of(p: Prepared, platform: Platform, layout: Layout) -> ClusterClock:
+    """Return the clock that times the rounds on `platform`, with the limit `stop.cluster_seconds` if there is one."""
     from fedsim.cluster.clock import ClusterClock
 
-    return ClusterClock(platform, layout, p.scenario.seed, (p.scenario.stop or {}).get("cluster_seconds", math.inf))
+    seconds_limit = (p.scenario.stop or {}).get("cluster_seconds", math.inf)
+    return ClusterClock(platform, layout, p.scenario.seed, seconds_limit)
 
 
 def slowdown_of(scenario: Scenario, layout: Layout) -> Pace | None:

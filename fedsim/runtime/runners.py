@@ -79,7 +79,8 @@ def _pooled_start(p: Prepared, x0: torch.Tensor) -> torch.Tensor:
     if p.setting.common_start:
         start = x0[:1].clone()
     else:
-        start = (total(x0, p.layout) / p.layout.n)[None].to(x0)
+        mean = total(x0, p.layout) / p.layout.n
+        start = mean[None].to(x0)
     return start if p.device.name == "cpu" else moved(start, p.device.name)
 
 
@@ -171,8 +172,11 @@ def _server_runner(p: Prepared, x0: torch.Tensor) -> Runner:
 
 
 def _gossip_runner(runner_class: Callable[..., Runner], p: Prepared, x0: torch.Tensor, **options: Any) -> Runner:
-    """Return a runner of asynchronous gossip. The three kinds differ in their clocks, and share these arguments."""
-    rates = p.setting.rates if p.gossip is None else p.gossip.rates
+    """Return a runner of asynchronous gossip on live, cluster or Poisson clocks, whichever `runner_class` implements.
+
+    `options` are the arguments of this class alone. This function adds those that all three share.
+    """
+    rates = p.setting.rates if p.gossip is None else p.gossip.rates  # `p.gossip` only exists on a cluster.
     options |= {"sampling": p.algorithm.declared_batch, "output": p.scenario.record.get("output", "flowed")}
     return runner_class(p.algorithm, p.setting, p.problem, p.layout, rates, x0, p.scenario.seed, **options)
 

@@ -25,6 +25,8 @@ FIRST_PIECE_SHARE = 1 / 64  # share of the simulated time to the first stop afte
 SIGNAL, CHECKPOINT = "signal", "checkpoint"
 # Seconds between two checks in live runs, which must pause for each. Schedulers usually wait 30 s before killing a job.
 LIVE_PIECE_SECONDS = 10.0
+# The length of a piece changes at most by these factors, since one measurement of the speed may be an outlier.
+_MOST_SHRINKAGE, _MOST_GROWTH = 4, 16
 
 
 class _PauseRequests(NamedTuple):
@@ -38,17 +40,18 @@ class _PauseRequests(NamedTuple):
 class GracefulShutdown:
     """Simulates in short pieces. Between them, it checks whether a rank has received a signal or a checkpoint is due.
 
-    `seconds_left` is the rest of the run's `stop.seconds`. The run ends at the next check after that, which is within
-    about half a second. `is_checkpoint_due` returns whether a checkpoint is due. Only the clock of rank 0 decides.
-    After the first signal, the run ends at the next check. A second Ctrl-C ends this process immediately. Rank 0
-    determines the length of the pieces for all ranks. This length does not affect the results.
+    A piece is the simulation between two such checks, and takes about `PIECE_SECONDS`. Its length does not affect the
+    results. The run ends at the first check after a signal, or after `seconds_left`, the rest of its `stop.seconds`. A
+    second Ctrl-C ends this process immediately.
+
+    The caller sets `seconds_left` and the function `is_checkpoint_due`. Only the clock of rank 0 decides on these two,
+    and on the length of the pieces.
     """
 
     def __init__(self) -> None:
         self.has_signal = False  # whether a signal has asked this process to stop
         self.seconds_left = math.inf  # real time until the run reaches its limit `stop.seconds`
         self.is_checkpoint_due: Callable[[], bool] = lambda: False
-        # A piece is the simulation between two checks for signals.
         self._piece_length = 0.0  # rounds or units of time that are planned for the current piece
         self._piece_progress = 0.0  # how many of them have been simulated
         self._piece_started_at = time.perf_counter()
@@ -79,7 +82,8 @@ class GracefulShutdown:
             self._piece_length = 1.0 if whole else (until - runner.now) * FIRST_PIECE_SHARE
         while runner.now < until:
             before = runner.now
-            runner.advance(min(until, before + self._plan_rest_of_piece(runner, whole)))
+            end_of_piece = before + self._plan_rest_of_piece(runner, in_whole_rounds=whole)
+            runner.advance(min(until, end_of_piece))
             self._piece_progress += runner.now - before
             if self._piece_has_ended(layout, is_live, is_at_observation=runner.now >= until):
                 requests = self._end_piece(layout, start_time, in_whole_rounds=whole)
@@ -120,10 +124,10 @@ class GracefulShutdown:
     def _piece_has_ended(self, layout: Layout, is_live: bool, is_at_observation: bool) -> bool:
         """Return whether the ranks must now agree on signals and checkpoints, which ends a piece of simulation.
 
-        A piece ends after its planned length. It ends earlier at an observation if the run follows real time
-        (`is_live`), has several ranks, has received a signal (`has_signal`), or has spent `PIECE_SECONDS` on the piece.
+        A piece ends after its planned length, and in some cases earlier at an observation. `is_live` says whether the
+        run follows real time.
         """
-        if self._piece_progress >= self._piece_length * (1 - 1e-9):
+        if self._piece_progress >= self._piece_length * (1 - 1e-9):  # The factor allows for rounding errors.
             return True
         # Observations may take much longer than the rounds between them, so a piece may also end at one.
         # Several ranks always end it there, because their own clocks could lead to different decisions.
@@ -140,10 +144,10 @@ class GracefulShutdown:
 
         This piece of simulation should take about `PIECE_SECONDS` at the speed of the last one.
         """
-        ideal_length = self._piece_progress * PIECE_SECONDS / max(seconds_of_last_piece, 1e-6)
-        # The length changes only by limited factors, since one measurement may be an outlier.
-        shortest = self._piece_length / 4
-        longest = 16 * self._piece_length
+        nonzero_seconds = max(seconds_of_last_piece, 1e-6)
+        ideal_length = self._piece_progress * PIECE_SECONDS / nonzero_seconds
+        shortest = self._piece_length / _MOST_SHRINKAGE
+        longest = _MOST_GROWTH * self._piece_length
         length = min(max(ideal_length, shortest), longest)
         return max(1, math.floor(length)) if in_whole_rounds else length
 
@@ -158,7 +162,8 @@ class GracefulShutdown:
         )
         messages = [part.view(np.float64) for part in layout.transport.all_gather(as_bytes(message))]
         has_signal = any(has_signal_there for has_signal_there, *_ in messages)
-        _, self._piece_length, is_time_up, is_checkpoint_due = messages[0].tolist()
+        message_of_rank_0 = messages[0].tolist()
+        _, self._piece_length, is_time_up, is_checkpoint_due = message_of_rank_0
         return _PauseRequests(has_signal, bool(is_time_up), bool(is_checkpoint_due))
 
 

@@ -62,7 +62,8 @@ def starts_together(scenario: Scenario, problem: Problem) -> bool:
     kind = scenario.start.get("kind", "zeros")
     if kind == "given":
         array = _read_start_value(scenario)
-        return array.ndim < 2 or bool((array == array[:1]).all())
+        is_single_point = array.ndim < 2  # Otherwise, each node has a row.
+        return is_single_point or bool((array == array[:1]).all())
     return kind in ("zeros", "common_normal") or (kind == "problem" and problem.common_start)
 
 

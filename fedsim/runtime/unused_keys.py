@@ -55,6 +55,7 @@ def _note_on_equal_weights(p: Prepared) -> list[str]:
     is_custom = problem.kind == Formula.kind or not comes_with_fedsim(problem)
     if not (p.algorithm.weighs_samples and is_custom):
         return []
+    # `ptp` is the largest value minus the smallest. `scale` has the weights of the clients.
     has_equal_records = not np.ptp(problem.records)
     has_own_weights = bool(np.ptp(problem.scale))
     if has_equal_records or has_own_weights:
@@ -83,8 +84,12 @@ def unused_server_notes(scenario: Scenario) -> list[str]:
     The keys of `cluster.file` get no note, since such a file describes the hardware for all methods.
     """
     cluster = scenario.cluster or {}
-    given = [f"{section}.{key}" for section, key in SERVER_KEYS if (cluster.get(section) or {}).get(key) is not None]
-    return [f"cluster.{key} {NO_SERVER}" for key in given]
+    notes = []
+    for section, key in SERVER_KEYS:
+        value = (cluster.get(section) or {}).get(key)
+        if value is not None:
+            notes.append(f"cluster.{section}.{key} {NO_SERVER}")
+    return notes
 
 
 def unused_noise_notes(p: Prepared, totals: Mapping[str, int]) -> list[str]:
@@ -121,7 +126,8 @@ def _unused_diloco_keys(algorithm: DiLoCo) -> Iterator[tuple[str, str]]:
     """Yield the keys of DiLoCo that depend on another key which is not set, with the reasons."""
     if algorithm.keep and not algorithm.delay:
         yield "algorithm.keep", "there is no delay"
-    if algorithm.decay != DiLoCo.decay and algorithm.compress is None:
+    has_default_decay = algorithm.decay == DiLoCo.decay
+    if not has_default_decay and algorithm.compress is None:
         yield "algorithm.decay", "there is no compress"
 
 

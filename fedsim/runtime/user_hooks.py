@@ -72,8 +72,9 @@ def _check_hook_exists(name: str) -> None:
 class RunHooks:
     """The hooks of one run, to be called by the process that writes its results.
 
-    An error in a hook that was named ends neither the run nor the other hooks. Its first error is reported. An error in
-    `progress` itself ends the run, as in any loop of a script, and `resume` continues it.
+    Hooks come from `--hook`, and from a script's argument `progress`. If a hook of `--hook` fails, its first error is
+    reported, and the run and the other hooks continue. If a call of `progress` with a row fails, the run ends, as any
+    loop of a script would, and `resume` continues it.
 
     Args:
         folder: folder of the run.
@@ -89,7 +90,7 @@ class RunHooks:
         self._progress = progress
         self._loaded_hooks: dict[str, Any] = {}
         self.notes: list[str] = []
-        self._failed: set[str] = set()
+        self._failed: set[str] = set()  # names of the hooks whose first error has been reported
         # `--hook` passes the names of the hooks, and the folder they refer to, in this environment variable.
         from_environment = json.loads(os.environ.get(HOOKS_ENV_VARIABLE, "{}"))
         for name in from_environment.get("names", ()):
@@ -126,15 +127,20 @@ class RunHooks:
         self._call_method_of_all("end", files)
 
     def _hooks_by_name(self) -> dict[str, Any]:
-        return {**self._loaded_hooks, **({"progress": self._progress} if self._progress else {})}
+        """Return the hooks of `--hook`, followed by the script's `progress` if there is one."""
+        by_name = dict(self._loaded_hooks)
+        if self._progress:
+            by_name["progress"] = self._progress
+        return by_name
 
     def _call_method_of_all(self, method: str, value: Any) -> None:
+        """Call `hook.METHOD(name of the run, value)` for each hook that has this method, "start" or "end"."""
         for name, hook in self._hooks_by_name().items():
             if hasattr(hook, method):
                 self._call_safely(name, getattr(hook, method), self._scenario.folder, value)
 
     def _call_safely(self, name: str, function: Callable[..., Any], *arguments: Any) -> None:
-        """Call a function of the user, and report its first error."""
+        """Call a function of the hook `name`, and catch its errors. Only the first error of each hook is reported."""
         try:
             function(*arguments)
         except (Exception, SystemExit) as error:

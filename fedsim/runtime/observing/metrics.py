@@ -126,11 +126,7 @@ class Observer:
         attack: Attack | None = None,
         evaluation: Evaluation | None = None,
     ) -> None:
-        """Choose the metrics to record and the nodes that count, and check that every metric can be computed.
-
-        `names` are the requested metrics. `own` are the algorithm's metrics, which replace those of the problem. `step`
-        is the step size within `stationarity`. `evaluation` has the further models and scores that names can refer to.
-        """
+        """Choose the metrics to record and the nodes that count, and check that every metric can be computed."""
         evaluation = evaluation or Evaluation()
         tuned_on = evaluation.tuned_on  # the metric by which a study selects its best run
         self._model_names = evaluation.models
@@ -143,7 +139,8 @@ class Observer:
         self._is_builtin = comes_with_fedsim(problem)
         self.optimum = _optimum_for(problem, None if names is None else (*names, tuned_on))
         self._goal = goal_of(problem)  # "minimum", "equilibrium" or "bilevel"
-        self._private_dim = private_dim(problem)  # how many last coordinates have a solution per node
+        # Private variables are coordinates that each node has for itself. They come last in a model.
+        self._private_dim = private_dim(problem)
         if self.optimum is not None and self._private_dim:
             self.optimum = self.optimum[layout.nodes]  # Each node has its own row of the solution.
         self._notes: list[str] = []
@@ -176,13 +173,18 @@ class Observer:
             self.optimum = self._optimum_without(self._is_uncounted)
 
     def _collect_metrics(self, of_algorithm: Mapping[str, Callable[[torch.Tensor], float | None]] | None) -> None:
-        """Store the functions of the problem's metrics, or those of the algorithm, which replace them all."""
+        """Store the functions of the problem's metrics, or those of the algorithm, which replace them all.
+
+        - `_mean_model_metrics` map the mean model to one number.
+        - `_node_model_metrics` map the models of this rank's nodes to one number for each node.
+        - `client_metrics` do the same on each node's own held-out records, and are added to `_node_model_metrics`.
+        """
         problem = self._problem
         self._uses_algorithm_metrics = of_algorithm is not None
         if of_algorithm is None:
             self._mean_model_metrics = problem.metrics()
             self._node_model_metrics = dict(problem.local_metrics())
-            self.client_metrics = problem.own_metrics()  # of each node's model on its own held-out records
+            self.client_metrics = problem.own_metrics()
         else:
             self._mean_model_metrics = of_algorithm
             self._node_model_metrics = {}
@@ -204,8 +206,7 @@ class Observer:
         """Return the requested metrics or the default ones, followed by those that tuning needs.
 
         A requested `NAME.*` is expanded to all metrics with that prefix. `tuned_on` is the metric by which a study
-        selects its best run. If the user has listed no metrics, the score of the worst clients may be added too, as in
-        `own_test_f1.worst`.
+        selects its best run.
         """
         if requested is None:
             chosen = self._default_names()
@@ -244,18 +245,19 @@ class Observer:
     def _default_names(self) -> list[str]:
         """Return the metrics to record if the scenario lists none.
 
-        Metrics of the mean model with a dot in their name, such as `load.3`, are left out. If the algorithm has its own
-        metrics, they replace all others. A problem that `only_ranks` can compare points, but has no loss.
+        If the algorithm has its own metrics, they replace all others.
         """
-        ungrouped = [name for name in self._mean_model_metrics if "." not in name]
+        # A name with a dot, such as `load.3`, belongs to a group of metrics. Groups are only recorded on request.
+        of_mean_model = [name for name in self._mean_model_metrics if "." not in name]
         if self._uses_algorithm_metrics:
-            return ungrouped
+            return of_mean_model
         names = ["consensus"] if self.optimum is None else ["distance", "consensus"]
-        if not self._problem.only_ranks:
+        has_loss = not self._problem.only_ranks  # Some problems can only say which of several points is better.
+        if has_loss:
             names += ["stationarity" if self._goal == "equilibrium" else "loss"]
         for name in self.client_metrics:
-            names += [name, *(f"{name}.{statistic}" for statistic in OVER_NODES)]
-        return [*names, *ungrouped, *self._default_scores()]
+            names += [name, *(f"{name}.{summary}" for summary in OVER_NODES)]  # such as `own_test_loss.worst`
+        return [*names, *of_mean_model, *self._default_scores()]
 
     def _default_scores(self) -> list[str]:
         """Return the names of the scores on held-out records that a run records by default."""
@@ -291,23 +293,26 @@ class Observer:
         `own_test_f1.worst`, the score of the worst clients. A metric that is no score of predictions needs nothing.
         """
         name_parts = score_in(tuned_on)
+        if name_parts is None:
+            return []
         _, metric = self._model_and_metric(tuned_on)
-        if name_parts is None or metric in (*BUILT_IN, *self._mean_model_metrics):
+        has_other_definition = metric in (*BUILT_IN, *self._mean_model_metrics)
+        if has_other_definition or not self._makes_predictions():
             return []
-        makes_predictions = bool(self._problem.answer_kinds())
-        if not makes_predictions:
-            return []
-        scope = name_parts["scope"]
-        client_summary = name_parts["over"]  # such as "worst"
-        # These scores use the records that the clients hold out: "own_" for each client separately, "pooled_" together.
-        uses_own_records = scope in ("own_", "pooled_")
+        # With "own_", each client is scored on its own records. With "pooled_", these records are scored together.
+        uses_own_records = name_parts["scope"] in ("own_", "pooled_")
         if not self._problem.has_records("test", own=uses_own_records):
             return [tuned_on]
         test_score = on_test_records(tuned_on)
-        is_mean_over_clients = scope == "own_" and not client_summary
+        suffix = name_parts["over"]  # such as "worst"
+        is_mean_over_clients = name_parts["scope"] == "own_" and not suffix
         if with_worst and is_mean_over_clients:
             return [tuned_on, test_score, f"{test_score}.worst"]
         return [tuned_on, test_score]
+
+    def _makes_predictions(self) -> bool:
+        """Return whether the problem predicts classes or numbers for its records, which every score needs."""
+        return bool(self._problem.answer_kinds())
 
     def _optimum_without(self, left_out: NDArray[np.bool_]) -> torch.Tensor | None:
         """Return the optimum of the nodes outside the mask `left_out`, or None if it is unknown.
@@ -316,6 +321,7 @@ class Observer:
         """
         if self.optimum is None or self._goal != "minimum":
             return None
+        # The objective is `f / _mean_weight + r`, which has the same minimiser as `f + _mean_weight * r`.
         problem = cast("Problem", _WithScaledTerm(self._problem, self._mean_weight))
         return minimiser(problem, np.flatnonzero(~left_out))
 
@@ -365,17 +371,16 @@ class Observer:
         return {PREDICTION: self._predictor_by_node(self._prediction)}
 
     def _predictor_by_node(self, function: Callable[..., Any]) -> Callable[[int | None], Callable[..., torch.Tensor]]:
-        """Bind the algorithm's `function(model, inputs, *other_models)` to the current values of these other models.
+        """Return `predictor_of(row)`, which gives the function `(model, inputs) -> outputs` of the node in that row.
 
-        They are further vectors that each node keeps, such as a personal model, and the function names them by its
-        arguments. The result maps a node's index on this rank to a function `(model, inputs) -> outputs`.
+        The algorithm's `function(model, inputs, *further_models)` also needs further models of the node, such as a
+        personal one. Each predictor passes their current values. `predictor_of(None)` passes their means over nodes.
         """
-        other_models = [self._rows_of(name) for name in self._prediction_model_names]
-        means = [self.mean_of(rows)[0] for rows in other_models]  # each `[dim]`
+        further_models = [self._rows_of(name) for name in self._prediction_model_names]  # each `[rows, dim]`
+        means = [self.mean_of(rows)[0] for rows in further_models]  # each `[dim]`
 
-        def of_row(row: int | None) -> Callable[..., torch.Tensor]:
-            """Return `predict(model, inputs)` with the other models of the node in `row`, or for None their means."""
-            vectors = means if row is None else [model_by_row[row] for model_by_row in other_models]
+        def predictor_of(row: int | None) -> Callable[..., torch.Tensor]:
+            vectors = means if row is None else [rows[row] for rows in further_models]
 
             def predict(model: Any, inputs: Any) -> torch.Tensor:
                 copies = [vector.to(model.device, copy=True) for vector in vectors]
@@ -383,7 +388,7 @@ class Observer:
 
             return predict
 
-        return of_row
+        return predictor_of
 
     @property
     def can_postpone_metrics(self) -> bool:
@@ -408,9 +413,9 @@ class Observer:
         `xs` has the models `[nodes, width]` of each observation. They are stacked, so that the default metrics take one
         call each. The values equal those of single observations, bit for bit.
         """
-        stack = _stack_observations(xs)
-        means = self.mean_of(stack.flatten(1)).reshape(len(xs), -1)
-        batched = self._batched_metrics(names, stack, means)
+        stack = _stack_observations(xs)  # `[nodes, observations, width]`
+        means = self.mean_of(stack.flatten(1)).reshape(len(xs), -1)  # `[observations, width]`
+        batched = self._batched_metrics(names, stack, means)  # for each metric, its value in every observation
         results = [{name: values[index] for name, values in batched.items()} for index in range(len(xs))]
         # The remaining metrics are computed for one observation at a time.
         remaining = [name for name in names if name not in batched]
@@ -455,14 +460,14 @@ class Observer:
         return (USUAL_MODEL, name)
 
     def _cached_model(self, model_name: str, cache: dict[str, _Models]) -> _Models:
-        """Return all nodes' versions of a named model, and compute them only once for an observation.
+        """Return each node's version of a named model, and their common one. Each model is computed once, and cached.
 
-        The cache must already have the models that the nodes train, under the name `USUAL_MODEL`. The `common` model of
-        that entry is the server's, or else the mean of the nodes.
+        `cache` must already have the entry `USUAL_MODEL`, with the models that the nodes train.
         """
         if model_name in cache:
             return cache[model_name]
         if model_name == "server":
+            # Every node gets the common model, which is the server's, or the mean if the algorithm names no server.
             usual = cache[USUAL_MODEL]
             common = usual.common
             rows = repeated(common, len(usual.rows))
@@ -478,16 +483,12 @@ class Observer:
         model = self._cached_model(model_name, models)
         if metric == "test_perplexity":
             return _perplexity(self._test_loss(model))
-        # x has the nodes' versions of the model, and `common` is the server's version or their mean.
-        x = model.rows
-        common = model.common
         if self._is_score_of_predictions(metric):
-            return self._scores(metric, x, common, self._is_uncounted, model.predictions)
-        # `common` may be the server's model, but consensus refers to the mean of these models.
-        algorithm_names_models = bool(self._model_names)
-        if metric == "consensus" and algorithm_names_models:
-            return self._metric(metric, x, self.mean_of(x))
-        return self._metric(metric, x, common)
+            return self._scores(metric, model.rows, model.common, self._is_uncounted, model.predictions)
+        # If the algorithm has further models, `model.common` may be the server's. Consensus always refers to the mean.
+        if metric == "consensus" and self._model_names:
+            return self._metric(metric, model.rows, self.mean_of(model.rows))
+        return self._metric(metric, model.rows, model.common)
 
     def _test_loss(self, model: _Models) -> float | None:
         """Return the test loss of the common model, from `Scores` or from the function of the problem or algorithm."""
@@ -496,23 +497,20 @@ class Observer:
         return self._mean_model_metrics["test_loss"](model.common)
 
     def _is_score_of_predictions(self, name: str) -> bool:
-        """Return whether a metric, such as `test_f1`, is left to the object `Scores`. So is any unknown name."""
-        return not self._is_computed_without_scores(name)
+        """Return whether a metric, such as `test_f1`, is left to `Scores`, which computes it from predictions.
 
-    def _is_computed_without_scores(self, name: str) -> bool:
-        """Return whether a metric is built in, or has a function of the problem or the algorithm.
-
-        All other metrics are computed from the models' predictions by the object `Scores`.
+        This includes every name for which the observer has no function, even if it is no valid score.
         """
         without_suffix = name.partition(".")[0]  # A suffix is a node's number, or a summary such as `worst`.
         if without_suffix in self._delegated_to_scores:
-            return False
-        return (
+            return True
+        has_function = (
             name in BUILT_IN
             or name in self._mean_model_metrics
             or name in self._node_model_metrics
             or self._is_node_metric_with_suffix(name)
         )
+        return not has_function
 
     def of_clients(self, x: Models) -> dict[str, torch.Tensor]:
         """Return the metrics of each node's model on its own held-out records, `[rows]` by name.
@@ -554,8 +552,7 @@ class Observer:
             score = metric.partition(".")[0]
             name_parts = score_in(score)
             is_own_score = name_parts is not None and name_parts["scope"] == "own_"
-            # A problem without `answer_kinds` makes no predictions, and so has no scores.
-            if is_own_score and self._problem.answer_kinds():
+            if is_own_score and self._makes_predictions():
                 column = score if model == USUAL_MODEL else f"{model}.{score}"
                 yield column, model, score
 
@@ -586,15 +583,15 @@ class Observer:
         return None if is_missing else value
 
     def _with_private_variables(self, mean: torch.Tensor, rows: Models) -> torch.Tensor:
-        """Return the mean `[1, dim]`, or with private variables a copy `[nodes, dim]` of it for each node.
+        """Return a copy of `mean [1, dim]` for each of the `rows`, in which that row keeps its private variables.
 
-        Private variables are the last `_private_dim` coordinates. In its copy, a node keeps its own values from `rows`
-        there.
+        These are the last `_private_dim` coordinates. If the problem has none, `mean` itself is returned.
         """
         if not self._private_dim:
             return mean
         private = as_tensor(rows)[:, -self._private_dim :]
-        return torch.cat([mean[:, : -self._private_dim].expand(len(rows), -1), private], dim=1)
+        shared = mean[:, : -self._private_dim].expand(len(rows), -1)
+        return torch.cat([shared, private], dim=1)
 
     def _metric_of_node_models(self, name: str, suffix: str, x: Models) -> float | None:
         """Evaluate a metric on each node's model, and reduce the values to one number.
@@ -661,8 +658,8 @@ class Observer:
     def own_loss(self, x: Models, parameters: torch.Tensor | None = None) -> float:
         """Return the mean over honest nodes of `f_i(x_i)`, the loss of every node's own model on its own data.
 
-        Args:
-            parameters: `[rows, dim]`, which replace those in x. The buffers stay.
+        A row of x has `dim` parameters, followed by buffers such as the statistics of batch norm. If `parameters`
+        `[rows, dim]` are given, they replace those in x, and the buffers stay.
         """
         losses = []
         for node_block, models in in_blocks(x).pieces():
@@ -680,8 +677,8 @@ class Observer:
         if self._optimal_loss is None:
             self._optimal_loss = self.objective(self.optimum[None])
         gap = self.objective(mean) - self._optimal_loss
-        rounding = ROUNDING * torch.finfo(self._problem.dtype).eps * max(abs(self._optimal_loss), 1.0)
-        if gap < -rounding:
+        largest_rounding_error = ROUNDING * torch.finfo(self._problem.dtype).eps * max(abs(self._optimal_loss), 1.0)
+        if gap < -largest_rounding_error:
             self._note_negative_suboptimality(gap)
             return gap
         return 0.0 if gap < 0 else gap
@@ -700,10 +697,10 @@ class Observer:
         return (self.mean_square(x, self.optimum) / float((self.optimum**2).sum())) ** 0.5
 
     def stationarity(self, mean: torch.Tensor) -> float:
-        """Return the squared norm of the proximal gradient mapping at one point, `mean [1, dim + buffers]`.
+        """Return `||(x - prox(x - step * gradient)) / step||^2` at the point x = `mean [1, dim + buffers]`.
 
-        Nodes may have private variables, which are coordinates with a separate solution for each node. Then `mean` has
-        a row for each node, gradients are not averaged in these coordinates, and the result is the mean over the nodes.
+        The gradient is the mean over the nodes, except in private variables, which each node has for itself. If there
+        are any, `mean` has a row for each node, and the result is the mean over these rows.
         """
         points = mean.expand(self._layout.rows, -1).contiguous()
         gradients = self._problem.gradient(points, self._layout.nodes)
@@ -744,10 +741,12 @@ class Observer:
         return total_of_array(counted, self._layout) / self._n_counted
 
     def mean_square(self, x: Models, point: torch.Tensor) -> float:
-        """Return `(1/n) sum_i ||x_i - point||^2`, buffers of models aside."""
+        """Return `(1/n) sum_i ||x_i - point||^2`, without the buffers of the models."""
         if self._private_dim or isinstance(x, RowBlocks):
-            return float(self._mean_of_counted_rows(self._row_squared_distances(x, point)[:, None])[0])
-        return float(self._mean_squares(x[:, None], point)[0])
+            distances = self._row_squared_distances(x, point)  # `[rows]`
+            return float(self._mean_of_counted_rows(distances[:, None])[0])
+        single_observation = x[:, None]  # `[nodes, 1, width]`
+        return float(self._mean_squares(single_observation, point)[0])
 
     def _mean_squares(self, stack: torch.Tensor, points: torch.Tensor) -> NDArray[np.float64]:
         """Return for each observation the mean over nodes of the squared distance from a point, `[observations]`.
@@ -759,7 +758,7 @@ class Observer:
         centres = points.numpy(force=True).reshape(-1, points.shape[-1])[:, : self._problem.dim]  # without buffers
         if alike(stack):  # All nodes have the same model, so the first one gives the mean.
             return squared_distances(rows[0], centres)
-        # The flattened rows repeat the observations for each node, and `squared_distances` repeats the centres alike.
+        # `squared_distances` cycles through the centres, so each flattened row gets the centre of its observation.
         flat_distances = squared_distances(rows.reshape(-1, width), centres)
         distances_by_node = flat_distances.reshape(len(rows), -1)  # `[nodes, observations]`
         return self._mean_of_counted_rows(distances_by_node)
@@ -833,12 +832,11 @@ class Observer:
 
     def _check_metric(self, name: str, allowed: Sequence[str], meaningless: Collection[str]) -> None:
         """Raise an error if a metric names an unknown model, has no meaning, or is unknown itself."""
+        # The caller has removed the prefix of a known model. So if `name` is like `teacher.test_f1`, and no metric has
+        # this whole name, then `teacher` is an unknown model.
         model, _, rest = name.partition(".")
-        # `name` comes without the prefix of a known model. So in `teacher.test_f1`, the model `teacher` is unknown,
-        # unless the problem or the algorithm has a metric with this whole name.
         ends_with_score = score_in(rest) is not None
-        has_unknown_model = ends_with_score and not self._is_computed_without_scores(name)
-        if has_unknown_model:
+        if ends_with_score and self._is_score_of_predictions(name):
             models = ", ".join(dict.fromkeys(("server", *self._model_names)))
             raise InputError(f"record.metrics: this method has no model {model!r}, as in {name!r}. Use {models}")
         if name in meaningless:
@@ -872,7 +870,7 @@ def _models_of_prediction(prediction: Callable[..., Any] | None, models: Sequenc
     """Return the further models that `prediction(model, inputs, ...)` names by its other arguments."""
     if not prediction:
         return ()
-    arguments = tuple(signature(prediction).parameters)[2:]
+    arguments = tuple(signature(prediction).parameters)[2:]  # those after `model` and `inputs`
     unknown = [name for name in arguments if name not in models]
     if unknown:
         raise InputError(
@@ -947,7 +945,8 @@ def _expanded(names: Sequence[str], available: Sequence[str]) -> list[str]:
     expanded: list[str] = []
     for name in names:
         is_pattern = name.endswith(".*")
-        matches = [metric for metric in available if metric.startswith(name[:-1])] if is_pattern else []
+        prefix = name.removesuffix("*")
+        matches = [metric for metric in available if metric.startswith(prefix)] if is_pattern else []
         expanded += matches or [name]
     return expanded
 

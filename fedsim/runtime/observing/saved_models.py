@@ -71,7 +71,7 @@ class ModelSaver:
         if value is None:
             return
         score = self._sign * value  # The sign makes higher scores better.
-        if score <= self._best_score:
+        if score <= self._best_score:  # The best score starts as NaN, so this is false for the first value.
             return
         self._best_score = score
         mean = self._observer.server_or_mean_model(x)
@@ -97,10 +97,12 @@ class ModelSaver:
         common = self._observer.server_or_mean_model(models)[0].numpy()
         are_equal = self._all_equal_server_model(models)
         self._save_common_model(common, is_used_by_all_nodes=are_equal)
-        if self._wants_node_models() and not are_equal and p.layout.n * common.nbytes <= MOST_NODE_MODEL_BYTES:
-            rows = gather_rows(as_tensor(models).numpy(), p.layout)
-            if rows is not None:  # Only rank 0 gets them.
-                write_rows(self._folder / NODES_FILE, rows, p.topology.position)
+        are_too_large = p.layout.n * common.nbytes > MOST_NODE_MODEL_BYTES
+        if not self._wants_node_models() or are_equal or are_too_large:
+            return
+        rows = gather_rows(as_tensor(models).numpy(), p.layout)
+        if rows is not None:  # Only rank 0 gets them.
+            write_rows(self._folder / NODES_FILE, rows, p.topology.position)
 
     def _save_common_model(self, common: NDArray[Any], is_used_by_all_nodes: bool) -> None:
         """Write the server's or the mean model on rank 0, and cache the trained module in this process."""
@@ -122,8 +124,8 @@ class ModelSaver:
         p = self._prepared
         # Nodes of a graph usually approach one model. With a server, models that differ are the clients' own ones.
         are_personal = p.topology.is_server or has_personal_models(p)
-        is_in_sweep = bool(p.scenario.cell)  # Only the runs of a sweep have a cell of its grid.
-        return not is_in_sweep or (are_personal and not p.scenario.is_tuning)
+        is_single_run = not p.scenario.cell  # Only the runs of a sweep have a cell of its grid.
+        return is_single_run or (are_personal and not p.scenario.is_tuning)
 
     def _all_equal_server_model(self, models: Models) -> bool:
         """Return whether the clients of all ranks have exactly the server's model, so that one copy suffices.
@@ -139,9 +141,7 @@ class ModelSaver:
             reference = models[0].cpu()
         else:
             reference = model_by_name("server")[0].cpu()
-        # If all rows of a block are views of one stored row (`alike`), only that one is compared.
-        distinct = (block[:1] if alike(block) else block for block in in_blocks(models).blocks)
-        is_equal = all(torch.equal(rows, reference.to(rows.device).expand_as(rows)) for rows in distinct)
+        is_equal = all(_all_rows_equal(block, reference) for block in in_blocks(models).blocks)
         return self._ranks_have_same_model(reference, is_equal_on_this_rank=is_equal)
 
     def _ranks_have_same_model(self, reference: torch.Tensor, is_equal_on_this_rank: bool) -> bool:
@@ -194,3 +194,10 @@ class ModelSaver:
         else:
             tests = np.zeros(p.layout.n, dtype=int)
         write_clients(self._folder, {"records": p.problem.records, "tests": tests, **by_client}, data)
+
+
+def _all_rows_equal(block: torch.Tensor, reference: torch.Tensor) -> bool:
+    """Return whether every row of a block of models equals the model `reference` exactly."""
+    # If all rows are views of one stored row (`alike`), only that one is compared.
+    rows = block[:1] if alike(block) else block
+    return torch.equal(rows, reference.to(rows.device).expand_as(rows))

@@ -36,8 +36,10 @@ if TYPE_CHECKING:
     from fedsim.engine.row_blocks import Models
     from fedsim.parallel.layout import Layout
 
-Cache = dict[tuple[str, ...], Any]  # the predictions of some models by scope and records, and their scores
-# With this key, a cache has the method's `prediction` for a row of the models, or for None, the common model.
+# A cache holds the models' predictions under `(scope, split)`, and their scores under `(scope, split, function)`.
+Cache = dict[tuple[str, ...], Any]
+# If the algorithm has a method `prediction`, this key of the cache holds a function that returns the predictor for a
+# row of the models, or for the common model if the row is None.
 PREDICTION = ("prediction",)
 
 
@@ -87,25 +89,31 @@ def _has_diverged(p: Predictions) -> bool:
 
 def _auc(p: Predictions) -> float:
     """Return the mean AUC of each class against the rest, over the classes that occur, or nan if only one does."""
+    aucs = []
+    for is_positive, score in _binary_tasks(p):
+        if is_positive.any() and not is_positive.all():
+            aucs.append(_sklearn_score("roc_auc_score", is_positive, score))
+    return float(np.mean(aucs)) if aucs else math.nan
+
+
+def _binary_tasks(p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    """Return a pair `(is_positive, score)` for each class that occurs, or for each label if records have several.
+
+    Both are vectors over the records that have a label. A higher score means that a record is more likely positive.
+    """
     assert p.scores is not None
     scores = p.scores.nan_to_num()  # Masked classes have the score -inf.
     has_label = p.labels != IGNORED
     if _has_several_labels(p):
         # Labels are `[records, columns]`, and scores `[records, columns, 2]`, for no and yes.
-        binary_tasks = [
+        return [
             (p.labels[is_labelled, column] == 1, scores[is_labelled, column, 1])
             for column, is_labelled in enumerate(has_label.T)
         ]
-    else:
-        # Labels are `[records]`, and scores `[records, classes]`.
-        labels = p.labels[has_label].long()
-        labelled_scores = scores[has_label]
-        binary_tasks = [(labels == k, labelled_scores[:, k]) for k in labels.unique().tolist()]
-    aucs = []
-    for is_positive, score in binary_tasks:
-        if is_positive.any() and not is_positive.all():
-            aucs.append(_sklearn_score("roc_auc_score", is_positive, score))
-    return float(np.mean(aucs)) if aucs else math.nan
+    # Labels are `[records]`, and scores `[records, classes]`.
+    labels = p.labels[has_label].long()
+    labelled_scores = scores[has_label]
+    return [(labels == k, labelled_scores[:, k]) for k in labels.unique().tolist()]
 
 
 def _true_and_predicted_numbers(name: str, p: Predictions) -> list[tuple[torch.Tensor, torch.Tensor]]:
@@ -129,9 +137,12 @@ def _regression_score(name: str, p: Predictions) -> float:
 
 
 def _r2(p: Predictions) -> float:
-    """Return the coefficient of determination, or nan if a target is constant, and thus has no variance."""
-    is_constant = any((labels == labels[0]).all(dim=0).any() for labels, _ in _true_and_predicted_numbers("r2", p))
-    return math.nan if is_constant else _regression_score("r2_score", p)
+    """Return the coefficient of determination, or nan if a column of the labels is constant, and has no variance."""
+    for labels, _ in _true_and_predicted_numbers("r2", p):
+        is_column_constant = (labels == labels[0]).all(dim=0)
+        if is_column_constant.any():
+            return math.nan
+    return _regression_score("r2_score", p)
 
 
 def _required_outputs(name: str, p: Predictions) -> torch.Tensor:
@@ -243,13 +254,12 @@ class Scores:
         ]
 
     def note_guesses(self, deciding: Sequence[str]) -> None:
-        """Add a note for each custom score for which fedsim has to guess whether high or low values are better.
+        """Add a note for each custom score that decides something, but does not declare whether higher is better.
 
-        Only the scores in `deciding` matter: the metrics by which a run stops, keeps its best model, or is tuned. A
-        metric such as `test_mine` contains the score `mine`. The guess is the direction of the column `test_NAME`.
+        `deciding` are the metrics by which a run stops, keeps its best model, or is tuned.
         """
         matches = [score_in(metric) for metric in deciding]
-        score_names = [match["score"] for match in matches if match]
+        score_names = [match["score"] for match in matches if match]  # "mine" for the metric `test_mine`
         for name in dict.fromkeys(score_names):  # without repetitions
             is_direction_undeclared = name in self.directions and self.directions[name] is None
             if is_direction_undeclared:
@@ -262,12 +272,15 @@ class Scores:
     def register_if_score(self, name: str) -> bool:
         """Return whether a name such as `own_test_accuracy.worst` is that of a score.
 
-        If it is, later predictions keep the model's outputs in case the score needs them.
+        If the score needs the model's outputs, this call also makes all later predictions keep them.
 
         Raises:
             InputError: the name has the form of a score, but the run lacks its records, clients or kind of labels.
         """
-        if not SCORED.fullmatch(name) or not self._problem.answer_kinds():
+        if not SCORED.fullmatch(name):
+            return False
+        makes_predictions = bool(self._problem.answer_kinds())
+        if not makes_predictions:
             return False
         parts = self._parse_name(name)
         self._check_computable(name, parts)
@@ -362,7 +375,7 @@ class Scores:
         """
         values = self._values_of_all_ranks(values_of_rank, counted)
         ascending = np.sort(values[~np.isnan(values)])
-        is_single_node = suffix.isdigit()  # Its undefined value needs no note.
+        is_single_node = suffix.isdigit()  # A single node is no summary, so an undefined value needs no note.
         n_undefined = 0 if is_single_node else len(values) - len(ascending)
         self._note_undefined(name, n_undefined=n_undefined, n_clients=len(values))
         if len(ascending) == 0:
@@ -385,11 +398,11 @@ class Scores:
 
     def _note_undefined(self, name: str, n_undefined: int, n_clients: int) -> None:
         """Replace the note on the clients for which a metric is undefined, or remove it if there are none."""
-        family = name.removesuffix(".worst").removesuffix(".spread")
-        self._notes_on_undefined.pop(family, None)
+        metric = name.removesuffix(".worst").removesuffix(".spread")  # All summaries of a metric share one note.
+        self._notes_on_undefined.pop(metric, None)
         if n_undefined > 0:
-            self._notes_on_undefined[family] = (
-                f"{family} is undefined for {n_undefined} of {n_clients} clients, which its summaries leave out"
+            self._notes_on_undefined[metric] = (
+                f"{metric} is undefined for {n_undefined} of {n_clients} clients, which its summaries leave out"
             )
 
     def of_nodes(self, name: str, x: Models, cache: Cache) -> torch.Tensor:
@@ -418,36 +431,41 @@ class Scores:
     def _predictions(self, scope: str, split: str, x: Models, cache: Cache) -> list[Predictions]:
         """Return the predictions on the records `split`, such as "test". They are computed once, and then cached.
 
-        Args:
-            scope: "" for one prediction of the common model. "own_" for one for each of this rank's nodes, on its own
-                records. "node_" for one for each of these nodes, on the common records.
-            x: the common model if `scope` is empty, and otherwise the models of this rank's nodes.
+        | scope | x | predictions |
+        |---|---|---|
+        | "" | the common model | one, on the common records |
+        | "node_" | the models of this rank's nodes | one for each node, on the common records |
+        | "own_" | the models of this rank's nodes | one for each node, on its own records |
         """
-        if (scope, split) not in cache:
-            if scope:
-                nodes = self._layout.nodes.tolist()
-                models = each_model(x, self._device_of_shared_models)
-                cache[scope, split] = [
-                    self._predict(model, split, cache, row=row, node=nodes[row], on_own_records=scope == "own_")
-                    for row, model in enumerate(models)
-                ]
-            else:
-                cache[scope, split] = [self._predict(x[0], split, cache, row=0, node=None, on_own_records=False)]
-        return cache[scope, split]
+        if (scope, split) in cache:
+            return cache[scope, split]
+        if scope == "":
+            predictions = [self._predict(x[0], split, cache, row=None, node=None, on_own_records=False)]
+        else:
+            nodes = self._layout.nodes.tolist()
+            models = each_model(x, self._device_of_shared_models)
+            predictions = [
+                self._predict(model, split, cache, row=row, node=nodes[row], on_own_records=scope == "own_")
+                for row, model in enumerate(models)
+            ]
+        cache[scope, split] = predictions
+        return predictions
 
     def _predict(
-        self, model: torch.Tensor, split: str, cache: Cache, row: int, node: int | None, on_own_records: bool
+        self, model: torch.Tensor, split: str, cache: Cache, row: int | None, node: int | None, on_own_records: bool
     ) -> Predictions:
-        """Return the predictions of the model of `node`, which has this `row`, or of the common model for None."""
-        states = self._problem.node_states
+        """Return the predictions of one model on the records `split`, such as "test".
+
+        `node` is the number of the model's node, and `row` its index on this rank. Both are None for the common model.
+        """
         owner_of_records = node if on_own_records else None
+        # A node may have changed Python attributes of its module. Its model is evaluated with these values.
+        states = self._problem.node_states
         with states.viewing(node) if states else nullcontext():
             if PREDICTION not in cache:
                 return self._problem.predictions(model, split, owner_of_records, self._needs_outputs)
             # The algorithm predicts in its own way, with one predictor for each node and one for the common model.
-            predictor_of_row = cache[PREDICTION]
-            is_common_model = node is None
-            predictor = predictor_of_row(None if is_common_model else row)
+            predictor = cache[PREDICTION](row)
             return self._problem.predictions_by(predictor, model, split, owner_of_records, self._needs_outputs)
 
     def _score(self, score_name: str, p: Predictions) -> float:
@@ -495,7 +513,10 @@ class Scores:
         return Predictions(*joined_fields)
 
     def _gathered(self, rows: torch.Tensor, owners: NDArray[np.int64], counted: NDArray[np.bool_]) -> torch.Tensor:
-        """Return the rows of all ranks whose owners are in the mask `counted`, in the order of the node numbers."""
+        """Gather the rows of all ranks, keep those of the nodes in the mask `counted`, and sort them by node number.
+
+        `rows` has one row for each record on this rank, and `owners` has the number of each record's node.
+        """
 
         def from_all_ranks(array: NDArray[Any]) -> NDArray[Any]:
             parts = self._layout.transport.all_gather(as_bytes(array))
@@ -503,15 +524,18 @@ class Scores:
 
         all_owners = from_all_ranks(owners)
         values = from_all_ranks(rows.numpy())
-        order = np.argsort(all_owners, kind="stable")
-        is_counted = counted[all_owners[order]]
-        return torch.from_numpy(values[order[is_counted]])
+        by_node = np.argsort(all_owners, kind="stable")
+        is_counted = counted[all_owners[by_node]]
+        return torch.from_numpy(values[by_node[is_counted]])
 
 
 def _load_custom_score(name: str, entry: Any, base: Path, objects: Mapping[str, Any]) -> CustomScore:
-    """Return the score of an entry of `record.scores`. A script's function in `objects` takes precedence."""
-    written = entry["function"] if isinstance(entry, Mapping) else entry
-    function = _resolve_score_function(name, objects.get(name, written), base)
+    """Return the score of an entry of `record.scores`, which is a function, its name, or `{function: ..., best: ...}`.
+
+    If a script has passed a function for this score in `objects`, it replaces that of the entry.
+    """
+    of_entry = entry["function"] if isinstance(entry, Mapping) else entry
+    function = _resolve_score_function(name, objects.get(name, of_entry), base)
     is_name_usable = name not in BUILT_IN and name.isidentifier()
     if not is_name_usable or not callable(function):
         raise InputError(

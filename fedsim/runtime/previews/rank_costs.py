@@ -17,21 +17,29 @@ if TYPE_CHECKING:
 FASTER_UP_TO_SHARE, SLOWER_ABOVE_SHARE = 0.25, 1.0
 SECONDS_PER_MESSAGE = 20e-6  # minimum time in seconds of a message between two processes
 MIXED_BYTES_PER_SECOND = 5e9  # bytes of rows that one process can mix or update per second
+_MOST_LISTED_RANKS = 16  # For more ranks, the table only shows the least and the most of each column.
+_FLOAT64_BYTES = 8
 
 
 def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
     """Return how the nodes and the traffic are split over `ranks` processes, and whether this is faster.
 
     Returns:
-        For each process: its number of nodes ("rows"), of processes that it sends to ("neighbours"), and its traffic
-        ("sent") in the period "per". "share" is the largest ratio of a process's traffic to its work.
+        A dictionary. These lists have one entry for each process:
+
+        - "rows": its number of nodes;
+        - "neighbours": the number of processes that it sends to;
+        - "sent": its traffic in the period "per".
+
+        "share" is the largest ratio of a process's traffic to its work. In rounds, that is sent models per node. In
+        asynchronous gossip, it is exchanges with other processes per event.
 
     Raises:
         InputError: there are more ranks than nodes.
     """
     layout = Layout(p.topology, 0, ranks)
-    edge_nodes = p.topology.position[p.topology.edges]  # [edges, 2]
-    edge_ranks = layout.owner(edge_nodes)  # [edges, 2]
+    edge_nodes = p.topology.position[p.topology.edges]  # the positions of both ends of each edge, `[edges, 2]`
+    edge_ranks = layout.owner(edge_nodes)  # the ranks of these ends, `[edges, 2]`
     is_cut = edge_ranks[:, 0] != edge_ranks[:, 1]
     routes = _routes_between_ranks(edge_nodes[is_cut], edge_ranks[is_cut])  # (sender, receiver) of each sent model
     distinct_routes = np.unique(routes, axis=0)
@@ -42,9 +50,9 @@ def costs_by_rank(p: Prepared, ranks: int) -> dict[str, Any]:
         traffic, work = models_sent, nodes_per_rank
     else:
         traffic, work = _cut_exchanges_and_all_events(p, edge_ranks, is_cut, nodes_per_rank)
-    largest_traffic_per_work = float(np.max(traffic / np.maximum(work, 1e-300)))
-    float64_bytes = 8
-    model_bytes = int(nodes_per_rank.max()) * p.problem.dim * float64_bytes
+    nonzero_work = np.maximum(work, 1e-300)  # avoids a division by 0
+    largest_traffic_per_work = float(np.max(traffic / nonzero_work))
+    model_bytes = int(nodes_per_rank.max()) * p.problem.dim * _FLOAT64_BYTES
     return {
         "ranks": ranks,
         "rows": nodes_per_rank.tolist(),
@@ -133,7 +141,7 @@ def rank_cost_lines(facts: dict[str, Any]) -> list[str]:
     nodes_per_process = facts["rows"]
     columns = [nodes_per_process, facts["neighbours"], facts["sent"]]
     labels = [str(rank) for rank in range(facts["ranks"])]
-    if facts["ranks"] > 16:  # too many to list
+    if facts["ranks"] > _MOST_LISTED_RANKS:
         columns = [[min(column), max(column)] for column in columns]
         labels = ["least", "most"]
     is_synchronous = facts["per"] == "mixing"

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 MOST_NODES = 2_000
 MOST_NUMBERS = 10**8
 MOST_ROUNDS = 10  # rounds that are tried while no node participates
+_LEAST_RECORDS_PER_NODE = 100  # The estimate of a round's work counts at least so many, even without any records.
 
 
 class _BlackBoxQueried(BaseException):
@@ -54,7 +55,7 @@ def rehearse(p: Prepared) -> None:
 def _is_too_large(p: Prepared) -> bool:
     """Return whether a round is so much work that a rehearsal would make `check` slow."""
     records = int(p.problem.records.sum()) if p.problem.has_gradient else 0
-    numbers_per_round = max(records, 100 * p.topology.n) * p.problem.dim
+    numbers_per_round = max(records, _LEAST_RECORDS_PER_NODE * p.topology.n) * p.problem.dim
     return p.topology.n > MOST_NODES or numbers_per_round > MOST_NUMBERS
 
 
@@ -103,13 +104,12 @@ def _aborting_if_black_box(problem: Problem) -> Problem:
     if not isinstance(problem, BlackBox):
         return problem
 
-    def end(*_: Any) -> NoReturn:
+    def abort(*_: Any) -> NoReturn:
         raise _BlackBoxQueried
 
     stub: Any = copy(problem)
-    stub.answers = end
-    # Queries through `answers` always abort. `values` must still work if the problem has a gradient, because the
-    # gradient differentiates `values`, and the trial shall test it.
+    stub.answers = abort
+    # If the problem has a gradient, it differentiates `values`. The trial tests that, so `values` must still work.
     if not problem.has_gradient:
-        stub.values = end
+        stub.values = abort
     return stub
