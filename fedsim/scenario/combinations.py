@@ -43,7 +43,7 @@ def complete_and_check_schedule(
         errors.add(("cluster",), f"this section is missing. {why_cluster}")
         return
     has_rounds = _has_rounds(cls)
-    kind = _set_kind(schedule, _name_of(cls), has_rounds, has_cluster, errors)
+    kind = _set_or_check_kind(schedule, _name_of(cls), has_rounds, has_cluster, errors)
     _check_keys_of_other_schedules(sections, kind, errors)
     if has_rounds:
         _check_whole_rounds(sections, errors)
@@ -54,7 +54,10 @@ def complete_and_check_schedule(
 
 def _check_mixing_is_used(sections: dict[str, Any], cls: type[Algorithm], errors: ValidationErrors) -> None:
     """Add an error if the scenario has a section `mixing`, but the algorithm uses no mixing matrix."""
-    why_no_mixing = reason_for_no_mixing(cls) if _has_rounds(cls) else "is asynchronous and has no mixing matrix"
+    if _has_rounds(cls):
+        why_no_mixing = reason_for_no_mixing(cls)
+    else:
+        why_no_mixing = "is asynchronous and has no mixing matrix"
     if why_no_mixing and "mixing" in sections:
         errors.add(("mixing",), f"{_name_of(cls)} {why_no_mixing}. Remove this section")
 
@@ -68,11 +71,7 @@ def _has_rounds(cls: type[Algorithm]) -> bool:
 
 
 def _reason_for_cluster(sections: dict[str, Any], cls: type[Algorithm]) -> str | None:
-    """Return the sentence that follows the error about a missing section `cluster`, or None if none is needed.
-
-    An asynchronous server needs the section. So do a schedule of the kind `cluster` and a limit on `cluster_seconds`;
-    the "It" in their sentence is the missing section.
-    """
+    """Return why the run needs a section `cluster`, or None. In the error, it follows "this section is missing"."""
     if issubclass(cls, ServerAlgorithm):
         return f"{_name_of(cls)} needs the speeds of its clients"
     stop = sections.get("stop") or {}
@@ -90,7 +89,7 @@ def _check_keys_of_gossip(sections: dict[str, Any], method: str, errors: Validat
         errors.add(("rates",), f"{method} has no gossip rates. Remove this section")
 
 
-def _set_kind(
+def _set_or_check_kind(
     schedule: dict[str, Any], method: str, has_rounds: bool, has_cluster: bool, errors: ValidationErrors
 ) -> str:
     """Give a schedule the kind that the method needs, or check the one that it has. Return this kind."""
@@ -136,8 +135,9 @@ def reason_for_no_mixing(cls: type[Algorithm]) -> str | None:
 
 def needs_server(cls: type[Algorithm]) -> bool:
     """Return whether a method communicates with a server or with all nodes, and not with neighbours."""
-    # Missing traits only say something about built-in methods, since custom ones need not declare any.
+    # Among built-in methods, those that communicate with neighbours have `traits`. Custom ones need not declare any.
     is_built_in_without_traits = cls.__module__.startswith("fedsim.") and cls.traits is None
+    # A method selects its clients by overriding `cohort`.
     selects_clients = issubclass(cls, SyncAlgorithm) and cls.cohort is not SyncAlgorithm.cohort
     return selects_clients or is_built_in_without_traits
 
@@ -161,7 +161,7 @@ def _check_whole_rounds(sections: dict[str, Any], errors: ValidationErrors) -> N
     """Add an error for each number of rounds that is not whole."""
     for section, key in (("schedule", "horizon"), ("record", "every"), ("checkpoint", "every"), ("stop", "round")):
         count = (sections.get(section) or {}).get(key)
-        if isinstance(count, float) and count % 1:
+        if isinstance(count, float) and count % 1 != 0:
             errors.add((section, key), f"got {count:g}. Use a whole number of rounds")
 
 
@@ -179,7 +179,7 @@ def refuse_combinations(scenario: Scenario, topology: Topology, problem: Problem
             raise InputError("mixing: nodes with a server have no neighbours. Remove the section")
     if "privacy" in sections:
         with errors_point_to("privacy"):
-            _refuse_not_private(algorithm, scenario.base)
+            _check_algorithm_is_private(algorithm, scenario.base)
     if "cluster" in sections:
         with errors_point_to("cluster"):
             _refuse_faults(sections["cluster"], topology, algorithm, problem.has_gradient)
@@ -202,7 +202,7 @@ def _check_attack(kind: Any, algorithm: Algorithm, base: Path) -> None:
 def _refuse_unsuitable_algorithm(scenario: Scenario, problem: Problem, algorithm: Algorithm) -> None:
     """Raise an error if the algorithm cannot solve the problem, or cannot use a section of the scenario."""
     refuse_other_goal(problem, algorithm)
-    _refuse_no_prox(problem, algorithm, scenario.base)
+    _check_algorithm_has_prox(problem, algorithm, scenario.base)
     if problem.unseen_clients:
         _refuse_training_on_all_nodes(algorithm, is_private="privacy" in scenario.components)
     # Whether a model's local layers are supported also depends on how asynchronous events are timed.
@@ -241,7 +241,8 @@ def _refuse_unsuitable_for_app(scenario: Scenario, topology: Topology, problem: 
             raise InputError(f"{section}: a Flower app does not support this section. Remove it")
 
 
-def _refuse_not_private(algorithm: Algorithm, base: Path) -> None:
+def _check_algorithm_is_private(algorithm: Algorithm, base: Path) -> None:
+    """Raise an error that lists the private methods, unless the algorithm is one."""
     if not isinstance(algorithm, PrivateAlgorithm):
         classes = {kind: registry.find("algorithm", kind, base) for kind in registry.kinds("algorithm")}
         private_kinds = [kind for kind, cls in classes.items() if issubclass(cls, PrivateAlgorithm)]
@@ -346,7 +347,8 @@ def refuse_revealing_absences(scenario: Scenario, algorithm: Algorithm, setting:
         )
 
 
-def _refuse_no_prox(problem: Problem, algorithm: Algorithm, base: Path) -> None:
+def _check_algorithm_has_prox(problem: Problem, algorithm: Algorithm, base: Path) -> None:
+    """Raise an error if the problem has a composite term, but the algorithm has no proximal step for it."""
     if problem.has_composite and not algorithm.proximal:
         proximal_kinds = [
             kind for kind in registry.kinds("algorithm") if registry.find("algorithm", kind, base).proximal
@@ -369,24 +371,33 @@ def _refuse_unsupported_layers(
     # Buffers are running statistics. Local ones stay on their nodes, and the others are sent.
     sends_statistics = problem.buffers > problem.local_buffers
     if not isinstance(algorithm, SyncAlgorithm):
-        # Asynchronous runs never send statistics. Only in virtual time can they keep them on the nodes.
-        mistake = (
-            "problem.model: it has running statistics (batch norm), which only synchronous methods "
-            f"send, and {algorithm.called} is asynchronous"
-        )
-        if uses_virtual_time and sends_statistics:
-            raise InputError(
-                f"{mistake}. Keep them on their nodes (local: [BatchNorm2d]), or use group or layer norm, or a"
-                " synchronous method"
-            )
-        if not uses_virtual_time and problem.buffers > 0:
-            raise InputError(f"{mistake}. Use group or layer norm, or a synchronous method")
+        _refuse_asynchronous_statistics(problem, algorithm, uses_virtual_time, sends_statistics)
     if sends_statistics and privacy is not None:
         raise InputError(
             "problem.model: it would send running statistics of the records (batch norm), which no "
             "noise protects. Use group or layer norm"
         )
     refuse_local_layers(problem, algorithm, uses_virtual_time, is_private=privacy is not None)
+
+
+def _refuse_asynchronous_statistics(
+    problem: Problem, algorithm: Algorithm, uses_virtual_time: bool, sends_statistics: bool
+) -> None:
+    """Raise an error if an asynchronous run cannot handle the model's running statistics (batch norm).
+
+    It never sends them. It can keep them on their nodes, but only in virtual time (Poisson clocks or a trace).
+    """
+    mistake = (
+        "problem.model: it has running statistics (batch norm), which only synchronous methods "
+        f"send, and {algorithm.called} is asynchronous"
+    )
+    if uses_virtual_time and sends_statistics:
+        raise InputError(
+            f"{mistake}. Keep them on their nodes (local: [BatchNorm2d]), or use group or layer norm, or a"
+            " synchronous method"
+        )
+    if not uses_virtual_time and problem.buffers > 0:
+        raise InputError(f"{mistake}. Use group or layer norm, or a synchronous method")
 
 
 def refuse_local_layers(problem: Problem, algorithm: Algorithm, virtual: bool, is_private: bool = False) -> None:

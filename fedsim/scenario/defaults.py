@@ -61,7 +61,8 @@ def _uses_default_weights(part: Variant, base: Path) -> bool:
     if not isinstance(problem, Mapping):
         return False
     # `with_weights` only adds a key if the problem has weights, and the section does not set them.
-    return with_weights(problem, "uniform", base).keys() != problem.keys()
+    with_default = with_weights(problem, "uniform", base)
+    return with_default.keys() != problem.keys()
 
 
 def _method_names(parts: Sequence[Variant]) -> str:
@@ -89,11 +90,11 @@ def weighs_samples(sections: Mapping[str, Any], base: Path) -> bool:
     if isinstance(section, Provided):
         return section.value.weighs_samples
     if isinstance(section, Mapping):
+        if section.get("robust"):  # Robust aggregation gives all clients the same weight.
+            return False
         kind = section.get("kind")
     else:
-        kind = section
-    if isinstance(section, Mapping) and section.get("robust"):  # Robust aggregation gives all clients the same weight.
-        return False
+        kind = section  # the short form `algorithm: fedavg`
     return getattr(_class_or_none("algorithm", str(kind), base), "weighs_samples", False)
 
 
