@@ -115,8 +115,8 @@ def _verdict_for_rounds(share: float, model_bytes: int) -> str:
     if share <= FASTER_UP_TO_SHARE:
         return f"faster if cores are free: {100 * share:.2g} % of a process's models involve another process"
     if share <= SLOWER_ABOVE_SHARE:
-        return f"possibly slightly faster: a process sends up to {100 * share:.2g} % of its models to others"
-    return f"probably not faster: {100 * share:.3g} % of a process's models involve another process"
+        return f"possibly slightly faster: a process sends up to {100 * share:.0f} % of its models to others"
+    return f"probably not faster: {100 * share:.0f} % of a process's models involve another process"
 
 
 def _verdict_for_events(share: float) -> str:
@@ -130,7 +130,7 @@ def _verdict_for_events(share: float) -> str:
         return (
             f"faster only for large models or slow gradients: {100 * share:.2g} % of a process's events involve others"
         )
-    return f"probably not faster: {100 * share:.3g} % of a process's events involve another process"
+    return f"probably not faster: {100 * share:.0f} % of a process's events involve another process"
 
 
 def rank_cost_lines(facts: dict[str, Any]) -> list[str]:
