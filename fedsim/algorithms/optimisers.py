@@ -31,6 +31,9 @@ Step = float | torch.Tensor
 Places = tuple[tuple[int, int], ...]
 Missing = Mapping[tuple[int, int], Sequence[int]]
 
+_NEWTON_SCHULZ_ITERATIONS = 5
+_SMALLEST_NORM = 1e-7  # prevents a division by 0 for a matrix of zeros
+
 
 class _TensorWithoutGradient(NamedTuple):
     """The columns `begin:end` of a network's tensor, and the rows in which it has no gradient."""
@@ -114,19 +117,19 @@ class _Rule(ABC):
     def _tensors_without_gradient(self, g: torch.Tensor, missing: Missing | None) -> list[_TensorWithoutGradient]:
         """Return the network's tensors that got no gradient, as column ranges of g with the affected rows.
 
-        `missing` maps a range `(begin, end)` to the rows that may have no gradient there. None stands for a default. A
-        row only counts if g is indeed 0 in that range.
+        The candidates are in `missing`, as `{(first column, end column): rows}`. A row only counts if g is indeed 0 in
+        these columns.
         """
         if missing is None:
             # Check all rows of the tensors that had no gradient when fedsim tested the model before the run.
             missing = dict.fromkeys(self._skipped, range(len(g)))
-        idle = []
+        without_gradient = []
         for (begin, end), possible_rows in missing.items():
             has_gradient = g[:, begin:end].any(dim=1).tolist()
             rows = [row for row in possible_rows if not has_gradient[row]]
             if rows:
-                idle.append(_TensorWithoutGradient(rows, begin, end))
-        return idle
+                without_gradient.append(_TensorWithoutGradient(rows, begin, end))
+        return without_gradient
 
     def _moment_indices(
         self, tensors: Sequence[_TensorWithoutGradient], dim: int
@@ -236,9 +239,11 @@ class Adam(_Rule):
     def start(self, x: torch.Tensor) -> Moments:
         """Return the means of gradients and squared gradients, which start at 0, `[rows, 2, dim]`.
 
-        If tensors miss some steps, each needs its own bias corrections. These follow as two more moments.
+        If tensors can miss steps for lack of a gradient, the result is `[rows, 4, dim]`. Each parameter then also has
+        its own bias corrections for the two means.
         """
-        return x.new_zeros(len(x), 4 if self._counts else 2, x.shape[1])
+        has_own_corrections = self._counts
+        return x.new_zeros(len(x), 4 if has_own_corrections else 2, x.shape[1])
 
     def _step(
         self, x: torch.Tensor, g: torch.Tensor, moments: Moments, k: Number, step: Any, reuse: bool
@@ -328,21 +333,22 @@ class Muon(_Rule):
     decay_biases: bool = True
     warm_up_steps: NonNegativeInt = 0
     _biases: Places = field(default=(), init=False, repr=False)
+    # Each matrix is `(first column in the flat model, height, width)`.
     _matrices: tuple[tuple[int, int, int], ...] = field(default=(), init=False, repr=False)
     _names: tuple[str, ...] = field(default=(), init=False, repr=False)
 
     def constants(self) -> tuple[Constant, ...]:
         """Return the number of parameters in matrices, and the names of their tensors."""
-        count = sum(rows * columns for _, rows, columns in self._matrices)
+        count = sum(height * width for _, height, width in self._matrices)
         names = dict.fromkeys(_without_block_numbers(name) for name in self._names)  # each name once
         tensors = f" in {', '.join(names)}" if names else ""
         remark = f"{len(self._matrices)} matrices{tensors}; adamw for the others"
         return (Constant("parameters trained by muon", count, remark),)
 
     def start(self, x: torch.Tensor) -> Moments:
-        """Return the means of gradients, followed by AdamW's means of squared gradients, `[rows, 1, dim + others]`.
+        """Return moments of 0, `[rows, 1, dim + parameters outside of matrices]`.
 
-        They start at 0.
+        The first dim columns are the mean gradients. The others are the mean squared gradients, which only AdamW needs.
         """
         n_adamw_parameters = sum(part.stop - part.start for part in self._non_matrix_columns(x.shape[1]))
         return x.new_zeros(len(x), 1, x.shape[1] + n_adamw_parameters)
@@ -371,15 +377,15 @@ class Muon(_Rule):
 
     def _step_matrices(self, old: _Buffers, new: _Buffers, g: torch.Tensor, step_size: Any) -> None:
         """Write the matrices after a step of Muon to `new.x`, and their momentum to `new.moments`."""
-        for begin, rows, columns in self._matrices:
-            part = slice(begin, begin + rows * columns)
+        for begin, height, width in self._matrices:
+            part = slice(begin, begin + height * width)
             direction = self._orthogonal_momentum(
-                g[:, part], old_mean=old.moments[:, part], new_mean=new.moments[:, part], shape=(rows, columns)
+                g[:, part], old_mean=old.moments[:, part], new_mean=new.moments[:, part], shape=(height, width)
             )
             point = old.x[:, part]
             if self.weight_decay:
                 point = point - step_size * self.weight_decay * point
-            to_adamw_length = 0.2 * max(rows, columns) ** 0.5  # makes the step about as long as one of AdamW
+            to_adamw_length = 0.2 * max(height, width) ** 0.5  # makes the step about as long as one of AdamW
             torch.sub(point, to_adamw_length * step_size * direction, out=new.x[:, part])
 
     def _step_other_parameters(self, old: _Buffers, new: _Buffers, g: torch.Tensor, step_size: Any, k: Number) -> None:
@@ -439,21 +445,22 @@ class Muon(_Rule):
         The layout is `[mean gradients of all dim parameters | mean squares of the parameters outside of matrices]`.
         """
         mean_gradients = slice(begin, end)
-        is_matrix = any(start == begin for start, _rows, _columns in self._matrices)
+        is_matrix = any(start == begin for start, _height, _width in self._matrices)
         if is_matrix:
             return [mean_gradients]
 
+        # The mean squares start after the dim mean gradients, and leave out the matrices.
         size_of_earlier_matrices = sum(height * width for start, height, width in self._matrices if start < begin)
         mean_squares = _shifted_slice(mean_gradients, by=dim - size_of_earlier_matrices)
         return [mean_gradients, mean_squares]
 
     def _non_matrix_columns(self, dim: int) -> list[slice]:
-        """Return the parts of x that belong to no matrix."""
+        """Return the ranges of columns before, between and after the matrices in the flat model."""
         gaps = []
         gap_start = 0
-        for begin, rows, columns in self._matrices:
+        for begin, height, width in self._matrices:
             gaps.append(slice(gap_start, begin))
-            gap_start = begin + rows * columns
+            gap_start = begin + height * width
         gaps.append(slice(gap_start, dim))
         return [gap for gap in gaps if gap.start < gap.stop]
 
@@ -486,40 +493,47 @@ def _write_adam_step(
 
 
 def _orthogonal(u: torch.Tensor) -> torch.Tensor:
-    """Return an approximation of the orthogonal matrix that is nearest to `u [rows, columns]`.
+    """Return an approximation of the orthogonal matrix that is nearest to `u [height, width]`.
 
-    The coefficients are those of Jordan et al. They bring all singular values close to 1, but not to 1 exactly.
+    The coefficients of the Newton-Schulz iteration are those of Jordan et al. They bring all singular values close to
+    1, but not to 1 exactly.
     """
-    wide = u if u.shape[0] <= u.shape[1] else u.T
-    wide = wide / wide.norm().clamp(min=1e-7)
-    for _ in range(5):
-        square = wide @ wide.T
-        # This is 3.4445 wide + (-4.7750 square + 2.0315 square^2) wide.
-        wide = torch.addmm(wide, torch.addmm(square, square, square, beta=-4.7750, alpha=2.0315), wide, beta=3.4445)
-    return wide if u.shape[0] <= u.shape[1] else wide.T
+    is_wide = u.shape[0] <= u.shape[1]
+    wide = u if is_wide else u.T  # has the smaller Gram matrix
+    wide = wide / wide.norm().clamp(min=_SMALLEST_NORM)
+    for _ in range(_NEWTON_SCHULZ_ITERATIONS):
+        gram = wide @ wide.T
+        # This is 3.4445 wide + (-4.7750 gram + 2.0315 gram^2) wide.
+        wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=-4.7750, alpha=2.0315), wide, beta=3.4445)
+    return wide if is_wide else wide.T
 
 
 def _with_zeros_in(x: torch.Tensor, places: Places, first_column: int) -> torch.Tensor:
-    """Return the columns x of a model with zeros in the ranges `places`.
+    """Return x with zeros in the column ranges `places`, without changing x.
 
-    x starts at `first_column` of the model. The ranges `(begin, end)` refer to the whole model.
+    x is a chunk of the model that starts at `first_column`, whereas `places` counts the columns of the whole model.
+    With `first_column=10`, the range `(8, 13)` sets columns 0 to 2 of x to zero.
     """
     end_column = first_column + x.shape[1]
-    inside = [
+    ranges_in_x = [
         (max(begin - first_column, 0), end - first_column)
         for begin, end in places
         if begin < end_column and end > first_column
     ]
-    if not inside:
+    if not ranges_in_x:
         return x
     masked = x.clone()
-    for begin, end in inside:
+    for begin, end in ranges_in_x:
         masked[:, begin:end] = 0.0
     return masked
 
 
 def warmed_up(step: Step, steps: int, k: Number, like: torch.Tensor) -> Step:
-    """Return the step size of step number k, if it increases during the first `steps` steps."""
+    """Return the step size of step number k = 0, 1, ... in a linear warm-up: `step min(1, (k + 1) / steps)`.
+
+    `steps` is the length of the warm-up, or 0 for none. If k is a tensor with one number per row, the factor gets the
+    type and device of `like`.
+    """
     if not steps:
         return step
     if isinstance(k, int):
@@ -535,9 +549,9 @@ def _bias_corrections(options: Adam | Muon, k: Number, like: torch.Tensor) -> tu
     """
     if isinstance(k, int):
         return 1.0 - options.beta1 ** (k + 1), 1.0 - options.beta2 ** (k + 1)
-    # Vectorised powers would not be identical bit for bit.
-    rows = [_bias_corrections(options, count, like) for count in k[:, 0].tolist()]
-    corrections = torch.tensor(rows, dtype=torch.float64).view(-1, 2).to(like)
+    # Each row takes the branch above, because torch's powers would not equal those of Python bit for bit.
+    pair_of_each_row = [_bias_corrections(options, step_number, like) for step_number in k[:, 0].tolist()]
+    corrections = torch.tensor(pair_of_each_row, dtype=torch.float64).view(-1, 2).to(like)
     return corrections[:, :1], corrections[:, 1:]
 
 
@@ -580,7 +594,7 @@ def _hidden_matrices(problem: Problem) -> tuple[tuple[int, int, int], ...]:
 def _without_block_numbers(name: str) -> str:
     """Turn `blocks.3.mlp.weight` into `blocks.*.mlp.weight`, since the blocks of a deep network repeat their names.
 
-    The number of a single layer, as in `layers.3.weight`, stays. Only one further name follows it.
+    A number is only replaced if at least two further names follow it. So `layers.3.weight` stays as it is.
     """
     return re.sub(r"(?<=\.)\d+(?=\.\w+\.)", "*", name)
 
@@ -617,11 +631,11 @@ def refitted(optimiser: AnyOptimiser, before: SGD | Adam | Muon) -> AnyOptimiser
 
 
 def with_step(optimiser: AnyOptimiser) -> AnyOptimiser:
-    """Return the optimiser with a step size. The default of adam, adamw and muon is 0.01."""
-    if optimiser.step is None and optimiser.kind == "sgd":
-        raise ValueError("step is missing. Set a step size")
+    """Return the optimiser with a step size. The default of adam, adamw and muon is 0.01, and sgd has none."""
     if optimiser.step is not None:
         return optimiser
+    if optimiser.kind == "sgd":
+        raise ValueError("step is missing. Set a step size")
     return replace(optimiser, step=0.01)
 
 
