@@ -102,17 +102,19 @@ class FedNest(SyncAlgorithm):
         """Solve the inner problem approximately, estimate the hypergradient h, and descend along it.
 
         The point z has the outer variable x and the inner variable y side by side. f is the oracle of the outer
-        function, and `inner` that of the inner one. `descended` takes local steps and averages them, with the step size
-        beta in y and alpha in x.
+        function.
         """
         inner = f.of("inner")
         x_columns = f.part("x")
         y_columns = f.part("y")
         z = s.x
+
+        # Move y towards the minimiser of the inner function.
         for _ in range(self.inner_rounds):
             mean_gradient = await Mean(inner.gradient(z, self.batch, rng)[:, y_columns])
             z = await self.descended(inner, z, y_columns, mean_gradient, self.beta, rng)
 
+        # h is the gradient of the outer function in x, if y follows x as that minimiser. The class has the formula.
         outer_gradient = f.gradient(z, self.batch, rng)
         inverse_hessian_gradient = await self._inverse_hessian_product(inner, z, outer_gradient, y_columns, rng)
         hypergradients = outer_gradient - inner.hessian_product(z, inverse_hessian_gradient, self.batch, rng)
@@ -122,10 +124,10 @@ class FedNest(SyncAlgorithm):
     async def _inverse_hessian_product(
         self, inner: Oracle, point: torch.Tensor, gradients: torch.Tensor, inner_columns: slice, rng: Draws
     ) -> torch.Tensor:
-        """Approximate `H^-1 g` by the Neumann series `sum_j (I - H / l)^j g / l`, where l is the smoothness.
+        """Approximate `H^-1 v` by the Neumann series `sum_j (I - H / l)^j v / l`, where l is the smoothness.
 
-        H is the Hessian of the inner function at `point`, and g is the clients' mean gradient. Both are restricted to
-        the inner problem's variables, the columns `inner_columns`.
+        H is the Hessian of the inner function at `point`, and v is the mean of the clients' `gradients`. Both are
+        restricted to `inner_columns`. The result has the shape of `point`, with 0 in all other columns.
         """
         n_terms = self.terms
         summand = torch.zeros_like(point)

@@ -130,18 +130,19 @@ class FedNL(SyncAlgorithm):
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
         """Send gradients and low-rank corrections of the learned Hessians, and take a Newton step on the server.
 
-        `s.learned` has each client's estimate of its Hessian, flattened, and `s.mean` is their mean. A decoded message
-        has the gradient (d numbers), the norm of the estimate's error (0 or 1 numbers), and the correction (d * d).
+        `s.learned` has each client's estimate of its Hessian, flattened, and `s.mean` is their mean.
         """
         d = s.x.shape[1]
         residual = hessians(f, s.x) - s.learned.view(-1, d, d)
         eigenvalues, eigenvectors = torch.linalg.eigh(residual.nan_to_num())
         error_norm = self._sent_error_norm(eigenvalues)
-        # The server calls the function `decoded` on the other arguments, to rebuild the correction from its eigenpairs.
+        # Clients send these arrays. `decoded` turns them into rows `[gradient | error norm | flat correction]`.
         message = Packed(decoded, f.gradient(s.x), error_norm, *self._largest_eigenpairs(eigenvalues, eigenvectors))
 
         def server(uploads: torch.Tensor, _: Any) -> tuple[torch.Tensor, torch.Tensor]:
-            g, mean_error, mean_correction = uploads.mean(dim=0).split([d, error_norm.shape[1], d * d])
+            """Return the Newton step as the reply to all clients, and the new mean Hessian as the server's memory."""
+            n_error_columns = error_norm.shape[1]  # 0 if the norm is not sent
+            g, mean_error, mean_correction = uploads.mean(dim=0).split([d, n_error_columns, d * d])
             step = self._newton_step(s.mean.view(d, d), g, mean_error)
             return step[None], s.mean + mean_correction
 

@@ -29,16 +29,17 @@ class State:
 def trusted_mean(changes: torch.Tensor, _: Any) -> tuple[torch.Tensor, None]:
     """Return the mean direction of the clients' changes, weighted by trust, with the length of the server's change.
 
-    The server's change is the first row. The signature is that of a server function for `Serve`: the second parameter
-    has the node numbers, which are not needed, and the second result is the server's memory, which is empty.
+    The server's change is the first row. The unused parameter and the second result, None, give this function the
+    signature that `Serve` expects.
     """
     changes = changes.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
     tiny = torch.finfo(changes.dtype).tiny
     norms = changes.norm(dim=1, keepdim=True)
     unit_changes = changes / norms.clamp(min=tiny)
+    server_direction, client_directions = unit_changes[0], unit_changes[1:]
     # A client's trust is the cosine between its change and the server's, or 0 if that is negative.
-    trust = (unit_changes[1:] * unit_changes[0]).sum(dim=1, keepdim=True).relu()
-    weighted_sum = (trust * unit_changes[1:]).sum(dim=0, keepdim=True)
+    trust = (client_directions * server_direction).sum(dim=1, keepdim=True).relu()
+    weighted_sum = (trust * client_directions).sum(dim=0, keepdim=True)
     total_trust = trust.sum().clamp(min=tiny)
     return norms[0] * weighted_sum / total_trust, None
 
@@ -81,7 +82,10 @@ class FLTrust(WithEta):
 
     @property
     def plays_in_cohorts(self) -> bool:
-        """Whether an option needs the state of FedAvg, with one model at the server. Otherwise, each node has a row."""
+        """Whether the engine selects clients, and the state has a single model at the server, as in FedAvg.
+
+        The options `participants`, `epochs` and `server` need this. Without them, each node keeps a copy of the model.
+        """
         return self.participants is not None or self.epochs is not None or self.server is not None
 
     @property
@@ -130,7 +134,7 @@ class FLTrust(WithEta):
         return WrappedPacket(decoded_changes, for_server)
 
     async def exchange(self, s: Any, message: tuple[torch.Tensor, ...], f: Oracle) -> tuple[tuple, dict]:
-        """Return the step of the model, which is alpha times the trusted mean of the changes, and no state changes."""
+        """Return `((alpha * trusted mean of the changes,), {})`: the model's step, and no changed state fields."""
 
         def server(changes: torch.Tensor, nodes: Any) -> tuple[torch.Tensor, torch.Tensor]:
             """Return the mean twice: as the reply to the clients, and as the server's memory."""
@@ -141,8 +145,6 @@ class FLTrust(WithEta):
         changes = await self.sent(honest_changes, f)  # after attacks and compression
         server_node = 0
         mean_at_each_client, mean_at_server = await Serve(changes, server, at=server_node)
-        # The mean must fit the state: one model at the server if the engine selects clients, otherwise one per node.
+        # The mean must have as many rows as `s.x`: one with `plays_in_cohorts`, otherwise one for each node.
         mean = mean_at_server if self.plays_in_cohorts else mean_at_each_client
-        received_parts = (self.alpha * mean,)
-        changed_fields: dict[str, torch.Tensor] = {}
-        return received_parts, changed_fields
+        return (self.alpha * mean,), {}

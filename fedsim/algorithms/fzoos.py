@@ -68,7 +68,11 @@ class _Averages(NamedTuple):
 
 
 async def _count_download(x: torch.Tensor, f: Oracle, receivers: np.ndarray) -> None:
-    """Count the cost of sending `x [1, dim]` to the nodes in the mask `receivers`, by a sum whose result is unused."""
+    """Count the cost of sending `x [1, dim]` from the server to the nodes in the mask `receivers`.
+
+    The request is a sum in which all weights are 0. The nodes then upload nothing, but receive a result of the size of
+    x. This result is not used.
+    """
     zero_weights = torch.zeros(len(f.nodes), dtype=torch.float64)
     await Sum(x.expand(len(f.nodes), -1), weight=zero_weights, rows=receivers)
 
@@ -234,20 +238,17 @@ class FZooS(Federated):
     @property
     def per_round(self) -> int:
         """Number of queries of one client in one round, without those of the safeguard."""
-        at_server = 1 + self.server_active if self.server_active else 0
-        return self.local_steps + self.active * (self.local_steps - 1) + at_server + self.repeat_query
+        after_steps = self.local_steps  # at the new point of each step
+        between_steps = self.active * (self.local_steps - 1)  # near that point, except after the last step
+        at_server = 1 + self.server_active if self.server_active else 0  # at the server's point, and near it
+        return after_steps + between_steps + at_server + int(self.repeat_query)
 
     def constants(self, setting: Setting) -> tuple[Constant, ...]:
         """Return the function queries and the sent numbers of a client in a round.
 
-        The printed formulas only name the main terms:
-
-        - T is the number of local steps, and M that of the random features.
-        - `active` and `server_active` count the further queries after a local step, and around the server's point.
-        - "Repeats" are second queries of a round's start.
-        - "Likelihoods" say how well each candidate length scale fits a client's data.
+        The printed formulas only name the main terms. In them, T is `local_steps` and M is `features`.
         """
-        n_likelihoods = N_LENGTH_SCALES if self.length_scale == "fit" else 0
+        n_likelihoods = N_LENGTH_SCALES if self.length_scale == "fit" else 0  # one for each candidate length scale
         n_safeguard_values = 2 if self.safeguard else 0  # the values at the old and the new point are queried and sent
         n_queries = self.per_round + n_safeguard_values
         n_sent = setting.dim + self.features + n_likelihoods + n_safeguard_values
@@ -366,22 +367,26 @@ class FZooS(Federated):
     async def _exchange_points_and_weights(
         self, x: torch.Tensor, s: FZooSState, clients: Clients, f: Oracle, rng: Draws
     ) -> tuple[_Averages, torch.Tensor, torch.Tensor]:
-        """Return the server's averages, the clients' feature weights, and the length scales of the features.
+        """Average the clients' points x and their feature weights, in one exchange or in two.
 
-        A client approximates its function by a weighted sum of random features, and sends these feature weights.
-        Without queries around the mean point, they travel with the points x. With such queries, they depend on the mean
-        point, so they follow in a second message.
+        The feature weights of a client are the coefficients of random features that approximate its function.
+
+        Returns:
+            The server's averages, the clients' feature weights `[rows, M]`, and the length scales of their features.
         """
         n_queries_around_mean = self.server_active
-        if n_queries_around_mean == 0:
+        if n_queries_around_mean == 0:  # the weights are known at once, and are sent with the points
             feature_weights, feature_scales = self._fit_feature_weights(x, s, s.scale, clients)
             return await self._average(x, feature_weights, s, clients, f), feature_weights, feature_scales
+
+        # The weights depend on queries around the mean point, so they follow in a second exchange.
         no_weights = x[:, :0]  # without columns, so that nothing is sent for them
         averages = await self._average(x, no_weights, s, clients, f)
         self._evaluate_around_server(averages.point, x, clients, f, rng)
         centre = averages.point.double().expand(len(x), -1)
         feature_weights, feature_scales = self._fit_feature_weights(centre, s, averages.surrogate_scales, clients)
-        return averages._replace(mean_weights=await self.mean(feature_weights, f)), feature_weights, feature_scales
+        mean_weights = await self.mean(feature_weights, f)
+        return averages._replace(mean_weights=mean_weights), feature_weights, feature_scales
 
     async def _count_download_of_returning_clients(self, s: FZooSState, f: Oracle) -> None:
         """Count the download of x for participating clients that missed the last round and therefore do not know x."""
@@ -401,7 +406,6 @@ class FZooS(Federated):
             clients.evaluate(x[:, None])
         is_corrected = k > 0 and self.gamma != 0.0  # the correction needs the weights of an earlier round
         random_features = self._random_features(s, x.shape[1]) if is_corrected else None
-        n_nearby_queries = self.active
         for t in range(self.local_steps):
             g = self._surrogate_gradients(x, clients)
             if random_features is not None:
@@ -411,8 +415,19 @@ class FZooS(Federated):
                 x = f.inside(x)  # the projection onto the problem's box
             clients.evaluate(x[:, None])
             is_last_step = t + 1 == self.local_steps
-            if n_nearby_queries and not is_last_step:
-                clients.evaluate(self._points_to_query(x, self.radius, f"candidates {t}", clients, f, rng))
+            if self.active > 0 and not is_last_step:  # `active` further queries near x
+                clients.evaluate(
+                    self._points_to_query(
+                        x,
+                        self.radius,
+                        f"candidates {t}",
+                        clients,
+                        f,
+                        rng,
+                        n_chosen=self.active,
+                        n_candidates=self.candidates,
+                    )
+                )
         return x
 
     def _surrogate_gradients(self, x: torch.Tensor, clients: Clients) -> torch.Tensor:
@@ -428,10 +443,10 @@ class FZooS(Federated):
     def _add_corrections(
         self, g: torch.Tensor, s: FZooSState, t: int, x: torch.Tensor, clients: Clients, random_features: Features
     ) -> None:
-        """Add gamma times the server's surrogate gradient minus the client's to each gradient g, in place.
+        """Add `gamma (server's gradient - client's gradient)` to each row of g in place, for local step t.
 
-        Both surrogates are weighted sums of the random features. gamma is either learned from the gradients, or
-        prescribed for the local step t. x has the clients' points.
+        Both gradients in the bracket belong to weighted sums of the random features, at the clients' points x. They are
+        linear in the weights, so the difference of the weights gives the difference of the gradients.
         """
         feature_scales = s.wide
         server_minus_client_weights = s.delta
@@ -502,7 +517,16 @@ class FZooS(Federated):
         centre = server_point.double().expand(len(x), -1)
         half_drift = 0.5 * (centre - x).abs().mean(dim=1)[:, None]
         radius = torch.where(half_drift > 0.0, half_drift, self.radius)  # a single client has no drift
-        nearby_points = self._points_to_query(centre, radius, "server candidates", clients, f, rng, is_at_server=True)
+        nearby_points = self._points_to_query(
+            centre,
+            radius,
+            "server candidates",
+            clients,
+            f,
+            rng,
+            n_chosen=self.server_active,
+            n_candidates=self.server_candidates,
+        )
         clients.evaluate(torch.cat([centre[:, None], nearby_points], dim=1))
 
     def _points_to_query(
@@ -514,22 +538,21 @@ class FZooS(Federated):
         f: Oracle,
         rng: Draws,
         *,
-        is_at_server: bool = False,
+        n_chosen: int,
+        n_candidates: int,
     ) -> torch.Tensor:
-        """Return the points `[rows, count, dim]` that the clients should query within `radius` of their centres.
+        """Return the points `[rows, n_chosen, dim]` that the clients should query within `radius` of their centres.
 
-        The points are random, or those random candidates at which a client's surrogate is most uncertain. The counts
-        differ around the server's point and after a local step. `purpose` names the random numbers.
+        By default, each client samples `n_candidates` points, and chooses those at which its surrogate is most
+        uncertain. `purpose` names the random numbers.
         """
 
         def random_points(count: int) -> torch.Tensor:
             uniform = rng.uniform(purpose, count * centre.shape[1], dtype=torch.float64)
             return self._points_around(centre, radius, uniform, f)
 
-        n_chosen = self.server_active if is_at_server else self.active
         if self.selection == "random":
             return random_points(n_chosen)
-        n_candidates = self.server_candidates if is_at_server else self.candidates
         return clients.most_uncertain(centre, random_points(n_candidates), n_chosen)
 
     def _points_around(

@@ -40,8 +40,7 @@ def weights_in_order(problem: Problem) -> list[str]:
 def _needed_weights(problem: Problem) -> dict[str, frozenset[str]]:
     """Return, by the name of each layer's weight, the names of all weights that this layer's output depends on.
 
-    These include its own. The problem only gives access to its network inside a callback of `statistic`. So the
-    callback `trace` stores its findings in `needed`.
+    For two layers in a chain, the result is `{"first": {"first"}, "second": {"first", "second"}}`.
     """
     needed: dict[str, frozenset[str]] = {}
 
@@ -54,7 +53,7 @@ def _needed_weights(problem: Problem) -> dict[str, frozenset[str]]:
             graph.visit(model.loss(model(inputs), labels).grad_fn)
         return torch.zeros(())
 
-    # One record of the first node is enough to build the backward graph.
+    # The problem only gives access to its network in a callback of `statistic`. One record of one node is enough.
     first_node = np.zeros(1, np.int64)
     problem.statistic(trace, torch.zeros(1, problem.dim, dtype=problem.dtype), first_node, given=(), records=1)
     return needed
@@ -88,7 +87,7 @@ class _BackwardGraph:
         weights = self._own_weight(operation).union(*weights_of_inputs)
         self.visited[operation] = weights
         if len(weights_of_inputs) > 1:
-            self._record_meeting(weights)
+            self._keep_smallest_sets(weights)
         return weights
 
     def _own_weight(self, operation: Any) -> frozenset[str]:
@@ -97,8 +96,11 @@ class _BackwardGraph:
         name = self.names.get(id(tensor))
         return frozenset([name]) if name else frozenset()
 
-    def _record_meeting(self, weights: frozenset[str]) -> None:
-        """Store this set for each of its weights that has not yet met the others in a smaller one."""
+    def _keep_smallest_sets(self, weights: frozenset[str]) -> None:
+        """Store the weights behind an operation in `needed`, for each of them whose set is missing or larger.
+
+        Later layers also depend on a weight, but add their own. So its smallest set is that of its own layer.
+        """
         for weight in weights:
             if weight not in self.needed or len(weights) < len(self.needed[weight]):
                 self.needed[weight] = weights
@@ -121,16 +123,20 @@ def factors(shapes: dict[str, list[int]], order: list[str], rate: float) -> torc
         if weight_name == order[-1]:
             kept_units, factor = units, 1.0
         else:
-            # The factor is HeteroFL's scaler, which makes up for the missing units.
-            # Without rounding, 0.55 * 100 would be above 55.
-            kept_units, factor = math.ceil(round(rate * units, 9)), 1 / rate
-        # The layer keeps the same share of its inputs. After a flattened convolution, each unit gives several.
+            kept_units = _ceil_of_share(rate, units)
+            factor = 1 / rate  # HeteroFL's scaler, which makes up for the missing units
+        # The layer keeps the inputs that come from kept units. After a flattened convolution, a unit gives several.
         kept_inputs = previous_kept_units * inputs // previous_units
         factors_by_tensor[weight_name][:kept_units, :kept_inputs] = factor
         if _bias_of(weight_name) in factors_by_tensor:
             factors_by_tensor[_bias_of(weight_name)][:kept_units] = factor
         previous_kept_units, previous_units = kept_units, units
     return torch.cat([part.flatten() for part in factors_by_tensor.values()])
+
+
+def _ceil_of_share(share: float, count: int) -> int:
+    """Return `ceil(share * count)`, but ignore rounding errors: in floating point, `0.55 * 100` is above 55."""
+    return math.ceil(round(share * count, ndigits=9))
 
 
 def _bias_of(weight: str) -> str:
@@ -202,11 +208,10 @@ class HeteroFL(WithEta):
         if len(self.rates) > setting.n:
             raise InputError(f"algorithm.rates: got more rates than the {setting.n} clients. Use fewer")
         layer_order = weights_in_order(setting.problem)
-        by_rate = {rate: factors(shapes, layer_order, rate).to(setting.problem.dtype) for rate in self.rates}
+        factors_by_rate = {rate: factors(shapes, layer_order, rate).to(setting.problem.dtype) for rate in self.rates}
+        submodel_factors = [factors_by_rate[rate] for rate in self.rates]
         client_weights = torch.from_numpy(setting.problem.scale)
-        return (
-            super().resolve(setting).derived(_factors=[by_rate[rate] for rate in self.rates], _weights=client_weights)
-        )
+        return super().resolve(setting).derived(_factors=submodel_factors, _weights=client_weights)
 
     async def cohort(self, k: int, n: int, rng: Draws) -> NDArray[Any] | None:
         """Return the participants of round k, or None if all n clients take part."""
@@ -228,12 +233,15 @@ class HeteroFL(WithEta):
         return torch.stack(rows).to(like)
 
     def submodels(self, x: torch.Tensor, nodes: NDArray[np.int64]) -> Packed:
-        """Return the messages with the parts of x that these nodes have."""
-        return Packed(lambda v: v, (x.expand(len(nodes), -1), self.factors_of(nodes, x) > 0))
+        """Return messages with these nodes' submodels of x. They decode to x with 0 outside each submodel."""
+        is_in_submodel = self.factors_of(nodes, x) > 0
+        values_and_mask = (x.expand(len(nodes), -1), is_in_submodel)  # only the values inside the mask are sent
+        return Packed(lambda values: values, values_and_mask)
 
     async def round(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> ServerState:
         """Send every client its submodel, then run the common round."""
-        await Serve(None, lambda _, nodes: (self.submodels(s.x, nodes), None))
+        # This request only counts the download: there are no uploads, and `train_clients` reads `s.x` directly.
+        await Serve(None, lambda _uploads, nodes: (self.submodels(s.x, nodes), None))
         return await super().round(s, k, f, rng)
 
     def train_clients(self, s: ServerState, k: int, f: Oracle, rng: Draws) -> Update:
@@ -313,7 +321,11 @@ class HeteroFL(WithEta):
         return outgoing
 
     def _weighted_mean(self, uploads: torch.Tensor, weights: torch.Tensor, s: ServerState) -> torch.Tensor:
-        """Return the mean with `weights [clients, dim]`. Parameters whose weights are all 0 stay unchanged."""
+        """Return the mean of the uploads with `weights [clients, dim]`.
+
+        A parameter whose weights are all 0 stays as it is: the result has the change 0 or its old value, depending on
+        whether clients upload changes or models.
+        """
         mean = (uploads * weights).sum(dim=0) / weights.sum(dim=0)
         unchanged = 0 * s.x if self._sends_changes else s.x
         return torch.where(weights.any(dim=0), mean, unchanged)
@@ -330,9 +342,11 @@ class HeteroFL(WithEta):
         mean = torch.zeros_like(changes[:1])
         # The submodels are nested, so parameters with the same number of clients have the same clients.
         n_clients_by_parameter = is_trained.sum(dim=0)
-        for n_clients in n_clients_by_parameter[n_clients_by_parameter >= self.min_clients].unique().tolist():
-            has_these_clients = n_clients_by_parameter == n_clients
-            is_their_client = is_trained[:, has_these_clients][:, 0]  # these columns are all equal
-            rows = changes[is_their_client][:, has_these_clients]
-            mean[0, has_these_clients] = applied(self.robust, rows, s.change[0].cpu()[has_these_clients], f.rng)
+        has_enough_clients = n_clients_by_parameter >= self.min_clients
+        for n_clients in n_clients_by_parameter[has_enough_clients].unique().tolist():
+            parameter_mask = n_clients_by_parameter == n_clients
+            client_mask = is_trained[:, parameter_mask][:, 0]  # these columns are all equal
+            rows = changes[client_mask][:, parameter_mask]
+            previous_result = s.change[0].cpu()[parameter_mask]
+            mean[0, parameter_mask] = applied(self.robust, rows, previous_result, f.rng)
         return mean.to(s.x.device)

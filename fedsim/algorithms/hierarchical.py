@@ -69,9 +69,11 @@ def totals(received: Routed) -> torch.Tensor:
 
 
 async def answered(received: Routed, v: torch.Tensor) -> torch.Tensor:
-    """Send each row of v to the nodes from which it has received an item, and return the items that arrive."""
-    rows = np.repeat(np.arange(len(v)), np.diff(received.offsets))
-    return (await Route(v[rows], received.source, rows)).values
+    """Send each row of v back to the nodes from which that row has received an item. Return the replies that arrive."""
+    n_items_by_row = np.diff(received.offsets)
+    replying_rows = np.repeat(np.arange(len(v)), n_items_by_row)  # one entry for each received item
+    original_senders = received.source
+    return (await Route(v[replying_rows], original_senders, replying_rows)).values
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,13 +117,10 @@ class HierarchicalFedAvg(WithEta):
     constants = SyncAlgorithm.constants
 
     def resolve(self, setting: Setting) -> Self:
-        """Store the weights of the nodes in the objective, and their sum in each group.
-
-        `group` is the size of a group.
+        """Store the weights of the nodes in the objective, and their sum in each group of `self.group` nodes.
 
         Raises:
-            InputError: an edge to a server is missing, or a group is too small for the robust rule. The rule's option
-                `bad` is the number of Byzantine clients that it tolerates.
+            InputError: an edge to a server is missing, or a group is too small for the robust rule.
         """
         self._check_edges_to_servers(setting)
         group_starts = np.arange(0, setting.n, self.group)
@@ -164,10 +163,14 @@ class HierarchicalFedAvg(WithEta):
         return State(shared_start.expand_as(x0).clone(), cloud=cloud_model, moments=initial_moments)
 
     async def round(self, s: State, k: int, f: Oracle, rng: Draws) -> State:
-        """Choose the clients, which the engine only does for a single server, and run the common round."""
+        """Sample the participating clients, and run the common round on a copy that has their mask in `_takes_part`.
+
+        The engine cannot select them through `cohort`, because it only does that for a single server.
+        """
         chosen = drawn(self.participants, k, f.n, rng, self._base)
-        is_client = None if chosen is None else np.isin(np.arange(f.n), checked_members(chosen, f.n))
-        return await super(HierarchicalFedAvg, self.derived(_takes_part=is_client)).round(s, k, f, rng)
+        takes_part = None if chosen is None else np.isin(np.arange(f.n), checked_members(chosen, f.n))
+        with_participants = self.derived(_takes_part=takes_part)
+        return await super(HierarchicalFedAvg, with_participants).round(s, k, f, rng)
 
     def _client_rows(self, f: Oracle) -> NDArray[np.int64]:
         """Return the rows of the participating clients."""
@@ -184,6 +187,7 @@ class HierarchicalFedAvg(WithEta):
         return Update(x)
 
     async def attacked(self, change: torch.Tensor, covers: int = ROUTES) -> torch.Tensor:
+        """Forge the changes of Byzantine participants. The engine does not attack the next `covers` routes again."""
         return await Attacked(change, covers, self._takes_part) if self._attacked else change
 
     async def exchange(self, s: State, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
@@ -239,9 +243,10 @@ class HierarchicalFedAvg(WithEta):
         return _RobustResults(now=results_now, latest=latest_results)
 
     def target(self, s: State, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
-        """Return each group's new model, and that model times the group's weight, stacked as `[rows, 2, dim]`.
+        """Return each group's new model and its weighted model for the cloud's mean, stacked as `[rows, 2, dim]`.
 
-        The cloud adds up the weighted models. The second result is empty, because no field of the state changes.
+        Only the rows of the edge servers matter. A group without participants keeps its model. No field of the state
+        changes.
         """
         weighted_sums, total_weights = received
         models = torch.where(total_weights > 0, weighted_sums / total_weights, s.x)
@@ -255,8 +260,7 @@ class HierarchicalFedAvg(WithEta):
         """Send the models of the edge servers to their groups, and return the new state fields by name.
 
         `to` has each group's model and its weighted model, `[rows, 2, dim]`. Once in `self.every` rounds, the cloud
-        first averages these models. If the cloud has an optimiser, its step is applied to the mean after that has been
-        sent.
+        first replaces these models by their mean.
         """
         group_models, weighted_models = to.unbind(dim=1)
         group_size = self.group
@@ -266,8 +270,10 @@ class HierarchicalFedAvg(WithEta):
             group_models = group_models.clone()
             group_models[edge_server_rows] = await self._mean_at_cloud(weighted_models, edge_server_rows)
         x = await self._send_to_groups(group_models, edge_server_rows, f)
-        if is_cloud_round and s.cloud is not None:  # the cloud only keeps a model if it has an optimiser
-            return await self._step_of_cloud(ServerState(s.cloud, s.moments), k // self.every, x, f)
+        # The cloud only keeps a model if it has an optimiser. Its step comes last, when all nodes have the mean.
+        if is_cloud_round and s.cloud is not None:
+            cloud_state = ServerState(s.cloud, s.moments)
+            return await self._step_of_cloud(cloud_state, step_number=k // self.every, means=x, f=f)
         return {"x": x}
 
     async def _step_of_cloud(

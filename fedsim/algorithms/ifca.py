@@ -116,15 +116,16 @@ class IFCA(Personalised):
         return ClusterState(models[None], moments=None if moments is None else moments[None])
 
     def chosen(self, s: ClusterState, f: Oracle) -> torch.Tensor:
-        """Return the cluster of each client, `[rows]`."""
-        return torch.stack([f.statistic(total_loss, model[None]) for model in s.models[0]]).argmin(0)
+        """Return the cluster of each client, `[rows]`: the one whose model has the lowest loss on its records."""
+        losses = torch.stack([f.statistic(total_loss, model[None]) for model in s.models[0]])  # [clusters, rows]
+        return losses.argmin(0)
 
     @property
     def _model_choice(self) -> Model:
         return self.chosen
 
     def train_clients(self, s: ClusterState, k: int, f: Oracle, rng: Draws) -> Update:
-        """Let every client train the model of its cluster. It also sends its running statistics and this number."""
+        """Let every client train its cluster's model. It also sends its running statistics and its cluster's number."""
         clusters = self.chosen(s, f)
         trained = self.with_loss(s, f).train(s.models[0, clusters], k, f, rng).x
         parameters, running_statistics = trained[:, : f.dim], trained[:, f.dim :]
@@ -132,8 +133,9 @@ class IFCA(Personalised):
 
     def message(self, s: ClusterState, update: Update, f: Oracle) -> Parts:
         """Return the clients' messages, whose changes refer to the models of their clusters."""
-        clusters = update.extra[1].long()
-        start = s.models[0, clusters, : f.dim]
+        cluster_numbers = update.extra[1].long()  # they follow the running statistics
+        start = s.models[0, cluster_numbers, : f.dim]
+        # The base class subtracts the state's `x` if clients send changes. Here, that is each client's own start.
         return super().message(ServerState(start), update, f)
 
     async def exchange(self, s: ClusterState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
@@ -194,10 +196,12 @@ class IFCA(Personalised):
         old_moments = None if s.moments is None else s.moments[0]
         # The optimiser treats the clusters as rows.
         stepped, moments = await self.advance(ServerState(old_parameters, old_moments), k, mean_parameters, f)
+
+        # A cluster whose mean equals its old model skips the step: it keeps its parameters and its moments.
         has_changed = (mean_parameters != old_parameters).any(dim=1, keepdim=True)
-        models = torch.cat([stepped.where(has_changed, old_parameters), mean_statistics], dim=1)
+        models = torch.cat([torch.where(has_changed, stepped, old_parameters), mean_statistics], dim=1)
         if moments is not None and old_moments is not None:
-            moments = moments.where(has_changed[..., None], old_moments).unsqueeze(0)
+            moments = torch.where(has_changed[..., None], moments, old_moments).unsqueeze(0)
         return {"models": models.unsqueeze(0), "moments": moments}
 
     def of_cluster(self, rows: torch.Tensor, old: torch.Tensor, last: torch.Tensor, rng: Draws | None) -> torch.Tensor:

@@ -19,6 +19,7 @@ from fedsim.compression import QSGD, Compression, compressed
 # Because of the blocks, omega is at most 1 for models of any size.
 FINE = QSGD(levels=8, block=64)
 PAPER = {"gamma": 1.0, "alpha": 0.5}
+_WORST_B = 2.0  # the largest eigenvalue b of I - W is at most 2 on any graph
 
 
 @dataclass
@@ -180,15 +181,15 @@ class LEAD(GradientMethod):
 def stable_gamma(omega: float, eta: float, setting: Setting) -> float:
     """Return the largest dual step size `gamma`, at most 1, for which the nodes' models stay together.
 
-    omega is the relative squared error of the compressor. The bound shrinks with b, the largest eigenvalue of `I - W`,
-    which is at most 2 on any graph.
+    omega is the relative squared error of the compressor. The bound shrinks with b, the largest eigenvalue of `I - W`.
     """
     eta_mu = eta * (setting.mu or 0.0)
-    # If even the worst case b = 2 allows 1, the eigenvalues are not needed. They are expensive for large graphs.
-    if omega == 0 or _largest_gamma(omega, eta_mu, b=2.0) == 1:
+    if omega == 0:  # messages are exact
         return 1.0
-    if setting.mixing_eigenvalues is None:
-        return _largest_gamma(omega, eta_mu, b=2.0)
+    gamma_for_any_graph = _largest_gamma(omega, eta_mu, b=_WORST_B)
+    # If this is already 1, the eigenvalues are not needed. They are expensive for large graphs.
+    if gamma_for_any_graph == 1 or setting.mixing_eigenvalues is None:
+        return gamma_for_any_graph
     smallest_eigenvalue, _ = setting.mixing_eigenvalues
     return _largest_gamma(omega, eta_mu, b=1 - smallest_eigenvalue)
 

@@ -110,10 +110,11 @@ class MSDA(SyncAlgorithm):
         return MSDAState(theta=f.dual_gradient(s), s=s, v=s)
 
     async def round(self, s: MSDAState, k: int, f: Oracle, rng: Draws) -> MSDAState:
-        """Run one outer iteration: K mixing steps and one dual gradient per node."""
-        v = s.s - self._eta * (await self._accelerated_gossip(s.theta))
-        dual = (1 + self._m) * v - self._m * s.v
-        return MSDAState(f.dual_gradient(dual), dual, v)
+        """Take a step of Nesterov's method on the dual problem, with K mixing steps and one dual gradient per node."""
+        old_dual_point, momentum = s.s, self._m
+        v = old_dual_point - self._eta * (await self._accelerated_gossip(s.theta))
+        dual_point = (1 + momentum) * v - momentum * s.v
+        return MSDAState(theta=f.dual_gradient(dual_point), s=dual_point, v=v)
 
     def local_model(self, s: MSDAState, f: Oracle) -> torch.Tensor:
         return s.theta

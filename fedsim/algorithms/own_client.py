@@ -107,8 +107,9 @@ class OwnClient(CommonRound, WithServer):
 
     async def exchange(self, s: OwnState, message: Parts, f: Oracle) -> tuple[Parts, dict[str, torch.Tensor]]:
         """Return the means of the models and of the metrics, weighted by the numbers of samples."""
-        *parts, samples = message
-        return await super(OwnClient, self.derived(_samples=samples)).exchange(s, tuple(parts), f)
+        *models_and_metrics, n_samples = message
+        weighted_by_samples = self.derived(_samples=n_samples)  # the `weight` of this copy returns these numbers
+        return await super(OwnClient, weighted_by_samples).exchange(s, tuple(models_and_metrics), f)
 
     def target(self, s: OwnState, received: Parts, f: Oracle) -> tuple[torch.Tensor, dict[str, Any]]:
         mean_model, _ = super().target(s, received, f)
